@@ -399,3 +399,90 @@ async fn a_reply_names_its_source_record_and_request_and_continues_the_trace() {
         assert_eq!(replies[0].record.header(name).unwrap(), expected, "{name}");
     }
 }
+
+/// The flag for the secret header `x-key`, with the value in a file.
+fn secret_header(broker: &Broker, value: &str) -> String {
+    let file = broker.data().path().join("header");
+    std::fs::write(&file, format!("{value}\n")).unwrap();
+    format!("--header x-key=file:{}", file.display())
+}
+
+#[tokio::test]
+async fn a_webhook_sends_its_headers_and_never_reveals_the_secret_ones() {
+    let echo = |request: &Received, _: usize| {
+        let token = request.headers["authorization"].trim_start_matches("Bearer ");
+        Reply::Status(401, "", format!("bad token {token}"))
+    };
+    let receiver = Receiver::start(echo).await;
+    let broker = Broker::start(PROGRAM).await;
+    let file = broker.data().path().join("token");
+    std::fs::write(&file, "hunter2\n").unwrap();
+    let secret = format!("Authorization: Bearer file:{}", file.display());
+    let url = receiver.url("/");
+    let line = format!("webhook create w --on in --url {url} --allow-private --header X-Tenant=eu");
+    let arguments: Vec<_> = line.split(' ').chain(["--header", secret.as_str()]).collect();
+    broker.logmill(&arguments).await.ok();
+    broker.run("webhook rotate w").await.ok();
+    broker.produce("in", &["a"]).await;
+    let received = receiver.received(1).await;
+    assert_eq!(received[0].headers["x-tenant"], "eu");
+    assert_eq!(received[0].headers["authorization"], "Bearer hunter2");
+    broker.described("w", |status| status.counts.dead_lettered == 1).await;
+    let mut shown = broker.stderr();
+    for line in ["webhook ls", "module versions w", "module logs w", "dlq show w", "audit"] {
+        shown += &broker.run(&format!("{line} -o json")).await.ok().stdout;
+    }
+    assert!(!shown.contains("hunter2") && !shown.contains("sealed"), "{shown}");
+    assert!(shown.contains("bad token *******") && shown.contains("x-tenant"), "{shown}");
+}
+
+#[tokio::test]
+async fn invalid_webhook_headers_are_rejected() {
+    let broker = Broker::start(PROGRAM).await;
+    for (flags, code, message) in [
+        ("--header host=a", 1, "header host is set by the broker"),
+        ("--header Webhook-Id=a", 1, "header webhook-id is set by the broker"),
+        ("--header a/b=c", 1, "bad header name"),
+        ("--header a=1 --header A=2", 1, "header a is specified twice"),
+        ("--header a=env:NO_SUCH", 1, "the variable NO_SUCH is not set"),
+        ("--header a", 2, "must be NAME=VALUE"),
+    ] {
+        let line = format!("webhook create w --on in --url https://example.com/ {flags}");
+        broker.run(&line).await.rejected(code, message);
+    }
+}
+
+#[tokio::test]
+async fn only_an_admin_gives_a_host_a_secret_header() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    let header = secret_header(&broker, "hunter2");
+    let deployer = broker.with_token("deployer", "--allow deploy").await;
+    let create = format!("webhook create w --on in --url https://example.com/ {header}");
+    deployer.run(&create).await.rejected(1, "grant a host secrets");
+    broker.run(&create).await.ok();
+    deployer.run("webhook rotate w --header x-tenant=eu").await.ok();
+    deployer.run(&format!("webhook rotate w {header}")).await.rejected(1, "grant a host secrets");
+    deployer.run("webhook rotate w --remove-header x-key").await.ok();
+    deployer.run("module rollback w --yes").await.rejected(1, "grant a host secrets");
+}
+
+#[tokio::test]
+async fn one_rotation_restores_the_secret_headers_after_the_secrets_key_is_lost() {
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let broker = Broker::start(PROGRAM).await;
+    let flags = format!("--header x-tenant=eu {}", secret_header(&broker, "old"));
+    webhook(&broker, &receiver, &flags).await;
+    broker.run("webhook rotate w").await.ok();
+    let data = broker.kill().await;
+    std::fs::remove_file(data.path().join("server/secrets.key")).unwrap();
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    broker.produce("in", &["sent"]).await;
+    let names_repair = |reason: &String| reason.contains("logmill webhook rotate w");
+    broker.described("w", |webhook| webhook.reason.as_ref().is_some_and(names_repair)).await;
+    broker.run("webhook rotate w").await.rejected(1, "--header x-key=env:VARIABLE");
+    broker.run(&format!("webhook rotate w {}", secret_header(&broker, "new"))).await.ok();
+    let received = receiver.received(1).await;
+    assert_eq!(received[0].headers["x-key"], "new");
+    assert_eq!(received[0].headers["x-tenant"], "eu");
+}

@@ -235,7 +235,7 @@ async fn add_outgoing_http(broker: &Broker, store: Store) -> (String, String) {
         Receiver::start_at(address, Arc::default(), Arc::new(|_, _| Reply::status(500))).await;
     let url = receiver.url("/");
     let create = format!(
-        "webhook create notifier --on events --url {url} --allow-private --backoff fixed:1h"
+        "webhook create notifier --on events --url {url} --allow-private --backoff fixed:1h --header x-tenant=eu --header authorization={SECRET}"
     );
     let created: Value = broker.json(&create).await;
     // The time of a reset is part of the key.

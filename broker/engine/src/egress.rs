@@ -6,6 +6,7 @@ use bytes::Bytes;
 pub(crate) mod access;
 pub(crate) mod request_key;
 pub(crate) mod url;
+pub(crate) mod webhook_headers;
 
 /// Builds a request's ordering key from its host and source key, so that requests for the same key
 /// are sent in order. `None` for a record without a key.

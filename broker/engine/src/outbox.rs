@@ -8,6 +8,7 @@
 mod breaker;
 mod cloud_events;
 mod gate;
+mod masking;
 pub(crate) mod module_requests;
 mod outcome;
 pub(crate) mod request_key;
@@ -27,6 +28,7 @@ use tokio::sync::Semaphore;
 
 use crate::egress::access::InvalidGrants;
 use crate::egress::url::{self, InvalidUrl};
+use crate::egress::webhook_headers::InvalidHeader;
 use crate::limits::SENDING_KIB_MAX;
 use crate::matching::InvalidExpression;
 use gate::Hosts;
@@ -109,7 +111,9 @@ pub(crate) enum SetupError {
     #[error("secret {0} not readable: {1}")]
     UnreadableSecret(String, BoxError),
     #[error(transparent)]
-    Decrypt(#[from] SecretsKeyError),
+    Header(#[from] InvalidHeader),
+    #[error("{1}; `logmill webhook rotate {0}` replaces the secrets of this webhook")]
+    Decrypt(DeploymentName, SecretsKeyError),
     #[error("bad secret; run `logmill webhook rotate {0}`")]
     BadSecret(DeploymentName),
     #[error("its key is missing; deploy it again")]

@@ -153,6 +153,13 @@ fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>)
     if url.is_some() && url != active.and_then(private_webhook_url) {
         return true;
     }
+    if let Some(webhook) = settings.webhook() {
+        let approved = active.and_then(DeploymentSpec::webhook);
+        let approved = approved.filter(|approved| approved.url == webhook.url);
+        return webhook.secret_headers.iter().any(|header| {
+            approved.is_none_or(|approved| !approved.secret_headers.contains(header))
+        });
+    }
     let grants = settings.http();
     grants.is_privileged()
         && active.map(DeploymentSpec::http).is_none_or(|active| {

@@ -16,7 +16,7 @@ use logmill_wasm::Module;
 use logmill_wire::{DeployRequest, Deployed, StartOffset};
 
 use crate::egress::access::HttpAccess;
-use crate::egress::url;
+use crate::egress::{url, webhook_headers};
 use crate::limits::{LEASE_MS_RANGE, PARKED_RECORDS_MAX};
 use crate::matching::bindings::Binding;
 use crate::modules::machine_memory;
@@ -354,6 +354,7 @@ fn check_kind(settings: &DeploymentSpec) -> Result<(), Error> {
         }
         DeploymentKind::Webhook { target, .. } => {
             url::parse(&target.url).map_err(rejected)?;
+            webhook_headers::check(target).map_err(rejected)?;
         }
         DeploymentKind::Binding { conditions, .. } => {
             Binding::new(conditions, settings).map_err(rejected)?;

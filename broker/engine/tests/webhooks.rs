@@ -87,6 +87,7 @@ fn request() -> CreateWebhook {
         max_attempts: Some(3),
         backoff: Some(Backoff::Fixed(10)),
         order: None,
+        headers: Vec::new(),
     }
 }
 
@@ -262,8 +263,12 @@ async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
     bench.produce(&[("a", "1")]).await;
     // Otherwise it would be sent again.
     assert_eq!(bench.outcomes(1).await, (1, 0));
-    let rotated =
-        bench.engine.deployments().rotate_webhook(&Principal::Operator, hook()).await.unwrap();
+    let rotated = bench
+        .engine
+        .deployments()
+        .rotate_webhook(&Principal::Operator, hook(), Vec::new())
+        .await
+        .unwrap();
     assert!(rotated.version == 2 && rotated.previous_until.is_some());
     bench.produce(&[("a", "2")]).await;
     let sent = bench.sent(2).await;

@@ -74,7 +74,7 @@ pub use module::{
 pub use names::{
     CronName, DeploymentName, GroupName, ProducerName, TokenName, TopicName, TopicPattern,
 };
-pub use outgoing_webhook::{WebhookKey, WebhookSettings};
+pub use outgoing_webhook::{SecretHeader, WebhookKey, WebhookSettings};
 pub use partitioner::{murmur2, partition_of_key};
 pub use pointer::Pointer;
 pub use position::StartPosition;

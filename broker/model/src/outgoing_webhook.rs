@@ -21,6 +21,22 @@ pub struct WebhookSettings {
     /// Whether the URL may resolve to a private, loopback or link-local address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_private: bool,
+    /// Headers of each request, as lowercase name and value.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<(String, String)>,
+    /// Headers of each request whose values are secret.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secret_headers: Vec<SecretHeader>,
+}
+
+/// A header of a webhook's requests whose value is secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretHeader {
+    /// Its name, in lowercase.
+    pub name: String,
+    /// Its value, encrypted for this webhook, header, scheme, host and port. None in descriptions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<SealedSecret>,
 }
 
 /// A key that signs requests.

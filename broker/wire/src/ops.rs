@@ -16,7 +16,7 @@ use crate::{
     ModuleLogLine, MoveStep, MovedLane, MovedOffset, QueueReply, ReplayDescription, ReplayId,
     ReplayMode, ReplayRequest, ReplayState, ResetRequest, ScheduleDescription, ScheduleRequest,
     SchedulesPage, SettingChange, SkippedLane, StateEntry, StateQuery, TopicDescription,
-    TopicPartition, VersionDescription, WebhookSecret,
+    TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
 };
 
 operations! {
@@ -355,6 +355,9 @@ operations! {
     "webhook.rotate" WebhookRotate {
         /// The webhook name.
         pub name: DeploymentName,
+        /// Headers to set or remove at the same time. The others stay.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub headers: Vec<WebhookHeader>,
     } -> WebhookSecret, Admin;
     /// Lists a deployment's dead letters in one partition.
     "dlq.ls" DlqLs {

@@ -164,6 +164,11 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     })
     .await;
     requests_are_retried(&broker, &receiver, &manifest).await;
+    if !["v2", "v3", "v4"].iter().any(|old| golden.parent().unwrap().ends_with(old)) {
+        let headers = &receiver.received(1).await[0].headers;
+        assert_eq!(headers["x-tenant"], "eu");
+        assert_eq!(headers["authorization"], SECRET);
+    }
 }
 
 /// Compares JSON, allowing for fields that later versions have added.

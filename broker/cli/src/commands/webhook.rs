@@ -1,9 +1,11 @@
 //! `logmill webhook`: sends the records of topics to URLs.
 
+mod header;
+
 use clap::{Args, Subcommand};
 use itertools::Itertools as _;
 use logmill_model::{Backoff, DeploymentName, Order, StartPosition, TopicName, World};
-use logmill_wire::{CreateWebhook, DeploymentDescription, WebhookSecret};
+use logmill_wire::{CreateWebhook, DeploymentDescription, WebhookHeader, WebhookSecret};
 
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
@@ -25,11 +27,18 @@ pub(crate) enum Commands {
     Ls,
     /// Replace the secret of a webhook, and print the new one once
     ///
-    /// For one day, requests are signed with both secrets.
+    /// For one day, requests are signed with both secrets. If the broker has lost its secrets key, this
+    /// repairs the webhook; pass each secret header again.
     #[command(after_help = "Example:\n  logmill webhook rotate billing")]
     Rotate {
         /// The webhook
         name: DeploymentName,
+        /// Also set this header, as in `logmill webhook create`; may be repeated
+        #[arg(long = "header", value_name = "NAME=VALUE")]
+        headers: Vec<String>,
+        /// Also remove this header; may be repeated
+        #[arg(long = "remove-header", value_name = "NAME")]
+        removed: Vec<String>,
     },
     /// Delete a webhook and its cursors, but not its topics
     #[command(after_help = "Example:\n  logmill webhook delete billing --yes")]
@@ -54,6 +63,10 @@ pub(crate) struct CreateArgs {
     /// Destination URL
     #[arg(long)]
     url: String,
+    /// Header of each request; may be repeated. A value that ends with the word env:VARIABLE or
+    /// file:PATH gets a secret from there, which is stored encrypted: 'authorization=Bearer env:TOKEN'
+    #[arg(long = "header", value_name = "NAME=VALUE")]
+    headers: Vec<String>,
     /// Send only the records that this filter selects
     #[arg(long, value_name = "DEPLOYMENT")]
     filter: Option<DeploymentName>,
@@ -88,6 +101,7 @@ impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
             Self::Create(args) => {
+                let headers = read_headers(&args.headers)?;
                 let CreateArgs { name, on, url, filter, from, max_attempts, .. } = args;
                 let CreateArgs { expression, backoff, order, allow_private, .. } = args;
                 let request = CreateWebhook {
@@ -101,12 +115,17 @@ impl Commands {
                     max_attempts,
                     backoff,
                     order,
+                    headers,
                 };
                 let created = session.admin().await?.create_webhook(request).await?;
                 show_secret(session, &created)
             }
-            Self::Rotate { name } => {
-                let rotated = session.admin().await?.rotate_webhook(name).await?;
+            Self::Rotate { name, headers, removed } => {
+                let mut headers = read_headers(&headers)?;
+                let removal = |name| WebhookHeader { name, value: None, is_secret: false };
+                headers.extend(removed.into_iter().map(removal));
+                let rotated =
+                    session.admin().await?.rotate_webhook_with_headers(name, headers).await?;
                 show_secret(session, &rotated)
             }
             Self::Ls => {
@@ -129,6 +148,10 @@ impl Commands {
             }
         }
     }
+}
+
+fn read_headers(flags: &[String]) -> Result<Vec<WebhookHeader>> {
+    flags.iter().map(|flag| header::read(flag)).collect()
 }
 
 fn show_secret(session: &mut Session, webhook: &WebhookSecret) -> Result<()> {

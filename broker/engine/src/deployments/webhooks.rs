@@ -1,15 +1,19 @@
-//! Creates webhooks, and replaces their secrets.
+//! Creates webhooks, and replaces their secrets and headers.
 
+use http::header::{AUTHORIZATION, COOKIE};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, TopicName, WebhookKey, WebhookSettings, World,
+    DeploymentName, DeploymentPatch, SecretHeader, TopicName, WebhookKey, WebhookSettings, World,
 };
 use logmill_state::views::catalog::Catalog;
-use logmill_wire::{CreateWebhook, DeployRequest, WebhookSecret};
+use logmill_wire::{CreateWebhook, DeployRequest, WebhookHeader, WebhookSecret};
 
 use crate::deployments::Deployments;
+use crate::egress::url::parse as parse_url;
+use crate::egress::webhook_headers::{check_names, parse_name, parse_value};
 use crate::limits::WEBHOOK_KEY_MS;
 use crate::outbox::signature::new_secret;
-use crate::outbox::webhook::purpose;
+use crate::outbox::webhook::{header_purpose, purpose, unseal_header};
+use crate::settings::rejected;
 use crate::{Error, Principal};
 
 /// Maximum number of secrets that sign a request.
@@ -55,11 +59,18 @@ impl Deployments {
             let what = format!("{name} already exists; delete it, or use another name");
             return Err(Error::DeploymentRejected(what));
         }
-        let rejected =
-            |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
-        self.supervisor.lane_services().outbox.check_url(&url, allow_private).map_err(rejected)?;
+        let denied = |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
+        self.supervisor.lane_services().outbox.check_url(&url, allow_private).map_err(denied)?;
         let (secret, key) = self.new_key(&name)?;
-        let settings = WebhookSettings { url, keys: vec![key], filter, expression, allow_private };
+        let mut settings = WebhookSettings {
+            url,
+            keys: vec![key],
+            filter,
+            expression,
+            allow_private,
+            ..WebhookSettings::default()
+        };
+        self.change_headers(&name, &mut settings, &request.headers)?;
         let CreateWebhook { from, max_attempts, backoff, order, .. } = request;
         let on = Some(on);
         let patch =
@@ -69,14 +80,17 @@ impl Deployments {
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until: None })
     }
 
-    /// Replaces the secret of a webhook. Requests are signed with both for a day.
+    /// Replaces the secret of a webhook. Requests are signed with both for a day. Sets or removes
+    /// `headers` in the same version, so that one rotation recovers from a lost secrets key.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is not a webhook; [`Error::Secret`].
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is not a webhook, or if a header
+    /// is invalid or cannot be decrypted; [`Error::Secret`].
     pub async fn rotate_webhook(
         &self,
         principal: &Principal,
         name: DeploymentName,
+        headers: Vec<WebhookHeader>,
     ) -> Result<WebhookSecret, Error> {
         let catalog = self.db.views.catalog();
         let unknown = || self.db.quarantine.no_deployment(&name);
@@ -106,10 +120,60 @@ impl Deployments {
         }
         let previous_until = previous.first().and_then(|key| key.until);
         let keys = [key].into_iter().chain(previous).collect();
-        let settings = WebhookSettings { keys, ..settings };
+        let mut settings = WebhookSettings { keys, ..settings };
+        self.change_headers(&name, &mut settings, &headers)?;
         let request = DeployRequest::webhook(name.clone(), settings, DeploymentPatch::default());
         let deployed = self.deploy(principal, request).await?;
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until })
+    }
+
+    /// Sets and removes headers. Rejects a result with a secret that cannot be decrypted: without its
+    /// credentials, the receiver would reject every record.
+    fn change_headers(
+        &self,
+        name: &DeploymentName,
+        settings: &mut WebhookSettings,
+        changes: &[WebhookHeader],
+    ) -> Result<(), Error> {
+        let url = parse_url(&settings.url).map_err(rejected)?;
+        let names: Vec<_> = changes.iter().map(|change| change.name.as_str()).collect();
+        check_names(&names).map_err(rejected)?;
+        let WebhookSettings { headers, secret_headers, .. } = settings;
+        for change in changes {
+            let header = parse_name(&change.name).map_err(rejected)?;
+            let is_other = |known: &str| !known.eq_ignore_ascii_case(header.as_str());
+            let was_secret = secret_headers.iter().any(|known| !is_other(&known.name));
+            let was_plain = headers.iter().any(|(known, _)| !is_other(known));
+            headers.retain(|(known, _)| is_other(known));
+            secret_headers.retain(|known| is_other(&known.name));
+            let Some(value) = &change.value else {
+                if was_secret || was_plain {
+                    continue;
+                }
+                return Err(rejected(format!("cannot remove header {header}: {name} has none")));
+            };
+            parse_value(&header, value.expose()).map_err(rejected)?;
+            if change.is_secret || was_secret || [AUTHORIZATION, COOKIE].contains(&header) {
+                let sealed =
+                    self.secrets.seal(&header_purpose(name, &url, header.as_str()), value)?;
+                secret_headers.push(SecretHeader { name: header.to_string(), value: Some(sealed) });
+            } else {
+                let value = String::from_utf8_lossy(value.expose()).into_owned();
+                headers.push((header.to_string(), value));
+            }
+        }
+        let lost: Vec<_> = secret_headers
+            .iter()
+            .filter(|header| unseal_header(&self.secrets, name, &url, header).is_err())
+            .map(|header| header.name.as_str())
+            .collect();
+        match lost.first() {
+            None => Ok(()),
+            Some(first) => Err(rejected(format!(
+                "cannot decrypt the secret headers of {name} ({}); set each again, as in `logmill webhook rotate {name} --header {first}=env:VARIABLE`",
+                lost.join(", ")
+            ))),
+        }
     }
 
     fn new_key(&self, name: &DeploymentName) -> Result<(logmill_model::Secret, WebhookKey), Error> {

@@ -26,6 +26,11 @@ const OWN_HEADERS: [HeaderName; 9] = [
     HeaderName::from_static("idempotency-key"),
 ];
 
+/// Whether a header belongs to the connection, or the broker sets it in every request.
+pub(super) fn is_own(header: &HeaderName) -> bool {
+    OWN_HEADERS.contains(header) || header.as_str().starts_with("proxy-")
+}
+
 /// The hosts and secrets that a module's requests may use.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HttpAccess {
@@ -119,9 +124,6 @@ impl HttpAccess {
         }
         for (name, value) in &request.headers {
             let parsed = HeaderName::from_bytes(name.as_bytes()).ok();
-            let is_own = |header: &HeaderName| {
-                OWN_HEADERS.contains(header) || header.as_str().starts_with("proxy-")
-            };
             match parsed {
                 None => return Err(invalid(format!("bad header name {name:?}"))),
                 Some(header) if is_own(&header) || HttpOutput::is_reserved(name) => {

@@ -45,6 +45,11 @@ impl ModuleRequests {
         Ok(Self { gates: gates.collect(), access, secrets })
     }
 
+    /// The secrets that no response may reveal.
+    pub(super) fn secrets(&self) -> impl Iterator<Item = &[u8]> {
+        self.secrets.values().map(Secret::expose)
+    }
+
     /// Builds a record's request, and returns it with the gate of its host.
     pub(super) fn request(&self, record: &Record) -> Result<(HttpRequest, &Gate), Rejected> {
         let invalid = |what| (FailureReason::InvalidOutput, what);

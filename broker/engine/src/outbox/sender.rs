@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::gate::Gate;
+use super::masking::mask;
 use super::module_requests::{ModuleRequests, reply};
 use super::outcome::Outcome;
 use super::webhook::Webhook;
@@ -230,7 +231,13 @@ impl Sender {
         };
         let key = HeaderValue::from_str(id).expect("an id is plain text");
         request.headers.insert(IDEMPOTENCY_KEY, key);
-        let result = self.client.send(request).await;
+        let mut result = self.client.send(request).await;
+        if let Ok(response) = &mut result {
+            match &self.requests {
+                Requests::Webhook(hook) => hook.secrets().for_each(|text| mask(response, text)),
+                Requests::Module(module) => module.secrets().for_each(|text| mask(response, text)),
+            }
+        }
         let now = self.clock.now();
         let outcome = Outcome::from_response(&result, now);
         gate.report(&outcome, now);

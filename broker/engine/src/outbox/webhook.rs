@@ -2,20 +2,18 @@
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName};
-use http::{HeaderValue, Method};
-use logmill_model::{DeploymentName, Record, Timestamp, WebhookSettings};
+use http::{HeaderMap, HeaderValue, Method};
+use logmill_model::{DeploymentName, Record, Secret, SecretHeader, Timestamp, WebhookSettings};
+use logmill_state::secrets_key::{Secrets, SecretsKeyError};
 use ring::hmac;
 use serde::de::IgnoredAny;
 
 use super::gate::Gate;
 use super::{HttpRequest, Outbox, SetupError, cloud_events, signature};
 use crate::egress::url;
+use crate::egress::webhook_headers::{ID, SIGNATURE, TIMESTAMP, parse_name, parse_value};
 use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
 use crate::spans::trace_headers;
-
-const ID: HeaderName = HeaderName::from_static("webhook-id");
-const TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
-const SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
 
 /// A running webhook.
 pub(crate) struct Webhook {
@@ -23,12 +21,30 @@ pub(crate) struct Webhook {
     /// Signing keys, each with its expiry time.
     keys: Vec<(hmac::Key, Option<Timestamp>)>,
     allow_private: bool,
+    /// The configured headers. Secret values are marked as sensitive.
+    headers: HeaderMap,
     pub(super) gate: Gate,
 }
 
 /// The encryption context of a webhook's secrets.
 pub(crate) fn purpose(name: &DeploymentName) -> String {
     format!("outgoing-webhook/{name}")
+}
+
+/// The encryption context of a secret header, which therefore cannot be sent to another host.
+pub(crate) fn header_purpose(name: &DeploymentName, url: &::url::Url, header: &str) -> String {
+    format!("{} {} {header}", purpose(name), url.origin().ascii_serialization())
+}
+
+/// Decrypts the value of a secret header.
+pub(crate) fn unseal_header(
+    secrets: &Secrets,
+    name: &DeploymentName,
+    url: &::url::Url,
+    header: &SecretHeader,
+) -> Result<Secret, SecretsKeyError> {
+    let value = header.value.as_ref().ok_or(SecretsKeyError::Damaged)?;
+    secrets.unseal(&header_purpose(name, url, &header.name), value)
 }
 
 impl Webhook {
@@ -41,14 +57,38 @@ impl Webhook {
     ) -> Result<Self, SetupError> {
         let WebhookSettings { url, keys, allow_private, .. } = settings;
         let url = url::parse(url)?;
+        let unreadable = |why| SetupError::Decrypt(name.clone(), why);
         let keys = keys.iter().map(|key| {
-            let secret = outbox.secrets.key()?.open(&purpose(name), &key.secret)?;
+            let secret = outbox.secrets.unseal(&purpose(name), &key.secret).map_err(unreadable)?;
             let bad = || SetupError::BadSecret(name.clone());
             Ok((signature::key_of(&secret).ok_or_else(bad)?, key.until))
         });
         let keys = keys.collect::<Result<_, SetupError>>()?;
+        let mut headers = HeaderMap::new();
+        for (header, value) in &settings.headers {
+            let header = parse_name(header)?;
+            let value = parse_value(&header, value.as_bytes())?;
+            headers.insert(header, value);
+        }
+        for sealed in &settings.secret_headers {
+            let secret = unseal_header(&outbox.secrets, name, &url, sealed).map_err(unreadable)?;
+            let header = parse_name(&sealed.name)?;
+            let mut value = parse_value(&header, secret.expose())?;
+            value.set_sensitive(true);
+            headers.insert(header, value);
+        }
         let gate = outbox.hosts.gate(&url::host_of(&url));
-        Ok(Self { url, keys, allow_private: *allow_private, gate })
+        Ok(Self { url, keys, allow_private: *allow_private, headers, gate })
+    }
+
+    /// The secrets that no response may reveal: each secret value, with and without its first word,
+    /// such as `Bearer`.
+    pub(super) fn secrets(&self) -> impl Iterator<Item = &[u8]> {
+        let values = self.headers.values().filter(|value| value.is_sensitive());
+        values.map(HeaderValue::as_bytes).flat_map(|value| {
+            let credentials = value.splitn(2, |byte| *byte == b' ').nth(1);
+            std::iter::once(value).chain(credentials)
+        })
     }
 
     pub(super) fn request(&self, id: &str, record: &Record, now: Timestamp) -> HttpRequest {
@@ -62,6 +102,8 @@ impl Webhook {
             let name = HeaderName::try_from(header.name).expect("it is a constant");
             headers.insert(name, HeaderValue::from_bytes(&header.value).expect("it is plain text"));
         }
+        // Replaces the headers with the same names.
+        headers.extend(self.headers.clone());
         let valid = self.keys.iter().filter(|(_, until)| until.is_none_or(|until| now < until));
         let signature = signature::sign(valid.map(|(key, _)| key), id, seconds, &body);
         for (name, value) in [(ID, id), (TIMESTAMP, &seconds.to_string()), (SIGNATURE, &signature)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
     DeploymentKind, DeploymentSpec, DesiredState, HttpGrants, ModuleDigest, ModuleLimits,
-    WebhookSettings,
+    SealedSecret, WebhookSettings,
 };
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_wire::SettingChange;
@@ -96,13 +96,18 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     named
 }
 
-/// Each key is shown by a hash of its encrypted form.
+/// Each secret is shown by a hash of its encrypted form.
 fn webhook_by_name(webhook: &WebhookSettings) -> impl Iterator<Item = (String, String)> {
-    let WebhookSettings { url, keys, filter, expression, allow_private } = webhook;
-    let keys = keys.iter().map(|key| {
-        let hash = Sha256::digest(&key.secret.sealed);
-        hex::encode(&hash[..4])
+    let WebhookSettings { url, keys, filter, expression, allow_private, headers, secret_headers } =
+        webhook;
+    let hash = |secret: &SealedSecret| hex::encode(&Sha256::digest(&secret.sealed)[..4]);
+    let keys = keys.iter().map(|key| hash(&key.secret));
+    let plain = headers.iter().map(|(name, value)| (format!("header.{name}"), value.clone()));
+    let secret = secret_headers.iter().map(|header| {
+        let value = header.value.as_ref().map(hash).unwrap_or_default();
+        (format!("secret_header.{}", header.name), value)
     });
+    let headers: Vec<_> = plain.chain(secret).collect();
     let named = [
         ("url", Some(url.clone())),
         ("secret", Some(keys.collect::<Vec<_>>().join(", "))),
@@ -110,7 +115,7 @@ fn webhook_by_name(webhook: &WebhookSettings) -> impl Iterator<Item = (String, S
         ("where", expression.clone()),
         ("allow_private", allow_private.then(|| allow_private.to_string())),
     ];
-    named.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)))
+    named.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).chain(headers)
 }
 
 pub(crate) fn changes(

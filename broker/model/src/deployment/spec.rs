@@ -280,6 +280,9 @@ impl DeploymentSpec {
         let mut spec = self.clone();
         if let DeploymentKind::Webhook { target, .. } = &mut spec.kind {
             target.keys.clear();
+            for header in &mut target.secret_headers {
+                header.value = None;
+            }
         }
         spec
     }

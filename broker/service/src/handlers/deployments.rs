@@ -8,7 +8,7 @@ use logmill_model::{
     BuiltIn, DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, Right,
 };
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
-use logmill_wire::{CreateWebhook, DeployRequest, ops};
+use logmill_wire::{CreateWebhook, DeployRequest, WebhookHeader, ops};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -270,6 +270,7 @@ impl Handler for ops::WebhookCreate {
         parameters([
             json!({"allow_private": allow_private, "filter": filter, "where": expression.is_some()}),
             json!({"on": on, "from": from, "max_attempts": max_attempts, "backoff": backoff, "order": order}),
+            header_parameters(&self.0.headers),
         ])
     }
 
@@ -284,7 +285,21 @@ impl Handler for ops::WebhookRotate {
         Permission::Deployment(&self.name)
     }
 
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().rotate_webhook(cx.principal(), self.name).await
+    fn detail(&self) -> String {
+        parameters([header_parameters(&self.headers)])
     }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deployments().rotate_webhook(cx.principal(), self.name, self.headers).await
+    }
+}
+
+/// Headers are logged without their values, which may be credentials.
+fn header_parameters(headers: &[WebhookHeader]) -> Value {
+    let names = |is_set: bool| {
+        let changed = headers.iter().filter(|header| header.value.is_some() == is_set);
+        let names: Vec<_> = changed.map(|header| header.name.as_str()).collect();
+        (!names.is_empty()).then_some(names)
+    };
+    json!({"headers": names(true), "removed_headers": names(false)})
 }

@@ -239,7 +239,7 @@ fn every_request_round_trips() {
 fn a_request_for_a_webhook_round_trips() {
     let deployment = || name("triage");
     for request in [
-        Request::WebhookRotate(ops::WebhookRotate { name: deployment() }),
+        Request::WebhookRotate(ops::WebhookRotate { name: deployment(), headers: Vec::new() }),
         Request::WebhookCreate(ops::WebhookCreate(Box::new(crate::CreateWebhook {
             name: deployment(),
             on: vec![name("t")],
@@ -251,6 +251,11 @@ fn a_request_for_a_webhook_round_trips() {
             max_attempts: Some(3),
             backoff: Some(logmill_model::Backoff::Fixed(1)),
             order: None,
+            headers: vec![crate::WebhookHeader {
+                name: "x-key".into(),
+                value: Some(logmill_model::Secret::new("k")),
+                is_secret: true,
+            }],
         }))),
     ] {
         round_trip(request);

@@ -31,6 +31,24 @@ pub struct CreateWebhook {
     pub backoff: Option<Backoff>,
     /// Which records are blocked by a record awaiting retry.
     pub order: Option<Order>,
+    /// Headers of each request; at most 32.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<WebhookHeader>,
+}
+
+/// Sets or removes a header of a webhook's requests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WebhookHeader {
+    /// Its name, in any letter case.
+    pub name: String,
+    /// Its value: UTF-8 without control characters, at most 8 KiB. Absent removes the header.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<Secret>,
+    /// Whether the value is stored encrypted and never returned, which needs the right `admin` on all
+    /// topics. The values of `authorization` and `cookie` always are.
+    #[serde(default, rename = "secret", skip_serializing_if = "std::ops::Not::not")]
+    pub is_secret: bool,
 }
 
 /// A webhook with its new secret, which is returned only once.

@@ -4,7 +4,7 @@ use logmill_model::{DeploymentName, LimitsChange, ModuleLimits};
 use logmill_wire::{
     CreateWebhook, DeployRequest, Deployed, DeploymentDescription, ModuleLogLine, MovedLane,
     QueuePoll, QueueReply, ResetRequest, SettingChange, SkippedLane, StateEntry, StateQuery,
-    VersionDescription, WebhookSecret, ops,
+    VersionDescription, WebhookHeader, WebhookSecret, ops,
 };
 
 use crate::clock::as_ms;
@@ -173,6 +173,19 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment, or deployment refused if it is not a webhook.
     pub async fn rotate_webhook(&self, name: DeploymentName) -> Result<WebhookSecret, Error> {
-        self.call(ops::WebhookRotate { name }).await
+        self.rotate_webhook_with_headers(name, Vec::new()).await
+    }
+
+    /// Like [`rotate_webhook`](Self::rotate_webhook), and sets or removes these headers. If the broker
+    /// has lost its secrets key, they must include each secret header.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: as for `rotate_webhook`, or deployment refused if a header is invalid.
+    pub async fn rotate_webhook_with_headers(
+        &self,
+        name: DeploymentName,
+        headers: Vec<WebhookHeader>,
+    ) -> Result<WebhookSecret, Error> {
+        self.call(ops::WebhookRotate { name, headers }).await
     }
 }

@@ -90,7 +90,14 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         DeploymentKind::Binding { conditions, .. } => {
             all.push(("copies", binding::format(conditions)))
         }
-        DeploymentKind::Webhook { target, .. } => all.push(("url", target.url.clone())),
+        DeploymentKind::Webhook { target, .. } => {
+            all.push(("url", target.url.clone()));
+            let plain = target.headers.iter().map(|(name, value)| format!("{name}={value}"));
+            let secret =
+                target.secret_headers.iter().map(|header| format!("{}=(secret)", header.name));
+            let headers: Vec<_> = plain.chain(secret).collect();
+            all.extend((!headers.is_empty()).then(|| ("headers", joined(&headers))));
+        }
         DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
     }
     let selection = settings.selection();
