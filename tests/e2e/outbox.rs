@@ -361,7 +361,9 @@ async fn a_webhook_forwards_cloud_events_attributes_and_the_trace_context() {
         ("traceparent", TRACE_PARENT),
         ("tracestate", "a=1,b=2"),
     ];
-    assert_eq!(http(&broker, "POST /topics/in/records", &headers, b"<a/>").await.status, 200);
+    let bearer = format!("Bearer {}", broker.token());
+    let posted = [&[("authorization", bearer.as_str())][..], &headers[..]].concat();
+    assert_eq!(http(&broker, "POST /topics/in/records", &posted, b"<a/>").await.status, 200);
     let received = receiver.received(1).await;
     for (name, value) in headers {
         assert_eq!(received[0].headers[name], value, "{name}");
@@ -459,12 +461,12 @@ async fn only_an_admin_gives_a_host_a_secret_header() {
     let header = secret_header(&broker, "hunter2");
     let deployer = broker.with_token("deployer", "--allow deploy").await;
     let create = format!("webhook create w --on in --url https://example.com/ {header}");
-    deployer.run(&create).await.rejected(1, "grant a host secrets");
+    deployer.run(&create).await.rejected(1, "lacks the admin right");
     broker.run(&create).await.ok();
     deployer.run("webhook rotate w --header x-tenant=eu").await.ok();
-    deployer.run(&format!("webhook rotate w {header}")).await.rejected(1, "grant a host secrets");
+    deployer.run(&format!("webhook rotate w {header}")).await.rejected(1, "lacks the admin right");
     deployer.run("webhook rotate w --remove-header x-key").await.ok();
-    deployer.run("module rollback w --yes").await.rejected(1, "grant a host secrets");
+    deployer.run("module rollback w --yes").await.rejected(1, "lacks the admin right");
 }
 
 #[tokio::test]
