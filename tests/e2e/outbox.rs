@@ -488,3 +488,17 @@ async fn one_rotation_restores_the_secret_headers_after_the_secrets_key_is_lost(
     assert_eq!(received[0].headers["x-key"], "new");
     assert_eq!(received[0].headers["x-tenant"], "eu");
 }
+
+#[tokio::test]
+async fn a_webhook_sends_through_the_egress_proxy() {
+    // It accepts the tunnel, and then responds as the target.
+    let proxy = Receiver::start(|_, _| Reply::status(200)).await;
+    let flags = vec!["--egress-proxy".to_owned(), proxy.url("")];
+    let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
+    broker.run("webhook create w --on in --url http://1.1.1.1:8080/hook").await.ok();
+    broker.produce("in", &["a"]).await;
+    broker.described("w", |status| status.counts.done == 1).await;
+    let received = proxy.received(2).await;
+    assert_eq!(received[0].target, "CONNECT 1.1.1.1:8080");
+    assert_eq!((received[1].target.as_str(), received[1].body.as_str()), ("POST /hook", "a"));
+}

@@ -19,6 +19,7 @@ use logmill_kafka::split_host;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
+use crate::http_client::Proxy;
 use crate::{Error, limits};
 use environment::Environment;
 
@@ -56,6 +57,9 @@ pub struct Config {
     /// The OTLP/HTTP endpoint of a trace collector, such as `http://127.0.0.1:4318`. If unset,
     /// tracing is disabled.
     pub otlp: Option<String>,
+    /// The HTTP proxy for the requests of webhooks and modules: `http[s]://[USER:PASSWORD@]HOST[:PORT]`.
+    /// It must allow `CONNECT` to IP addresses. If unset, requests are sent directly.
+    pub egress_proxy: Option<String>,
     /// The object store for a cluster's log: `s3://BUCKET/PREFIX`, the same with `gs` or `az`, or
     /// `file:///DIRECTORY`. If unset, the log is in the data directory.
     pub store: Option<String>,
@@ -142,6 +146,7 @@ impl Config {
             kafka_advertise: None,
             advertise: None,
             otlp: None,
+            egress_proxy: None,
             store: None,
             restore_from: None,
             create_topics: true,
@@ -164,6 +169,11 @@ impl Config {
     /// The operator's certificate chain and its key. None: the server creates a certificate.
     pub(crate) fn certificate(&self) -> Option<(&Path, &Path)> {
         self.tls_cert.as_deref().zip(self.tls_key.as_deref())
+    }
+
+    /// The parsed `egress_proxy`.
+    pub(crate) fn proxy(&self) -> Result<Option<Proxy>, Error> {
+        self.egress_proxy.as_deref().map(Proxy::parse).transpose()
     }
 
     fn check_otlp(&self) -> Result<(), Error> {
@@ -274,6 +284,7 @@ impl Settings {
             return Err(Error::Config(text.to_owned()));
         }
         config.check_otlp()?;
+        config.proxy()?;
         if config.store.is_some()
             && config.advertise.is_none()
             && config.listen.ip().is_unspecified()

@@ -4,9 +4,10 @@
 //! address, since a name can resolve to any address, and to a different one each time.
 
 mod address;
+mod proxy;
 
-use std::error::Error as _;
-use std::net::Ipv4Addr;
+use std::error::Error;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,23 +15,47 @@ use logmill_engine::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse}
 use logmill_model::Secret;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::Policy;
-use reqwest::{Client, ClientBuilder};
+use reqwest::{Client, ClientBuilder, Request, Response};
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits::{CONNECT_TIME_MAX, IDLE_CONNECTION_TIME, IDLE_CONNECTIONS_MAX};
 use crate::private_file;
+pub(crate) use proxy::Proxy;
+use proxy::ProxyClient;
+
+/// The default `user-agent`.
+const AGENT: &str = concat!("logmill/", env!("CARGO_PKG_VERSION"));
 
 /// Two connection pools, so a request never reuses a connection that it is not allowed to open.
 pub(crate) struct Requests {
-    public: Client,
-    private: Client,
+    public: Pool,
+    private: Pool,
+}
+
+enum Pool {
+    Direct(Client),
+    Proxied(Box<ProxyClient>),
+}
+
+impl Pool {
+    async fn execute(&self, request: Request) -> Result<Response, HttpError> {
+        match self {
+            Self::Direct(client) => client.execute(request).await.map_err(to_http_error),
+            Self::Proxied(client) => client.execute(request).await,
+        }
+    }
 }
 
 impl Requests {
-    pub(crate) fn new() -> Self {
+    /// With a `proxy`, no request is sent directly.
+    pub(crate) fn new(proxy: Option<&Proxy>) -> Self {
         // Fails if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        Self { public: client(false), private: client(true) }
+        let pool = |allow_private| match proxy {
+            Some(proxy) => Pool::Proxied(Box::new(ProxyClient::new(proxy, allow_private))),
+            None => Pool::Direct(client(allow_private)),
+        };
+        Self { public: pool(false), private: pool(true) }
     }
 
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
@@ -39,11 +64,13 @@ impl Requests {
         if !allow_private && let Some(address) = address::from_url(&url) {
             address::check(address).map_err(|error| HttpError::Failed(error.to_string()))?;
         }
-        let client = if allow_private { &self.private } else { &self.public };
+        let pool = if allow_private { &self.private } else { &self.public };
         let deadline = Instant::now() + time_max;
-        let sent = client.request(method, url).headers(headers).body(body).send();
-        let sent = timeout_at(deadline, sent).await.map_err(|_| HttpError::TimedOut)?;
-        let mut upstream = sent.map_err(to_http_error)?;
+        let mut outgoing = Request::new(method, url);
+        *outgoing.headers_mut() = headers;
+        *outgoing.body_mut() = Some(body.into());
+        let sent = timeout_at(deadline, pool.execute(outgoing)).await;
+        let mut upstream = sent.map_err(|_| HttpError::TimedOut)??;
         let mut response = HttpResponse {
             status: upstream.status().as_u16(),
             headers: std::mem::take(upstream.headers_mut()),
@@ -105,7 +132,7 @@ impl HttpClient for Requests {
 fn client(allow_private: bool) -> Client {
     let builder = || -> ClientBuilder {
         Client::builder()
-            .user_agent(concat!("logmill/", env!("CARGO_PKG_VERSION")))
+            .user_agent(AGENT)
             .redirect(Policy::none())
             .no_proxy()
             .http1_only()
@@ -116,10 +143,14 @@ fn client(allow_private: bool) -> Client {
             .dns_resolver(Arc::new(Resolver { allow_private }))
     };
     builder().build().unwrap_or_else(|error| {
-        tracing::warn!(%error, "no root certificates found, so HTTPS requests will fail; install ca-certificates and restart the broker");
+        warn_no_certificates(&error);
         let client = builder().tls_certs_only([]).build();
         client.expect("building a client without certificates cannot fail")
     })
+}
+
+fn warn_no_certificates(error: &dyn Error) {
+    tracing::warn!(%error, "no root certificates found, so HTTPS requests will fail; install ca-certificates and restart the broker");
 }
 
 /// Converts a request error, omitting the URL, which may be a secret.
@@ -127,8 +158,15 @@ fn to_http_error(error: reqwest::Error) -> HttpError {
     if error.is_timeout() {
         return HttpError::TimedOut;
     }
-    let error = error.without_url();
-    let mut text = "no response".to_owned();
+    no_response(&error.without_url())
+}
+
+fn no_response(error: &dyn Error) -> HttpError {
+    HttpError::Failed(with_causes("no response".to_owned(), error))
+}
+
+/// Appends the causes of an error to `text`.
+fn with_causes(mut text: String, error: &dyn Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {
         let message = error.to_string();
@@ -137,7 +175,7 @@ fn to_http_error(error: reqwest::Error) -> HttpError {
         }
         cause = error.source();
     }
-    HttpError::Failed(text)
+    text
 }
 
 /// Resolves names and filters out addresses that a request may not reach.
@@ -149,20 +187,26 @@ impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let allow_private = self.allow_private;
         Box::pin(async move {
-            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let mut allowed = Vec::new();
-            let mut denied = None;
-            for address in found {
-                match address::check(address.ip()) {
-                    Err(reason) if !allow_private => denied = Some(reason),
-                    _ => allowed.push(address),
-                }
-            }
-            match denied.filter(|_| allowed.is_empty()) {
-                Some(reason) => Err(reason.into()),
-                None => Ok(Box::new(allowed.into_iter()) as Addrs),
-            }
+            let allowed = resolve(name.as_str(), allow_private).await?;
+            Ok(Box::new(allowed.into_iter()) as Addrs)
         })
+    }
+}
+
+/// The addresses of a host that a request may reach, with port 0.
+async fn resolve(host: &str, allow_private: bool) -> Result<Vec<SocketAddr>, BoxError> {
+    let found = tokio::net::lookup_host((host, 0)).await?;
+    let mut allowed = Vec::new();
+    let mut denied = None;
+    for address in found {
+        match address::check(address.ip()) {
+            Err(reason) if !allow_private => denied = Some(reason),
+            _ => allowed.push(address),
+        }
+    }
+    match denied.filter(|_| allowed.is_empty()) {
+        Some(reason) => Err(reason.into()),
+        None => Ok(allowed),
     }
 }
 

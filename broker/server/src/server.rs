@@ -22,7 +22,7 @@ use tracing::{error, info, warn};
 
 use crate::connection_file::{ConnectionFile, reachable};
 use crate::credentials::{Credentials, Reloader};
-use crate::http_client::Requests;
+use crate::http_client::{Proxy, Requests};
 use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
 use crate::traces::SpanExporter;
@@ -143,12 +143,14 @@ struct Bound {
     http_server: HttpServer,
     secrets: SecretsKeyFile,
     session_key: Arc<SecretsKey>,
+    proxy: Option<Proxy>,
     phase: watch::Sender<Phase>,
 }
 
 impl Bound {
     async fn new(settings: &Settings) -> Result<Self, Error> {
         preflight::check(settings)?;
+        let proxy = settings.proxy()?;
         let secrets = SecretsKeyFile::read(settings)?;
         // Without a secrets key, sessions last only until the process exits.
         let session_key = secrets.key.clone().map_or_else(SecretsKeyFile::random, Ok)?;
@@ -162,13 +164,13 @@ impl Bound {
         let http_server = HttpServer::open(settings.http, watched)
             .await
             .map_err(|cause| Error::Listen { address: settings.http, cause })?;
-        Ok(Self { socket, kafka, http_server, secrets, session_key, phase })
+        Ok(Self { socket, kafka, http_server, secrets, session_key, proxy, phase })
     }
 
     /// Applies the server's settings to the engine options.
     fn options(&self, settings: &Settings, options: Options) -> Options {
         let secrets_key = self.secrets.key.clone();
-        let http_client = Some(Arc::new(Requests::new()) as Arc<dyn HttpClient>);
+        let http_client = Some(Arc::new(Requests::new(self.proxy.as_ref())) as Arc<dyn HttpClient>);
         let create_topics = settings.create_topics;
         let tracer =
             settings.otlp.as_deref().map(|url| Arc::new(SpanExporter::new(url)) as Arc<dyn Tracer>);
@@ -182,7 +184,7 @@ impl Bound {
         id: ClusterId,
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<Server, Error> {
-        let Self { socket, kafka, http_server, secrets, session_key, phase } = self;
+        let Self { socket, kafka, http_server, secrets, session_key, phase, .. } = self;
         let http = http_server.address;
         let kafka_address = kafka.as_ref().map(|(_, address)| *address);
         let listening = secrets.store().and_then(|()| {

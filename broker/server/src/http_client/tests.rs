@@ -1,9 +1,8 @@
 //! Tests with endpoints that are slow, never finish or disconnect early.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::*;
@@ -27,6 +26,14 @@ async fn receiver(response: &'static [u8], closes: bool) -> SocketAddr {
 }
 
 async fn send(url: String, allow_private: bool) -> Result<HttpResponse, HttpError> {
+    send_with(&Requests::new(None), url, allow_private).await
+}
+
+async fn send_with(
+    client: &Requests,
+    url: String,
+    allow_private: bool,
+) -> Result<HttpResponse, HttpError> {
     let request = HttpRequest {
         method: reqwest::Method::POST,
         url: url.parse().unwrap(),
@@ -36,7 +43,7 @@ async fn send(url: String, allow_private: bool) -> Result<HttpResponse, HttpErro
         time_max: Duration::from_millis(500),
         response_bytes_max: 10,
     };
-    Requests::new().send(request).await
+    client.send(request).await
 }
 
 #[tokio::test]
@@ -73,4 +80,81 @@ async fn responses_are_limited_in_time_and_size() {
     }
     let reset = receiver(b"", true).await;
     assert!(matches!(send(format!("http://{reset}/"), true).await, Err(HttpError::Failed(_))));
+}
+
+async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> String {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        assert!(head.len() < 4096);
+        head.push(stream.read_u8().await.unwrap());
+    }
+    String::from_utf8(head).unwrap()
+}
+
+async fn listen_as_proxy() -> (TcpListener, Proxy) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://user:p%40ss@{}", listener.local_addr().unwrap());
+    (listener, Proxy::parse(&url).unwrap())
+}
+
+#[tokio::test]
+async fn a_private_proxy_is_asked_only_for_allowed_addresses() {
+    let (listener, proxy) = listen_as_proxy().await;
+    let client = Requests::new(Some(&proxy));
+    for host in ["localhost", "169.254.169.254", "[::1]"] {
+        let denied = send_with(&client, format!("http://{host}/"), false).await.unwrap_err();
+        assert!(format!("{denied:?}").contains("is not a public address"), "{host}: {denied:?}");
+    }
+    let serving = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let head = read_head(&mut stream).await;
+        stream.write_all(b"HTTP/1.1 403 Forbidden\r\n\r\n").await.unwrap();
+        head
+    });
+    let failed = send_with(&client, "http://1.1.1.1/".to_owned(), false).await.unwrap_err();
+    let failed = format!("{failed:?}");
+    assert!(failed.contains("the egress proxy did not connect to 1.1.1.1:80"), "{failed}");
+    let head = serving.await.unwrap();
+    assert!(head.starts_with("CONNECT 1.1.1.1:80 "), "{head}");
+    assert!(head.contains("Basic dXNlcjpwQHNz"), "{head}");
+}
+
+#[tokio::test]
+async fn a_proxy_gets_an_address_and_tls_verifies_the_name() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let certificate = identity.cert.der().clone();
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(certificate.clone()).unwrap();
+    let trust = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let server = rustls::ServerConfig::builder().with_no_client_auth();
+    let server = server.with_single_cert(vec![certificate], key.into()).unwrap();
+    let (listener, proxy) = listen_as_proxy().await;
+    let serving = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let tunnel = read_head(&mut stream).await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(server));
+        let mut stream = acceptor.accept(stream).await.unwrap();
+        let request = read_head(&mut stream).await;
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        stream.flush().await.unwrap();
+        (tunnel, request, stream)
+    });
+    let client = ProxyClient::with_tls(&proxy, true, &Arc::new(trust));
+    let request = Request::new(reqwest::Method::GET, "https://localhost/hook".parse().unwrap());
+    assert_eq!(client.execute(request).await.unwrap().status().as_u16(), 204);
+    let (tunnel, request, _stream) = serving.await.unwrap();
+    assert!(tunnel.contains(":443 HTTP/1.1") && !tunnel.contains("localhost"), "{tunnel}");
+    assert!(request.starts_with("GET /hook ") && request.contains("host: localhost"), "{request}");
+    assert!(!request.contains("Basic"), "{request}");
+}
+
+#[test]
+fn an_invalid_proxy_is_rejected_without_quoting_its_password() {
+    for url in ["", "proxy:3128", "socks5://u:hunter2@proxy", "http://u:hunter2@proxy/path"] {
+        let error = Proxy::parse(url).err().unwrap().to_string();
+        assert!(error.contains("egress_proxy") && !error.contains("hunter2"), "{url}: {error}");
+    }
 }

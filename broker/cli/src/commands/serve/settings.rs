@@ -53,6 +53,9 @@ pub(super) struct Flags {
     /// OpenTelemetry collector for module traces, e.g. http://127.0.0.1:4318
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
+    /// HTTP proxy for the requests of webhooks and modules, e.g. http://proxy.example:3128
+    #[arg(long, value_name = "URL")]
+    egress_proxy: Option<String>,
     /// Object store for the log, shared by all brokers of a cluster: s3://BUCKET/PREFIX, also gs://, az:// and
     /// file:///DIRECTORY
     #[arg(long, value_name = "URL")]
