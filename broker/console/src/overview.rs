@@ -162,7 +162,10 @@ fn dedup_problems(mut problems: Vec<Problem>) -> Vec<Problem> {
 fn class(kind: &ProblemKind) -> &'static str {
     match kind {
         ProblemKind::Waiting => "off",
-        ProblemKind::DeadLetters | ProblemKind::NoWorker | ProblemKind::Retention => "warn",
+        ProblemKind::Bypassed
+        | ProblemKind::DeadLetters
+        | ProblemKind::NoWorker
+        | ProblemKind::Retention => "warn",
         _ => "bad",
     }
 }

@@ -114,6 +114,7 @@ impl Engine {
         let (pause, pauses) = mpsc::channel(ALARMS_MAX);
         let lanes = LaneServices::new(&options, in_flight, pause);
         let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
+        let trace_rules = Arc::clone(&supervisor.rules);
         let (topics, deployments) = topics_and_deployments(&supervisor, &options);
         let engine = Self(Arc::new(Inner {
             queues: Queues { db: Arc::clone(&db), supervisor: Arc::clone(&supervisor) },
@@ -124,7 +125,7 @@ impl Engine {
                 secrets: topics.secrets.clone(),
                 allows_anonymous: false.into(),
             },
-            traces: Traces { db: Arc::clone(&db) },
+            traces: Traces { db: Arc::clone(&db), rules: trace_rules },
             audit: AuditLog { db: Arc::clone(&db) },
             snapshot_task: SnapshotTask::new(Arc::clone(&db), objects, recovered.cluster),
             cleaner: maintenance.watch(),

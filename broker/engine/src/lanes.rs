@@ -268,7 +268,11 @@ impl Lane {
             disk_level: self.driver.db.space_level(),
             is_delay_full: self.driver.db.views.schedules().is_full(),
             expiry,
-            budget: RunBudget::new(self.records_max, self.context.workers.pool.clone()),
+            budget: RunBudget::new(
+                self.records_max,
+                self.driver.commits.fan_out(),
+                self.context.workers.pool.clone(),
+            ),
             written: Vec::new(),
             hash: OutputsHash::default(),
             result: RunResult::default(),

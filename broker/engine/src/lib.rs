@@ -24,6 +24,7 @@ mod precompile;
 mod principal;
 mod queues;
 mod replay;
+mod rules;
 mod schedules;
 mod settings;
 mod spans;

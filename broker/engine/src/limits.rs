@@ -118,7 +118,7 @@ pub(crate) const EXPIRE_EVERY: Duration = Duration::from_secs(60);
 pub(crate) const STATE_PAGE_MAX: u32 = 1000;
 pub(crate) const STATE_PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes of outputs of all routers for one batch.
+/// Bytes of outputs of all routers and copies of all bindings for one batch.
 pub(crate) const ROUTE_BYTES_MAX: usize = 4 << 20;
 /// Time that all routers together may take for one batch.
 pub(crate) const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);

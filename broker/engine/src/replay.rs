@@ -42,6 +42,7 @@ use crate::lanes::spec::LaneSpec;
 use crate::limits::REPLAYS_KEPT;
 use crate::modules::Modules;
 use crate::modules::handler::Guest;
+use crate::rules::Rules;
 use crate::supervisor::Supervisor;
 use partition::End;
 use store::{FindClaim, Source};
@@ -69,6 +70,7 @@ struct Job {
     id: ReplayId,
     record: Arc<ReplayRecord>,
     db: Arc<Database>,
+    rules: Arc<Rules>,
     runtime: Handle,
     modules: BTreeMap<u32, Module>,
     store: Arc<DeploymentStore>,
@@ -107,6 +109,7 @@ impl Replays {
         let stop = CancelFlag::default();
         let db = Arc::clone(&self.db);
         let modules = Arc::clone(&self.supervisor.modules);
+        let rules = Arc::clone(&self.supervisor.rules);
         let canceled = stop.clone();
         let task = tokio::spawn(async move {
             let result = match compile(&modules, &record).await {
@@ -116,6 +119,7 @@ impl Replays {
                         id,
                         record,
                         db: Arc::clone(&db),
+                        rules,
                         runtime: Handle::current(),
                         modules,
                         store,

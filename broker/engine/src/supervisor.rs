@@ -30,6 +30,8 @@ use crate::modules::handler::Guest;
 use crate::modules::in_flight::InFlightFile;
 use crate::modules::workers::Workers;
 use crate::outbox::Outbox;
+use crate::rules::Rules;
+use crate::rules::table::RoutingTable;
 use crate::spans::Tracer;
 use crate::supervisor::control::Control;
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
@@ -41,6 +43,7 @@ pub(crate) struct Supervisor {
     pub(crate) db: Arc<Database>,
     pub(crate) modules: Arc<Modules>,
     pub(crate) workers: Arc<Workers>,
+    pub(crate) rules: Arc<Rules>,
     /// Set at shutdown. Also cancels the `init` of modules that are being deployed.
     pub(crate) stopping: CancelFlag,
     lane_services: LaneServices,
@@ -93,7 +96,19 @@ impl Supervisor {
             let inits = Semaphore::new(INITS_MAX);
             let this = Weak::clone(this);
             let stopping = CancelFlag::default();
-            Self { db, modules, workers, stopping, lane_services, by_name, control, inits, this }
+            let rules = Rules::new(&db, workers.front_pool.clone());
+            Self {
+                db,
+                modules,
+                workers,
+                rules,
+                stopping,
+                lane_services,
+                by_name,
+                control,
+                inits,
+                this,
+            }
         })
     }
 
@@ -181,7 +196,7 @@ impl Supervisor {
         let launcher = Launcher::new(self, &deployment, &record, &version);
         let Some(digest) = version.digest else {
             deployment.expression_failures.reset();
-            deployment.set_module_status(bindings::without_module(&deployment, &version.settings));
+            deployment.set_module_status(bindings::without_module(&version.settings));
             if self.db.quarantine.everything().is_none()
                 && let Err(error) = launcher.start_built_in()
             {
@@ -270,19 +285,12 @@ impl Supervisor {
     /// The routers of a topic, in name order.
     pub(crate) fn routers_of(
         &self,
-        catalog: &Catalog,
+        table: &RoutingTable,
         topic: &TopicName,
     ) -> Result<Vec<Router>, Error> {
         let mut routers = Vec::new();
-        for (name, record) in catalog.deployments() {
-            if record.world != World::Router {
-                continue;
-            }
-            let Some(version) = catalog.active_version(name) else { continue };
-            if !version.settings.on.contains(topic) {
-                continue;
-            }
-            let active = self.ready(catalog, name, topic).map_err(|state| {
+        for name in table.routers_of(topic) {
+            let active = self.ready(&table.catalog, name, topic).map_err(|state| {
                 Error::RouterNotReady { deployment: name.clone(), state: state.to_string() }
             })?;
             routers.push(Router { deployment: name.clone(), active });

@@ -4,6 +4,8 @@
 //! made, and none is older than its record, so the search starts at the record's time. The same commit has
 //! appended the outputs of a decision, so its number identifies their batches.
 
+mod copies;
+
 use std::sync::Arc;
 
 use logmill_log::StoredBatch;
@@ -12,7 +14,7 @@ use logmill_model::{
     TopicName,
 };
 use logmill_state::database::Database;
-use logmill_state::internal::{AttemptOutcome, DecisionsRecord};
+use logmill_state::internal::{AttemptOutcome, DecisionsRecord, StoredOutput};
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
     DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource,
@@ -20,10 +22,12 @@ use logmill_wire::{
 
 use crate::Error;
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
+use crate::rules::Rules;
 
 /// Finds the lineage of records and the decisions of deployments.
 pub struct Traces {
     pub(crate) db: Arc<Database>,
+    pub(crate) rules: Arc<Rules>,
 }
 
 impl Traces {
@@ -54,7 +58,8 @@ impl Traces {
             waiting.extend(db.views.cursor(lane).and_then(|cursor| cursor.waiting(name, offset)));
         }
         let search = Search { db, catalog: &catalog, source, offset };
-        let (attempts, is_whole) = search.run(&consumers).await?;
+        let (mut attempts, mut is_whole) = search.run(&consumers).await?;
+        is_whole &= self.add_dropped_copies(topic, source, offset, &mut attempts).await?;
         let sources = self.sources(source, offset).await?;
         Ok(Trace { sources, attempts, waiting, is_whole })
     }
@@ -222,8 +227,7 @@ impl Search<'_> {
                     }
                     for found in entry.outcomes_at(self.offset) {
                         let deployment = deployment.clone();
-                        attempts
-                            .push(self.attempt(deployment, entry.version, stored, found).await?);
+                        attempts.push(self.attempt(deployment, &entry, stored, found).await?);
                     }
                 }
             }
@@ -237,19 +241,25 @@ impl Search<'_> {
     async fn attempt(
         &self,
         deployment: DeploymentName,
-        version: u32,
+        decisions: &DecisionsRecord,
         stored: &StoredBatch,
         found: AttemptOutcome,
     ) -> Result<TracedAttempt, Error> {
         let csn = stored.envelope.csn;
         let ts = stored.envelope.append_ts;
+        let version = decisions.version;
         let mut outputs = Vec::new();
         for (partition, position) in found.outputs {
             let topic = self.catalog.topic_name(partition.topic).cloned();
             let http = partition.topic == TopicId::REQUESTS;
-            let offset = match http || topic.is_some() {
-                true => find_in_commit(self.db, partition, csn, ts, position).await?,
-                false => None,
+            let place = decisions.stored(partition, position);
+            let duplicate = matches!(place, StoredOutput::DuplicateOf(..));
+            let (partition, offset) = match place {
+                StoredOutput::DuplicateOf(partition, offset) => (partition, Some(offset)),
+                StoredOutput::At(position) if http || topic.is_some() => {
+                    (partition, find_in_commit(self.db, partition, csn, ts, position).await?)
+                }
+                StoredOutput::At(_) => (partition, None),
             };
             let record = match offset.filter(|_| http) {
                 Some(offset) => self.db.record_at(partition, offset).await?,
@@ -263,6 +273,7 @@ impl Search<'_> {
             outputs.push(TracedOutput {
                 delayed,
                 http,
+                duplicate,
                 request,
                 topic,
                 partition: partition.index,

@@ -75,6 +75,9 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
+    /// The control header that marks a dead letter, or a copy of one. No client or module can set it.
+    pub const MARKER: &'static str = REASON;
+
     /// Creates the provenance of a record after one failed attempt.
     pub fn new(
         reason: FailureReason,

@@ -1,20 +1,22 @@
 //! Record expiration, by the TTL of the topic or of the record.
 
 use crate::duration::parse_duration;
-use crate::{Record, Timestamp};
+use crate::{DeadLetter, Record, Timestamp};
 
 /// The header with a record's own TTL: milliseconds, or a duration such as `30s`. Clients cannot
 /// produce an invalid value, and a stored one has no effect.
 pub const TTL_HEADER: &str = "ttl";
 
 /// When a record expires; None if it never does. `ttl_ms` is the topic's TTL, and the shorter TTL
-/// applies. Expired records are not delivered to consumers.
+/// applies. Expired records are not delivered to consumers. The TTL header of a dead letter was that of
+/// the failed record, and has no effect.
 pub fn expiry(ttl_ms: Option<u64>, append_ts: Timestamp, record: &Record) -> Option<Timestamp> {
     // Most records have neither.
     if ttl_ms.is_none() && record.headers.is_empty() {
         return None;
     }
     let own = record.control(TTL_HEADER).and_then(|value| parse(value));
+    let own = own.filter(|_| record.control(DeadLetter::MARKER).is_none());
     let ms = ttl_ms.into_iter().chain(own).min()?;
     Some(append_ts.plus_ms(ms))
 }

@@ -78,7 +78,9 @@ pub use outgoing_webhook::{SecretHeader, WebhookKey, WebhookSettings};
 pub use partitioner::{murmur2, partition_of_key};
 pub use pointer::Pointer;
 pub use position::StartPosition;
-pub use producer::{BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, SequencedBatch};
+pub use producer::{
+    BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, RecordIndex, SequencedBatch,
+};
 pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use secret::{SealedSecret, Secret};

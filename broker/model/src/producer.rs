@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Csn, Offset, PlainBatch, RecordBatch, Timestamp, serialize_as_array};
+use crate::{Csn, Offset, PlainBatch, Timestamp, serialize_as_array};
 
 /// A registered producer. A later epoch of the same id fences earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -46,29 +46,35 @@ pub struct BatchKeys {
     pub keys: Vec<(u32, u128)>,
 }
 
-/// The source records of a router's outputs, if they may turn out to be duplicates: the outputs of
-/// a duplicate are dropped with it.
+/// A record of a commit that is not sequenced yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RecordIndex {
+    /// The index of its append in the commit.
+    pub append: usize,
+    /// Its index in the batch of that append.
+    pub index: u32,
+}
+
+/// The records that a router's outputs or a binding's copies derive from, if those may turn out to be
+/// duplicates. A record is stored if it has no source here, or if any of its sources is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutputSources {
     /// The records of the batch.
     pub records: PlainBatch,
-    /// For each of them, the append with its source, and the index of the source there.
-    pub sources: Vec<(u32, u32)>,
+    /// Pairs of an index in this batch and a source in an earlier append, ascending by that index.
+    pub sources: Vec<(u32, RecordIndex)>,
 }
 
 impl OutputSources {
-    /// The batch without the outputs of these records; None if none are left. `duplicates` are ascending, each with the
-    /// index of its append.
-    pub fn without(&self, duplicates: &[(usize, DuplicateRecord)]) -> Option<RecordBatch> {
-        let is_duplicate = |(append, index): &(u32, u32)| {
-            let source = (*append as usize, *index);
-            duplicates
-                .binary_search_by_key(&source, |(append, record)| (*append, record.index))
-                .is_ok()
-        };
-        let outputs = (0..).zip(&self.sources);
-        self.records
-            .without(outputs.filter(|(_, source)| is_duplicate(source)).map(|(output, _)| output))
+    /// The ascending indices of the records whose sources are all among `dropped`, which is sorted.
+    pub fn orphans(&self, dropped: &[RecordIndex]) -> Vec<u32> {
+        if dropped.is_empty() {
+            return Vec::new();
+        }
+        let is_dropped = |(_, source): &(u32, RecordIndex)| dropped.binary_search(source).is_ok();
+        let by_record = self.sources.chunk_by(|one, next| one.0 == next.0);
+        let orphans = by_record.filter(|sources| sources.iter().all(is_dropped));
+        orphans.map(|sources| sources[0].0).collect()
     }
 }
 

@@ -53,6 +53,8 @@ const DISK_LEVEL: &str = "logmill_disk_level";
 
 const DROPPED_SPANS: &str = "logmill_dropped_spans_total";
 const DUPLICATE_BATCHES: &str = "logmill_duplicate_batches_total";
+const DUPLICATE_RECORDS: &str = "logmill_duplicate_records_total";
+const SKIPPED_COPIES: &str = "logmill_skipped_copies_total";
 const DELAYED_DELIVERED: &str = "logmill_delayed_delivered_total";
 
 const RUNS: &str = "logmill_deployment_runs";
@@ -94,7 +96,9 @@ fn install() -> Registry {
     }
     describe();
     // Series start at zero, because `rate()` misses the increase up to their first sample.
-    for name in [CONNECTIONS_TOTAL, DROPPED_SPANS, DUPLICATE_BATCHES, DELAYED_DELIVERED] {
+    for name in
+        [CONNECTIONS_TOTAL, DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, DELAYED_DELIVERED]
+    {
         counter!(name).increment(0);
     }
     Registry { handle, batches: Protocol::ALL.map(BatchMetrics::register) }
@@ -120,6 +124,8 @@ fn describe() {
         DUPLICATE_BATCHES,
         "Batches that a producer resent, and that were stored once."
     );
+    describe_counter!(DUPLICATE_RECORDS, "Records that the dedupe window of a topic dropped.");
+    describe_counter!(SKIPPED_COPIES, "Records stored without some of their copies, by reason.");
     describe_counter!(DELAYED_DELIVERED, "Delayed records delivered to their topics.");
     describe_counter!("logmill_expression_failures_total", "Failed expressions, by deployment.");
     describe_lanes();

@@ -3,6 +3,7 @@
 
 use logmill_engine::Error;
 use logmill_model::{DeploymentName, FailureReason, ResourceKind, Right};
+use logmill_wire::{DeploymentDescription, SettleOutcome};
 
 use crate::caller::Context;
 
@@ -20,6 +21,43 @@ impl Context {
         let sees_all = topics.iter().all(|topic| self.principal().sees(topic));
         !self.principal().is_administrator()
             && (topics.is_empty() || !sees_all || !self.is_granted(name))
+    }
+
+    /// Replaces the wait reasons of a deployment that name a binding or topic hidden from the caller.
+    pub(crate) fn redact_waiting(&self, deployment: &mut DeploymentDescription) {
+        let lanes = deployment.lanes.iter_mut().map(|lane| &mut lane.waiting);
+        let requests = deployment.requests.iter_mut().map(|requests| &mut requests.reason);
+        self.redact_routes(&deployment.name, lanes.chain(requests).flatten());
+    }
+
+    /// The same for the reasons why a queue could not settle records.
+    pub(crate) fn redact_outcomes(&self, queue: &DeploymentName, outcomes: &mut [SettleOutcome]) {
+        let reasons = outcomes.iter_mut().filter_map(|outcome| match outcome {
+            SettleOutcome::Failed(why) => Some(why),
+            _ => None,
+        });
+        self.redact_routes(queue, reasons);
+    }
+
+    fn redact_routes<'a>(
+        &self,
+        name: &DeploymentName,
+        reasons: impl Iterator<Item = &'a mut String>,
+    ) {
+        let mut reasons = reasons.peekable();
+        if self.principal().is_administrator() || reasons.peek().is_none() {
+            return;
+        }
+        let downstream = self.engine().deployments().downstream_of(name);
+        for why in reasons {
+            let names_hidden = downstream.iter().any(|(binding, topic)| {
+                (why.contains(binding.as_str()) && self.hides(binding))
+                    || (why.contains(topic.as_str()) && !self.principal().sees(topic))
+            });
+            if names_hidden {
+                "its records are routed to a binding or topic that accepts none now, and that this token cannot access; ask an administrator".clone_into(why);
+            }
+        }
     }
 
     /// The message that replaces that of an error; None if the caller may read the original.

@@ -9,6 +9,7 @@
 //! commits inline, within microseconds, instead of waking a thread.
 
 mod capacity;
+mod duplicates;
 pub mod fingerprints;
 mod handle;
 mod keys;

@@ -64,7 +64,9 @@ pub use cursor::{
     ParkedRecord, RecordPosition,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
-pub use decisions::{AttemptOutcome, DecisionRange, DecisionsRecord};
+pub use decisions::{
+    AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, StoredOutput,
+};
 pub use groups::{CommittedRecord, GroupsRecord};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 pub use replays::{

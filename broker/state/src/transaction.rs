@@ -38,7 +38,7 @@ pub struct Append {
     pub hops: u8,
     /// The idempotency keys of its records, if the topic has a dedupe window.
     pub keys: Option<BatchKeys>,
-    /// The sources of its records, if they are outputs of a router on a topic with a dedupe window.
+    /// The sources of its records, if they are outputs of a router, or copies of possible duplicates.
     pub sources: Option<OutputSources>,
     /// The batch's offset in another shard, if it was copied from there.
     pub copied_from: Option<Offset>,
@@ -219,6 +219,12 @@ pub enum Rejection {
     /// The disk is too full for a commit of this class. Checked before everything else.
     #[error("disk full; free space or delete a topic, and writes resume automatically")]
     DiskFull,
+    /// A binding on the way of a lane's records cannot copy them now. Has the cause.
+    #[error("{0}")]
+    Blocked(String),
+    /// The bindings of a topic reject an output of a module. Has the reason, such as `unrouted`.
+    #[error("the bindings of an output's topic rejected it: {0}")]
+    Unroutable(String),
     /// An append has no records, or has an invalid layout for its internal topic.
     #[error("append to {partition} is not valid: {what}")]
     Invalid {

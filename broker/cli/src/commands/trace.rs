@@ -152,12 +152,15 @@ fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Re
     let outcome = format_outcome(*verdict, *reason);
     let ts = format_time(*ts);
     output.text(format!("{ts}  {record}{deployment} v{version} attempt {attempt}: {outcome}"))?;
-    for TracedOutput { delayed, http, request, topic, partition, offset } in outputs {
+    for TracedOutput { delayed, http, duplicate, request, topic, partition, offset } in outputs {
         let topic = topic.as_ref().map_or("a deleted topic", |topic| topic.as_str());
         output.text(match (request, offset) {
             (Some(request), _) if *http => format!("    made the HTTP request {request}"),
             _ if *http => "    made an HTTP request".to_owned(),
             _ if *delayed => "    delayed a record".to_owned(),
+            (_, Some(offset)) if *duplicate => {
+                format!("    dropped a duplicate of {topic}/{partition}@{offset}")
+            }
             (_, Some(offset)) => format!("    wrote {topic}/{partition}@{offset}"),
             (_, None) => format!("    wrote to {topic}/{partition}; the record was removed"),
         })?;

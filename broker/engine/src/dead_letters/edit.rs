@@ -12,6 +12,7 @@ use super::find::{DeadLetterEntry, Dlq, Lookup};
 use super::purge::NOT_A_DEAD_LETTER;
 use crate::Error;
 use crate::dead_letters::DeadLetters;
+use crate::rules::OnFailure;
 
 impl DeadLetters {
     /// Appends a copy of an open dead letter with another value, and marks the original as purged, in one
@@ -45,6 +46,9 @@ impl DeadLetters {
         let position = dlq.position(offset);
         let mut conflict = Error::ShuttingDown;
         let batch = RecordBatch::from_records([record])?;
+        let mut written = vec![Append { hops: before.hops, ..Append::new(dlq.partition, batch) }];
+        let rules = &self.supervisor.rules;
+        let _copying = rules.apply(&rules.table(), &mut written, OnFailure::Store).await?;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
             let marking = {
                 let marks = self.db.views.dead_letters();
@@ -53,8 +57,7 @@ impl DeadLetters {
                     status => return Err(dlq.not_editable(offset, &not_open_reason(status))),
                 }
             };
-            let new = Append { hops: before.hops, ..Append::new(dlq.partition, batch.clone()) };
-            let appends = [new].into_iter().chain(marking.appends).collect();
+            let appends = written.iter().cloned().chain(marking.appends).collect();
             let preconditions = vec![marking.precondition];
             let commit = Commit { appends, preconditions, ..Commit::default() };
             match self.db.commit(commit).await {

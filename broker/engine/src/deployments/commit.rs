@@ -16,6 +16,7 @@ use crate::Error;
 use crate::deployments::Deployments;
 use crate::deployments::webhooks::check_filter_users;
 use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
+use crate::rules::routers;
 use crate::settings::ResolvedSettings;
 
 impl Deployments {
@@ -61,6 +62,7 @@ impl Deployments {
         let created = self.create_missing(&plan.settings, catalog, &mut change)?;
         let name = &request.name;
         check_filter_users(catalog, name, &plan.settings.on)?;
+        routers::check_deploy(catalog, name, &plan.settings)?;
         let existing = catalog.deployment(name);
         let id =
             existing.map_or_else(|| DeploymentId(change.next_offset(catalog)), |record| record.id);

@@ -13,6 +13,7 @@ use logmill_wire::{
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
+use crate::rules::routers::describe_bypass;
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
 
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
@@ -52,7 +53,9 @@ impl Deployments {
                 (DeploymentStatus::Paused, Some(reason.clone()))
             }
             (DesiredState::Running, ModuleStatus::Compiling) => (DeploymentStatus::Compiling, None),
-            (DesiredState::Running, _) => (DeploymentStatus::Running, None),
+            (DesiredState::Running, _) => {
+                (DeploymentStatus::Running, describe_bypass(catalog, &version.settings))
+            }
         };
         let is_running = state == DeploymentStatus::Running;
         let now = self.db.now();
@@ -121,7 +124,9 @@ impl Deployments {
                 .dlq()
                 .map_or(0, |dlq| self.dead_letters.count_open_of(catalog, name, dlq)),
             requests: self.describe_requests(record.id, running.as_deref()),
-            expression_failures: running.and_then(|running| running.expression_failures.get()),
+            expression_failures: running
+                .and_then(|running| running.expression_failures.get())
+                .or_else(|| self.supervisor.rules.table().expression_failures(name)),
         })
     }
 
@@ -179,6 +184,12 @@ impl Deployments {
             topics.extend(version.settings.sources_and_outputs().cloned());
         }
         topics
+    }
+
+    /// The bindings that the outputs and dead letters of a deployment may pass, with each destination.
+    #[must_use]
+    pub fn downstream_of(&self, name: &DeploymentName) -> Vec<(DeploymentName, TopicName)> {
+        self.supervisor.rules.table().downstream_of(name)
     }
 
     /// The topics that a deployment reads and writes.

@@ -12,6 +12,7 @@ use logmill_wire::{Deployed, SettingChange, VersionDescription};
 use super::run_to_completion;
 use crate::deployments::Deployments;
 use crate::deployments::webhooks::check_filter_users;
+use crate::rules::routers;
 use crate::settings::previous::{by_name, changes};
 use crate::settings::{check_limits, rejected, unknown_version};
 use crate::{Error, Principal};
@@ -139,6 +140,7 @@ impl Deployments {
         let target = version(catalog, name, to)?;
         let on = &target.settings.on;
         check_filter_users(catalog, name, on)?;
+        routers::check_deploy(catalog, name, &target.settings)?;
         if let Some(missing) = on.iter().find(|topic| catalog.topic(topic).is_none()) {
             return Err(Error::UnknownTopic(missing.clone()));
         }

@@ -25,7 +25,7 @@ use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::{Guest, Handler, HandlerFactory};
 use crate::modules::in_flight::InFlightFile;
-use crate::modules::outputs::Grants;
+use crate::modules::outputs::{Grants, demote_inherited_keys};
 use crate::modules::seed::SeedKey;
 use crate::modules::workers::Workers;
 
@@ -315,6 +315,7 @@ impl Consumer {
             Ok(Verdict::Done(outputs)) => {
                 match self.grants.writes(outputs, call.hops().saturating_add(1), call.now) {
                     Ok(mut writes) => {
+                        demote_inherited_keys(&mut writes, &call.message.record);
                         let key = call.message.record.key.as_ref();
                         let requests = writes.iter_mut().filter(|write| write.is_request());
                         requests.for_each(|write| {

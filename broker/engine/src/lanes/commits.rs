@@ -172,12 +172,17 @@ impl Lane {
     fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Interrupt {
         match rejection {
             Rejection::DiskFull => Interrupt::WaitForSpace(commit.class),
-            Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } => {
+            Rejection::TooLarge { .. }
+            | Rejection::TooManyAppends { .. }
+            | Rejection::Unroutable(_) => {
                 if commit.result.records > 1 {
-                    // Halve the run until the record with too many outputs is isolated.
+                    // Halve the run until the record with these outputs is isolated.
                     self.records_max = commit.result.records / 2;
                 } else {
-                    let reason = FailureReason::OutputLimit;
+                    let reason = match rejection {
+                        Rejection::Unroutable(_) => FailureReason::InvalidOutput,
+                        _ => FailureReason::OutputLimit,
+                    };
                     let detail = rejection.to_string();
                     let failure = Failure { reason, detail, instance_lost: false };
                     self.failed = commit.result.last.map(|offset| (offset, failure));

@@ -25,6 +25,7 @@ use super::spec::LaneSpec;
 use super::status::SharedStatus;
 use crate::Error;
 use crate::limits::LANE_RETRY_WAIT;
+use crate::rules::Rules;
 
 /// `T` is the data that the lane needs to complete a commit.
 pub(crate) struct LaneDriver<T> {
@@ -46,6 +47,7 @@ pub(crate) struct LaneChannels {
     pub(crate) redrives: mpsc::Receiver<Redrive>,
     pub(crate) status: SharedStatus,
     pub(crate) stop: CancellationToken,
+    pub(crate) rules: Arc<Rules>,
 }
 
 /// An event that wakes a lane, in order of priority.
@@ -81,7 +83,7 @@ impl<T> LaneDriver<T> {
             ends: db.views.watch(id.source),
             delivery: Delivery::load(spec.policy.clone(), cursor, db.clock.now()),
             source: SourceReader::new(&db, id.source),
-            commits: CommitPipeline::new(&db, id, &spec.deployment),
+            commits: CommitPipeline::new(&db, channels.rules, id, &spec.deployment),
             redrives: RedriveInbox::new(channels.redrives),
             status: channels.status,
             stop: channels.stop,

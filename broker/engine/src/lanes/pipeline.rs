@@ -18,10 +18,12 @@ use metrics::{counter, histogram};
 
 use crate::Error;
 use crate::limits::COMMITS_AHEAD_MAX;
+use crate::rules::{OnFailure, Rules, count_duplicates};
 
 /// A lane's pending commits. `T` is the data that the lane needs to complete one.
 pub(crate) struct CommitPipeline<T> {
     db: Arc<Database>,
+    pub(crate) rules: Arc<Rules>,
     lane: LaneId,
     deployment: DeploymentName,
     in_flight: VecDeque<InFlight<T>>,
@@ -50,9 +52,15 @@ pub(crate) enum Completion<T> {
 }
 
 impl<T> CommitPipeline<T> {
-    pub(super) fn new(db: &Arc<Database>, lane: LaneId, deployment: &DeploymentName) -> Self {
+    pub(super) fn new(
+        db: &Arc<Database>,
+        rules: Arc<Rules>,
+        lane: LaneId,
+        deployment: &DeploymentName,
+    ) -> Self {
         Self {
             db: Arc::clone(db),
+            rules,
             lane,
             deployment: deployment.clone(),
             in_flight: VecDeque::new(),
@@ -67,7 +75,32 @@ impl<T> CommitPipeline<T> {
         self.in_flight.len() < COMMITS_AHEAD_MAX
     }
 
-    /// Adds the cursor and the decisions to a commit, and proposes it.
+    /// The most records that one output or dead letter of the lane can become through bindings.
+    pub(crate) fn fan_out(&self) -> usize {
+        self.rules.table().fan_out(&self.deployment)
+    }
+
+    /// Applies the rules of the topics that a commit writes to. Returns a rejection if they prevent it.
+    async fn apply_rules(&mut self, commit: &mut Commit) -> Result<Option<Rejection>, Error> {
+        if commit.appends.is_empty() {
+            return Ok(None);
+        }
+        // The lane of a module's HTTP requests writes responses, which cannot be requested again.
+        let is_requests = self.lane.source.topic.is_internal();
+        let on_failure = if is_requests { OnFailure::Store } else { OnFailure::Reject };
+        let table = self.rules.table();
+        match self.rules.apply(&table, &mut commit.appends, on_failure).await {
+            Ok(_) => Ok(None),
+            Err(Error::ShuttingDown) => Err(Error::ShuttingDown),
+            Err(Error::RouterRejected { reason, .. }) => Ok(Some(Rejection::Unroutable(reason))),
+            Err(Error::RouterNotReady { deployment, state }) => {
+                Ok(Some(Rejection::Blocked(format!("binding {deployment} is {state}"))))
+            }
+            Err(error) => Ok(Some(Rejection::Blocked(error.to_string()))),
+        }
+    }
+
+    /// Applies the rules of its topics to a commit, adds the cursor and the decisions, and proposes it.
     pub(crate) async fn propose(
         &mut self,
         mut commit: Commit,
@@ -75,6 +108,7 @@ impl<T> CommitPipeline<T> {
         decisions: Option<DecisionsRecord>,
         payload: T,
     ) -> Result<(), Error> {
+        let rejection = self.apply_rules(&mut commit).await?;
         commit.appends.push(append_cursor(self.lane, &changes));
         commit.preconditions.push(changes.precondition(self.lane));
         let ranges = decisions.iter().flat_map(|decisions| &decisions.ranges);
@@ -90,7 +124,11 @@ impl<T> CommitPipeline<T> {
             commit.appends.push(Append::new(partition, batch));
         }
         let proposed = Instant::now();
-        let handle = self.db.sequencer.propose_for_module(commit).await?;
+        let handle = match rejection {
+            // Its cursor is never written, so the sequencer rejects the later commits.
+            Some(rejection) => CommitHandle::rejected(rejection),
+            None => self.db.sequencer.propose_for_module(commit).await?,
+        };
         self.in_flight.push_back(InFlight {
             handle,
             outcome: None,
@@ -119,6 +157,7 @@ impl<T> CommitPipeline<T> {
         Some(match first.outcome.take()? {
             Outcome::Committed(committed) => {
                 self.measure(&first);
+                count_duplicates(&committed.duplicates);
                 Completion::Committed(first.payload, committed)
             }
             Outcome::Rejected(rejection) => {

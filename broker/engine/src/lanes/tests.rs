@@ -275,7 +275,9 @@ impl Bench {
         let (redrives, requests) = mpsc::channel(1);
         *self.redrives.lock() = Some(redrives);
         let stop = self.stop.lock().token().clone();
-        let channels = LaneChannels { redrives: requests, status: self.status.clone(), stop };
+        let rules = crate::rules::Rules::new(&self.db, self.workers.front_pool.clone());
+        let channels =
+            LaneChannels { redrives: requests, status: self.status.clone(), stop, rules };
         Lane::new(LaneDriver::new(Arc::clone(&self.db), lane, spec, &cursor, channels), context)
     }
 

@@ -3,7 +3,7 @@
 //! A copy is routed again by the bindings of its destination. Each topic receives a record at most
 //! once, so cycles terminate.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use logmill_model::{DeploymentName, DeploymentSpec, RecordConditions, TopicName, Unrouted};
@@ -19,7 +19,7 @@ pub(crate) struct Binding {
     to: Vec<TopicName>,
     unrouted: Unrouted,
     /// Permits for batches whose records it copies.
-    pub(crate) permits: Semaphore,
+    pub(crate) permits: Arc<Semaphore>,
 }
 
 impl Binding {
@@ -38,7 +38,7 @@ impl Binding {
             matcher: Matcher::new(conditions)?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
-            permits: Semaphore::new(BATCHES_MAX),
+            permits: Arc::new(Semaphore::new(BATCHES_MAX)),
         })
     }
 
@@ -53,11 +53,11 @@ impl Binding {
 /// A binding and its name.
 pub(crate) type NamedBinding = (DeploymentName, Arc<Binding>);
 
-/// The bindings of a topic, and of all topics that they lead to.
+/// The bindings of each topic that has any.
 #[derive(Debug, Default)]
 pub(crate) struct Bindings(HashMap<TopicName, Vec<NamedBinding>>);
 
-/// An unroutable record, which causes its batch to be rejected.
+/// Why a record cannot get all the copies that it should.
 #[derive(Debug, PartialEq)]
 pub(crate) struct NoRoute {
     pub(crate) binding: DeploymentName,
@@ -65,10 +65,48 @@ pub(crate) struct NoRoute {
     pub(crate) detail: String,
 }
 
+/// A topic that a record reaches.
+#[derive(Debug)]
+pub(crate) struct Destination<'a> {
+    pub(crate) topic: &'a TopicName,
+    /// The fewest bindings that lead there.
+    pub(crate) hops: u8,
+    /// The first binding that leads there; `None` for the record's own topic.
+    pub(crate) binding: Option<&'a DeploymentName>,
+    /// The indices of the destinations whose bindings lead there.
+    pub(crate) from: Vec<usize>,
+}
+
+/// The topics that a record reaches.
+#[derive(Debug)]
+pub(crate) struct Destinations<'a> {
+    /// Ascending by hops. The first is the record's own topic.
+    pub(crate) found: Vec<Destination<'a>>,
+    /// The first failure. The other bindings were evaluated nevertheless.
+    pub(crate) failure: Option<NoRoute>,
+}
+
+impl Destinations<'_> {
+    /// The indices of the copies, each after all that lead to it. In a cycle, after at least one of them.
+    pub(crate) fn in_flow_order(&self) -> Vec<usize> {
+        let mut is_placed = vec![false; self.found.len()];
+        is_placed[0] = true;
+        let mut rest: VecDeque<usize> = (1..self.found.len()).collect();
+        let mut order = Vec::with_capacity(rest.len());
+        loop {
+            let is_ready = |at: &usize| self.found[*at].from.iter().all(|from| is_placed[*from]);
+            let next = rest.iter().position(is_ready).unwrap_or(0);
+            let Some(at) = rest.remove(next) else { return order };
+            is_placed[at] = true;
+            order.push(at);
+        }
+    }
+}
+
 impl Bindings {
-    /// Sets the bindings of a topic, which may have none.
-    pub(crate) fn insert(&mut self, topic: &TopicName, bindings: Vec<NamedBinding>) {
-        self.0.insert(topic.clone(), bindings);
+    /// Adds a binding of a topic, after its others.
+    pub(crate) fn push(&mut self, topic: &TopicName, binding: NamedBinding) {
+        self.0.entry(topic.clone()).or_default().push(binding);
     }
 
     /// The first binding of a topic.
@@ -76,50 +114,60 @@ impl Bindings {
         self.0.get(topic)?.first()
     }
 
-    /// The topics that receive a copy of a record produced to `source`, with their hop counts.
+    /// The topics that receive a copy of a record that is written to `source`.
     pub(crate) fn destinations<'a>(
         &'a self,
         source: &'a TopicName,
         input: &MatchInput<'_>,
-    ) -> Result<Vec<(&'a TopicName, u8)>, NoRoute> {
-        let mut known = HashSet::from([source]);
-        let mut found = vec![(source, 0)];
-        let mut next = 0;
-        while let Some((topic, hops)) = found.get(next).copied() {
-            next += 1;
-            for (name, to) in self.next_topics(topic, input)? {
-                if !known.insert(to) {
-                    continue;
-                }
-                if hops == HOPS_MAX {
+    ) -> Destinations<'a> {
+        let mut known = HashMap::from([(source, 0_usize)]);
+        let own = Destination { topic: source, hops: 0, binding: None, from: Vec::new() };
+        let mut found = vec![own];
+        let mut failure = None;
+        let mut next = 0_usize;
+        while let Some((topic, hops)) = found.get(next).map(|found| (found.topic, found.hops)) {
+            for (name, to) in self.next_topics(topic, input, &mut failure) {
+                if let Some(at) = known.get(to).copied() {
+                    found[at].from.push(next);
+                } else if hops == HOPS_MAX {
                     let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
-                    return Err(NoRoute { binding: name.clone(), reason: "hops", detail });
+                    failure.get_or_insert_with(|| no_route(name, "hops", detail));
+                } else {
+                    known.insert(to, found.len());
+                    let binding = Some(name);
+                    found.push(Destination {
+                        topic: to,
+                        hops: hops + 1,
+                        binding,
+                        from: vec![next],
+                    });
                 }
-                found.push((to, hops + 1));
             }
+            next += 1;
         }
-        found.remove(0);
-        Ok(found)
+        Destinations { found, failure }
     }
 
-    /// The topics that the bindings of one topic send a record to.
+    /// The topics that the bindings of one topic send a record to. Sets `failure` if it is the first.
     fn next_topics<'a>(
         &'a self,
         topic: &TopicName,
         input: &MatchInput<'_>,
-    ) -> Result<Vec<(&'a DeploymentName, &'a TopicName)>, NoRoute> {
+        failure: &mut Option<NoRoute>,
+    ) -> Vec<(&'a DeploymentName, &'a TopicName)> {
         let mut next = Vec::new();
-        let mut is_routed = false;
         let bindings = self.0.get(topic).map_or(&[][..], Vec::as_slice);
         for (name, binding) in bindings {
-            let matches = binding.matcher.matches(topic.as_str(), input);
-            if matches.map_err(|why| no_route(name, "deadline", why.to_string()))? {
-                is_routed = true;
-                next.extend(binding.to.iter().map(|to| (name, to)));
+            match binding.matcher.matches(topic.as_str(), input) {
+                Ok(true) => next.extend(binding.to.iter().map(|to| (name, to))),
+                Ok(false) => {}
+                Err(why) => {
+                    failure.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
+                }
             }
         }
-        if is_routed {
-            return Ok(next);
+        if !next.is_empty() {
+            return next;
         }
         for (name, binding) in bindings {
             match &binding.unrouted {
@@ -127,11 +175,11 @@ impl Bindings {
                 Unrouted::Alternate(to) => next.push((name, to)),
                 Unrouted::Refuse => {
                     let detail = format!("no binding of topic {topic} matches it");
-                    return Err(no_route(name, "unrouted", detail));
+                    failure.get_or_insert_with(|| no_route(name, "unrouted", detail));
                 }
             }
         }
-        Ok(next)
+        next
     }
 }
 
@@ -165,7 +213,7 @@ mod tests {
                     "refuse" => Unrouted::Refuse,
                     alternate => Unrouted::Alternate(topic(alternate)),
                 },
-                permits: Semaphore::new(1),
+                permits: Arc::new(Semaphore::new(1)),
             };
             let name = format!("b{number}").parse().unwrap();
             bindings.0.entry(topic(on)).or_default().push((name, Arc::new(binding)));
@@ -179,9 +227,12 @@ mod tests {
         let batch = RecordBatch::from_records(&[record]).unwrap().plain().unwrap();
         let source = topic("t");
         let input = MatchInput::new(batch.iter().next().unwrap());
-        let found = bindings.destinations(&source, &input);
-        let found = found.map_err(|error| format!("{} {}", error.binding, error.reason))?;
-        Ok(found.iter().map(|(to, hops)| format!("{to}{hops}")).collect::<Vec<_>>().join(" "))
+        let destinations = bindings.destinations(&source, &input);
+        if let Some(error) = &destinations.failure {
+            return Err(format!("{} {}", error.binding, error.reason));
+        }
+        let copies = destinations.found[1..].iter();
+        Ok(copies.map(|to| format!("{}{}", to.topic, to.hops)).collect::<Vec<_>>().join(" "))
     }
 
     #[test]

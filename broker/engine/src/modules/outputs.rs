@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{
-    BatchBuilder, DeliverAt, DeploymentId, DeploymentSpec, FailureReason, Header, HttpOutput,
-    Output, OutputGrant, OutputSources, PartitionId, Record, RecordBatch, Timestamp, TopicName,
-    limits, partition_of_key,
+    BatchBuilder, DeliverAt, DeploymentId, DeploymentSpec, FailureReason, Header, HeaderRole,
+    HttpOutput, Idempotency, Output, OutputGrant, OutputSources, PartitionId, Record, RecordBatch,
+    RecordIndex, Timestamp, TopicName, limits, partition_of_key,
 };
 use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
@@ -122,6 +122,18 @@ impl Grants {
     }
 }
 
+/// Turns the idempotency keys that outputs have inherited from their input into data. Such a key identifies
+/// the input, which may have many outputs. The role is stored, so copies, delays and recovery agree.
+pub(crate) fn demote_inherited_keys(writes: &mut [RecordWrite], input: &Record) {
+    let Some(key) = input.header(Idempotency::HEADER) else { return };
+    let outputs = writes.iter_mut().filter(|write| !write.is_request());
+    for header in outputs.flat_map(|write| &mut write.record.headers) {
+        if header.is_control(Idempotency::HEADER) && header.value == *key {
+            header.role = HeaderRole::Data;
+        }
+    }
+}
+
 fn invalid(index: usize, what: String) -> Failure {
     output_failure(FailureReason::InvalidOutput, format!("output {index} {what}"))
 }
@@ -230,8 +242,10 @@ pub(crate) struct BatchAccumulator {
     open: HashMap<PartitionId, usize>,
     delayed: Vec<(ScheduleRecord, Record)>,
     bytes: usize,
-    /// The source of the next records, as append and record index, if it may be a duplicate.
-    pub(crate) source: Option<(u32, u32)>,
+    /// The number of appends that precede these batches in their commit.
+    first_append: usize,
+    /// The sources of the next records: each is stored only if one of these is. Empty for no condition.
+    pub(crate) sources: Vec<RecordIndex>,
 }
 
 #[derive(Debug)]
@@ -240,7 +254,7 @@ struct OutputBatch {
     hops: u8,
     records: BatchBuilder,
     /// The sources of the records, if they may turn out to be duplicates.
-    sources: Vec<(u32, u32)>,
+    sources: Vec<(u32, RecordIndex)>,
 }
 
 /// The destination topic does not exist.
@@ -248,6 +262,18 @@ struct OutputBatch {
 pub(crate) struct TopicMissing(pub(crate) TopicName);
 
 impl BatchAccumulator {
+    /// Creates an accumulator whose batches follow this number of appends in their commit.
+    pub(crate) fn after(appends: usize) -> Self {
+        Self { first_append: appends, ..Self::default() }
+    }
+
+    /// The place in the commit of the newest record for a partition.
+    pub(crate) fn newest(&self, partition: PartitionId) -> Option<RecordIndex> {
+        let at = *self.open.get(&partition)?;
+        let index = self.batches[at].records.record_count() - 1;
+        Some(RecordIndex { append: self.first_append + at, index })
+    }
+
     /// Adds a record, and returns its partition. A record without a key goes to partition `keyless`
     /// modulo the number of partitions, so that the same input always writes to the same partition.
     pub(crate) fn add(
@@ -294,17 +320,22 @@ impl BatchAccumulator {
 
     fn add_to(&mut self, partition: PartitionId, write: &RecordWrite) {
         self.bytes += BatchBuilder::encoded_bytes(&write.record);
-        if let Some(newest) = self.open.get(&partition).map(|at| &mut self.batches[*at])
+        // The sequencer decides appends in order, so a record must follow its sources.
+        let follows_sources =
+            |at: &usize| self.sources.iter().all(|source| source.append < self.first_append + at);
+        let open = self.open.get(&partition).copied().filter(follows_sources);
+        if let Some(newest) = open.map(|at| &mut self.batches[at])
             && newest.hops == write.hops
             && newest.records.push(&write.record).is_ok()
         {
-            newest.sources.extend(self.source);
+            let index = newest.records.record_count() - 1;
+            newest.sources.extend(self.sources.iter().map(|source| (index, *source)));
             return;
         }
         let mut records = BatchBuilder::default();
         records.push(&write.record).expect("a checked record fits an empty batch");
         self.open.insert(partition, self.batches.len());
-        let sources = self.source.into_iter().collect();
+        let sources = self.sources.iter().map(|source| (0, *source)).collect();
         self.batches.push(OutputBatch { partition, hops: write.hops, records, sources });
     }
 

@@ -85,6 +85,10 @@ impl QueueLane {
         match self.driver.next_completion().await {
             None => Continue(()),
             Some(Completion::Committed(first, _)) => {
+                if first.has_dead_letters && !self.driver.status.get().is_corrupt {
+                    // Its destinations accept records again.
+                    self.driver.status.set_waiting(None);
+                }
                 let unsent = first.reply(self.driver.db.clock.now());
                 unsent.into_iter().for_each(|leased| self.release(leased));
                 Continue(())
@@ -93,6 +97,7 @@ impl QueueLane {
                 let next = std::mem::take(&mut self.next_commit);
                 let why = self.driver.db.views.to_error(rejection).to_string();
                 if first.has_dead_letters {
+                    self.driver.status.report(Some(why.clone()));
                     self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
                 } else {
                     self.pause_for(why.clone());

@@ -13,7 +13,7 @@ use super::SettledRecord;
 use super::lane::QueueLane;
 use super::records::StoredRecord;
 use crate::lanes::driver::LaneDriver;
-use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES};
+use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES, RUN_BATCHES_MAX};
 
 const LEASE_EXPIRED: &str = "the lease expired before the worker settled the record";
 
@@ -28,6 +28,8 @@ enum Unwritable {
         "topic {0} is full, and rejects records; raise its limit with `logmill topic alter {0}`"
     )]
     TopicFull(TopicName),
+    #[error("binding {0} is {1}")]
+    Binding(logmill_model::DeploymentName, String),
 }
 
 impl QueueLane {
@@ -103,15 +105,26 @@ impl QueueLane {
     }
 
     async fn commit_if_full(&mut self) {
-        if self.writes.bytes() > QUEUE_WRITES_BYTES {
+        let fan_out = self.driver.commits.fan_out();
+        if self.writes.bytes() * fan_out > QUEUE_WRITES_BYTES
+            || self.writes.batches() * fan_out >= RUN_BATCHES_MAX
+        {
             // At shutdown, the lane stops after this step.
             let _ = self.commit().await;
         }
     }
 
-    /// Checks that a topic is writable now. A rejected commit would also discard the results of
-    /// other records.
+    /// Checks that a topic, and all that its bindings lead to, are writable now. A rejected commit would
+    /// also discard the results of other records.
     fn check_topic(&self, name: &TopicName) -> Result<(), Unwritable> {
+        let table = self.driver.commits.rules.table();
+        if let Err(crate::Error::RouterNotReady { deployment, state }) = table.check_ready(name) {
+            return Err(Unwritable::Binding(deployment, state));
+        }
+        table.reachable(name).into_iter().try_for_each(|topic| self.check_room(topic))
+    }
+
+    fn check_room(&self, name: &TopicName) -> Result<(), Unwritable> {
         if !self.driver.db.space_level().admits(CommitClass::Produce) {
             return Err(Unwritable::DiskFull);
         }

@@ -14,6 +14,7 @@ use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Envelope, FailureReason, LaneId, Offset, PartitionId, Record, RecordBatch, Timestamp,
 };
+use logmill_state::Rejection;
 use logmill_state::internal::{
     DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplayRange, ReplayedVersion,
     ReplaysRecord, UpgradePoint,
@@ -30,7 +31,7 @@ use crate::Error;
 use crate::egress::request_key::Origin;
 use crate::lanes::run::Blocker;
 use crate::lanes::store::{ClaimCheck, ClaimWait};
-use crate::limits::{READ_BYTES_MAX, REPLAY_CHUNK};
+use crate::limits::{LANE_RETRY_WAIT, READ_BYTES_MAX, REPLAY_CHUNK};
 use crate::modules::outputs::BatchAccumulator;
 
 /// Poll interval while a replay waits.
@@ -72,6 +73,8 @@ pub(super) struct PartitionReplay<'a> {
     /// Changes for the next commit.
     unsent: Unsent,
     committed: Instant,
+    /// The most records that one output can become through bindings, as of the last commit.
+    fan_out: usize,
 }
 
 #[derive(Default)]
@@ -87,10 +90,20 @@ struct Unsent {
 
 /// Replays a partition from its durable progress to the end of its range.
 pub(super) fn replay(job: &Job, range: ReplayRange) -> Result<(), End> {
+    let mut has_waited = false;
     loop {
         match PartitionReplay::new(job, range)?.run() {
             // A dead letter was redriven or a key was claimed, so resume from the durable state.
             Err(error) if error.is_conflict() && !job.stop.is_canceled() => {}
+            // A destination cannot accept the outputs now, so wait as a lane does.
+            Err(
+                error @ (Error::RouterNotReady { .. } | Error::Rejected(Rejection::TooManyKeys(_))),
+            ) if !job.stop.is_canceled() => {
+                if !std::mem::replace(&mut has_waited, true) {
+                    tracing::warn!(replay = job.id.0, %error, "the replay is waiting");
+                }
+                job.sleep(LANE_RETRY_WAIT)?;
+            }
             // An error caused by cancellation is not a failure.
             Err(_) if job.stop.is_canceled() => return Err(End::Stopped),
             result => return result.map_err(End::from),
@@ -144,6 +157,7 @@ impl<'a> PartitionReplay<'a> {
             counts,
             unsent: Unsent::default(),
             committed: Instant::now(),
+            fan_out: job.rules.table().fan_out(&job.record.name),
         })
     }
 

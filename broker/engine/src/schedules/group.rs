@@ -96,7 +96,7 @@ impl Group {
             let batches = RecordBatch::pack(records)?.into_iter();
             match hops {
                 0 => produced.extend(batches.map(|batch| Produce::new(partition, batch))),
-                // Module outputs bypass routers.
+                // Routers see only produced records. The other rules apply to these as well.
                 hops => others.extend(batches.map(|batch| Append {
                     hops,
                     ..Append::new(PartitionId::new(self.topic, partition), batch)

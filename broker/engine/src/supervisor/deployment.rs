@@ -15,7 +15,6 @@ use crate::lanes::redrive::Redrive;
 use crate::lanes::status::{LaneStatus, SharedStatus};
 use crate::limits::RUNS_MAX;
 use crate::matching::FailureCounter;
-use crate::matching::bindings::Binding;
 use crate::modules::active_version::ActiveVersion;
 use crate::modules::log::ModuleLog;
 use crate::queues::Queue;
@@ -27,8 +26,6 @@ pub(crate) enum ModuleStatus {
     Ready(Arc<ActiveVersion>),
     /// The deployment has no module.
     NotNeeded,
-    /// A binding, which runs without a module.
-    Binding(Arc<Binding>),
     Failed(String),
 }
 

@@ -228,8 +228,9 @@ impl<'a> Launcher<'a> {
         }
         let (redrive, redrives) = mpsc::channel(REDRIVES_MAX);
         self.lanes.redrives.insert(*id, redrive);
-        let channels =
-            LaneChannels { redrives, status: status.clone(), stop: self.stop.child_token() };
+        let rules = Arc::clone(&self.supervisor.rules);
+        let stop = self.stop.child_token();
+        let channels = LaneChannels { redrives, status: status.clone(), stop, rules };
         Some(LaneDriver::new(Arc::clone(db), *id, spec.clone(), cursor, channels))
     }
 

@@ -6,19 +6,18 @@ mod traced;
 use std::future::Future;
 use std::sync::Arc;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    BatchKeys, Compression, Csn, DuplicateRecord, Epoch, Offset, PlainBatch, ProducerIdentity,
-    ProducerName, ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicName,
+    BatchKeys, Compression, Csn, DuplicateRecord, Epoch, Offset, ProducerIdentity, ProducerName,
+    ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicName,
 };
 use logmill_state::commit::{Registrant, fingerprints};
 use logmill_state::views::Views;
 use logmill_state::{Append, Commit, Committed, Outcome, Precondition, Rejection};
 
 use crate::Error;
-use crate::limits::INLINE_RECORDS_MAX;
+use crate::rules::{OnFailure, count_duplicates, with_records};
 use crate::topics::Topics;
-use route::{Route, Routes};
+use route::Route;
 use traced::TracedProduce;
 
 /// A batch to produce.
@@ -129,15 +128,15 @@ impl Topics {
     ) -> Result<impl Future<Output = Result<Vec<Ack>, Error>> + Send + use<>, Error> {
         let db = &self.db;
         let traced = TracedProduce::begin(self, topic, &batches).await?;
-        let catalog = db.views.catalog();
-        let routers = self.supervisor.routers_of(&catalog, topic)?;
-        let bindings = self.supervisor.bindings_of(&catalog, topic)?;
+        let rules = &self.supervisor.rules;
+        let table = rules.table();
+        let routers = self.supervisor.routers_of(&table, topic)?;
         let mut commit = Commit::default();
         let count = batches.len();
         let mut decompressed = 0;
         for Produce { partition, batch, producer, expected_end } in &batches {
             let partition = db.partition(topic, *partition)?;
-            let keys = if catalog.dedupe_window_ms(partition.topic).is_some() {
+            let keys = if table.catalog.dedupe_window_ms(partition.topic).is_some() {
                 // These records stay in memory as well.
                 decompressed += decompressed_bytes(batch);
                 Some(keys_of(batch.clone()).await?)
@@ -161,27 +160,17 @@ impl Topics {
             Some(router) => Some(router.permits.acquire().await.map_err(|_| Error::ShuttingDown)?),
             None => None,
         };
-        let binding = bindings.first_of(topic).cloned();
-        let _copying = match &binding {
-            Some((_, binding)) => {
-                Some(binding.permits.acquire().await.map_err(|_| Error::ShuttingDown)?)
-            }
-            None => None,
-        };
-        let payer = routers.first().map(|first| &first.deployment);
-        if let Some(payer) = payer.or_else(|| binding.as_ref().map(|(name, _)| name)) {
+        if let Some(first) = routers.first() {
             let db = Arc::clone(&self.db);
             let topic = topic.clone();
-            let payer = Some(payer.clone());
+            let payer = Some(first.deployment.clone());
             let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
-            let route = move || {
-                let routes = Routes { routers, bindings, has_keys };
-                Route::all(&db, &topic, &batches, &routes)
-            };
+            let route = move || Route::all(&db, &topic, &batches, &routers, has_keys);
             let routed = self.supervisor.workers.front_pool.run(payer, route).await??;
             commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         }
         commit.appends.extend(others);
+        let _copying = rules.apply(&table, &mut commit.appends, OnFailure::Reject).await?;
         let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
         let handle = db.sequencer.propose_in(permit, commit)?;
         let views = Arc::clone(&db.views);
@@ -202,12 +191,16 @@ fn outcome_to_acks(
     epoch: Epoch,
 ) -> Result<Vec<Ack>, Error> {
     match outcome {
-        Outcome::Committed(committed) => Ok(acks(&committed, count)),
+        Outcome::Committed(committed) => {
+            count_duplicates(&committed.duplicates);
+            Ok(acks(&committed, count))
+        }
         Outcome::Rejected(Rejection::Duplicate(originals)) => {
             metrics::counter!("logmill_duplicate_batches_total").increment(count as u64);
             Ok(originals.into_iter().map(|original| Ack::from_original(original, epoch)).collect())
         }
         Outcome::Rejected(Rejection::DuplicateKeys { csn, time, ends, duplicates }) => {
+            count_duplicates(&duplicates);
             let base_offsets = ends;
             Ok(acks(&Committed { csn, epoch, time, base_offsets, duplicates }, count))
         }
@@ -216,27 +209,13 @@ fn outcome_to_acks(
     }
 }
 
-/// The idempotency keys of a batch.
-pub(super) async fn keys_of(batch: RecordBatch) -> Result<BatchKeys, Error> {
+/// The idempotency keys of a client's batch, which must not be empty.
+async fn keys_of(batch: RecordBatch) -> Result<BatchKeys, Error> {
     let keys = |records| {
         fingerprints::check(&records)?;
         Ok(fingerprints::from_batch(records))
     };
     with_records(batch, keys).await
-}
-
-/// Runs `inspect` on the records of a batch, on a blocking thread if there are many.
-async fn with_records<T: Send + 'static>(
-    batch: RecordBatch,
-    inspect: impl FnOnce(PlainBatch) -> Result<T, logmill_model::Error> + Send + 'static,
-) -> Result<T, Error> {
-    let is_small = batch.record_count() <= INLINE_RECORDS_MAX;
-    let inspect = move || batch.decompressed(BATCH_BYTES_MAX).and_then(inspect);
-    let result = match is_small {
-        true => inspect(),
-        false => tokio::task::spawn_blocking(inspect).await.map_err(|_| Error::ShuttingDown)?,
-    };
-    Ok(result?)
 }
 
 /// The acks of a commit's first appends.

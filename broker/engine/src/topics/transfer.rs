@@ -8,6 +8,7 @@
 use logmill_model::{
     CommitClass, Envelope, Offset, PartitionId, RecordBatch, ShardId, Timestamp, TopicId, TopicName,
 };
+use logmill_state::commit::fingerprints;
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{
     CatalogRecord, CommittedRecord, GroupsRecord, Moving, PlacedName, PlacementRecord,
@@ -18,8 +19,8 @@ use logmill_state::{Append, Commit};
 use logmill_wire::{MoveStep, TopicDescription, TopicPartition};
 
 use crate::Error;
+use crate::rules::with_records;
 use crate::topics::Topics;
-use crate::topics::produce::keys_of;
 
 /// Upper bound on how long producers retry an unacknowledged batch, in milliseconds.
 const PRODUCER_RETRY_MS: u64 = 3_600_000;
@@ -141,7 +142,9 @@ impl Topics {
             }
             end = envelope.end_offset();
             let is_recent = envelope.append_ts.ms_until(newest) < PRODUCER_RETRY_MS;
-            let keys = if has_keys { Some(keys_of(batch.clone()).await?) } else { None };
+            let keys_of = |records| Ok(fingerprints::from_batch(records));
+            let keys =
+                if has_keys { Some(with_records(batch.clone(), keys_of).await?) } else { None };
             commit.appends.push(Append {
                 producer: envelope.producer.filter(|_| is_recent),
                 hops: envelope.hops,

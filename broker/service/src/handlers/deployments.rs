@@ -97,6 +97,7 @@ impl Handler for ops::ModuleLs {
         list(cx, |cx| {
             let mut deployments = cx.engine().deployments().list();
             deployments.retain(|deployment| cx.allows(Permission::Deployment(&deployment.name)));
+            deployments.iter_mut().for_each(|deployment| cx.redact_waiting(deployment));
             deployments
         })
         .await
@@ -110,7 +111,9 @@ impl Handler for ops::ModuleDescribe {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().dead_letters().index_shared().await;
-        cx.engine().deployments().describe(&self.name)
+        let mut deployment = cx.engine().deployments().describe(&self.name)?;
+        cx.redact_waiting(&mut deployment);
+        Ok(deployment)
     }
 }
 

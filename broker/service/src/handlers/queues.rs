@@ -25,7 +25,9 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
     }
     let peer = cx.caller.peer();
     poll.worker.get_or_insert_with(|| format!("{}://{}", peer.protocol, peer.address));
-    let polled = cx.engine().queues().poll(cx.principal(), poll).await?;
+    let queue = poll.queue.clone();
+    let mut polled = cx.engine().queues().poll(cx.principal(), poll).await?;
+    cx.redact_outcomes(&queue, &mut polled.outcomes);
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
     cx.caller.record_sent(polled.records.len(), bytes);

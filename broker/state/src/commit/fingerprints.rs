@@ -1,11 +1,15 @@
 //! Fingerprints of the idempotency keys of records.
 
-use logmill_model::{BatchKeys, Error, Idempotency, PlainBatch};
+use logmill_model::{BatchKeys, DeadLetter, Error, Idempotency, PlainBatch};
 use sha2::{Digest as _, Sha256};
 
 /// Adds the fingerprints of its records' idempotency keys to a batch.
+///
+/// It depends only on the stored bytes, so recovery finds the keys that the sequencer was given. An empty
+/// key is none, and dead letters have none, because each must be stored.
 pub fn from_batch(records: PlainBatch) -> BatchKeys {
-    let keys = keys(&records).map(|(index, key)| (index, from_key(key))).collect();
+    let keys = keys(&records).filter(|(_, key)| Idempotency::is_key(key));
+    let keys = keys.map(|(index, key)| (index, from_key(key))).collect();
     BatchKeys { records, keys }
 }
 
@@ -19,7 +23,8 @@ pub fn check(records: &PlainBatch) -> Result<(), Error> {
 
 fn keys(records: &PlainBatch) -> impl Iterator<Item = (u32, &[u8])> {
     records.iter().filter_map(|record| {
-        record.control(Idempotency::HEADER).map(|key| (record.offset_delta, key))
+        let key = record.control(Idempotency::HEADER)?;
+        record.control(DeadLetter::MARKER).is_none().then_some((record.offset_delta, key))
     })
 }
 

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::sync::oneshot;
 
-use crate::Outcome;
+use crate::{Outcome, Rejection};
 
 /// Resolves to the outcome of a commit. Dropping it does not cancel the commit.
 #[derive(Debug)]
@@ -20,6 +20,13 @@ impl CommitHandle {
     pub fn new() -> (OutcomeSender, Self) {
         let (sender, outcome) = oneshot::channel();
         (sender, Self(outcome))
+    }
+
+    /// The handle of a commit that was rejected before it was proposed.
+    pub fn rejected(rejection: Rejection) -> Self {
+        let (sender, handle) = Self::new();
+        drop(sender.send(Outcome::Rejected(rejection)));
+        handle
     }
 }
 

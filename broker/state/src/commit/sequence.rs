@@ -2,17 +2,19 @@
 
 use logmill_log::{NewEntry, StoredBatch};
 use logmill_model::{
-    BatchKeys, Csn, DuplicateRecord, Envelope, Offset, PartitionId, SequencedBatch, Timestamp,
+    Csn, DuplicateRecord, Envelope, Offset, PartitionId, RecordIndex, SequencedBatch, Timestamp,
+    TopicId,
 };
 
+use super::duplicates::add_to_decisions;
 use super::keys::Classified;
 use super::register;
 use super::validator::{CommitValidator, Sequenced};
+use crate::Append;
 use crate::internal::ProducersRecord;
 use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::view::AppendPoint;
-use crate::{Append, Commit, Rejection};
 
 /// An entry under construction.
 #[derive(Default)]
@@ -20,6 +22,10 @@ struct Placed {
     appends: Vec<StoredBatch>,
     bases: Vec<Offset>,
     duplicates: Vec<(usize, DuplicateRecord)>,
+    /// The duplicates and the records that derive from them, in ascending order.
+    dropped: Vec<RecordIndex>,
+    /// The partition of each append, and its number of records before any were dropped.
+    proposed: Vec<(PartitionId, u32)>,
     /// Producers and partitions whose sequences need a record, because no envelope proves them.
     producers: Vec<(u64, PartitionId)>,
     /// Producers that came with copied batches.
@@ -66,63 +72,24 @@ impl CommitValidator {
         Sequenced { entry, internal: placed_internal, bases, duplicates }
     }
 
-    /// Rejects a commit whose idempotency keys exceed the limit, or whose records are all
-    /// duplicates. The latter needs no entry, unless it advances a producer's sequences.
-    pub(super) fn check_keys(&mut self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
-        let time = self.time(now);
-        let mut ends = Vec::new();
-        let mut duplicates = Vec::new();
-        let mut stored = 0;
-        for (number, append) in commit.appends.iter().enumerate() {
-            let partition = append.partition;
-            let end = *self.end(partition)?;
-            let window = self.catalog().dedupe_window_ms(partition.topic);
-            let keys = append.keys.as_ref().filter(|_| window.is_some());
-            if let Some(keys) = keys {
-                self.keys.expire(partition.topic, window, time);
-                if !self.keys.has_room(keys.keys.len()) {
-                    return Err(Rejection::TooManyKeys(partition));
-                }
-            }
-            let classified = self.classify(append, end, time);
-            // Outputs are stored if their sources are.
-            let records = if append.sources.is_none() { append.batch.record_count() } else { 0 };
-            stored += records as usize - classified.duplicates.len();
-            stored += usize::from(append.producer.is_some());
-            duplicates
-                .extend(classified.duplicates.into_iter().map(|duplicate| (number, duplicate)));
-            ends.push(end);
-        }
-        if stored == 0 && !duplicates.is_empty() {
-            return Err(Rejection::DuplicateKeys { csn: self.last_csn(), time, ends, duplicates });
-        }
-        Ok(())
-    }
-
-    /// Separates the keys of an append into duplicates and new ones, if it begins at `end`.
-    fn classify(&self, append: &Append, end: Offset, time: Timestamp) -> Classified {
-        let window = self.catalog().dedupe_window_ms(append.partition.topic);
-        match append.keys.as_ref().zip(window) {
-            Some((BatchKeys { keys, .. }, window)) => {
-                self.keys.classify(append.partition, end, window, time, keys)
-            }
-            None => Classified::default(),
-        }
-    }
-
     fn place(&mut self, append: Append, csn: Csn, append_ts: Timestamp, placed: &mut Placed) {
         let end = *self.end(append.partition).expect("check_appends found it");
         let base_offset = append.copied_from.unwrap_or(end);
-        let Classified { duplicates, new } = self.classify(&append, base_offset, append_ts);
+        let orphans = append.sources.as_ref().map(|sources| sources.orphans(&placed.dropped));
+        let mut dropped = orphans.unwrap_or_default();
+        let Classified { duplicates, new } =
+            self.classify(&append, &dropped, base_offset, append_ts);
+        dropped.extend(duplicates.iter().map(|duplicate| duplicate.index));
+        dropped.sort_unstable();
         let Append { partition, batch, producer, hops, keys, sources, copied_from } = append;
         let count = batch.last_delta().saturating_add(1);
         let rewritten = !duplicates.is_empty();
-        let batch = match (keys, sources) {
-            (Some(keys), _) if rewritten => {
-                keys.records.without(duplicates.iter().map(|duplicate| duplicate.index))
-            }
-            (_, Some(sources)) if !placed.duplicates.is_empty() => {
-                sources.without(&placed.duplicates)
+        placed.proposed.push((partition, batch.record_count()));
+        let records = keys.map(|keys| keys.records);
+        let batch = match records.or_else(|| sources.map(|sources| sources.records)) {
+            Some(records) if !dropped.is_empty() => records.without(dropped.iter().copied()),
+            _ if partition.topic == TopicId::DECISIONS && !placed.duplicates.is_empty() => {
+                add_to_decisions(&batch, &placed.proposed, &placed.duplicates).or(Some(batch))
             }
             _ => Some(batch),
         };
@@ -131,6 +98,9 @@ impl CommitValidator {
         }
         let number = placed.bases.len();
         placed.bases.push(base_offset);
+        placed
+            .dropped
+            .extend(dropped.iter().map(|index| RecordIndex { append: number, index: *index }));
         placed.duplicates.extend(duplicates.iter().map(|duplicate| (number, *duplicate)));
         if let Some(stamp) = producer {
             if copied_from.is_some() {

@@ -2,7 +2,7 @@
 //!
 //! The caller exempts redriven records, which are handled regardless of their age.
 
-use logmill_model::{Failure, FailureReason, OnExpired, Record, Timestamp, expiry};
+use logmill_model::{DeadLetter, Failure, FailureReason, OnExpired, Record, Timestamp, expiry};
 
 use crate::internal::TopicRecord;
 
@@ -18,10 +18,11 @@ impl ExpiryPolicy {
         Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired }
     }
 
-    /// When a record expires; `None` if it never does.
+    /// When a record expires; `None` if it never does. A dead letter does not expire if that would drop it.
     #[inline]
     pub fn expires_at(self, append_ts: Timestamp, record: &Record) -> Option<Timestamp> {
-        expiry(self.ttl_ms, append_ts, record)
+        let is_exempt = || self.drops() && record.control(DeadLetter::MARKER).is_some();
+        expiry(self.ttl_ms, append_ts, record).filter(|_| !is_exempt())
     }
 
     /// Returns a failure if the record has expired.

@@ -37,6 +37,34 @@ pub struct DecisionsRecord {
     /// The replay that reprocessed the records; None for a lane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<u64>,
+    /// The outputs that the dedupe windows of their topics dropped, in the order of the commit. The
+    /// sequencer adds them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub duplicates: Vec<DuplicateOutput>,
+}
+
+/// An output that was not stored, because its topic had a record with its idempotency key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DuplicateOutput {
+    /// Its partition, as an index into [`written`](DecisionsRecord::written).
+    pub written: u32,
+    /// Its index among the commit's outputs to that partition, including duplicates.
+    pub position: u64,
+    /// The partition of the existing record, in the same topic.
+    pub partition: u32,
+    /// The offset of the existing record.
+    pub offset: Offset,
+}
+
+serialize_as_array!(DuplicateOutput [written, position, partition, offset]);
+
+/// Where an output is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoredOutput {
+    /// At this index among the records that the commit appended to its partition.
+    At(u64),
+    /// Nowhere: the record at this partition and offset had its idempotency key.
+    DuplicateOf(PartitionId, Offset),
 }
 
 /// Adjacent records with the same outcome.
@@ -77,8 +105,18 @@ impl DecisionRange {
 impl DecisionsRecord {
     /// A commit without outcomes.
     pub fn new(source: PartitionId, version: u32, time: Timestamp) -> Self {
-        let (written, ranges, hashes, redriven) = Default::default();
-        Self { source, version, written, ranges, time: Some(time), hashes, redriven, replay: None }
+        let (written, ranges, hashes, redriven, duplicates) = Default::default();
+        Self {
+            source,
+            version,
+            written,
+            ranges,
+            time: Some(time),
+            hashes,
+            redriven,
+            replay: None,
+            duplicates,
+        }
     }
 
     /// Adds the outcome of the next record, and the partitions that its outputs went to. `hash` is
@@ -154,8 +192,29 @@ impl DecisionsRecord {
         found
     }
 
-    /// The record that produced the commit's `position`th output to a partition.
-    pub fn source_of(&self, partition: PartitionId, position: u64) -> Option<Offset> {
+    fn duplicates_in(&self, partition: PartitionId) -> impl Iterator<Item = &DuplicateOutput> {
+        let all = self.duplicates.iter();
+        all.filter(move |output| self.written.get(output.written as usize) == Some(&partition))
+    }
+
+    /// Where the commit's `position`th output to a partition is stored.
+    pub fn stored(&self, partition: PartitionId, position: u64) -> StoredOutput {
+        let mut stored = position;
+        for duplicate in self.duplicates_in(partition) {
+            if duplicate.position == position {
+                let existing = PartitionId::new(partition.topic, duplicate.partition);
+                return StoredOutput::DuplicateOf(existing, duplicate.offset);
+            }
+            stored -= u64::from(duplicate.position < position);
+        }
+        StoredOutput::At(stored)
+    }
+
+    /// The record that produced the `position`th record that the commit appended to a partition.
+    pub fn source_of(&self, partition: PartitionId, mut position: u64) -> Option<Offset> {
+        for duplicate in self.duplicates_in(partition) {
+            position += u64::from(duplicate.position <= position);
+        }
         let index = u32::try_from(self.written.iter().position(|id| *id == partition)?).ok()?;
         let mut next = 0;
         for range in &self.ranges {
@@ -191,8 +250,8 @@ pub struct AttemptOutcome {
     pub attempt: u32,
     /// The outcome.
     pub decision: Decision,
-    /// Its outputs: the partition, and the index among the records that the commit wrote there,
-    /// from 0.
+    /// Its outputs: the partition, and the index among the commit's outputs there, from 0. See
+    /// [`DecisionsRecord::stored`].
     pub outputs: Vec<(PartitionId, u64)>,
     /// A hash of the outputs of a record that is done. None if it has none, or if an old broker
     /// handled it.
@@ -282,6 +341,26 @@ mod tests {
             decisions.outcomes_at(Offset(9)).len() + decisions.outcomes_at(Offset(13)).len(),
             0
         );
+    }
+
+    #[test]
+    fn positions_skip_the_outputs_that_were_duplicates() {
+        let mut decisions = decisions();
+        for offset in 10..14 {
+            decisions.push(Offset(offset), 1, Decision::Done, &[A, B], None);
+        }
+        let duplicate =
+            |position| DuplicateOutput { written: 0, position, partition: 0, offset: Offset(7) };
+        decisions.duplicates = vec![duplicate(0), duplicate(2)];
+        let read = DecisionsRecord::decode(decisions.encode().value.as_deref()).unwrap();
+        let dropped = StoredOutput::DuplicateOf(A, Offset(7));
+        assert_eq!(
+            [0, 1, 2, 3].map(|position| read.stored(A, position)),
+            [dropped, StoredOutput::At(0), dropped, StoredOutput::At(1)]
+        );
+        assert_eq!(read.stored(B, 2), StoredOutput::At(2));
+        let sources = [0, 1, 2].map(|position| read.source_of(A, position));
+        assert_eq!(sources, [Some(Offset(11)), Some(Offset(13)), None]);
     }
 
     #[test]

@@ -84,7 +84,7 @@ pub struct DeploymentDescription {
     pub world: World,
     /// Its status.
     pub state: DeploymentStatus,
-    /// Why it is paused or failed.
+    /// Why it is paused or failed. For a running router, why it misses records.
     pub reason: Option<String>,
     /// The version that is active.
     pub active_version: u32,

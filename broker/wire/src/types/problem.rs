@@ -32,6 +32,8 @@ named_enum! {
         NoWorker = "no worker",
         /// Records could not be handled.
         DeadLetters = "dead letters",
+        /// A deployment writes to the topic of a router, which does not see those records.
+        Bypassed = "bypassed",
         /// A lane is waiting, and will resume automatically.
         Waiting = "waiting",
     }
@@ -114,7 +116,8 @@ impl DeploymentDescription {
         let halted = match self.state {
             DeploymentStatus::Failed => Some(ProblemKind::Failed),
             DeploymentStatus::Paused => Some(ProblemKind::Paused),
-            DeploymentStatus::Running | DeploymentStatus::Compiling => None,
+            DeploymentStatus::Running => self.reason.as_ref().map(|_| ProblemKind::Bypassed),
+            DeploymentStatus::Compiling => None,
         };
         if let Some(kind) = halted {
             problems.push(new(kind, self.reason.as_deref().unwrap_or("no reason given").into()));

@@ -115,7 +115,8 @@ named_enum! {
         Retry = "retry",
         /// It became a dead letter.
         DeadLetter = "dead-letter",
-        /// Another record had claimed its idempotency key: the module was not called.
+        /// Another record had claimed its idempotency key: the module was not called. For a binding, a
+        /// dedupe window dropped its copy.
         Duplicate = "duplicate",
     }
 }
@@ -129,6 +130,10 @@ pub struct TracedOutput {
     /// Whether it is an HTTP request, which has no topic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub http: bool,
+    /// Whether the dedupe window of its topic dropped it. The partition and offset are then those of the
+    /// record that had its idempotency key first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub duplicate: bool,
     /// The method and URL of the request, if it is still kept and the client may manage its deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,

@@ -12,6 +12,8 @@ pub(crate) struct RunBudget {
     pool: Pool,
     pub(super) started: Instant,
     records_max: usize,
+    /// The most records that one output can become through bindings.
+    fan_out: usize,
     /// Bytes of module state and claims.
     pub(super) bytes: usize,
     /// Bytes of decompressed batches, which stay in memory until the run ends.
@@ -19,15 +21,15 @@ pub(crate) struct RunBudget {
 }
 
 impl RunBudget {
-    pub(crate) fn new(records_max: usize, pool: Pool) -> Self {
-        Self { pool, started: Instant::now(), records_max, bytes: 0, decompressed: 0 }
+    pub(crate) fn new(records_max: usize, fan_out: usize, pool: Pool) -> Self {
+        Self { pool, started: Instant::now(), records_max, fan_out, bytes: 0, decompressed: 0 }
     }
 
     pub(super) fn after(&self, result: &RunResult) -> ControlFlow<()> {
         let time = self.started.elapsed();
         let is_exhausted = result.records >= self.records_max
-            || self.bytes + result.outputs.bytes() >= RUN_BYTES_MAX
-            || result.outputs.batches() >= RUN_BATCHES_MAX
+            || self.bytes + result.outputs.bytes() * self.fan_out >= RUN_BYTES_MAX
+            || result.outputs.batches() * self.fan_out >= RUN_BATCHES_MAX
             || time >= RUN_TIME_MAX
             || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting();
         if is_exhausted { Break(()) } else { Continue(()) }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use logmill_model::{Offset, PartitionId, RecordSource, TopicId, TopicName};
-use logmill_state::internal::ReplaysRecord;
+use logmill_state::internal::{ReplaysRecord, StoredOutput};
 use logmill_wire::{Decision, ReplayDifference, ReplayOutcome, ReplayOutput};
 
 use super::PartitionReplay;
@@ -85,7 +85,8 @@ impl PartitionReplay<'_> {
                 }
             }
         }
-        let missing = (lost > 0).then(|| format!("{lost} of its outputs were removed"));
+        let missing =
+            (lost > 0).then(|| format!("{lost} of its outputs were removed, or were duplicates"));
         let verdict = first.decision.into();
         let detail = None;
         Ok(limited(ReplayOutcome { verdict, detail, outputs: writes, missing }))
@@ -110,11 +111,13 @@ impl PartitionReplay<'_> {
                 id => db.views.catalog().topic_name(id).cloned(),
             };
             if let Some(topic) = topic {
-                locations.push((
-                    topic,
-                    partition,
-                    find_in_commit(db, partition, csn, ts, place).await?,
-                ));
+                let stored = match record.stored(partition, place) {
+                    StoredOutput::At(place) => {
+                        find_in_commit(db, partition, csn, ts, place).await?
+                    }
+                    StoredOutput::DuplicateOf(..) => None,
+                };
+                locations.push((topic, partition, stored));
             }
         }
         Ok(locations)

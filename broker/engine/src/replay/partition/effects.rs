@@ -18,6 +18,7 @@ use crate::limits::{REPLAY_COMMIT_EVERY, RUN_BYTES_MAX, RUN_RECORDS_MAX};
 use crate::modules::outputs::{OutputsHash, TopicMissing};
 use crate::replay::runner::Handled;
 use crate::replay::shadow_topic;
+use crate::rules::{OnFailure, count_duplicates};
 
 impl PartitionReplay<'_> {
     /// Adds the effects of a record to the next commit.
@@ -94,7 +95,11 @@ impl PartitionReplay<'_> {
         self.unsent.records += 1;
         let is_full = match self.job.record.mode {
             ReplayMode::DryRun => self.unsent.differences.len() >= RUN_RECORDS_MAX,
-            _ => self.unsent.records >= RUN_RECORDS_MAX || self.unsent.bytes >= RUN_BYTES_MAX,
+            _ => {
+                self.unsent.records >= RUN_RECORDS_MAX
+                    || self.unsent.bytes.max(self.unsent.outputs.bytes()) * self.fan_out
+                        >= RUN_BYTES_MAX
+            }
         };
         // Lanes wait for these keys.
         let is_full = is_full || self.runner.store.holds_keys();
@@ -120,6 +125,10 @@ impl PartitionReplay<'_> {
         let record = ReplaysRecord::Progress(job.id, source, Some(progress.clone()));
         let records = unsent.differences.iter().chain([&record]).map(ReplaysRecord::encode);
         let mut appends: Vec<Append> = unsent.outputs.into_appends(&job.db.schedule_ids).collect();
+        // A shadow replay gets the rules of its shadow topics, not those of the topics that they stand for.
+        let table = job.rules.table();
+        let _copying = job.wait(job.rules.apply(&table, &mut appends, OnFailure::Reject))?;
+        self.fan_out = table.fan_out(&job.record.name);
         let class = match appends.is_empty() {
             true => CommitClass::Progress,
             false => CommitClass::Produce,
@@ -156,6 +165,7 @@ impl PartitionReplay<'_> {
                 .extend(RecordBatch::pack(claims.records())?.into_iter().map(append(*partition)));
         }
         let committed = job.wait(job.db.commit(Commit { appends, preconditions, class }))?;
+        count_duplicates(&committed.duplicates);
         if let Some(((claims, _), base)) = claims.zip(committed.base_offsets.get(claims_at)) {
             claims.mark_durable(*base, committed.time);
         }

@@ -1,10 +1,12 @@
-//! Routes produced records through the topic's routers and bindings.
+//! Routes produced records through the topic's routers.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{DeploymentName, LogLevel, Message, PlainBatch, TopicName, Unrouted};
+use logmill_model::{
+    DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, TopicName, Unrouted,
+};
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::seed::seed;
@@ -14,86 +16,43 @@ use logmill_wasm::{CallContext, Failure};
 use super::Produce;
 use crate::Error;
 use crate::limits::{ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
-use crate::matching::MatchInput;
-use crate::matching::bindings::Bindings;
 use crate::modules::active_version::Router;
-use crate::modules::outputs::{BatchAccumulator, TopicMissing};
-use crate::modules::pool::yield_if_preempted;
+use crate::modules::outputs::{BatchAccumulator, TopicMissing, demote_inherited_keys};
 
-/// The routers and bindings of a topic.
-pub(super) struct Routes {
-    pub(super) routers: Vec<Router>,
-    pub(super) bindings: Bindings,
-    /// Whether the topic has a dedupe window. Outputs then have sources.
-    pub(super) has_keys: bool,
-}
-
-/// One batch that the topic's routers and bindings handle.
+/// One batch that the topic's routers handle.
 pub(super) struct Route<'a> {
     db: &'a Database,
     topic: &'a TopicName,
     partition: u32,
-    /// The index of its append; None if its records cannot be duplicates.
-    append: Option<u32>,
+    /// The index of its append.
+    append: usize,
+    /// Whether the topic has a dedupe window, so that its records may be duplicates.
+    has_keys: bool,
     records: PlainBatch,
     /// The checksum of the batch as it was sent.
     crc: u32,
 }
 
 impl<'a> Route<'a> {
-    /// The outputs of the routers and bindings for all batches together.
+    /// The outputs of the routers for all batches together.
     pub(super) fn all(
         db: &'a Database,
         topic: &'a TopicName,
         batches: &[Produce],
-        routes: &Routes,
+        routers: &[Router],
+        has_keys: bool,
     ) -> Result<BatchAccumulator, Error> {
-        let mut outputs = BatchAccumulator::default();
+        let mut outputs = BatchAccumulator::after(batches.len());
         let started = Instant::now();
-        for (append, Produce { partition, batch, .. }) in (0..).zip(batches) {
+        for (append, Produce { partition, batch, .. }) in batches.iter().enumerate() {
             let records = batch.decompressed(BATCH_BYTES_MAX)?;
             let crc = batch.crc();
-            let append = routes.has_keys.then_some(append);
-            let route = Self { db, topic, partition: *partition, append, records, crc };
-            let mut routers = routes.routers.iter();
-            routers.try_for_each(|router| route.run_router(router, started, &mut outputs))?;
-            route.copy(&routes.bindings, started, &mut outputs)?;
+            let route = Self { db, topic, partition: *partition, append, has_keys, records, crc };
+            routers
+                .iter()
+                .try_for_each(|router| route.run_router(router, started, &mut outputs))?;
         }
         Ok(outputs)
-    }
-
-    /// Copies records according to the topic's bindings.
-    fn copy(
-        &self,
-        bindings: &Bindings,
-        started: Instant,
-        outputs: &mut BatchAccumulator,
-    ) -> Result<(), Error> {
-        let Some((first, _)) = bindings.first_of(self.topic) else { return Ok(()) };
-        let catalog = self.db.views.catalog();
-        for record in &self.records {
-            // Expressions cannot be preempted, so yield between records.
-            yield_if_preempted(&|| false);
-            let index = record.offset_delta;
-            outputs.source = self.append.map(|append| (append, index));
-            let found = bindings.destinations(self.topic, &MatchInput::new(record));
-            let found = found
-                .map_err(|error| rejected(&error.binding, index, error.reason, error.detail))?;
-            if !found.is_empty() {
-                let copied = record.to_record(self.records.bytes());
-                for (topic, hops) in found {
-                    let write = RecordWrite {
-                        topic: topic.clone(),
-                        record: copied.clone(),
-                        hops,
-                        deliver_at: None,
-                    };
-                    self.add(&catalog, &write, first, index, outputs)?;
-                }
-            }
-            check_limits(first, index, started, outputs)?;
-        }
-        Ok(())
     }
 
     /// Adds an output. Those without a key are spread by batch checksum, so retries are
@@ -106,7 +65,7 @@ impl<'a> Route<'a> {
         index: u32,
         outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
-        if write.deliver_at.is_some() && self.append.is_some() {
+        if write.deliver_at.is_some() && self.has_keys {
             // A duplicate would be delayed too, since duplicates are detected only by the
             // sequencer.
             let detail = "its topic has a dedupe window, so its outputs cannot be delayed; delay them in a consumer";
@@ -159,6 +118,7 @@ impl<'a> Route<'a> {
                 }
                 (routed, _) => routed.map_err(|failure| failed(index, failure))?,
             };
+            demote_inherited_keys(&mut writes, &message.record);
             match &active.unrouted {
                 Unrouted::Refuse if writes.is_empty() => {
                     let detail = "the router returned no output".to_owned();
@@ -175,7 +135,8 @@ impl<'a> Route<'a> {
                 }
                 _ => {}
             }
-            outputs.source = self.append.map(|append| (append, index));
+            outputs.sources.clear();
+            outputs.sources.push(RecordIndex { append: self.append, index });
             writes.iter().try_for_each(|write| self.add(&catalog, write, name, index, outputs))?;
             check_limits(name, index, started, outputs)?;
         }
@@ -202,7 +163,7 @@ fn rejected(router: &DeploymentName, index: u32, reason: &str, detail: String) -
     Error::RouterRejected { deployment, index, reason, detail }
 }
 
-/// Checks the combined output size and run time of all routers and bindings for a batch.
+/// Checks the combined output size and run time of all routers for a batch.
 fn check_limits(
     router: &DeploymentName,
     index: u32,

@@ -1,0 +1,134 @@
+//! Applies the rules of topics to every write: their bindings and dedupe windows.
+//!
+//! Each commit that appends to a user's topic passes [`Rules::apply`]: those of producers, delayed records,
+//! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
+//! the sequencer the idempotency keys. Only a topic's move to another shard does not pass it, because its
+//! records are stored already. A TTL needs no step here: it counts from the append, and readers check it.
+
+mod copies;
+pub(crate) mod routers;
+pub(crate) mod table;
+
+use std::sync::Arc;
+
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch};
+use logmill_state::Append;
+use logmill_state::commit::fingerprints;
+use logmill_state::database::Database;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::Error;
+use crate::limits::INLINE_RECORDS_MAX;
+use crate::modules::pool::Pool;
+use copies::Copier;
+use table::RoutingTable;
+
+/// The rules of the topics of a shard.
+pub(crate) struct Rules {
+    db: Arc<Database>,
+    /// Evaluates conditions.
+    pool: Pool,
+    table: RwLock<Arc<RoutingTable>>,
+    /// Held while a table is built, so that each is built once.
+    building: Mutex<()>,
+}
+
+/// What happens to a record that a binding fails on, or that an unrouted policy rejects. A dead letter is
+/// always stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnFailure {
+    /// The commit fails with [`Error::RouterRejected`].
+    Reject,
+    /// The record is stored with the copies that are possible, because its writer cannot take it back.
+    Store,
+}
+
+impl Rules {
+    pub(crate) fn new(db: &Arc<Database>, pool: Pool) -> Arc<Self> {
+        let table = RwLock::new(Arc::new(RoutingTable::build(db, None)));
+        Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default() })
+    }
+
+    /// The table of the durable catalog. The first call after a change of the catalog builds and swaps it,
+    /// so a binding is in effect from its commit on, and has no state in which it is not ready.
+    pub(crate) fn table(&self) -> Arc<RoutingTable> {
+        let end = self.db.views.catalog().end();
+        let table = Arc::clone(&self.table.read());
+        if table.catalog.end() >= end {
+            return table;
+        }
+        let _building = self.building.lock();
+        let table = Arc::clone(&self.table.read());
+        if table.catalog.end() >= end {
+            return table;
+        }
+        let built = Arc::new(RoutingTable::build(&self.db, Some(&table)));
+        *self.table.write() = Arc::clone(&built);
+        built
+    }
+
+    /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
+    /// Returns the permit that limits how many batches of copies are in memory, if there are bindings.
+    ///
+    /// # Errors
+    /// [`Error::RouterNotReady`] while a binding on the way cannot copy; [`Error::RouterRejected`];
+    /// [`Error::ShuttingDown`]. The appends must not be committed then.
+    pub(crate) async fn apply(
+        &self,
+        table: &Arc<RoutingTable>,
+        appends: &mut Vec<Append>,
+        on_failure: OnFailure,
+    ) -> Result<Option<OwnedSemaphorePermit>, Error> {
+        add_keys(table, appends).await?;
+        let Some((name, binding)) = table.first_binding(appends)? else { return Ok(None) };
+        let permit = Arc::clone(&binding.permits).acquire_owned().await;
+        let permit = permit.map_err(|_| Error::ShuttingDown)?;
+        let count = appends.len();
+        let mut all = std::mem::take(appends);
+        let db = Arc::clone(&self.db);
+        let shared = Arc::clone(table);
+        let copy = move || -> Result<Vec<Append>, Error> {
+            let copies = Copier::copy_all(&shared, &all, on_failure)?;
+            all.extend(copies.into_appends(&db.schedule_ids));
+            Ok(all)
+        };
+        *appends = self.pool.run(Some(name.clone()), copy).await??;
+        add_keys(table, &mut appends[count..]).await?;
+        Ok(Some(permit))
+    }
+}
+
+/// Adds the idempotency keys to the appends for topics with a dedupe window that lack them.
+async fn add_keys(table: &RoutingTable, appends: &mut [Append]) -> Result<(), Error> {
+    for append in appends {
+        if append.keys.is_none() && table.catalog.dedupe_window_ms(append.partition.topic).is_some()
+        {
+            let keys = |records| Ok(fingerprints::from_batch(records));
+            append.keys = Some(with_records(append.batch.clone(), keys).await?);
+        }
+    }
+    Ok(())
+}
+
+/// Runs `inspect` on the records of a batch, on a blocking thread if there are many.
+pub(crate) async fn with_records<T: Send + 'static>(
+    batch: RecordBatch,
+    inspect: impl FnOnce(PlainBatch) -> Result<T, logmill_model::Error> + Send + 'static,
+) -> Result<T, Error> {
+    let is_small = batch.record_count() <= INLINE_RECORDS_MAX;
+    let inspect = move || batch.decompressed(BATCH_BYTES_MAX).and_then(inspect);
+    let result = match is_small {
+        true => inspect(),
+        false => tokio::task::spawn_blocking(inspect).await.map_err(|_| Error::ShuttingDown)?,
+    };
+    Ok(result?)
+}
+
+/// Counts the records of a commit that dedupe windows have dropped.
+pub(crate) fn count_duplicates(duplicates: &[(usize, DuplicateRecord)]) {
+    if !duplicates.is_empty() {
+        metrics::counter!("logmill_duplicate_records_total").increment(duplicates.len() as u64);
+    }
+}

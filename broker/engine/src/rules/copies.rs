@@ -1,0 +1,194 @@
+//! Builds the copies that bindings make of the records of a commit.
+
+use std::time::Instant;
+
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{
+    DeadLetter, DeploymentName, Idempotency, PlainBatch, RecordIndex, RecordRef, TopicName,
+};
+use logmill_state::Append;
+use logmill_state::delivery::RecordWrite;
+
+use super::OnFailure;
+use super::table::RoutingTable;
+use crate::Error;
+use crate::limits::{HOPS_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
+use crate::matching::MatchInput;
+use crate::matching::bindings::{Destinations, NoRoute};
+use crate::modules::outputs::{BatchAccumulator, TopicMissing};
+use crate::modules::pool::yield_if_preempted;
+
+/// Copies the records of one commit.
+pub(super) struct Copier<'a> {
+    table: &'a RoutingTable,
+    on_failure: OnFailure,
+    copies: BatchAccumulator,
+    /// Size of the outputs of routers, and of the copies of records that may be rejected, in bytes.
+    bytes: usize,
+    started: Instant,
+    /// Whether a skipped copy was logged. Once per commit is enough.
+    has_logged: bool,
+}
+
+/// An append to a topic with bindings.
+struct Source<'a> {
+    /// Its index in the commit.
+    number: usize,
+    append: &'a Append,
+    records: PlainBatch,
+    topic: &'a TopicName,
+    /// The first binding of the topic, which errors name if they concern all of them.
+    binding: &'a DeploymentName,
+}
+
+impl<'a> Copier<'a> {
+    /// The copies of all records, to follow these appends in their commit.
+    pub(super) fn copy_all(
+        table: &'a RoutingTable,
+        appends: &[Append],
+        on_failure: OnFailure,
+    ) -> Result<BatchAccumulator, Error> {
+        let routed = appends.iter().filter(|append| append.sources.is_some());
+        let mut copier = Self {
+            table,
+            on_failure,
+            copies: BatchAccumulator::after(appends.len()),
+            bytes: routed.map(|append| append.batch.bytes().len()).sum(),
+            started: Instant::now(),
+            has_logged: false,
+        };
+        for (number, append) in appends.iter().enumerate() {
+            let Some(topic) = table.catalog.topic_name(append.partition.topic) else { continue };
+            let Some((binding, _)) = table.bindings.first_of(topic) else { continue };
+            let records = append.batch.decompressed(BATCH_BYTES_MAX)?;
+            let source = Source { number, append, records, topic, binding };
+            for record in &source.records {
+                // Expressions cannot be preempted, so yield between records.
+                yield_if_preempted(&|| false);
+                copier.copy(&source, record)?;
+            }
+        }
+        Ok(copier.copies)
+    }
+
+    fn copy(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> Result<(), Error> {
+        let failure = |reason: &'static str, detail: String| NoRoute {
+            binding: source.binding.clone(),
+            reason,
+            detail,
+        };
+        // This ends cycles that pass a lane. Queues and webhooks have no other limit.
+        if source.append.hops > HOPS_MAX {
+            let detail =
+                format!("the record has passed more than {HOPS_MAX} hops; check for a loop");
+            self.report_skipped(source.topic, &failure("hops", detail));
+            return Ok(());
+        }
+        let table = self.table;
+        let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
+        let bytes = record.encoded().len() * (destinations.found.len() - 1);
+        let too_large =
+            || failure("output-limit", format!("more than {ROUTE_BYTES_MAX} bytes for one batch"));
+        if self.on_failure == OnFailure::Store || record.control(DeadLetter::MARKER).is_some() {
+            if bytes > ROUTE_BYTES_MAX {
+                self.report_skipped(source.topic, &too_large());
+                return Ok(());
+            }
+            if let Some(failure) = &destinations.failure {
+                self.report_skipped(source.topic, failure);
+            }
+        } else {
+            self.bytes += bytes;
+            let too_slow = || {
+                let seconds = ROUTE_TIME_MAX.as_secs();
+                failure("deadline", format!("more than {seconds} s for one batch"))
+            };
+            let failure = destinations.failure.take();
+            let failure = failure.or_else(|| (self.bytes > ROUTE_BYTES_MAX).then(too_large));
+            let failure =
+                failure.or_else(|| (self.started.elapsed() > ROUTE_TIME_MAX).then(too_slow));
+            if let Some(NoRoute { binding, reason, detail }) = failure {
+                let index = source.produced_index(record.offset_delta);
+                let reason = reason.to_owned();
+                return Err(Error::RouterRejected { deployment: binding, index, reason, detail });
+            }
+        }
+        self.add(source, record, &destinations)
+    }
+
+    /// Adds the copies of a record. Each is stored only if the record is stored in a topic that leads to it.
+    fn add(
+        &mut self,
+        source: &Source<'_>,
+        record: RecordRef<'_>,
+        destinations: &Destinations<'_>,
+    ) -> Result<(), Error> {
+        if destinations.found.len() == 1 {
+            return Ok(());
+        }
+        let catalog = &self.table.catalog;
+        let Source { number, append, .. } = *source;
+        let has_key = record.control(Idempotency::HEADER).is_some();
+        let may_be_dropped = append.sources.is_some() || (has_key && append.keys.is_some());
+        let own = RecordIndex { append: number, index: record.offset_delta };
+        // For each destination so far: it stores the record if any of these is stored; empty for always.
+        let mut conditions: Vec<Option<Vec<RecordIndex>>> = vec![None; destinations.found.len()];
+        conditions[0] = Some(may_be_dropped.then_some(own).into_iter().collect());
+        let mut write = RecordWrite {
+            topic: source.topic.clone(),
+            record: record.to_record(source.records.bytes()),
+            hops: 0,
+            deliver_at: None,
+        };
+        for at in destinations.in_flow_order() {
+            let destination = &destinations.found[at];
+            let before = destination.from.iter().filter_map(|from| conditions[*from].as_ref());
+            self.copies.sources = any_of(before);
+            write.topic.clone_from(destination.topic);
+            write.hops = append.hops + destination.hops;
+            // Records without a key are spread by batch checksum, so retries are deterministic.
+            let added = self.copies.add(catalog, &write, u64::from(append.batch.crc()));
+            let partition = added.map_err(|TopicMissing(topic)| Error::RouterNotReady {
+                deployment: destination.binding.unwrap_or(source.binding).clone(),
+                state: format!("waiting for topic {topic}, which does not exist"),
+            })?;
+            let is_checked = has_key && catalog.dedupe_window_ms(partition.topic).is_some();
+            conditions[at] = Some(match is_checked {
+                true => self.copies.newest(partition).into_iter().collect(),
+                false => std::mem::take(&mut self.copies.sources),
+            });
+        }
+        Ok(())
+    }
+
+    /// Reports a record that is stored without some of its copies.
+    fn report_skipped(&mut self, topic: &TopicName, failure: &NoRoute) {
+        let NoRoute { binding, reason, detail } = failure;
+        metrics::counter!("logmill_skipped_copies_total", "reason" => *reason).increment(1);
+        if !std::mem::replace(&mut self.has_logged, true) {
+            tracing::warn!(%topic, %binding, %reason, %detail, "a record is stored without some of its copies");
+        }
+    }
+}
+
+impl Source<'_> {
+    /// The index of a record in its producer's batch. For a router's output, that of its source.
+    fn produced_index(&self, index: u32) -> u32 {
+        let mut sources = self.append.sources.iter().flat_map(|outputs| &outputs.sources);
+        sources.find(|(output, _)| *output == index).map_or(index, |(_, source)| source.index)
+    }
+}
+
+/// Combines conditions of which one must hold. An empty one always holds.
+fn any_of<'a>(conditions: impl Iterator<Item = &'a Vec<RecordIndex>>) -> Vec<RecordIndex> {
+    let mut all = Vec::new();
+    for condition in conditions {
+        if condition.is_empty() {
+            return Vec::new();
+        }
+        all.extend_from_slice(condition);
+    }
+    all.sort_unstable();
+    all.dedup();
+    all
+}
