@@ -58,6 +58,7 @@ mod e2e {
     mod reset;
     mod retention;
     mod routers;
+    mod rules;
     mod saga;
     mod schedules;
     mod shards;

@@ -253,6 +253,23 @@ async fn a_producer_does_not_learn_the_foreign_topics_and_bindings_on_its_route(
 }
 
 #[tokio::test]
+async fn a_waiting_lane_does_not_name_a_foreign_binding() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
+    let module = guest("scripted").await;
+    broker.deploy("a.m", World::Consumer, &module, "--on a.in --out a.out --dlq a.dlq").await;
+    broker.run("binding create b.hidden --on a.out --to b.secret").await.ok();
+    broker.run("module pause b.hidden").await.ok();
+    broker.produce("a.in", &["1 done"]).await;
+    logmill_tests::until("the lane waits", async || {
+        let shown = tenant.run("module describe a.m -o json").await.ok().stdout;
+        assert!(!shown.contains("b.hidden"), "{shown}");
+        shown.contains("ask an administrator").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_producer_gets_the_message_of_a_foreign_router_but_not_its_outputs() {
     let broker = Broker::start(PROGRAM).await;
     let producer = broker.with_token("ap", "--allow produce --topic a.*").await;

@@ -48,6 +48,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_queue(&broker).await;
     let ended_lease = Some(add_slow_queue(&broker).await);
     add_topics(&broker).await;
+    add_duplicate_output(&broker).await;
     add_kafka(&broker).await;
     add_random_numbers(&broker).await;
     let (webhook_secret, pending_request) = add_outgoing_http(&broker, store).await;
@@ -203,6 +204,15 @@ async fn add_topics(broker: &Broker) {
     // Daily, and first due in one to two hours: not before the test advances the clock.
     let daily = format!("0 {} * * *", (clock::now().0 / 3_600_000 + 2) % 24);
     broker.logmill(&["cron", "create", "daily", "--on", "jobs", &daily, "cron"]).await.ok();
+}
+
+/// The decision of an output that a dedupe window dropped.
+async fn add_duplicate_output(broker: &Broker) {
+    let module = guest("scripted").await;
+    broker.deploy("unique", World::Consumer, &module, "--on keyed --out keyed.out").await;
+    broker.run("topic alter keyed.out --dedupe-window 1h").await.ok();
+    produce(broker, "keyed", "k", &["1 keyed a", "2 keyed a"]).await;
+    broker.settled("unique").await;
 }
 
 /// Data headers, and a retention limit that `cleanup.policy` keeps inactive.

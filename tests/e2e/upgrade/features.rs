@@ -132,6 +132,8 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     }
     if !["v2", "v3", "v4"].iter().any(|old| golden.parent().unwrap().ends_with(old)) {
         queue_selection_and_worker_are_kept(&broker).await;
+        let trace = broker.run("trace keyed/0@1").await.ok().stdout;
+        assert!(trace.contains("dropped a duplicate of keyed.out/0@0"), "{trace}");
     }
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
     if !["v2", "v3", "v4"].iter().any(|version| golden.parent().unwrap().ends_with(version)) {

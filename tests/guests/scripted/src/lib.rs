@@ -14,7 +14,8 @@
 //! | `ID log TEXT` | writes to its log, then done without outputs | |
 //! | `ID to TOPIC` | done with an output to that topic | an output to that topic |
 //! | `ID later MS` | done with an output that is delayed by `MS` | |
-//! | `ID copy` | done with an output that has the headers of the record | |
+//! | `ID copy [N]` | done with `N` outputs (default 1) that have the headers of the record | |
+//! | `ID keyed KEY` | done with an output that has this idempotency key | |
 //! | `ID random` | done with a random number as output | |
 //! | `ID none` | done without outputs | no output |
 //!
@@ -98,7 +99,13 @@ impl Consumer for Scripted {
             }
             "copy" => {
                 let headers = message.headers.clone();
-                Ok(Verdict::done([Output { headers, ..self.output(&message, None)? }]))
+                let output = Output { headers, ..self.output(&message, None)? };
+                Ok(Verdict::done((0..number(&words, 1)?).map(|_| output.clone())))
+            }
+            "keyed" => {
+                let key = words.first().context("the key is missing")?;
+                let output = self.output(&message, None)?;
+                Ok(Verdict::done([output.header("idempotency-key", key.as_str())]))
             }
             "random" => {
                 Ok(Verdict::done([Output::new().value(format!("{:?}", random::bytes(16)))]))

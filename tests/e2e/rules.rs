@@ -1,0 +1,253 @@
+//! The bindings, dedupe window and TTL of a topic apply to every write, whatever its source.
+
+use logmill_client::{ProducerOptions, World};
+use logmill_tests::{Broker, guest, record, scrape, until};
+
+use crate::PROGRAM;
+
+/// A broker with the scripted consumer `m`, from `in` to `out`.
+async fn with_module() -> Broker {
+    let module = guest("scripted").await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.deploy("m", World::Consumer, &module, "--on in --out out --max-attempts 1").await;
+    broker
+}
+
+async fn run_all(broker: &Broker, lines: &[&str]) {
+    for line in lines {
+        broker.run(line).await.ok();
+    }
+}
+
+async fn produce_keyed(broker: &Broker, topic: &str, value: &str, key: &str) {
+    broker.logmill(&["produce", topic, value, "--idempotency-key", key]).await.ok();
+}
+
+async fn wait_for(broker: &Broker, topic: &str, count: usize) -> Vec<String> {
+    until(&format!("{topic} has {count} records"), async || {
+        Some(broker.values(topic).await).filter(|values| values.len() >= count)
+    })
+    .await
+}
+
+async fn wait_for_status(broker: &Broker, text: &str) {
+    until(&format!("status has {text:?}"), async || {
+        broker.run("status").await.stdout.contains(text).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn outputs_delayed_outputs_and_live_replays_pass_bindings() {
+    let broker = with_module().await;
+    broker.run("binding create b --on out --to copies").await.ok();
+    broker.produce("in", &["1 done"]).await;
+    broker.settled("m").await;
+    assert_eq!(broker.values("copies").await, ["1 done"], "the copy is in the same commit");
+    broker.run("replay m --from earliest --mode shadow").await.ok();
+    assert_eq!(broker.values("copies").await.len(), 1, "a shadow replay reaches no real topic");
+    broker.run("replay m --from earliest --mode live --again --yes").await.ok();
+    assert_eq!(wait_for(&broker, "copies", 2).await, ["1 done", "1 done"]);
+    broker.produce("in", &["2 later 50"]).await;
+    assert_eq!(wait_for(&broker, "copies", 3).await[2], "2 later 50");
+}
+
+#[tokio::test]
+async fn duplicate_outputs_are_dropped_with_their_copies_counted_and_traced() {
+    let broker = with_module().await;
+    run_all(
+        &broker,
+        &["topic alter out --dedupe-window 1h", "binding create b --on out --to copies"],
+    )
+    .await;
+    broker.produce("in", &["0 keyed a", "1 keyed a", "2 keyed b"]).await;
+    broker.settled("m").await;
+    for topic in ["out", "copies"] {
+        assert_eq!(broker.values(topic).await, ["0 keyed a", "2 keyed b"], "{topic}");
+    }
+    assert!(scrape(&broker).await.contains("logmill_duplicate_records_total 1"));
+    for (position, expected) in [
+        ("in/0@1", "dropped a duplicate of out/0@0"),
+        ("in/0@2", "wrote out/0@1"),
+        ("out/0@1", "made from in/0@2"),
+    ] {
+        let trace = broker.run(&format!("trace {position}")).await.ok().stdout;
+        assert!(trace.contains(expected), "{position}: {trace}");
+    }
+}
+
+#[tokio::test]
+async fn an_inherited_key_deduplicates_nothing_before_or_after_a_restart() {
+    let broker = with_module().await;
+    let lines = [
+        "binding create b --on out --to copies",
+        "topic alter out --dedupe-window 1h",
+        "topic alter copies --dedupe-window 1h",
+    ];
+    run_all(&broker, &lines).await;
+    produce_keyed(&broker, "in", "1 copy 5", "order").await;
+    broker.settled("m").await;
+    let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
+    for _ in 0..2 {
+        produce_keyed(&broker, "out", "produced", "order").await;
+    }
+    for topic in ["out", "copies"] {
+        let expected = [vec!["1 copy 5"; 5], vec!["produced"]].concat();
+        assert_eq!(broker.values(topic).await, expected, "{topic}");
+    }
+}
+
+#[tokio::test]
+async fn a_duplicate_copy_goes_on_only_by_another_route() {
+    let broker = Broker::start(PROGRAM).await;
+    let lines = [
+        "binding create first --on t --to unique side",
+        "binding create second --on unique --to after both",
+        "binding create third --on side --to detour",
+        "binding create fourth --on detour --to both",
+        "topic alter unique --dedupe-window 1h",
+    ];
+    run_all(&broker, &lines).await;
+    for value in ["a", "b"] {
+        produce_keyed(&broker, "t", value, "k").await;
+    }
+    for (topic, values) in [("t", "a b"), ("unique", "a"), ("after", "a"), ("both", "a b")] {
+        assert_eq!(broker.values(topic).await.join(" "), values, "{topic}");
+    }
+    let trace = broker.run("trace t/0@1").await.ok().stdout;
+    assert!(trace.contains("dropped a duplicate of unique/0@0"), "{trace}");
+    assert!(!broker.run("trace t/0@0").await.ok().stdout.contains("duplicate"));
+}
+
+#[tokio::test]
+async fn a_dead_letter_is_copied_and_survives_every_rule() {
+    let broker = with_module().await;
+    let lines = [
+        "binding create b --on m.dlq --to alerts --pattern alert --unrouted refuse",
+        "topic alter m.dlq --dedupe-window 1h",
+        "topic alter alerts --dedupe-window 1h --ttl 1ms --yes",
+        "queue create q --on alerts",
+    ];
+    run_all(&broker, &lines).await;
+    for key in ["alert", "alert", "other"] {
+        let flags = ["--key", key, "--idempotency-key", "same"];
+        broker.logmill(&[&["produce", "in", "1 reject"][..], &flags[..]].concat()).await.ok();
+    }
+    broker.settled("m").await;
+    assert_eq!(broker.values("m.dlq").await.len(), 3);
+    assert_eq!(broker.values("alerts").await.len(), 2);
+    assert!(scrape(&broker).await.contains(r#"logmill_skipped_copies_total{reason="unrouted"} 1"#));
+    let received = broker.run("queue receive q").await.ok().stdout;
+    assert!(received.contains("1 reject"), "the TTL dropped a dead letter: {received}");
+}
+
+#[tokio::test]
+async fn the_dead_letters_of_a_queue_wait_for_a_paused_binding() {
+    let broker = Broker::start(PROGRAM).await;
+    let lines = [
+        "topic create jobs --ttl 1ms --on-expired dead-letter",
+        "queue create q --on jobs --lease 1s --max-attempts 1",
+        "binding create b --on q.dlq --to alerts",
+        "module pause b",
+        "produce jobs late",
+    ];
+    run_all(&broker, &lines).await;
+    broker.run("queue receive q").await;
+    wait_for_status(&broker, "binding b is paused").await;
+    broker.run("module resume b").await.ok();
+    assert_eq!(wait_for(&broker, "alerts", 1).await, ["late"]);
+    assert_eq!(broker.values("q.dlq").await, ["late"]);
+}
+
+#[tokio::test]
+async fn a_lane_waits_for_its_destinations_without_spending_an_attempt() {
+    let broker = with_module().await;
+    run_all(&broker, &["binding create b --on out --to copies", "module pause b"]).await;
+    broker.produce("in", &["1 done"]).await;
+    wait_for_status(&broker, "binding b is paused").await;
+    let full = "topic alter copies --retention-bytes 1 --on-full reject --yes";
+    run_all(&broker, &[full, "module resume b"]).await;
+    broker.settled("m").await;
+    broker.produce("in", &["2 done"]).await;
+    broker
+        .described("m", |module| {
+            module.lanes[0].waiting.as_ref().is_some_and(|why| why.contains("copies"))
+        })
+        .await;
+    broker.run("topic alter copies --retention-bytes 1000000 --yes").await.ok();
+    let counts = broker.settled("m").await.counts;
+    assert_eq!((counts.done, counts.retried, counts.dead_lettered), (2, 0, 0));
+    assert_eq!(broker.values("copies").await, ["1 done", "2 done"]);
+}
+
+#[tokio::test]
+async fn an_unrouted_output_fails_only_its_own_record() {
+    let broker = with_module().await;
+    let bind = r#"binding create b --on out --to copies --where key=="good" --unrouted refuse"#;
+    run_all(&broker, &[bind, "module pause m"]).await;
+    for (key, value) in [("good", "1 done"), ("bad", "2 done"), ("good", "3 done")] {
+        broker.logmill(&["produce", "in", value, "--key", key]).await.ok();
+    }
+    broker.run("module resume m").await.ok();
+    broker.settled("m").await;
+    assert_eq!(broker.values("out").await, ["1 done", "3 done"]);
+    assert_eq!(broker.values("m.dlq").await, ["2 done"]);
+}
+
+#[tokio::test]
+async fn a_cycle_of_a_module_and_a_binding_ends_at_the_hop_limit() {
+    let broker = with_module().await;
+    broker.run("binding create back --on out --to in").await.ok();
+    broker.produce("in", &["1 done"]).await;
+    wait_for(&broker, "out", 9).await;
+    assert_eq!(broker.settled("m").await.counts.done, 9);
+    assert!(scrape(&broker).await.contains(r#"logmill_skipped_copies_total{reason="hops"} 1"#));
+}
+
+#[tokio::test]
+async fn a_router_and_a_writer_of_its_topic_are_rejected_in_either_order() {
+    let module = guest("scripted").await;
+    let broker = with_module().await;
+    for topic in ["out", "m.dlq"] {
+        let flags = format!("--on {topic} --out a");
+        let deployed = broker.try_deploy("r", World::Router, &module, &flags).await;
+        assert_eq!(deployed.code, Some(1), "{deployed}");
+        assert!(deployed.stderr.contains("a router sees only produced records"), "{deployed}");
+    }
+    broker.deploy("m", World::Consumer, &module, "--out other").await;
+    broker.deploy("r", World::Router, &module, "--on out --out a").await;
+    for line in ["binding create b --on t --to out", "module rollback m --yes"] {
+        broker.run(line).await.rejected(1, "topic out has a router");
+    }
+}
+
+#[tokio::test]
+async fn creating_bindings_never_rejects_a_producer() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let client = broker.client().await;
+    let options = ProducerOptions { retry_for: std::time::Duration::ZERO, ..Default::default() };
+    let producer = client.producer_with("t".parse().unwrap(), options).await.unwrap();
+    let producing = async {
+        for _ in 0..1_000_000 {
+            let mut sent = Vec::new();
+            for _ in 0..4 {
+                sent.push(producer.send(record("k", "v")).await.unwrap());
+                tokio::task::yield_now().await;
+            }
+            for handle in sent {
+                handle.wait().await.unwrap();
+            }
+        }
+    };
+    let creating = async {
+        for number in 0..20 {
+            let line = format!("binding create b{number} --on t --to u --pattern other");
+            broker.run(&line).await.ok();
+        }
+    };
+    tokio::select! {
+        () = producing => panic!("the bindings were not created in time"),
+        () = creating => {}
+    }
+}
