@@ -72,14 +72,22 @@ pub(crate) struct Receive {
     pub(crate) bytes_max: usize,
     /// None: the queue's default.
     pub(crate) lease_ms: Option<u64>,
-    /// Whether the worker processes several records of a key in order.
-    pub(crate) key_runs: bool,
+    pub(crate) mode: ReceiveMode,
     /// Stored with the lease, for operators.
     pub(crate) worker: Option<String>,
-    /// Whether it wants one record to probe a host with: the one that was tried least recently.
-    pub(crate) is_probe: bool,
     /// Receives an empty lease if no records are available.
     pub(crate) reply: oneshot::Sender<Leased>,
+}
+
+/// Which of the available records a worker gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReceiveMode {
+    /// Due retries, then new records. With an order, at most one of each key.
+    Default,
+    /// Several records of a key, which the worker processes in order.
+    KeyRuns,
+    /// One record to probe a host with: the one that was tried least recently.
+    Probe,
 }
 
 /// The records leased to a worker in one request.

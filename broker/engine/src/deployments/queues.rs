@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
-use crate::queues::{Leased, Queue, QueueRequest, Receive};
+use crate::queues::{Leased, Queue, QueueRequest, Receive, ReceiveMode};
 use crate::supervisor::Supervisor;
 use crate::{Error, Principal, QueuedRecord};
 
@@ -200,11 +200,10 @@ impl Queues {
                 )?;
                 let (reply, replied) = oneshot::channel();
                 let receive = Receive {
-                    is_probe: false,
                     records_max: poll.max.min(QueuePoll::RECORDS_MAX) as usize,
                     bytes_max: poll.bytes_max.min(QueuePoll::BYTES_MAX) as usize,
                     lease_ms: poll.lease_ms,
-                    key_runs: poll.key_runs,
+                    mode: if poll.key_runs { ReceiveMode::KeyRuns } else { ReceiveMode::Default },
                     worker: poll.worker.clone(),
                     reply,
                 };

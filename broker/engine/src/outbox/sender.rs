@@ -28,7 +28,7 @@ use crate::egress::access::Rejected;
 use crate::lanes::status::SharedStatus;
 use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
 use crate::outbox::request_key::KeyScope;
-use crate::queues::{Leased, QueueRequest, QueuedRecord, Receive, SettledRecord};
+use crate::queues::{Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum sleep before rechecking the clock, which may have been adjusted.
@@ -51,7 +51,7 @@ pub(crate) struct Sender {
 
 /// How a sender converts records to requests.
 pub(crate) enum Requests {
-    Webhook(Webhook),
+    Webhook(Box<Webhook>),
     Module(ModuleRequests),
 }
 
@@ -264,9 +264,8 @@ async fn receive(
         records_max,
         bytes_max: SENDING_BYTES_MAX,
         lease_ms: None,
-        key_runs: false,
         worker: None,
-        is_probe,
+        mode: if is_probe { ReceiveMode::Probe } else { ReceiveMode::Default },
         reply,
     };
     requests.send(QueueRequest::Receive(receive)).await.ok()?;

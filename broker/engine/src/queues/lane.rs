@@ -20,7 +20,9 @@ use super::expired::ExpiryIndex;
 use super::records::DecodedBatch;
 use super::selected::Selector;
 use super::selection::Selection;
-use super::{LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, SettledRecord};
+use super::{
+    LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord,
+};
 use crate::Error;
 use crate::lanes::driver::{Event, LaneDriver, Redriven};
 use crate::lanes::run::record_info;
@@ -215,13 +217,13 @@ impl QueueLane {
             return Leased::default();
         };
         let mut leased = Leased { id, until, records: Vec::new() };
-        if wanted.key_runs {
-            self.fill_key_runs(wanted, &mut leased, now).await;
-        } else if wanted.is_probe {
-            self.fill_probe(wanted, &mut leased, now).await;
-        } else {
-            let due = self.driver.delivery.due_records(now, wanted.records_max);
-            self.fill(wanted, due, &mut leased, now).await;
+        match wanted.mode {
+            ReceiveMode::Default => {
+                let due = self.driver.delivery.due_records(now, wanted.records_max);
+                self.fill(wanted, due, &mut leased, now).await;
+            }
+            ReceiveMode::KeyRuns => self.fill_key_runs(wanted, &mut leased, now).await,
+            ReceiveMode::Probe => self.fill_probe(wanted, &mut leased, now).await,
         }
         if let Some(worker) = wanted.worker.clone() {
             self.driver.delivery.set_lessee(id, Lessee { worker, since: now });

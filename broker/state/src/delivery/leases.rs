@@ -178,7 +178,7 @@ impl Delivery {
             return None;
         }
         let record = self.unpark(offset)?;
-        self.put_leased(id, LeasedRecord { offset, until: Timestamp::ZERO, record });
+        self.put_leased(id, LeasedRecord { offset, until: Timestamp::ZERO, record, lessee: None });
         Some(id)
     }
 
