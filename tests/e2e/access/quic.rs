@@ -46,7 +46,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     };
     let none = || json!({});
     let rights = |right: &str| json!({"name": "new", "allow": [right], "topic": "*"});
-    vec![
+    let mut rows = vec![
         stream("produce", Request::produce("acme.in")),
         stream("fetch", Request::subscribe("acme.in")).shows("acme-payload"),
         upload("module.upload", None, None, module).access(Authenticated),
@@ -101,12 +101,9 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         .audited(),
         control("webhook.rotate", json!({"name": "acme.hook"})).audited(),
         control("module.delete", json!({"name": "acme.hook"})).audited(),
-        typed(ops::QueuePoll(QueuePoll::new("acme.jobs".parse().unwrap()).into()))
-            .shows("acme-payload"),
-        control("queue.pending", json!({"queue": "acme.jobs", "max": 10})).shows("quic://"),
-        control("queue.release", json!({"queue": "acme.jobs", "confirmed": true})).audited(),
-        control("queue.seek", json!({"queue": "acme.jobs", "to": "earliest", "confirmed": true}))
-            .audited(),
+    ];
+    rows.extend(queue_rows());
+    rows.extend([
         group("group.commit", json!({"offsets": [[partition, 1]]})),
         group("group.poll", json!({"member": "m", "client": "test", "topics": ["acme.in"]})),
         group("group.describe", none()).shows("acme.in"),
@@ -122,6 +119,18 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("cron.ls", none()).access(Authenticated).shows("acme-payload"),
         control("cron.delete", json!({"name": "acme.yearly"})).audited(),
         control("clock.accept", json!({"confirmed": true})).access(Administrator).audited(),
+    ]);
+    rows
+}
+
+fn queue_rows() -> Vec<Row> {
+    vec![
+        typed(ops::QueuePoll(QueuePoll::new("acme.jobs".parse().unwrap()).into()))
+            .shows("acme-payload"),
+        control("queue.pending", json!({"queue": "acme.jobs", "max": 10})).shows("quic://"),
+        control("queue.release", json!({"queue": "acme.jobs", "confirmed": true})).audited(),
+        control("queue.seek", json!({"queue": "acme.jobs", "to": "earliest", "confirmed": true}))
+            .audited(),
     ]
 }
 

@@ -104,6 +104,8 @@ async fn start(store: Store, log: &DataDir, time: Timestamp) -> Broker {
 async fn continues(store: Store, golden: &Path, log: &DataDir) {
     eprintln!("opening {}", golden.display());
     let manifest = read_manifest(golden);
+    let version = golden.parent().and_then(Path::file_name).unwrap().to_str().unwrap();
+    let version: u32 = version.trim_start_matches('v').parse().unwrap();
     let address = store.receiver();
     let listener =
         until("no other test run has the address", async || TcpListener::bind(address).await.ok())
@@ -125,18 +127,18 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     routing_continues(&broker).await;
     consumers_continue(&broker).await;
     queues_continue(&broker, &manifest).await;
-    if !golden.parent().unwrap().ends_with("v2") {
+    if version >= 3 {
         let fetched = Connection::authenticated(&broker, "").await.fetch("kafka").await;
         assert!(fetched.ends_with(&kafka_record().0));
         random_numbers_are_replayed(&broker).await;
     }
-    if !["v2", "v3", "v4"].iter().any(|old| golden.parent().unwrap().ends_with(old)) {
+    if version >= 5 {
         queue_selection_and_worker_are_kept(&broker).await;
         let trace = broker.run("trace keyed/0@1").await.ok().stdout;
         assert!(trace.contains("dropped a duplicate of keyed.out/0@0"), "{trace}");
     }
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
-    if !["v2", "v3", "v4"].iter().any(|version| golden.parent().unwrap().ends_with(version)) {
+    if version >= 5 {
         let token = [("x-gitlab-token", SECRET)];
         let response = http(&broker, "POST /topics/hooks.gitlab/records", &token, b"{}").await;
         assert_eq!(response.status, 200, "{response:?}");
@@ -166,7 +168,7 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     })
     .await;
     requests_are_retried(&broker, &receiver, &manifest).await;
-    if !["v2", "v3", "v4"].iter().any(|old| golden.parent().unwrap().ends_with(old)) {
+    if version >= 5 {
         let headers = &receiver.received(1).await[0].headers;
         assert_eq!(headers["x-tenant"], "eu");
         assert_eq!(headers["authorization"], SECRET);

@@ -9,7 +9,7 @@ use super::{Bench, LEASE_MS, ordered, queue, retry, settings};
 
 /// Leases the next record, and lets the lease expire.
 async fn expired_lease(bench: &Bench) -> LeaseId {
-    let [(id, ..)] = bench.receive(1).await[..] else { panic!("one record is due") };
+    let (id, ..) = bench.receive(1).await.pop().expect("one record is due");
     bench.mock_clock.advance(LEASE_MS);
     id
 }

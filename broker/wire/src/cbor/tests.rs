@@ -253,7 +253,7 @@ fn a_request_for_a_webhook_round_trips() {
             order: None,
             headers: vec![crate::WebhookHeader {
                 name: "x-key".into(),
-                value: Some(logmill_model::Secret::new("k")),
+                value: Some(Secret::new("k")),
                 is_secret: true,
             }],
         }))),
