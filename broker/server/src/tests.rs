@@ -4,6 +4,7 @@
 mod clock;
 mod compressed;
 mod control;
+mod handles;
 mod handshake;
 mod http;
 mod lifecycle;

@@ -1,17 +1,17 @@
-//! Checks that end-to-end tests cannot isolate, because the listeners also close the connections of a
-//! revoked token or a lost shard, a moment later.
+//! The service layer without listeners. Those also close the connections of a revoked token or a lost
+//! shard a moment later, which would hide a missing check.
 
-use logmill_engine::Options;
+use std::sync::Arc;
+
+use logmill_engine::{Engine, Options};
 use logmill_log::MemoryStore;
 use logmill_model::{
-    DeploymentPatch, Offset, Rights, ShardId, StartPosition, TopicName, TopicPolicy,
+    DeploymentPatch, Offset, Right, Rights, ShardId, StartPosition, TopicName, TopicPolicy,
 };
-use logmill_wire::{DeployRequest, Protocol, ops};
+use logmill_service::{Caller, Phase, Queue, Service, Shard, TopicReader, hash_token};
+use logmill_wire::{DeployRequest, ErrorCode, Fault, Protocol, ops};
 use tempfile::TempDir;
 use tokio::sync::watch;
-
-use super::*;
-use crate::{Phase, Queue, TopicReader, hash_token};
 
 /// A service with the topic `t` and the queue `q`, and a tenant that has both open.
 struct Fixture {
