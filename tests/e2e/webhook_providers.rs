@@ -29,6 +29,18 @@ async fn create_topic(broker: &Broker, scheme: &str) {
 
 /// Posts a delivery as the provider does, to the topic that is named after it.
 async fn deliver(broker: &Broker, scheme: &str, time: u64, body: &str) -> HttpResponse {
+    deliver_with(broker, scheme, time, body, "", &[]).await
+}
+
+/// The same, with more parameters (`&NAME=VALUE`) and headers, which are not signed.
+async fn deliver_with(
+    broker: &Broker,
+    scheme: &str,
+    time: u64,
+    body: &str,
+    query: &str,
+    unsigned: &[(&str, &str)],
+) -> HttpResponse {
     let sign = |preamble: &str| hmac_sha256(SECRET.as_bytes(), &format!("{preamble}{body}"));
     let headers: Vec<(&str, String)> = match scheme {
         "stripe" => {
@@ -59,8 +71,9 @@ async fn deliver(broker: &Broker, scheme: &str, time: u64, body: &str) -> HttpRe
         ],
         _ => panic!("unknown scheme {scheme}"),
     };
-    let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    let request = format!("POST /topics/{scheme}/records?key-from=/team");
+    let headers = headers.iter().map(|(name, value)| (*name, value.as_str()));
+    let headers: Vec<_> = headers.chain(unsigned.iter().copied()).collect();
+    let request = format!("POST /topics/{scheme}/records?key-from=/team{query}");
     http(broker, &request, &headers, body.as_bytes()).await
 }
 
@@ -147,4 +160,39 @@ async fn setting_a_secret_warns_if_the_topic_would_store_retries() {
     broker.create_topic("t", 1).await;
     let result = set_secret(&broker, "t", "stripe", SECRET).await.ok();
     assert!(result.stderr.contains("--dedupe-window"), "{result}");
+}
+
+#[tokio::test]
+async fn a_delivery_cannot_expire_or_delay_its_record() {
+    let broker = Broker::start(PROGRAM).await;
+    create_topic(&broker, "stripe").await;
+    let (time, body) = (now_seconds(), r#"{"id":"id-1"}"#);
+    for (name, value) in [("ttl", "1"), ("deliver-at", "4102444800000")] {
+        let expected = format!("must not set {name}");
+        let response = deliver_with(&broker, "stripe", time, body, "", &[(name, value)]).await;
+        response.rejected(400, &expected);
+        let query = format!("&header={name}={value}");
+        deliver_with(&broker, "stripe", time, body, &query, &[]).await.rejected(400, &expected);
+    }
+    let response = deliver(&broker, "stripe", time, body).await;
+    assert_eq!(response.json::<Value>(200)[0]["duplicate"], false);
+}
+
+#[tokio::test]
+async fn only_the_signed_id_can_be_the_idempotency_key() {
+    let broker = Broker::start(PROGRAM).await;
+    let (time, expected) = (now_seconds(), "the provider's signed ID");
+    for scheme in ["stripe", "svix"] {
+        create_topic(&broker, scheme).await;
+        for body in [r#"{"id":"id-1"}"#, "{}"] {
+            let key = [("idempotency-key", "id-2")];
+            deliver_with(&broker, scheme, time, body, "", &key).await.rejected(400, expected);
+            let query = "&header=Idempotency-Key=id-2";
+            deliver_with(&broker, scheme, time, body, query, &[]).await.rejected(400, expected);
+        }
+    }
+    let event = [("ce-specversion", "1.0"), ("ce-id", "1"), ("ce-source", "s"), ("ce-type", "t")];
+    deliver_with(&broker, "stripe", time, "{}", "", &event).await.rejected(400, expected);
+    let same = [("idempotency-key", "id-1")];
+    assert_eq!(deliver_with(&broker, "svix", time, "{}", "", &same).await.status, 200);
 }

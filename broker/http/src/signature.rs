@@ -250,6 +250,17 @@ impl Encoding {
 }
 
 impl Provider {
+    /// Whether the signature covers the ID of a delivery.
+    pub(super) fn signs_id(&self) -> bool {
+        let Proof::Signatures(Signatures { preamble, .. }) = &self.proof else { return false };
+        match self.id {
+            Source::Json(_) => true,
+            Source::Header(id) => {
+                preamble.iter().any(|part| matches!(part, Part::Header(names) if *names == id))
+            }
+        }
+    }
+
     /// Extracts the record of a request that [`verify`] has accepted. It may parse the whole body.
     pub(super) fn read(
         &self,

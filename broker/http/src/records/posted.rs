@@ -154,6 +154,15 @@ impl Parameters {
     }
 }
 
+/// The control headers that a request sets in its query or its own headers.
+pub(super) fn controls(headers: &HeaderMap, query: Option<&str>) -> Result<Vec<Header>, Failure> {
+    let mut found = Parameters::read(query)?.with_headers(headers)?.headers;
+    found.retain(|header| Header::CONTROLS.contains(&header.name.as_str()));
+    let key = headers.get(IDEMPOTENCY_KEY);
+    found.extend(key.map(|key| Header::new(IDEMPOTENCY_KEY, key.as_bytes().to_vec())));
+    Ok(found)
+}
+
 /// Parses a request.
 pub(super) fn read(
     headers: &HeaderMap,

@@ -1,7 +1,7 @@
 //! `POST /topics/T/records`: appends the records in one commit and responds once they are durable.
 
 use axum::extract::{Path, Request};
-use axum::http::header::AUTHORIZATION;
+use axum::http::header::{AUTHORIZATION, HeaderValue};
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Extension, Json};
@@ -140,6 +140,7 @@ impl Decoded {
     ) -> Result<(Self, Option<String>), Failure> {
         let delivery =
             provider.read(&head.headers, body).map_err(|error| Failure::bad(error.to_string()))?;
+        reject_unsigned_controls(provider, &head, delivery.id.as_ref())?;
         if let Some(id) = delivery.id {
             head.headers.insert(posted::IDEMPOTENCY_KEY, id);
         }
@@ -172,4 +173,33 @@ impl Decoded {
         let batches = Batches::new(&posted.records, posted.partition, partitions)?;
         Ok((Self::Records { batches, is_list: posted.is_list }, posted.warning))
     }
+}
+
+/// Rejects the controls of a webhook delivery, whose ID is `id`. No signature covers them, and one that
+/// hides the record would also make the provider's retry a duplicate.
+fn reject_unsigned_controls(
+    provider: &Provider,
+    head: &Parts,
+    id: Option<&HeaderValue>,
+) -> Result<(), Failure> {
+    let controls = posted::controls(&head.headers, head.uri.query())?;
+    if let Some(Header { name, .. }) =
+        controls.iter().find(|control| control.name != posted::IDEMPOTENCY_KEY)
+    {
+        return Err(Failure::bad(format!(
+            "a webhook delivery must not set {name}, which its signature does not cover; remove it, or use a token. To expire records, use `logmill topic alter TOPIC --ttl DURATION`"
+        )));
+    }
+    let has_other_key = match id {
+        // GitLab repeats the ID as `Idempotency-Key`.
+        Some(id) => controls.iter().any(|key| key.value != id.as_bytes()),
+        // The `ce-…` headers of a binary-mode event also give a key.
+        None => !controls.is_empty() || Form::from_headers(&head.headers) == Form::Event,
+    };
+    if has_other_key && provider.signs_id() {
+        return Err(Failure::bad(
+            "a webhook delivery must not set an idempotency key other than the provider's signed ID; remove it, or use a token",
+        ));
+    }
+    Ok(())
 }
