@@ -136,7 +136,8 @@ impl Peer {
             "unknown or revoked access key; create one with `logmill token create NAME --aws`";
         let Some((token, secret)) = shard.engine.tokens().access_key(id)? else {
             // The ID is not secret, so it does not identify the principal.
-            self.deny(shard, UNAUTHENTICATED, shard.engine.tokens().identify_access_key(id));
+            let name = shard.engine.tokens().identify_access_key(id);
+            self.deny(shard, UNAUTHENTICATED, name.map(|name| format!("token {name}")));
             return Err(Fault::new(ErrorCode::Unauthenticated, text));
         };
         Ok(AccessKey { caller: Caller::new(self, shard, Credential::Token(token)), secret })
@@ -152,16 +153,18 @@ impl Peer {
         topic: &TopicName,
         verify: impl FnOnce(WebhookScheme, &Secret) -> Result<T, E>,
     ) -> Result<(Caller, T)> {
-        let invalid = |reason: &dyn Display| {
-            self.authentication_failed(shard);
+        let invalid = |resource: Option<String>, reason: &dyn Display| {
+            self.deny(shard, UNAUTHENTICATED, resource);
             Fault::new(ErrorCode::Unauthenticated, format!("invalid signature: {reason}"))
         };
         let verified = match shard.engine.topics().webhook(topic) {
-            Ok(Some((scheme, key))) => verify(scheme, &key).map_err(|error| invalid(&error))?,
+            Ok(Some((scheme, key))) => verify(scheme, &key)
+                .map_err(|error| invalid(Some(format!("topic {topic}")), &error))?,
             Ok(None) | Err(Error::UnknownTopic(_)) => {
-                return Err(invalid(&format!(
+                let reason = format!(
                     "the topic does not exist or has no webhook secret; set one with `logmill topic alter {topic} --webhook-secret`"
-                )));
+                );
+                return Err(invalid(None, &reason));
             }
             Err(error) => {
                 tracing::warn!(%topic, %error, "failed to verify a webhook signature");
@@ -179,12 +182,11 @@ impl Peer {
         self.deny(shard, UNAUTHENTICATED, None);
     }
 
-    /// The same, for a client that has the secret of `principal`, or only `claims` to have a token.
-    pub(crate) fn deny(&self, shard: &Arc<Shard>, principal: &str, claims: Option<TokenName>) {
+    /// The same, for a client that has the secret of `principal`, or only claims to have that of `resource`.
+    pub(crate) fn deny(&self, shard: &Arc<Shard>, principal: &str, resource: Option<String>) {
         const OPERATION: &str = "authenticate";
         metrics::request(OPERATION, self.protocol, ErrorCode::Unauthenticated.name());
-        let resource =
-            claims.map_or_else(|| "the broker".to_owned(), |name| format!("token {name}"));
+        let resource = resource.unwrap_or_else(|| "the broker".to_owned());
         Audit::new(self, shard, principal, OPERATION, resource).deny(ErrorCode::Unauthenticated);
     }
 }

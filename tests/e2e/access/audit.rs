@@ -244,3 +244,24 @@ async fn a_rollback_is_logged_with_the_version_that_it_activated() {
     assert!(deploy.detail.contains("config=true"), "{deploy:?}");
     assert_eq!(rollback.detail, "version=1");
 }
+
+#[tokio::test]
+async fn an_invalid_signature_is_logged_with_its_topic_if_that_has_a_secret() {
+    let broker = Broker::start(PROGRAM).await;
+    let file = broker.data().path().join("secret");
+    std::fs::write(&file, "s3cret").unwrap();
+    broker.create_topic("t", 1).await;
+    broker
+        .run(&format!("topic alter t --webhook-secret gitlab:file:{}", file.display()))
+        .await
+        .ok();
+    for (topic, resource) in [("t", "topic t"), ("missing", "the broker")] {
+        let request = format!("POST /topics/{topic}/records");
+        let response = http(&broker, &request, &[("x-gitlab-token", "guessed")], b"{}").await;
+        response.rejected(401, "invalid signature");
+        let is_denial = |entry: &AuditEntry| {
+            summary(entry) == "- authenticate unauthenticated" && entry.resource == resource
+        };
+        until(resource, async || audit_entries(&broker).await.into_iter().find(is_denial)).await;
+    }
+}
