@@ -196,3 +196,26 @@ async fn only_the_signed_id_can_be_the_idempotency_key() {
     let same = [("idempotency-key", "id-1")];
     assert_eq!(deliver_with(&broker, "svix", time, "{}", "", &same).await.status, 200);
 }
+
+#[tokio::test]
+async fn status_reports_secrets_that_cannot_be_decrypted_until_they_are_replaced() {
+    let broker = Broker::start(PROGRAM).await;
+    create_topic(&broker, "stripe").await;
+    broker.run("token create app --allow produce --aws").await.ok();
+    let data = broker.kill().await;
+    std::fs::remove_file(data.path().join("server/secrets.key")).unwrap();
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    let (topic, token) = ("webhook secret of topic stripe", "access key of token app");
+    let shown = broker.run("status").await.ok().stdout;
+    assert!(shown.contains(topic) && shown.contains(token), "{shown}");
+    let monitor = broker.with_token("monitor", "--allow consume").await;
+    let shown = monitor.run("status").await.ok().stdout;
+    assert!(shown.contains(topic) && !shown.contains(token), "{shown}");
+
+    let file = data.path().join("secret");
+    let alter = format!("topic alter stripe --webhook-secret stripe:file:{} --yes", file.display());
+    broker.run(&alter).await.ok();
+    broker.run("token create app --allow produce --aws --replace").await.ok();
+    let shown = broker.run("status").await.ok().stdout;
+    assert!(!shown.contains("cannot decrypt"), "{shown}");
+}

@@ -146,7 +146,17 @@ impl Engine {
         add_secrets(&engine.0.db, point).await?;
         engine.0.supervisor.start_all();
         engine.replays().resume_all();
+        engine.log_unreadable_secrets();
         Ok(engine)
+    }
+
+    fn log_unreadable_secrets(&self) {
+        for topic in self.topics().unreadable_webhook_secrets() {
+            tracing::warn!(%topic, "cannot decrypt the webhook secret; `logmill status` shows the remedy");
+        }
+        for token in self.tokens().unreadable_access_keys() {
+            tracing::warn!(%token, "cannot decrypt the AWS access key; `logmill status` shows the remedy");
+        }
     }
 
     fn spawn_background(
@@ -382,6 +392,8 @@ impl Engine {
             clock_jump: self.options().clock.jump(),
             clock_unconfirmed: self.options().clock.unconfirmed(),
             corrupt: self.corrupt(),
+            unreadable_webhook_secrets: self.topics().unreadable_webhook_secrets(),
+            unreadable_access_keys: self.tokens().unreadable_access_keys(),
             backup: self.backups().progress(),
             open_dead_letters: self.dead_letters().count_open(),
             topics: self.topics().list(),

@@ -184,6 +184,19 @@ impl Tokens {
         Ok(grant.map(|grant| (grant, secret)))
     }
 
+    /// The unexpired tokens whose access key cannot be decrypted.
+    pub(crate) fn unreadable_access_keys(&self) -> Vec<TokenName> {
+        let is_unreadable =
+            |key: &AccessKeyRecord| self.secrets.unseal(&purpose(&key.id), &key.secret).is_err();
+        let now = self.db.clock.now();
+        let tokens = self.db.views.tokens();
+        let unreadable = tokens.by_name.iter().filter(|(_, token)| {
+            token.expires_ts.is_none_or(|end| now < end)
+                && token.access_key.as_ref().is_some_and(is_unreadable)
+        });
+        unreadable.map(|(name, _)| name.clone()).collect()
+    }
+
     /// The name of the token with this hash, even if it has expired or was recently revoked.
     #[must_use]
     pub fn identify(&self, hash: &[u8; 32]) -> Option<TokenName> {

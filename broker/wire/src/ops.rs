@@ -595,6 +595,11 @@ impl Sharded for Status {
         all.durable_csn += more.durable_csn;
         all.open_dead_letters += more.open_dead_letters;
         all.corrupt.extend(more.corrupt);
+        all.unreadable_webhook_secrets.extend(more.unreadable_webhook_secrets);
+        // Every shard has a copy of the tokens.
+        all.unreadable_access_keys.extend(more.unreadable_access_keys);
+        all.unreadable_access_keys.sort();
+        all.unreadable_access_keys.dedup();
         TopicLs.merge(&mut all.topics, more.topics);
         ModuleLs.merge(&mut all.deployments, more.deployments);
     }

@@ -56,6 +56,18 @@ impl Topics {
         let secret = self.secrets.unseal(&purpose(name), secret)?;
         Ok(Some((*scheme, scheme.key(&secret)?)))
     }
+
+    /// The topics whose webhook secret cannot be decrypted.
+    pub(crate) fn unreadable_webhook_secrets(&self) -> Vec<TopicName> {
+        let catalog = self.db.views.catalog();
+        let unreadable = catalog.topics().filter(|(name, topic)| {
+            let is_unreadable = |webhook: &WebhookRecord| {
+                self.secrets.unseal(&purpose(name), &webhook.secret).is_err()
+            };
+            !topic.is_arriving() && topic.webhook.as_ref().is_some_and(is_unreadable)
+        });
+        unreadable.map(|(name, _)| name.clone()).collect()
+    }
 }
 
 fn purpose(topic: &TopicName) -> String {

@@ -298,6 +298,8 @@ fn every_response_round_trips() {
         durable_csn: 5,
         open_dead_letters: 6,
         corrupt: Vec::new(),
+        unreadable_webhook_secrets: Vec::new(),
+        unreadable_access_keys: Vec::new(),
         backup: Some(crate::BackupProgress { done_bytes: 1, total_bytes: 2 }),
         clock_unconfirmed: None,
         clock_jump: Some(crate::ClockJump { wall: Timestamp(9), believed: Timestamp(8) }),

@@ -3,8 +3,8 @@
 use derive_more::Display;
 use logmill_model::{
     CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel, DiskUsage, LogLevel,
-    ModuleDigest, ModuleLimits, Offset, ShardId, Timestamp, TopicName, TopicPolicy, WebhookScheme,
-    World, named_enum,
+    ModuleDigest, ModuleLimits, Offset, ShardId, Timestamp, TokenName, TopicName, TopicPolicy,
+    WebhookScheme, World, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -329,6 +329,12 @@ pub struct BrokerStatus {
     /// The corruptions found so far.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub corrupt: Vec<CorruptionDescription>,
+    /// The topics whose webhook secret cannot be decrypted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreadable_webhook_secrets: Vec<TopicName>,
+    /// The tokens whose AWS access key cannot be decrypted. Empty unless the caller is an administrator.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreadable_access_keys: Vec<TokenName>,
     /// The progress of a running backup.
     pub backup: Option<BackupProgress>,
     /// Number of open dead letters.

@@ -16,6 +16,8 @@ named_enum! {
         DiskFull = "disk full",
         /// Files of the log are damaged.
         Corrupt = "corrupt",
+        /// The webhook secret of a topic or the access key of a token cannot be decrypted.
+        Secret = "secret",
         /// A deployment cannot run.
         Failed = "failed",
         /// A deployment is halted until it is resumed.
@@ -93,9 +95,26 @@ impl BrokerStatus {
             problems.push(Problem::for_broker(ProblemKind::Corrupt, corruption(&self.corrupt)));
         }
         problems.extend(self.deployments.iter().flat_map(DeploymentDescription::problems));
+        problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);
         problems
+    }
+
+    /// One problem per topic or token with a secret that cannot be decrypted.
+    fn secret_problems(&self) -> impl Iterator<Item = Problem> {
+        const RESTORE: &str = "restart the broker with the original secrets key (server/secrets.key, or `logmill serve --secrets-key FILE`)";
+        let topics = self.unreadable_webhook_secrets.iter().map(|topic| {
+            format!(
+                "cannot decrypt the webhook secret of topic {topic}, so its incoming webhooks fail; {RESTORE}, or run `logmill topic alter {topic} --webhook-secret SCHEME:SOURCE --yes`"
+            )
+        });
+        let tokens = self.unreadable_access_keys.iter().map(|token| {
+            format!(
+                "cannot decrypt the AWS access key of token {token}, so its SQS requests fail; {RESTORE}, or run `logmill token create {token} --aws --replace` with the same grants, and update its clients"
+            )
+        });
+        topics.chain(tokens).map(|text| Problem::for_broker(ProblemKind::Secret, text))
     }
 
     /// One problem per deployment with open dead letters.

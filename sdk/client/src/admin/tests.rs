@@ -116,6 +116,8 @@ fn status() -> BrokerStatus {
         clock_jump: None,
         clock_unconfirmed: None,
         corrupt: Vec::new(),
+        unreadable_webhook_secrets: Vec::new(),
+        unreadable_access_keys: Vec::new(),
         backup: None,
         topics: vec![topic()],
         deployments: Vec::new(),
