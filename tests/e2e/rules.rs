@@ -251,3 +251,45 @@ async fn creating_bindings_never_rejects_a_producer() {
         () = creating => {}
     }
 }
+
+#[tokio::test]
+async fn a_trace_follows_copies_in_both_directions_within_the_rights_of_its_token() {
+    let broker = with_module().await;
+    let lines = [
+        "binding create b --on out --to work",
+        "binding create other --on out --to rest --pattern never",
+        "queue create q --on work",
+    ];
+    run_all(&broker, &lines).await;
+    broker.produce("in", &["1 done"]).await;
+    broker.settled("m").await;
+    // Neither a change nor a pause hides earlier copies.
+    run_all(&broker, &["binding create b --on out --to rest --yes", "module pause b"]).await;
+    let copied = "copied to work/0@0 by binding b\n";
+    assert_eq!(
+        broker.run("trace out/0@0").await.ok().stdout,
+        format!("made from in/0@0 by m v1\n{copied}")
+    );
+    let forward = broker.run("trace in/0@0").await.ok().stdout;
+    assert!(forward.ends_with(&format!("out/0@0: {copied}")), "{forward}");
+    let back = broker.run("trace work/0@0").await.ok().stdout;
+    let chain = "made from out/0@0 by binding b\nmade from in/0@0 by m v1\n";
+    assert!(back.starts_with(chain), "{back}");
+    for (topic, hidden) in [("out", "work"), ("work", "made from")] {
+        let flags = format!("--allow consume --topic {topic}");
+        let reader = broker.with_token(&format!("{topic}-reader"), &flags).await;
+        let trace = reader.run(&format!("trace {topic}/0@0")).await.ok().stdout;
+        assert!(!trace.contains(hidden), "{trace}");
+    }
+}
+
+#[tokio::test]
+async fn a_trace_suggests_a_redrive_only_for_a_dead_letter() {
+    let broker = with_module().await;
+    broker.produce("in", &["1 done", "2 reject"]).await;
+    broker.settled("m").await;
+    for (position, is_dead_letter) in [("out/0@0", false), ("m.dlq/0@0", true)] {
+        let trace = broker.run(&format!("trace {position}")).await.ok().stdout;
+        assert_eq!(trace.contains("dlq redrive"), is_dead_letter, "{trace}");
+    }
+}

@@ -5,13 +5,14 @@
 //! appended the outputs of a decision, so its number identifies their batches.
 
 mod copies;
+mod links;
 
 use std::sync::Arc;
 
 use logmill_log::StoredBatch;
 use logmill_model::{
-    Csn, DeploymentId, DeploymentName, HttpOutput, LaneId, Offset, PartitionId, Timestamp, TopicId,
-    TopicName,
+    Csn, DeadLetter, DeploymentId, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
+    Timestamp, TopicId, TopicName,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{AttemptOutcome, DecisionsRecord, StoredOutput};
@@ -23,6 +24,7 @@ use logmill_wire::{
 use crate::Error;
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
 use crate::rules::Rules;
+use links::LinkSearch;
 
 /// Finds the lineage of records and the decisions of deployments.
 pub struct Traces {
@@ -31,7 +33,7 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// All attempts to handle a record, and the consumers that it still waits for.
+    /// All attempts to handle a record, its copies, and the consumers that it still waits for.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::UnknownPartition`]; [`Error::OffsetOutOfRange`] if the record is
@@ -60,20 +62,36 @@ impl Traces {
         let search = Search { db, catalog: &catalog, source, offset };
         let (mut attempts, mut is_whole) = search.run(&consumers).await?;
         is_whole &= self.add_dropped_copies(topic, source, offset, &mut attempts).await?;
+        let mut copies = Vec::new();
+        let links = LinkSearch::new(self, &catalog, (source, offset)).await?;
+        if let Some(mut links) = links {
+            copies = links.copies().await?;
+            is_whole &= links.is_whole();
+        }
         let sources = self.sources(source, offset).await?;
-        Ok(Trace { sources, attempts, waiting, is_whole })
+        let is_dlq = catalog.deployments().any(|(name, _)| {
+            catalog
+                .active_version(name)
+                .is_some_and(|version| version.settings.dlq() == Some(topic))
+        });
+        let is_copy = sources.first().is_some_and(|source| source.copied);
+        let stored = if is_dlq && !is_copy { db.record_at(source, offset).await? } else { None };
+        let is_dead_letter =
+            stored.is_some_and(|(_, record)| record.control(DeadLetter::MARKER).is_some());
+        Ok(Trace { sources, attempts, copies, waiting, is_dead_letter, is_whole })
     }
 
-    /// The records that a record was derived from, nearest first, as far as their decisions are
-    /// kept.
+    /// The records that a record was derived or copied from, nearest first, as far as they can be
+    /// established.
     async fn sources(
         &self,
         mut partition: PartitionId,
         mut offset: Offset,
     ) -> Result<Vec<TracedSource>, Error> {
         let mut sources = Vec::new();
-        while sources.len() <= usize::from(HOPS_MAX)
-            && let Some((source_partition, source)) = self.source(partition, offset).await?
+        // A record at the limit of hops may still pass as many bindings.
+        while sources.len() <= 2 * usize::from(HOPS_MAX)
+            && let Some((source_partition, source)) = self.origin(partition, offset).await?
         {
             (partition, offset) = (source_partition, source.offset);
             sources.push(source);
@@ -81,6 +99,22 @@ impl Traces {
         Ok(sources)
     }
 
+    /// The record that a consumer or a binding made this one from.
+    async fn origin(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Option<(PartitionId, TracedSource)>, Error> {
+        if let Some(found) = self.source(partition, offset).await? {
+            return Ok(Some(found));
+        }
+        let catalog = self.db.views.catalog();
+        let links = LinkSearch::new(self, &catalog, (partition, offset)).await?;
+        let Some(mut links) = links else { return Ok(None) };
+        links.source().await
+    }
+
+    /// The record that a consumer made this one from.
     async fn source(
         &self,
         partition: PartitionId,
@@ -116,7 +150,14 @@ impl Traces {
                     let topic = catalog.display_topic(source.topic);
                     let deployment = name.clone();
                     let partition = source.index;
-                    let traced = TracedSource { deployment, version, topic, partition, offset };
+                    let traced = TracedSource {
+                        deployment,
+                        version,
+                        copied: false,
+                        topic,
+                        partition,
+                        offset,
+                    };
                     return Ok(Some((source, traced)));
                 }
             }

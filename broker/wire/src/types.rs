@@ -51,7 +51,7 @@ pub use schedule::{
     CronDescription, CronEntry, DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage,
 };
 pub use trace::{
-    Decision, DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedOutput,
-    TracedSource, TracedVerdict, Waiting,
+    Decision, DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedCopy, TracedDecision,
+    TracedOutput, TracedSource, TracedVerdict, Waiting,
 };
 pub use version::VersionDescription;

@@ -78,8 +78,8 @@ pub use logmill_wire::{
     ReplayVerdict, ReplayVerdicts, ResetRequest, ScheduleDescription, ScheduleRequest,
     SchedulesPage, SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane,
     StartOffset, StateEntry, StateKey, StateQuery, TopicDescription, TopicPartition, Trace,
-    TracedAttempt, TracedDecision, TracedOutput, TracedSource, TracedVerdict, VersionDescription,
-    Waiting, Welcome, ops,
+    TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict,
+    VersionDescription, Waiting, Welcome, ops,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};

@@ -1,11 +1,13 @@
 //! `logmill trace`: prints a record's lineage and each consumer's attempts.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 
-use logmill_model::{DeploymentName, FailureReason, Offset, StartPosition, TopicName};
+use logmill_model::{
+    DeploymentKind, DeploymentName, FailureReason, Offset, StartPosition, TopicName,
+};
 use logmill_wire::{
-    DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedDecision, TracedOutput,
-    TracedSource, TracedVerdict, Waiting,
+    DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedCopy, TracedDecision,
+    TracedOutput, TracedSource, TracedVerdict, Waiting,
 };
 use serde_json::json;
 
@@ -14,8 +16,9 @@ use crate::{Output, Result, Session, terminal, usage};
 
 /// Trace a record: each consumer's attempts and their outputs
 ///
-/// Shows the records it was derived from, and follows its outputs through other consumers. Also
-/// shows consumers that have not processed it yet. Routers and filters are not traced.
+/// Shows the records it was derived from, and follows its outputs and copies through other consumers
+/// and bindings. Also shows consumers that have not processed it yet. Routers and filters are not
+/// traced.
 ///
 /// With --of, lists all records that a deployment has handled.
 #[derive(Debug, clap::Args)]
@@ -81,7 +84,7 @@ impl Args {
         let trace = admin.trace(topic.clone(), partition, offset).await?;
         show(&mut session.output, &trace)?;
         if trace.attempts.is_empty() && trace.waiting.is_empty() {
-            show_untraced(session, &topic).await?;
+            show_untraced(session, &topic, &trace).await?;
         }
         follow(session, &trace).await
     }
@@ -110,15 +113,28 @@ async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
     }
 }
 
-/// Follows a record's outputs transitively through other consumers.
+/// Follows a record's outputs and copies transitively through other consumers and bindings.
 async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
     let admin = session.admin().await?;
-    let outputs = |trace: &Trace| {
-        let all = trace.attempts.iter().flat_map(|attempt| attempt.outputs.clone());
-        all.filter_map(|output| Some((output.topic?, output.partition, output.offset?)))
+    // Several bindings may lead to the same copy.
+    let mut known = HashSet::new();
+    let mut successors = |trace: &Trace| {
+        let outputs = trace.attempts.iter().flat_map(|attempt| attempt.outputs.clone());
+        let copies =
+            trace.copies.iter().map(|copy| (copy.topic.clone(), copy.partition, copy.offset));
+        outputs
+            .filter_map(|output| Some((output.topic?, output.partition, output.offset?)))
+            .chain(copies)
+            .filter(|position| known.insert(position.clone()))
             .collect::<Vec<_>>()
     };
-    let mut next: VecDeque<_> = outputs(trace).into();
+    // A dropped copy is in the trace of each record on the way to it.
+    let is_dropped_copy = |attempt: &TracedAttempt| {
+        attempt.verdict == TracedVerdict::Duplicate && !attempt.outputs.is_empty()
+    };
+    let mut dropped = trace.attempts.clone();
+    dropped.retain(is_dropped_copy);
+    let mut next: VecDeque<_> = successors(trace).into();
     for _ in 0..FOLLOWED_MAX {
         let Some((topic, partition, offset)) = next.pop_front() else { return Ok(()) };
         let trace = match admin.trace(topic.clone(), partition, offset).await {
@@ -128,15 +144,32 @@ async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
                 continue;
             }
         };
+        let record = json!({"topic": topic, "partition": partition, "offset": offset});
+        let prefix = format!("{topic}/{partition}@{offset}: ");
         for attempt in &trace.attempts {
+            if is_dropped_copy(attempt) {
+                if dropped.contains(attempt) {
+                    continue;
+                }
+                dropped.push(attempt.clone());
+            }
             let mut object = serde_json::to_value(attempt)?;
-            object["record"] = json!({"topic": topic, "partition": partition, "offset": offset});
+            object["record"] = record.clone();
             session.output.json(&object)?;
-            show_attempt(&mut session.output, attempt, &format!("{topic}/{partition}@{offset}: "))?;
+            show_attempt(&mut session.output, attempt, &prefix)?;
         }
-        next.extend(outputs(&trace));
+        for copy in &trace.copies {
+            let text = format!("{prefix}{}", format_copy(copy));
+            session.output.show(&json!({"copy": copy, "record": record}), text)?;
+        }
+        next.extend(successors(&trace));
     }
     session.output.text("there are more outputs; trace them by their positions")
+}
+
+fn format_copy(copy: &TracedCopy) -> String {
+    let TracedCopy { deployment, topic, partition, offset } = copy;
+    format!("copied to {topic}/{partition}@{offset} by binding {deployment}")
 }
 
 /// Formats a verdict, with its reason unless that only repeats it.
@@ -170,13 +203,20 @@ fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Re
 
 fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     for source in &trace.sources {
-        let TracedSource { deployment, version, topic, partition, offset } = source;
-        let text = format!("made from {topic}/{partition}@{offset} by {deployment} v{version}");
+        let TracedSource { deployment, version, copied, topic, partition, offset } = source;
+        let by = match *copied {
+            true => format!("binding {deployment}"),
+            false => format!("{deployment} v{version}"),
+        };
+        let text = format!("made from {topic}/{partition}@{offset} by {by}");
         output.show(&json!({"source": source}), text)?;
     }
     for attempt in &trace.attempts {
         output.json(attempt)?;
         show_attempt(output, attempt, "")?;
+    }
+    for copy in &trace.copies {
+        output.show(&json!({"copy": copy}), format_copy(copy))?;
     }
     for Waiting { deployment, attempts, retry_at } in &trace.waiting {
         let when = match retry_at {
@@ -200,15 +240,28 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     Ok(())
 }
 
-/// Lists the readers of `topic`, for a record that has no trace.
-async fn show_untraced(session: &mut Session, topic: &TopicName) -> Result<()> {
+/// Explains why a record of `topic` has no attempts.
+async fn show_untraced(session: &mut Session, topic: &TopicName, trace: &Trace) -> Result<()> {
     let mut readers = session.admin().await?.deployments().await?;
-    readers.retain(|reader| reader.sources.contains(topic) && reader.world.has_lanes());
-    if readers.is_empty() {
-        return session.output.text("no consumer handles this record; a dead letter is reprocessed after `logmill dlq redrive`");
+    readers.retain(|reader| reader.sources.contains(topic));
+    let mut is_explained = trace.is_dead_letter || !trace.copies.is_empty();
+    for DeploymentDescription { name, world, settings, .. } in readers {
+        if world.has_lanes() {
+            session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows its progress"))?;
+            is_explained = true;
+        } else if matches!(settings.kind, DeploymentKind::Binding { .. }) && trace.copies.is_empty()
+        {
+            session.output.text(format!(
+                "binding {name} reads this topic, but no copy of this record can be attributed to it"
+            ))?;
+            is_explained = true;
+        }
     }
-    for DeploymentDescription { name, world, .. } in readers {
-        session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows its progress"))?;
+    if trace.is_dead_letter {
+        session.output.text("an open dead letter is reprocessed after `logmill dlq redrive`")?;
+    }
+    if !is_explained {
+        session.output.text("no consumer of this record was found")?;
     }
     Ok(())
 }

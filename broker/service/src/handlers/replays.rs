@@ -19,8 +19,13 @@ impl Handler for ops::Trace {
         let mut trace =
             cx.engine().traces().trace(&self.topic, self.partition, self.offset).await?;
         let sees = |topic: &TopicName| cx.principal().sees(topic);
-        trace.sources.retain(|source| source.topic.parse().as_ref().map_or(true, sees));
-        trace.sources.retain(|source| cx.is_granted(&source.deployment));
+        // The chain ends at a hidden link; skipping it would join records that are not adjacent.
+        let visible = trace.sources.iter().take_while(|source| {
+            source.topic.parse().as_ref().map_or(true, sees) && cx.is_granted(&source.deployment)
+        });
+        let visible = visible.count();
+        trace.sources.truncate(visible);
+        trace.copies.retain(|copy| sees(&copy.topic) && cx.is_granted(&copy.deployment));
         trace.attempts.retain(|attempt| cx.is_granted(&attempt.deployment));
         trace.waiting.retain(|waiting| cx.is_granted(&waiting.deployment));
         for attempt in &mut trace.attempts {

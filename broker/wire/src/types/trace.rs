@@ -14,19 +14,41 @@ pub struct Trace {
     pub sources: Vec<TracedSource>,
     /// Each attempt of each consumer, by deployment, oldest first.
     pub attempts: Vec<TracedAttempt>,
+    /// The copies that the bindings of its topic made. A copy that cannot be attributed is left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<TracedCopy>,
     /// The consumers that have yet to handle it.
     pub waiting: Vec<Waiting>,
+    /// Whether it is a dead letter in the dead-letter topic of a deployment.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dead_letter: bool,
     /// Whether the trace covers all decisions since the record was appended.
     pub is_whole: bool,
 }
 
-/// A record from which a module derived another.
+/// A copy that a binding made of a record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TracedCopy {
+    /// The binding.
+    pub deployment: DeploymentName,
+    /// The topic of the copy.
+    pub topic: TopicName,
+    /// Its partition.
+    pub partition: u32,
+    /// Its offset.
+    pub offset: Offset,
+}
+
+/// A record from which a module derived another, or that a binding copied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedSource {
-    /// The consumer.
+    /// The consumer or binding.
     pub deployment: DeploymentName,
-    /// Its version.
+    /// Its version. That of a binding is inferred from creation times, and may be off after a rollback.
     pub version: u32,
+    /// Whether the deployment is a binding, which copied the record.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub copied: bool,
     /// The topic of the record.
     pub topic: String,
     /// Its partition.
