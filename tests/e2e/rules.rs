@@ -293,3 +293,18 @@ async fn a_trace_suggests_a_redrive_only_for_a_dead_letter() {
         assert_eq!(trace.contains("dlq redrive"), is_dead_letter, "{trace}");
     }
 }
+
+#[tokio::test]
+async fn replays_skip_expired_records_and_say_so() {
+    let broker = with_module().await;
+    broker.run("topic alter in --on-expired drop").await.ok();
+    broker.logmill(&["produce", "in", "1 done", "--header", "ttl=0s"]).await.ok();
+    broker.produce("in", &["2 done"]).await;
+    broker.settled("m").await;
+    for flags in ["--mode dry-run", "--mode live --again --yes"] {
+        let shown = broker.run(&format!("replay m --from earliest {flags}")).await.ok().stdout;
+        assert!(shown.contains("1 record skipped: they had expired"), "{shown}");
+        assert!(!shown.contains("--again"), "{shown}");
+    }
+    assert_eq!(broker.values("out").await, ["2 done", "2 done"]);
+}

@@ -68,7 +68,7 @@ pub(crate) struct Args {
     /// Maximum number of records per second
     #[arg(long, value_name = "N/s", value_parser = parse_rate)]
     rate: Option<u64>,
-    /// In a live replay, also reprocess records without an open dead letter
+    /// In a live replay, also reprocess records without an open dead letter, unless they had expired
     #[arg(long)]
     again: bool,
     /// Only records with an open dead letter, to preview a live replay
@@ -241,6 +241,19 @@ fn summary(replay: &ReplayDescription) -> serde_json::Value {
     })
 }
 
+/// Why a replay skipped records, and how to include them if that is possible.
+fn skip_reason(replay: &ReplayDescription) -> &'static str {
+    if replay.again {
+        "they had expired, or the deployment has yet to handle them"
+    } else if replay.mode == ReplayMode::Live {
+        "they have no open dead letter; --again includes them, unless they had expired or have yet to be handled. For failed HTTP requests, use `logmill dlq redrive`"
+    } else if replay.failed {
+        "they have no open dead letter; a replay without --failed includes them, unless they had expired"
+    } else {
+        "they had expired; a replay with --failed includes those that have an open dead letter"
+    }
+}
+
 /// Shows the differences, then the counts.
 pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: usize) -> Result<()> {
     let ReplayDescription { replay: id, name, mode, state, counts, .. } = replay;
@@ -288,9 +301,7 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     ))?;
     if counts.skipped > 0 {
         let skipped = counted(counts.skipped, "record");
-        output.text(format_args!(
-            "{skipped} skipped: they have no open dead letter; --again includes them. For failed HTTP requests, use `logmill dlq redrive`"
-        ))?;
+        output.text(format_args!("{skipped} skipped: {}", skip_reason(replay)))?;
     }
     if counts.not_compared > 0 {
         let unknown = counted(counts.not_compared, "record");

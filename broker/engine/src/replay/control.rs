@@ -320,6 +320,8 @@ impl Replays {
             replay: id,
             name: record.name.clone(),
             mode: record.mode,
+            again: record.again,
+            failed: record.failed,
             version: record.version.number,
             is_candidate: record.version.is_candidate,
             compare: record.compare,

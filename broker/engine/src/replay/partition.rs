@@ -291,7 +291,7 @@ impl<'a> PartitionReplay<'a> {
 
     /// Returns whether the replay skips a record, and the record's open dead letters. Without
     /// `again`, only records with one are handled, since nothing else proves that they are
-    /// unprocessed.
+    /// unprocessed. `again` does not add records that expired and were never handled.
     fn is_skipped(
         &self,
         offset: Offset,
@@ -314,7 +314,10 @@ impl<'a> PartitionReplay<'a> {
                 None => is_lost = true,
             }
         }
-        Ok((open.is_empty() && !is_lost && !self.job.record.again, open))
+        let has_expired = !recorded.is_settled(offset)
+            && recorded.first(offset).is_some_and(|first| is_expired(first.decision));
+        let is_repeated = self.job.record.again && !has_expired;
+        Ok((open.is_empty() && !is_lost && !is_repeated, open))
     }
 
     /// Calls the module, honoring retry delays if `is_real`. A live replay waits for held keys.

@@ -175,6 +175,12 @@ pub struct ReplayDescription {
     pub name: DeploymentName,
     /// Where the outputs go.
     pub mode: ReplayMode,
+    /// Whether it also reprocesses records without an open dead letter.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub again: bool,
+    /// Whether it was asked to handle only records with an open dead letter.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failed: bool,
     /// The version that handles the records.
     pub version: u32,
     /// Whether that version is a candidate that is not deployed.
@@ -234,8 +240,8 @@ pub struct ReplayPartition {
 pub struct ReplayCounts {
     /// Records that were handled.
     pub records: u64,
-    /// Records that were skipped because they have no open dead letter, or because the deployment
-    /// has not handled them yet.
+    /// Records that were skipped because they had expired, have no open dead letter, or have not been
+    /// handled by the deployment yet.
     #[serde(default)]
     pub skipped: u64,
     /// Records whose outcome could not be compared, because none is recorded.
