@@ -212,3 +212,23 @@ async fn invalid_queue_requests_over_http_are_rejected() {
     post(&broker, "mails/receive", "max=2").await.rejected(400, "takes no body");
     assert!(lines(&broker, "queue pending mails").await.is_empty());
 }
+
+#[tokio::test]
+async fn an_expression_that_fails_on_every_record_is_reported_until_it_is_corrected() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create mails --on jobs --where value.typo>1").await.ok();
+    broker.produce("jobs", &[r#"{"n":2}"#]).await;
+    broker.described("mails", |queue| queue.counts.dropped == 1).await;
+    // This restarts the lanes, and evaluates nothing.
+    broker.run("queue seek mails --to latest --yes").await.ok();
+    let listed = broker.run("queue ls").await.ok();
+    assert!(listed.stdout.contains("FAILURES") && listed.stdout.contains("(last: "), "{listed}");
+    let status = broker.run("status").await.ok();
+    for text in ["dropping: mails: ", "(last: ", "queue seek mails --to earliest"] {
+        assert!(status.stdout.contains(text), "{status}");
+    }
+    broker.run("queue create mails --where value.n>1 --yes").await.ok();
+    assert!(!broker.run("status").await.ok().stdout.contains("dropping"));
+    broker.run("queue seek mails --to earliest --yes").await.ok();
+    assert_eq!(column(&lines(&broker, "queue receive mails").await, "/offset"), json!([0]));
+}

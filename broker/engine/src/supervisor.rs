@@ -195,7 +195,7 @@ impl Supervisor {
         };
         let launcher = Launcher::new(self, &deployment, &record, &version);
         let Some(digest) = version.digest else {
-            deployment.expression_failures.reset();
+            deployment.expression_failures.follow(version.settings.selection().expression);
             deployment.set_module_status(bindings::without_module(&version.settings));
             if self.db.quarantine.everything().is_none()
                 && let Err(error) = launcher.start_built_in()

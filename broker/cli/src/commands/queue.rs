@@ -235,7 +235,7 @@ impl Commands {
             Self::Ls => {
                 let mut queues = admin.deployments().await?;
                 queues.retain(|deployment| deployment.world == World::Queue);
-                describe::list(output, &queues)
+                describe::list_queues(output, &queues)
             }
             Self::Describe { queue } => {
                 describe::show(output, &describe_queue(&admin, queue).await?)

@@ -172,9 +172,9 @@ fn show_secret(session: &mut Session, webhook: &WebhookSecret) -> Result<()> {
 
 fn row(deployment: &DeploymentDescription) -> Vec<String> {
     let url = deployment.settings.webhook().map(|webhook| webhook.url.clone()).unwrap_or_default();
-    let DeploymentDescription { name, counts, expression_failures, .. } = deployment;
+    let DeploymentDescription { name, counts, .. } = deployment;
     let state = deployment.display_state();
     let on = deployment.sources.iter().join(",");
-    let failures = expression_failures.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string);
+    let failures = super::module::describe::failures(deployment);
     row![name, url, state, on, deployment.lag(), counts.done, counts.dead_lettered, failures]
 }

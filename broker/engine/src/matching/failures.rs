@@ -9,12 +9,14 @@ use parking_lot::{Mutex, MutexGuard};
 #[derive(Debug, Default)]
 pub(crate) struct FailureCounter {
     deployment: String,
+    /// The expression that the failures belong to.
+    expression: Mutex<Option<String>>,
     failures: Mutex<Option<ExpressionFailures>>,
 }
 
 impl FailureCounter {
     pub(crate) fn new(deployment: &DeploymentName) -> Self {
-        Self { deployment: deployment.to_string(), failures: Mutex::default() }
+        Self { deployment: deployment.to_string(), ..Self::default() }
     }
 
     pub(super) fn count(&self, error: &str) {
@@ -29,8 +31,13 @@ impl FailureCounter {
         self.lock().clone()
     }
 
-    pub(crate) fn reset(&self) {
-        *self.lock() = None;
+    /// Forgets the failures if the deployment now has another expression.
+    pub(crate) fn follow(&self, expression: Option<String>) {
+        let mut current = self.expression.lock();
+        if *current != expression {
+            *current = expression;
+            *self.lock() = None;
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<ExpressionFailures>> {

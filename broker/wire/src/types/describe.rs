@@ -108,12 +108,13 @@ pub struct DeploymentDescription {
     /// The HTTP requests of its module; absent if it may send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestsDescription>,
-    /// Absent unless the expression of a binding or webhook has failed.
+    /// Absent unless the expression of a binding, queue or webhook has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expression_failures: Option<ExpressionFailures>,
 }
 
-/// Records that did not match because an expression failed, since the deployment last started.
+/// Evaluations of an expression that failed, so that their records did not match. The count starts
+/// again when the expression or the version of a binding changes, and when the broker restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[display("{count} (last: {last_error})")]
 pub struct ExpressionFailures {

@@ -1,7 +1,7 @@
 //! Derives problems from a broker's status, for `logmill status`, `logmill top` and the console.
 
 use logmill_model::{
-    CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName, DiskLevel,
+    CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName, DiskLevel, World,
     named_enum,
 };
 
@@ -26,6 +26,8 @@ named_enum! {
         Lost = "lost",
         /// A lane has reached its state limit.
         Halted = "halted",
+        /// The expression of a queue or webhook fails, and it has dropped records but delivered none.
+        Dropping = "dropping",
         /// The system clock is not trusted.
         Clock = "clock",
         /// Time-based retention is suspended.
@@ -169,7 +171,32 @@ impl DeploymentDescription {
             );
             problems.push(new(ProblemKind::NoWorker, text));
         }
+        problems.extend(self.dropping().map(|text| new(ProblemKind::Dropping, text)));
         problems
+    }
+
+    /// The text of a [`ProblemKind::Dropping`], if the deployment has that problem.
+    fn dropping(&self) -> Option<String> {
+        let Self { name, counts, .. } = self;
+        let failures = self.expression_failures.as_ref()?;
+        let has_selected = [counts.done, counts.retried, counts.dead_lettered] != [0; 3]
+            || self.lanes.iter().any(|lane| lane.in_flight > 0 || lane.parked > 0);
+        if has_selected || counts.dropped == 0 {
+            return None;
+        }
+        let remedy = match self.world {
+            World::Queue => format!(
+                "correct it with `logmill queue create {name} --where CEL`, then get the records back with `logmill queue seek {name} --to earliest`"
+            ),
+            World::Webhook => format!(
+                "create the webhook again with a correct one, then get the records back with `logmill module reset {name} --to earliest`"
+            ),
+            _ => return None,
+        };
+        Some(format!(
+            "it has dropped records ({}) and delivered none, and its expression has failures: {failures}; if the expression is wrong, {remedy}",
+            counts.dropped
+        ))
     }
 }
 

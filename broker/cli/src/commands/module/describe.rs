@@ -11,24 +11,35 @@ use crate::output::row;
 use crate::quantity::format_bytes;
 use crate::{Output, Result};
 
+const COLUMNS: [&str; 8] =
+    ["deployment", "world", "state", "version", "on", "lag", "done", "dead-lettered"];
+
 /// Prints the deployments.
 pub(crate) fn list(output: &mut Output, deployments: &[DeploymentDescription]) -> Result<()> {
-    let head = ["deployment", "world", "state", "version", "on", "lag", "done", "dead-lettered"];
-    output.list(deployments, &head, |deployment| {
-        let DeploymentDescription { name, world, active_version, counts, .. } = deployment;
-        let state = deployment.display_state();
-        let on = deployment.sources.iter().join(",");
-        row![
-            name,
-            world,
-            state,
-            active_version,
-            on,
-            deployment.lag(),
-            counts.done,
-            counts.dead_lettered
-        ]
+    output.list(deployments, &COLUMNS, summary)
+}
+
+/// Prints queues, with the failures of their expressions.
+pub(crate) fn list_queues(output: &mut Output, queues: &[DeploymentDescription]) -> Result<()> {
+    let columns: Vec<&str> = COLUMNS.into_iter().chain(["failures"]).collect();
+    output.list(queues, &columns, |queue| {
+        let mut cells = summary(queue);
+        cells.push(failures(queue));
+        cells
     })
+}
+
+/// The cell of a list that shows the failures of an expression.
+pub(crate) fn failures(deployment: &DeploymentDescription) -> String {
+    deployment.expression_failures.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string)
+}
+
+fn summary(deployment: &DeploymentDescription) -> Vec<String> {
+    let DeploymentDescription { name, world, active_version, counts, .. } = deployment;
+    let state = deployment.display_state();
+    let on = deployment.sources.iter().join(",");
+    let lag = deployment.lag();
+    row![name, world, state, active_version, on, lag, counts.done, counts.dead_lettered]
 }
 
 /// Prints a deployment with its settings, lanes and counts.
