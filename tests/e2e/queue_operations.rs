@@ -232,3 +232,12 @@ async fn an_expression_that_fails_on_every_record_is_reported_until_it_is_correc
     broker.run("queue seek mails --to earliest --yes").await.ok();
     assert_eq!(column(&lines(&broker, "queue receive mails").await, "/offset"), json!([0]));
 }
+
+#[tokio::test]
+async fn seeking_back_warns_of_open_dead_letters() {
+    let broker = start(&["a"]).await;
+    let leased = lines(&broker, "queue receive mails").await;
+    let id = leased[0]["lease"]["id"].as_str().unwrap();
+    broker.run(&format!("queue reject mails {id} bad")).await.ok();
+    broker.run("queue seek mails --to earliest").await.rejected(2, "dead letters open (1)");
+}

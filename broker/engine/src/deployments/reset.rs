@@ -62,11 +62,19 @@ impl Deployments {
         }
         let moves = self.plan_moves(&request).await?;
         let sum = |count: fn(&Move) -> u64| moves.iter().map(count).sum::<u64>();
+        let repeated = sum(|lane| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0));
+        let open = self.describe(&request.name)?.open_dead_letters;
+        let dead_letters = if repeated > 0 && open > 0 {
+            format!(
+                ", but leave its dead letters open ({open}), so redriving those whose records are delivered again would process them twice"
+            )
+        } else {
+            String::new()
+        };
         let consequence = format!(
-            "move queue {} to {to}, skip unsettled records (up to {}), deliver records again (up to {}) and revoke leases ({})",
+            "move queue {} to {to}, skip unsettled records (up to {}), deliver records again (up to {repeated}) and revoke leases ({}){dead_letters}",
             request.name,
             sum(|lane| lane.moved.to.0.saturating_sub(lane.moved.from.0)),
-            sum(|lane| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0)),
             sum(|lane| lane.cursor.leased().count() as u64),
         );
         Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
