@@ -241,3 +241,20 @@ async fn seeking_back_warns_of_open_dead_letters() {
     broker.run(&format!("queue reject mails {id} bad")).await.ok();
     broker.run("queue seek mails --to earliest").await.rejected(2, "dead letters open (1)");
 }
+
+#[tokio::test]
+async fn the_dead_letter_of_an_expired_record_has_its_last_failure() {
+    let broker = start(&["a"]).await;
+    let leased = lines(&broker, "queue receive mails").await;
+    let id = leased[0]["lease"]["id"].as_str().unwrap();
+    broker.run(&format!("queue retry mails {id} --after 1h --reason overheated")).await.ok();
+    broker.run("topic alter jobs --ttl 1s --on-expired dead-letter").await.ok();
+    broker.described("mails", |queue| queue.counts.dead_lettered == 1).await;
+    for command in ["dlq show mails", "module logs mails"] {
+        let shown = broker.run(command).await.ok();
+        assert!(shown.stdout.contains("its last attempt failed: retry: overheated"), "{shown}");
+    }
+    assert_eq!(column(&lines(&broker, "trace --of mails").await, "/attempt"), json!([1, 1]));
+    let trace = broker.run("trace jobs 0 0").await.ok();
+    assert!(trace.stdout.contains("mails v1: dead-letter (expired)"), "{trace}");
+}

@@ -9,6 +9,7 @@ mod commits;
 mod expired;
 mod key_runs;
 pub(crate) mod lane;
+mod last_failures;
 mod records;
 mod selected;
 pub(crate) mod selection;

@@ -1,6 +1,6 @@
 //! `logmill trace`: prints a record's lineage and each consumer's attempts.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use logmill_model::{
     DeploymentKind, DeploymentName, FailureReason, Offset, StartPosition, TopicName,
@@ -98,11 +98,9 @@ async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
         for decision in &page.decisions {
             let TracedDecision { topic, partition, offset, version, attempt, verdict, reason, ts } =
                 decision;
-            let outcome = format_outcome(*verdict, *reason);
+            let outcome = format_attempt(*attempt, *verdict, *reason);
             let ts = format_time(*ts);
-            let text = format!(
-                "{ts}  {topic}/{partition}@{offset}  v{version} attempt {attempt}: {outcome}"
-            );
+            let text = format!("{ts}  {topic}/{partition}@{offset}  v{version}{outcome}");
             session.output.show(decision, text)?;
         }
         session.output.flush()?;
@@ -180,11 +178,20 @@ fn format_outcome(verdict: TracedVerdict, reason: Option<FailureReason>) -> Stri
     }
 }
 
+/// Formats what follows the version. An expiry is not an attempt, so it has no number.
+fn format_attempt(attempt: u32, verdict: TracedVerdict, reason: Option<FailureReason>) -> String {
+    let outcome = format_outcome(verdict, reason);
+    match reason {
+        Some(FailureReason::Expired) => format!(": {outcome}"),
+        _ => format!(" attempt {attempt}: {outcome}"),
+    }
+}
+
 fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Result<()> {
     let TracedAttempt { deployment, version, attempt, verdict, reason, ts, outputs } = traced;
-    let outcome = format_outcome(*verdict, *reason);
+    let outcome = format_attempt(*attempt, *verdict, *reason);
     let ts = format_time(*ts);
-    output.text(format!("{ts}  {record}{deployment} v{version} attempt {attempt}: {outcome}"))?;
+    output.text(format!("{ts}  {record}{deployment} v{version}{outcome}"))?;
     for TracedOutput { delayed, http, duplicate, request, topic, partition, offset } in outputs {
         let topic = topic.as_ref().map_or("a deleted topic", |topic| topic.as_str());
         output.text(match (request, offset) {
@@ -231,6 +238,12 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
         });
         let attempts = counted(*attempts, "attempt");
         output.show(&waiting, format_args!("{deployment}: waiting after {attempts}, {when}"))?;
+    }
+    let retries = trace.attempts.iter().filter(|attempt| attempt.verdict == TracedVerdict::Retry);
+    for name in retries.map(|attempt| &attempt.deployment).collect::<BTreeSet<_>>() {
+        output.text(format_args!(
+            "`logmill module logs {name}` shows why attempts have failed since the broker started"
+        ))?;
     }
     if !trace.is_whole {
         output.text(

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::commits::Replies;
 use super::expired::ExpiryIndex;
+use super::last_failures::LastFailures;
 use super::records::DecodedBatch;
 use super::selected::Selector;
 use super::selection::Selection;
@@ -53,6 +54,7 @@ pub(crate) struct QueueLane {
     /// attempts do not expire.
     pub(super) undeliverable: Option<(Instant, String)>,
     pub(super) expiries: ExpiryIndex,
+    pub(super) last_failures: LastFailures,
     /// When to check for expired and removed records, if the lane has a backlog.
     pub(super) sweep_at: Instant,
     /// No record is leased before this time, after a broker-side error.
@@ -91,6 +93,7 @@ impl QueueLane {
             writes: BatchAccumulator::default(),
             undeliverable: None,
             expiries: ExpiryIndex::default(),
+            last_failures: LastFailures::default(),
             sweep_at: Instant::now(),
             paused_until: None,
             is_corrupt: false,

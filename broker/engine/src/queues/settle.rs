@@ -191,7 +191,7 @@ impl QueueLane {
             return SettleOutcome::LeaseLost;
         };
         let place = leased.place.as_deref().copied();
-        let attempt = attempt_of(leased);
+        let mut attempt = attempt_of(leased);
         let mut stored = None;
         if self.driver.delivery.is_last_leased(lease, offset, result) {
             if let Some((at, why)) = &self.undeliverable
@@ -223,12 +223,20 @@ impl QueueLane {
             AttemptResult::Duplicate => Decision::Duplicate,
             AttemptResult::Expired => Decision::Expired,
             AttemptResult::Failed { reason, .. } => {
+                let detail = match self.last_failures.take(offset) {
+                    Some(last) if reason == FailureReason::Expired => {
+                        format!("{detail}; its last attempt failed: {last}")
+                    }
+                    _ => detail,
+                };
                 let failure = failure.insert(Failure { reason, detail, instance_lost: false });
                 let LaneDriver { spec, db, .. } = &self.driver;
                 let text =
                     format!("attempt at offset {offset} of {} failed: {failure}", spec.topic);
                 spec.log.write(db.clock.now(), LogLevel::Warn, None, &text);
                 if let Some(Settlement::DeadLetter(failed)) = &settlement {
+                    // An expiry is not an attempt.
+                    attempt = failed.attempts.max(1);
                     dead_letter =
                         stored.map(|stored| self.dead_letter(offset, &stored, failure, failed));
                     if dead_letter.is_none() {
@@ -236,10 +244,14 @@ impl QueueLane {
                     }
                     Decision::DeadLettered(reason)
                 } else {
+                    self.last_failures.insert(offset, &failure.to_string());
                     Decision::Retried(reason)
                 }
             }
         };
+        if failure.is_none() {
+            self.last_failures.take(offset);
+        }
         // A module's decisions are about its source records, not about its HTTP requests.
         let LaneDriver { id, spec, db, .. } = &self.driver;
         if !id.source.topic.is_internal() {

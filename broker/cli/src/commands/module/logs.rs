@@ -8,7 +8,7 @@ use logmill_wire::ModuleLogLine;
 use serde::Serialize;
 
 use crate::quantity::{format_time, parse_ms};
-use crate::{Output, Result, Session};
+use crate::{Output, Result, Session, terminal};
 
 /// Long-poll timeout for new lines.
 const WAIT: Duration = Duration::from_secs(20);
@@ -44,6 +44,9 @@ impl Args {
             }
             session.output.flush()?;
             if is_end && !self.follow {
+                if log.after.is_none() {
+                    terminal::note("the log is empty; it is not kept when the broker restarts");
+                }
                 return Ok(());
             }
         }
