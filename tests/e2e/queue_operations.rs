@@ -258,3 +258,16 @@ async fn the_dead_letter_of_an_expired_record_has_its_last_failure() {
     let trace = broker.run("trace jobs 0 0").await.ok();
     assert!(trace.stdout.contains("mails v1: dead-letter (expired)"), "{trace}");
 }
+
+#[tokio::test]
+async fn sqs_reports_the_retention_of_the_topic() {
+    let broker = start(&["a"]).await;
+    let retention = async || {
+        let request = json!({"QueueUrl": "mails", "AttributeNames": ["MessageRetentionPeriod"]});
+        let response = sqs(&broker, "GetQueueAttributes", &request).await.json::<Value>(200);
+        response[0]["Attributes"]["MessageRetentionPeriod"].clone()
+    };
+    assert_eq!(retention().await, "1209600");
+    broker.run("topic alter jobs --retention-time 1h --yes").await.ok();
+    assert_eq!(retention().await, "3600");
+}

@@ -31,11 +31,14 @@ pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const REDRIVE_ALLOW: &str = "RedriveAllowPolicy";
 pub(crate) const RETENTION: &str = "MessageRetentionPeriod";
 
+/// The retention periods that SQS can express, in seconds.
+const RETENTION_RANGE: RangeInclusive<u64> = 60..=1_209_600;
+
 /// Numeric attributes, with their range and default.
 const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [
     ("DelaySeconds", 0..=900, 0),
     ("MaximumMessageSize", 1024..=1_048_576, 1_048_576),
-    (RETENTION, 60..=1_209_600, 345_600),
+    (RETENTION, RETENTION_RANGE, 345_600),
     ("ReceiveMessageWaitTimeSeconds", 0..=20, 0),
     (VISIBILITY, 0..=43_200, 30),
     ("KmsDataKeyReusePeriodSeconds", 60..=86_400, 300),
@@ -144,6 +147,12 @@ impl Attributes {
     /// Marks the topic with this ID as created with the queue, so that it is deleted with it.
     pub(crate) fn set_own_topic(&mut self, id: u64) {
         self.0.insert(OWN_TOPIC.to_owned(), id.to_string());
+    }
+
+    /// Sets the retention period to the nearest one that SQS can express.
+    pub(crate) fn set_retention_ms(&mut self, ms: u64) {
+        let seconds = (ms / 1000).clamp(*RETENTION_RANGE.start(), *RETENTION_RANGE.end());
+        self.0.insert(RETENTION.to_owned(), seconds.to_string());
     }
 
     /// Converts the attributes to deployment configuration entries.

@@ -52,7 +52,12 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     let topic: TopicName = queue_name.parse()?;
     let address = Address { queue_url: client.queue_url(&name) };
     match client.find(name.clone(), None) {
-        Ok((_, queue)) => return check_same(&queue, &requested).map(|()| address),
+        Ok((_, mut queue)) => {
+            if requested.contains_key(RETENTION) {
+                resolve_retention(client, &mut queue)?;
+            }
+            return check_same(&queue, &requested).map(|()| address);
+        }
         Err(Error { kind: Kind::NoQueue, .. }) => {}
         // Any right suffices for the lookup, but not to create the queue.
         Err(Error { kind: Kind::Denied, .. }) => {
@@ -122,6 +127,19 @@ fn check_retention(
         "{RETENTION} does not apply to the existing topic {topic}; use `logmill topic alter {topic} --retention-time`"
     );
     Err(Error::new(Kind::BadParameter, text))
+}
+
+/// Gives a queue whose retention period was not set through SQS the shortest one of its topics.
+fn resolve_retention(client: &Client, queue: &mut Queue) -> Result<(), Error> {
+    if queue.attributes.text(RETENTION).is_none() {
+        let mut shortest = u64::MAX;
+        for topic in &queue.settings.on {
+            let kept = client.caller.topic(topic)?.policy.retention_time_ms;
+            shortest = shortest.min(kept.unwrap_or(u64::MAX));
+        }
+        queue.attributes.set_retention_ms(shortest);
+    }
+    Ok(())
 }
 
 fn parse_name(name: &str) -> Result<DeploymentName, Error> {
@@ -347,8 +365,11 @@ pub(crate) async fn attributes(
     client: &Client,
     request: QueueRequest,
 ) -> Result<QueueAttributes, Error> {
-    let (handle, queue) = client.queue(&request.queue_url, Right::Consume)?;
+    let (handle, mut queue) = client.queue(&request.queue_url, Right::Consume)?;
     let wanted: BTreeSet<&str> = request.attribute_names.iter().map(String::as_str).collect();
+    if wanted.contains("All") || wanted.contains(RETENTION) {
+        resolve_retention(client, &mut queue)?;
+    }
     let mut attributes = queue.attributes.shown(&queue.name);
     if wanted.contains("All") || READ_ONLY.iter().any(|name| wanted.contains(name)) {
         let stats = handle.stats().await?;
