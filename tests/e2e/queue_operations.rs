@@ -271,3 +271,11 @@ async fn sqs_reports_the_retention_of_the_topic() {
     broker.run("topic alter jobs --retention-time 1h --yes").await.ok();
     assert_eq!(retention().await, "3600");
 }
+
+#[tokio::test]
+async fn receiving_from_a_webhook_over_http_says_what_it_is() {
+    let broker = start(&["a"]).await;
+    let create = "webhook create hook --on jobs --url http://127.0.0.1:9/ --allow-private";
+    broker.run(create).await.ok();
+    post(&broker, "hook/receive", "").await.rejected(404, "hook is a webhook, not a queue");
+}

@@ -2,7 +2,9 @@
 
 use logmill_engine::Polled;
 use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName};
-use logmill_wire::{DeadLettersMarked, Disposition, Fault, LeaseId, QueuePoll, SettleOutcome};
+use logmill_wire::{
+    DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, QueuePoll, SettleOutcome,
+};
 
 use crate::caller::{Caller, Context};
 use crate::handlers::queues::{QueueRedrive, poll};
@@ -40,10 +42,13 @@ impl Caller {
     /// # Errors
     /// Forbidden, unknown deployment, other shard.
     pub fn queue(&self, name: DeploymentName, right: Option<Right>) -> Result<Queue> {
-        let cx = self.route(|engine| engine.queues().settings(&name).is_ok());
+        let cx = self.route(|engine| !engine.deployments().topics_of(&name).is_empty());
         let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(Right::Consume);
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
-            cx.engine().queues().settings(&name).map_err(|error| cx.fault(error))
+            cx.engine()
+                .queues()
+                .settings(&name)
+                .map_err(|error| not_a_queue(&cx, &name).unwrap_or_else(|| cx.fault(error)))
         })?;
         Ok(Queue { cx, name, settings, worker: None })
     }
@@ -69,6 +74,13 @@ impl Caller {
         metrics::request("queue.ls", self.peer().protocol, "ok");
         queues
     }
+}
+
+/// The fault for a deployment of another kind, if the caller may see it.
+fn not_a_queue(cx: &Context, name: &DeploymentName) -> Option<Fault> {
+    let world = cx.engine().deployments().describe(name).ok()?.world;
+    let text = format!("{name} is a {world}, not a queue");
+    (!cx.hides(name)).then(|| Fault::new(ErrorCode::UnknownDeployment, text))
 }
 
 fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
