@@ -181,6 +181,10 @@ async fn records_are_received_and_settled_over_http() {
         let id = leased[index]["lease"]["id"].as_str().unwrap();
         let response = post(&broker, &format!("mails/leases/{id}/{action}"), "").await;
         assert_eq!(response.status, status, "{action}: {response:?}");
+        if status == 409 {
+            response.rejected(409, r#""code":"lease lost""#);
+            response.rejected(409, "already settled");
+        }
     }
     assert!(broker.run("dlq show mails -o json").await.ok().stdout.contains("no address"));
     let none = post(&broker, "mails/receive", "").await;

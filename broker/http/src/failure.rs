@@ -96,6 +96,7 @@ fn status_for(code: ErrorCode) -> StatusCode {
         | E::TopicInUse
         | E::EndMoved
         | E::TopicReplaced
+        | E::LeaseLost
         | E::Duplicate => StatusCode::CONFLICT,
         E::ConfirmationRequired => StatusCode::PRECONDITION_REQUIRED,
         E::BatchTooLarge | E::RecordTooLarge => StatusCode::PAYLOAD_TOO_LARGE,

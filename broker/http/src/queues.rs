@@ -126,8 +126,8 @@ async fn settle(
             Err(Fault::new(ErrorCode::Overloaded, text).into())
         }
         _ => {
-            let text = "the lease has expired or is settled, and nothing was changed: another worker may have the record";
-            Err(Failure::new(StatusCode::CONFLICT, Fault::bad_request(text)))
+            let text = "nothing was changed: the lease was already settled, for example by an earlier attempt of this request, or it has ended and another worker may have the record";
+            Err(Fault::new(ErrorCode::LeaseLost, text).into())
         }
     }
 }

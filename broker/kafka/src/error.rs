@@ -86,6 +86,7 @@ pub(crate) fn code(fault: Fault) -> i16 {
         E::Corrupt => STORAGE_ERROR,
         E::BadRequest
         | E::EndMoved
+        | E::LeaseLost
         | E::UnknownDeployment
         | E::UnknownModule
         | E::ModuleRejected

@@ -161,6 +161,7 @@ impl From<Fault> for Error {
             | E::SequenceGap
             | E::Duplicate
             | E::NotMember
+            | E::LeaseLost
             | E::UnknownGroup
             | E::GroupInUse
             | E::ConfirmationRequired => Kind::BadParameter,

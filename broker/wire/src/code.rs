@@ -153,6 +153,8 @@ codes! {
     QuotaExceeded = 51 "quota exceeded" no_retry no_effect;
     /// The token is still valid, but has other rights than when the client authenticated.
     RightsChanged = 52 "rights changed" retry no_effect;
+    /// The lease has expired or was already settled. Only HTTP reports this as an error.
+    LeaseLost = 53 "lease lost" no_retry no_effect;
 }
 
 impl ErrorCode {

@@ -377,7 +377,7 @@ impl Leased {
             }
             Some(SettleOutcome::Failed(why)) => anyhow::bail!("failed to settle the lease: {why}"),
             _ => anyhow::bail!(
-                "the lease has expired, and nothing was changed: another worker may have the record; receive it again"
+                "the lease has expired or was already settled, and nothing was changed; if it has expired, another worker may have the record"
             ),
         }
     }
