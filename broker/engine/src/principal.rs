@@ -53,6 +53,25 @@ impl Principal {
         Right::ALL.into_iter().any(|right| self.allows(right, topic))
     }
 
+    /// Whether it has any right on a deployment's name, regardless of the deployment's topics.
+    #[must_use]
+    pub fn is_granted(&self, name: &DeploymentName) -> bool {
+        let allows = |right| self.allows_name(right, ResourceKind::Deployment, name.as_str());
+        Right::ALL.into_iter().any(allows)
+    }
+
+    /// Authorizes selecting records with a filter. Call it before the name is looked up, since the
+    /// errors of that reveal what has the name.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`], which names the filter.
+    pub fn authorize_filter(&self, name: &DeploymentName) -> Result<(), Error> {
+        if self.is_granted(name) {
+            return Ok(());
+        }
+        Err(self.denial(Right::Consume, &format!("deployment {name}")))
+    }
+
     /// Whether it may consume every topic that `other` may.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         let patterns = |rights| Rights::patterns(rights, Right::Consume, ResourceKind::Topic);
@@ -135,6 +154,15 @@ impl Principal {
                 false => format!("topic {dlq}, the dead-letter topic"),
             };
             return Err(self.denial(Right::Deploy, &resource));
+        }
+        if let Some(filter) = settings.selection().filter {
+            // An administrator may have chosen the filter for these sources.
+            let is_kept = active.is_some_and(|active| {
+                active.on == settings.on && active.selection().filter.as_ref() == Some(&filter)
+            });
+            if !is_kept {
+                self.authorize_filter(&filter)?;
+            }
         }
         if widens_privileges(settings, active) && !self.is_administrator() {
             let resource =

@@ -2,7 +2,7 @@
 //! without naming them: its records are routed to other topics, and other tenants use its topics.
 
 use logmill_engine::Error;
-use logmill_model::{DeploymentName, FailureReason, ResourceKind, Right};
+use logmill_model::{DeploymentName, FailureReason};
 use logmill_wire::{DeploymentDescription, SettleOutcome};
 
 use crate::caller::Context;
@@ -10,9 +10,7 @@ use crate::caller::Context;
 impl Context {
     /// Whether the caller has any right on a deployment's name.
     pub(crate) fn is_granted(&self, name: &DeploymentName) -> bool {
-        let allows =
-            |right| self.principal().allows_name(right, ResourceKind::Deployment, name.as_str());
-        Right::ALL.into_iter().any(allows)
+        self.principal().is_granted(name)
     }
 
     /// Whether an error must not name a deployment. The topics of a deleted one are unknown.

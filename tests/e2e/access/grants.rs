@@ -123,3 +123,20 @@ async fn a_trace_shows_only_granted_deployments() {
     let trace = app.run("trace t/0@0").await.ok().stdout;
     assert!(trace.contains("app.jobs") && !trace.contains("ops.archive"), "{trace}");
 }
+
+#[tokio::test]
+async fn a_filter_needs_a_grant_whether_or_not_it_exists() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create ops.q --on app.t").await.ok();
+    let flags = "--grant admin:topic:app.* --grant deploy:deployment:app.*";
+    let app = broker.with_token("app", flags).await;
+    for command in ["queue create app.q --on app.t", "consume app.t"] {
+        for filter in ["ops.q", "ops.missing"] {
+            let denial = format!("lacks the consume right on deployment {filter}");
+            app.run(&format!("{command} --filter {filter}")).await.rejected(1, &denial);
+        }
+    }
+    let unrestricted = broker.with_token("all", "--allow admin --topic app.*").await;
+    let result = unrestricted.run("queue create app.q --on app.t --filter ops.q").await;
+    result.rejected(1, "not a filter");
+}

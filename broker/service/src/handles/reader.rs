@@ -106,7 +106,7 @@ impl TopicReader {
     /// Follows a partition. `resumes` is the ID of the topic that the client has read so far.
     ///
     /// # Errors
-    /// As [`offset`](Self::offset); topic replaced; those of the filter.
+    /// As [`offset`](Self::offset); topic replaced; forbidden; those of the filter.
     pub async fn subscribe(
         self,
         partition: u32,
@@ -114,6 +114,13 @@ impl TopicReader {
         filter: Option<RecordFilter>,
         resumes: Option<u64>,
     ) -> Result<Subscription> {
+        if let Some(RecordFilter::Deployment(name)) = &filter
+            && let Err(error) = self.cx.principal().authorize_filter(name)
+        {
+            let fault = Fault::from(error);
+            self.cx.audit_denial("fetch", &Permission::Deployment(name), &fault);
+            return Err(fault);
+        }
         self.partitions().await?;
         let Self { cx, topic } = self;
         let topic_id = cx.engine().topics().id(&topic)?;
