@@ -140,3 +140,18 @@ async fn a_filter_needs_a_grant_whether_or_not_it_exists() {
     let result = unrestricted.run("queue create app.q --on app.t --filter ops.q").await;
     result.rejected(1, "not a filter");
 }
+
+#[tokio::test]
+async fn a_trace_hides_a_copy_that_a_foreign_topic_dropped() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("a.t", 1).await;
+    broker.run("topic create b.dd --dedupe-window 1h").await.ok();
+    broker.run("binding create hidden --on a.t --to b.dd").await.ok();
+    broker.run("produce b.dd z --idempotency-key K").await.ok();
+    let app = broker.with_token("app", "--allow admin --topic a.*").await;
+    app.run("produce a.t 1 --idempotency-key K").await.ok();
+    let trace = broker.run("trace a.t/0@0").await.ok().stdout;
+    assert!(trace.contains("hidden") && trace.contains("duplicate"), "{trace}");
+    let trace = app.run("trace a.t/0@0").await.ok().stdout;
+    assert!(!trace.contains("hidden") && !trace.contains("duplicate"), "{trace}");
+}

@@ -1,7 +1,7 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
 use logmill_model::{HttpOutput, Right, TopicName};
-use logmill_wire::{ReplayBaseline, ops};
+use logmill_wire::{ReplayBaseline, TracedVerdict, ops};
 use serde_json::json;
 
 use super::{Result, parameters, redact_topic};
@@ -27,6 +27,11 @@ impl Handler for ops::Trace {
         trace.sources.truncate(visible);
         trace.copies.retain(|copy| sees(&copy.topic) && cx.is_granted(&copy.deployment));
         trace.attempts.retain(|attempt| cx.is_granted(&attempt.deployment));
+        // A dropped copy reveals its binding, and that the destination has the idempotency key.
+        trace.attempts.retain(|attempt| {
+            attempt.verdict != TracedVerdict::Duplicate
+                || attempt.outputs.iter().all(|output| output.topic.as_ref().is_none_or(sees))
+        });
         trace.waiting.retain(|waiting| cx.is_granted(&waiting.deployment));
         for attempt in &mut trace.attempts {
             attempt.outputs.retain(|output| output.topic.as_ref().is_none_or(sees));
