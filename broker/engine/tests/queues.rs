@@ -316,3 +316,17 @@ async fn a_lease_that_expires_before_it_is_durable_costs_no_attempt() {
     assert_eq!(polled.unwrap().records[0].1.attempt, 1);
     bench.engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_delay_above_the_limit_is_rejected_and_keeps_the_lease() {
+    let bench = Bench::new(settings()).await;
+    bench.produce(&[""]).await;
+    let [(id, _, _)] = bench.receive(1).await[..] else { unreachable!() };
+    let after = |ms| Disposition::Retry { after_ms: Some(ms), reason: String::new() };
+    let answers = vec![(id, after(Backoff::MS_MAX + 1))];
+    let poll = QueuePoll { max: 0, answers, ..QueuePoll::new(queue()) };
+    let error = bench.engine.queues().poll(&Principal::Operator, poll).await.unwrap_err();
+    assert!(error.to_string().contains("retry delay must be at most"), "{error}");
+    assert_eq!(bench.answer(id, after(Backoff::MS_MAX)).await, SettleOutcome::Done);
+    bench.engine.shutdown().await.unwrap();
+}

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, LaneId, Right, StartPosition, Timestamp, TopicName, World,
+    Backoff, DeploymentName, DeploymentSpec, LaneId, Right, StartPosition, Timestamp, TopicName,
+    World,
 };
 use logmill_state::database::Database;
 use logmill_state::views::cursors::LaneCursor;
@@ -389,6 +390,17 @@ fn check(poll: &QueuePoll) -> Result<(), Error> {
     if let Some(ms) = too_long.or(out_of_range) {
         return Err(Error::QueueRejected(format!(
             "lease must be between 1s and 12h, got {}",
+            logmill_model::format_duration(ms)
+        )));
+    }
+    let delays = poll.answers.iter().filter_map(|(_, answer)| match answer {
+        Disposition::Retry { after_ms, .. } => *after_ms,
+        _ => None,
+    });
+    if let Some(ms) = delays.max().filter(|ms| *ms > Backoff::MS_MAX) {
+        return Err(Error::QueueRejected(format!(
+            "retry delay must be at most {}, got {}",
+            logmill_model::format_duration(Backoff::MS_MAX),
             logmill_model::format_duration(ms)
         )));
     }

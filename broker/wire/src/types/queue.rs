@@ -85,7 +85,7 @@ pub enum Disposition {
     Ack,
     /// Processing failed, and the record should be retried.
     Retry {
-        /// The delay in milliseconds; None uses the queue's backoff.
+        /// The delay in milliseconds, at most 7 days; None uses the queue's backoff.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after_ms: Option<u64>,
         /// The reason, stored in the dead letter if this was the last attempt.
