@@ -204,6 +204,19 @@ async fn deleting_a_queue_keeps_a_dead_letter_topic_that_existed_before() {
 }
 
 #[tokio::test]
+async fn deleting_a_queue_keeps_a_topic_that_a_group_reads() {
+    let broker = Broker::start(PROGRAM).await;
+    create_queue(&broker, "q", false).await;
+    for body in ["m1", "m2"] {
+        call(&broker, "SendMessage", json!({"QueueUrl": "q", "MessageBody": body})).await;
+    }
+    broker.run("consume q --group g --max 1").await.ok();
+    call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
+    assert_eq!(broker.values("q").await, ["m1", "m2"]);
+    assert!(!broker.has_topic("q.dlq").await);
+}
+
+#[tokio::test]
 async fn a_denied_create_queue_names_the_admin_right() {
     let broker = Broker::start(PROGRAM).await;
     let tenant = broker.with_token("a", "--allow admin --topic a.*").await;

@@ -7,7 +7,7 @@ use logmill_wire::{
 };
 
 use crate::caller::{Caller, Context};
-use crate::handlers::queues::{QueueRedrive, poll};
+use crate::handlers::queues::{QueueRedrive, is_shared, poll};
 use crate::permission::Permission;
 use crate::{Result, metrics};
 
@@ -201,6 +201,11 @@ impl Queue {
         let engine = self.cx.engine();
         let Ok(topic) = engine.topics().record(topic) else { return false };
         engine.deployments().created_ts(&self.name).is_some_and(|queue| topic.created_ts <= queue)
+    }
+
+    /// Whether another deployment or a consumer group may need a topic of the queue's shard.
+    pub fn shares(&self, topic: &TopicName) -> bool {
+        is_shared(&self.cx, &self.name, topic)
     }
 
     /// The time up to which message IDs were derived from positions alone.

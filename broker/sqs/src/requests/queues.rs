@@ -271,6 +271,10 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
                 && topic.partitions.iter().all(|partition| partition.end.0 == 0)
         });
     for topic in is_unused.then_some(dlq).into_iter().chain([own]) {
+        // Consumer groups do not prevent the deletion of a topic.
+        if handle.shares(&topic) {
+            continue;
+        }
         match caller.call(ops::TopicDelete { topic }).await {
             Ok(()) | Err(Fault { code: ErrorCode::TopicInUse | ErrorCode::UnknownTopic, .. }) => {}
             Err(error) => return Err(error.into()),
