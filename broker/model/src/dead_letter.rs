@@ -104,7 +104,8 @@ impl DeadLetter {
     }
 
     /// Returns `record` with this provenance in its headers. If it is already a dead letter, its
-    /// first provenance stays and this one is added to its history, which keeps the last 16.
+    /// first provenance stays and this one is added to its history, which keeps the last 16. That is
+    /// meant for a redriven record; for any other, pass its [`original`](Self::original).
     pub fn attach_to(&self, record: &Record) -> Record {
         let mut encoded = record.clone();
         if record.control(REASON).is_some() {

@@ -351,6 +351,7 @@ impl Consumer {
             append_ts: call.message.append_ts,
             hops: call.hops(),
             record: call.dead_letter.as_ref().unwrap_or(&call.message.record),
+            is_redriven: call.dead_letter.is_some(),
         };
         self.spec.dead_letter_origin().dead_letter(failed_record, failure, failed)
     }

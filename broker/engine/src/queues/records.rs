@@ -24,6 +24,7 @@ pub(super) struct StoredRecord {
     pub(super) append_ts: Option<Timestamp>,
     /// Number of modules it has passed through.
     pub(super) hops: u8,
+    pub(super) is_redriven: bool,
 }
 
 impl DecodedBatch {
@@ -107,9 +108,9 @@ impl QueueLane {
             }
             return Ok(None);
         };
-        let StoredRecord { record, append_ts, hops } = stored;
+        let StoredRecord { record, append_ts, hops, is_redriven } = stored;
         let edited_ts = place.and_then(|_| DeadLetter::edited_ts(&record));
-        let record = if place.is_some() { DeadLetter::original(&record) } else { record };
+        let record = if is_redriven { DeadLetter::original(&record) } else { record };
         let append_ts = append_ts.unwrap_or(record.create_ts);
         Ok(Some(QueuedRecord {
             offset,
@@ -141,12 +142,18 @@ impl QueueLane {
             let (_, record) = batch.first_from(offset).filter(|(at, _)| *at == offset)?;
             let Envelope { append_ts, hops, .. } = batch.envelope;
             let record = record.clone();
-            if place.is_none() {
-                return Some(StoredRecord { record, append_ts: Some(append_ts), hops });
+            let is_redriven = place.is_some();
+            if !is_redriven {
+                return Some(StoredRecord {
+                    record,
+                    append_ts: Some(append_ts),
+                    hops,
+                    is_redriven,
+                });
             }
             let append_ts =
                 DeadLetter::from_record(&record).and_then(|letter| letter.source_append_ts);
-            Some(StoredRecord { record, append_ts, hops: hops.saturating_sub(1) })
+            Some(StoredRecord { record, append_ts, hops: hops.saturating_sub(1), is_redriven })
         }))
     }
 

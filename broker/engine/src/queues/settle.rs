@@ -298,8 +298,8 @@ impl QueueLane {
         failure: &Failure,
         failed: &FailedAttempts,
     ) -> PartitionId {
-        let StoredRecord { record, append_ts, hops } = stored;
-        let record = FailedRecord { offset, append_ts: *append_ts, hops: *hops, record };
+        let StoredRecord { ref record, append_ts, hops, is_redriven } = *stored;
+        let record = FailedRecord { offset, append_ts, hops, record, is_redriven };
         let write = self.driver.spec.dead_letter_origin().dead_letter(record, failure, failed);
         self.write(&write, offset)
     }

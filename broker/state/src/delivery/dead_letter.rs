@@ -45,10 +45,14 @@ pub struct FailedRecord<'a> {
     pub hops: u8,
     /// As it was read: if it was redriven, this is its first dead letter.
     pub record: &'a Record,
+    /// Whether it was read from its dead letter instead of the source.
+    pub is_redriven: bool,
 }
 
 impl DeadLetterOrigin<'_> {
     /// Builds the dead letter. For a redriven record, it keeps the history of the first one.
+    /// A dead letter that was read from the source is a record like any other: its provenance is
+    /// replaced, since that decides who owns the new one and where a redrive parks it.
     pub fn dead_letter(
         &self,
         failed_record: FailedRecord<'_>,
@@ -56,7 +60,7 @@ impl DeadLetterOrigin<'_> {
         failed: &FailedAttempts,
     ) -> RecordWrite {
         let Self { deployment, version, digest, topic, partition, dlq } = *self;
-        let FailedRecord { offset, append_ts, hops, record } = failed_record;
+        let FailedRecord { offset, append_ts, hops, record, is_redriven } = failed_record;
         let source = RecordSource { topic: topic.to_string(), partition, offset };
         let dead_letter = DeadLetter {
             attempts: failed.attempts,
@@ -65,7 +69,10 @@ impl DeadLetterOrigin<'_> {
             source_append_ts: append_ts,
             ..DeadLetter::new(*reason, detail, source, deployment.as_str(), version, digest)
         };
-        let record = dead_letter.attach_to(record);
+        let record = match is_redriven {
+            true => dead_letter.attach_to(record),
+            false => dead_letter.attach_to(&DeadLetter::original(record)),
+        };
         RecordWrite { topic: dlq.clone(), record, hops: hops.saturating_add(1), deliver_at: None }
     }
 }
