@@ -123,7 +123,7 @@ pub(crate) const ROUTE_BYTES_MAX: usize = 4 << 20;
 /// Time that all routers together may take for one batch.
 pub(crate) const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Modules that a record may have passed through for another one to handle it.
-pub(crate) const HOPS_MAX: u8 = 16;
+pub(crate) const HOPS_MAX: u8 = logmill_state::limits::HOPS_MAX;
 /// Idle instances that a router keeps.
 pub(crate) const ROUTER_INSTANCES_MAX: usize = 8;
 

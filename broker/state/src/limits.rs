@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use logmill_model::limits::COMMIT_BYTES_MAX;
 
+/// Modules, dead letters and bindings that a record may have passed through to be passed on.
+pub const HOPS_MAX: u8 = 16;
+
 /// In-flight commit bytes, across all proposers except lanes.
 pub const PROPOSALS_BYTES_MAX: usize = 48 << 20;
 

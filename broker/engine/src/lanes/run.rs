@@ -270,7 +270,7 @@ impl Run {
         let failure = failure.or_else(|| {
             let append_ts = call.envelope.append_ts;
             let record = &call.message.record;
-            let failure = self.expiry.check(append_ts, record, call.now);
+            let failure = self.expiry.check(append_ts, call.envelope.hops, record, call.now);
             failure.filter(|_| call.dead_letter.is_none())
         });
         let started = self.result.times.first_call.is_none().then(Instant::now);

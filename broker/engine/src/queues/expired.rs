@@ -36,14 +36,14 @@ impl QueueLane {
         let now = self.driver.db.clock.now();
         let records = std::mem::take(&mut leased.records);
         for record in records {
-            let QueuedRecord { offset, append_ts, record: content, .. } = &record;
+            let QueuedRecord { offset, append_ts, hops, record: content, .. } = &record;
             let is_redriven = || {
                 self.driver
                     .delivery
                     .leased_record(leased.id, *offset)
                     .is_some_and(|parked| parked.place.is_some())
             };
-            let failure = policy.check(*append_ts, content, now).filter(|_| !is_redriven());
+            let failure = policy.check(*append_ts, *hops, content, now).filter(|_| !is_redriven());
             let Some(failure) = failure else {
                 leased.records.push(record);
                 continue;
@@ -79,7 +79,7 @@ impl QueueLane {
                 continue;
             };
             // After a compaction, this may be a later record.
-            let failure = policy.check(record.append_ts, &record.record, now);
+            let failure = policy.check(record.append_ts, record.hops, &record.record, now);
             let Some(failure) = failure else { continue };
             lease = lease.or_else(|| self.driver.delivery.new_lease(now));
             let Some(id) = lease else { break };
@@ -154,7 +154,8 @@ impl QueueLane {
                     break;
                 }
                 bytes += BatchBuilder::encoded_bytes(record);
-                if let Some(time) = policy.expires_at(batch.envelope.append_ts, record) {
+                let envelope = &batch.envelope;
+                if let Some(time) = policy.expires_at(envelope.append_ts, envelope.hops, record) {
                     self.expiries.times.insert(*offset, time);
                 }
             }

@@ -5,6 +5,7 @@
 use logmill_model::{DeadLetter, Failure, FailureReason, OnExpired, Record, Timestamp, expiry};
 
 use crate::internal::TopicRecord;
+use crate::limits::HOPS_MAX;
 
 /// A topic's policy for expired records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -18,17 +19,29 @@ impl ExpiryPolicy {
         Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired }
     }
 
-    /// When a record expires; `None` if it never does. A dead letter does not expire if that would drop it.
+    /// When a record expires; `None` if it never does.
+    ///
+    /// A dead letter does not expire if that would drop it. So that cycles of expiries end, no record
+    /// is dead-lettered by expiry if its last failure was an expiry, or if it is at the hop limit.
     #[inline]
-    pub fn expires_at(self, append_ts: Timestamp, record: &Record) -> Option<Timestamp> {
-        let is_exempt = || self.drops() && record.control(DeadLetter::MARKER).is_some();
+    pub fn expires_at(self, append_ts: Timestamp, hops: u8, record: &Record) -> Option<Timestamp> {
+        let is_exempt = || match self.on_expired {
+            OnExpired::Drop => record.control(DeadLetter::MARKER).is_some(),
+            OnExpired::DeadLetter => hops >= HOPS_MAX || is_expired_dead_letter(record),
+        };
         expiry(self.ttl_ms, append_ts, record).filter(|_| !is_exempt())
     }
 
     /// Returns a failure if the record has expired.
     #[inline]
-    pub fn check(self, append_ts: Timestamp, record: &Record, now: Timestamp) -> Option<Failure> {
-        let expires = self.expires_at(append_ts, record).filter(|expires| now >= *expires)?;
+    pub fn check(
+        self,
+        append_ts: Timestamp,
+        hops: u8,
+        record: &Record,
+        now: Timestamp,
+    ) -> Option<Failure> {
+        let expires = self.expires_at(append_ts, hops, record).filter(|expires| now >= *expires)?;
         let detail = format!("it expired at {}", expires.to_rfc3339());
         Some(Failure { reason: FailureReason::Expired, detail, instance_lost: false })
     }
@@ -36,5 +49,45 @@ impl ExpiryPolicy {
     /// Whether expired records are dropped instead of dead-lettered.
     pub fn drops(self) -> bool {
         self.on_expired == OnExpired::Drop
+    }
+}
+
+/// Whether the record is a dead letter, or a copy of one, whose last failure was an expiry.
+fn is_expired_dead_letter(record: &Record) -> bool {
+    DeadLetter::from_record(record)
+        .is_some_and(|letter| letter.latest().reason == FailureReason::Expired.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{ModuleDigest, Offset, RecordSource};
+
+    use super::*;
+
+    fn expires(on_expired: OnExpired, hops: u8, failures: &[FailureReason]) -> bool {
+        let record = failures.iter().fold(Record::default(), |record, reason| {
+            let source = RecordSource { topic: "t".into(), partition: 0, offset: Offset(0) };
+            DeadLetter::new(*reason, "why", source, "q", 1, ModuleDigest([0; 32]))
+                .attach_to(&record)
+        });
+        let policy = ExpiryPolicy { ttl_ms: Some(1), on_expired };
+        policy.expires_at(Timestamp::ZERO, hops, &record).is_some()
+    }
+
+    #[test]
+    fn a_dead_letter_expires_unless_its_last_failure_was_an_expiry() {
+        let (expired, rejected) = (FailureReason::Expired, FailureReason::Rejected);
+        assert!(expires(OnExpired::DeadLetter, 1, &[rejected]));
+        assert!(expires(OnExpired::DeadLetter, 1, &[expired, rejected]));
+        assert!(!expires(OnExpired::DeadLetter, 1, &[expired]));
+        assert!(!expires(OnExpired::DeadLetter, 1, &[rejected, expired]));
+        assert!(!expires(OnExpired::Drop, 1, &[rejected]));
+    }
+
+    #[test]
+    fn a_record_at_the_hop_limit_is_not_dead_lettered_by_expiry() {
+        assert!(expires(OnExpired::DeadLetter, HOPS_MAX - 1, &[]));
+        assert!(!expires(OnExpired::DeadLetter, HOPS_MAX, &[]));
+        assert!(expires(OnExpired::Drop, HOPS_MAX, &[]));
     }
 }
