@@ -308,3 +308,33 @@ async fn replays_skip_expired_records_and_say_so() {
     }
     assert_eq!(broker.values("out").await, ["2 done", "2 done"]);
 }
+
+#[tokio::test]
+async fn each_dead_letter_of_a_loop_names_its_own_source_record() {
+    let broker = with_module().await;
+    broker.run("binding create back --on m.dlq --to in").await.ok();
+    broker.produce("in", &["1 reject"]).await;
+    wait_for(&broker, "m.dlq", 3).await;
+    let shown = broker.run("dlq show m").await.ok().stdout;
+    for offset in 0..3 {
+        assert!(shown.contains(&format!("source in/0@{offset},")), "{shown}");
+    }
+}
+
+#[tokio::test]
+async fn an_expired_dead_letter_does_not_expire_again() {
+    let broker = Broker::start(PROGRAM).await;
+    let lines = [
+        "topic create jobs --ttl 1ms --on-expired dead-letter",
+        "queue create q --on jobs",
+        "binding create back --on q.dlq --to jobs",
+        "produce jobs first",
+    ];
+    run_all(&broker, &lines).await;
+    wait_for(&broker, "q.dlq", 1).await;
+    // The copy of the first is older than the second, so it would expire before it.
+    broker.run("produce jobs second").await.ok();
+    assert_eq!(wait_for(&broker, "q.dlq", 2).await, ["first", "second"]);
+    let received = broker.run("queue receive q").await.ok().stdout;
+    assert!(received.contains("first"), "{received}");
+}

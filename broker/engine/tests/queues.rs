@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use crate::harness::{options, topic};
 
+mod chains;
 mod key_runs;
 mod late;
 mod sweep;
