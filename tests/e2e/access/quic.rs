@@ -23,7 +23,6 @@ const RESPONSES: Accepts = Accepts::new(&[
 
 pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     let replay = fixture.paused_replay(OWN).await;
-    let id = fixture.delayed_record(OWN).await;
     add_group(&fixture.broker, "acme.native", "acme.in").await;
     let module = std::fs::read(guest("scripted").await).unwrap();
     let worker = |op: &str, mut parameters: Value| {
@@ -111,16 +110,23 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         group("group.leave", json!({"member": "m"})),
         group("group.reset", json!({"topic": "acme.in", "to": "latest"})).audited(),
         group("group.delete", none()).audited(),
+    ]);
+    rows.extend(schedule_rows(fixture).await);
+    rows
+}
+
+async fn schedule_rows(fixture: &Fixture) -> Vec<Row> {
+    let id = fixture.delayed_record(OWN).await;
+    vec![
         typed(delay("acme.in", "new none")),
         control("schedule.ls", json!({"max": 10})).access(Authenticated).shows("acme.in"),
         control("schedule.describe", json!({"id": id})).shows("acme-payload"),
         control("schedule.cancel", json!({"id": id})).audited(),
         typed(cron("acme.new", "acme.in", "new none")).audited(),
-        control("cron.ls", none()).access(Authenticated).shows("acme-payload"),
+        control("cron.ls", json!({})).access(Authenticated).shows("acme-payload"),
         control("cron.delete", json!({"name": "acme.yearly"})).audited(),
         control("clock.accept", json!({"confirmed": true})).access(Administrator).audited(),
-    ]);
-    rows
+    ]
 }
 
 fn queue_rows() -> Vec<Row> {
