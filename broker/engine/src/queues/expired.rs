@@ -8,7 +8,7 @@ use logmill_wire::SettleOutcome;
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord};
-use crate::limits::{QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES};
+use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES};
 
 /// When the records without an outcome expire: the parked and leased ones, and the next
 /// [`QUEUE_SCAN_MAX`] new ones. It is built from the source, a bounded part in each sweep.
@@ -29,8 +29,8 @@ impl ExpiryIndex {
 }
 
 impl QueueLane {
-    /// Removes expired records from a lease. If a dead letter cannot be written now, it is retried
-    /// when the lease expires.
+    /// Removes expired records from a lease. If a dead letter cannot be written now, its record waits
+    /// without spending an attempt.
     pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
         let Some(policy) = self.expiry_policy() else { return leased };
         let now = self.driver.db.clock.now();
@@ -48,7 +48,13 @@ impl QueueLane {
                 leased.records.push(record);
                 continue;
             };
-            self.settle_expired(policy, leased.id, *offset, failure).await;
+            if self.settle_expired(policy, leased.id, *offset, failure).await != SettleOutcome::Done
+            {
+                // If it were only released, the next receive would lease it again at once.
+                let after_ms = u64::try_from(LANE_RETRY_WAIT.as_millis()).unwrap_or(u64::MAX);
+                let result = AttemptResult::Postponed { at: now, after_ms };
+                self.driver.delivery.settle_leased(leased.id, *offset, result);
+            }
         }
         leased
     }
