@@ -21,7 +21,7 @@ pub(super) fn rows() -> Vec<Row> {
         // A lease that the queue never issued.
         row(&format!("POST /queues/acme.jobs/leases/{}/ack", "A".repeat(75)), "", "queue.poll")
             .denied_as("queue.open")
-            .statuses(|statuses| statuses.allowed = "409 bad request"),
+            .statuses(|statuses| statuses.allowed = "409 lease lost"),
         row("GET /healthz", "", "").access(Public),
         row("GET /readyz", "", "").access(Public),
         row("GET /metrics", "", "").access(Monitor).denied_as("metrics").shows("globex.worker"),
