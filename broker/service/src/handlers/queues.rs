@@ -103,7 +103,7 @@ impl Handler for ops::QueueSeek {
 
 /// Why deleting a topic's records may affect a reader other than a queue.
 #[derive(Debug, Clone, Copy)]
-enum OtherReaders {
+pub(crate) enum OtherReaders {
     /// A deployment or a consumer group reads the topic.
     Found,
     /// This broker does not know the consumer groups.
@@ -120,7 +120,11 @@ impl OtherReaders {
 }
 
 /// The readers of a topic other than `queue`; `None` if there are certainly none.
-fn other_readers(cx: &Context, queue: &DeploymentName, topic: &TopicName) -> Option<OtherReaders> {
+pub(crate) fn other_readers(
+    cx: &Context,
+    queue: &DeploymentName,
+    topic: &TopicName,
+) -> Option<OtherReaders> {
     let deployments = cx.engine().deployments().list();
     if deployments.iter().any(|other| other.name != *queue && other.sources.contains(topic)) {
         return Some(OtherReaders::Found);
@@ -132,24 +136,6 @@ fn other_readers(cx: &Context, queue: &DeploymentName, topic: &TopicName) -> Opt
     let groups = first.engine.groups();
     let is_read = groups.names().iter().any(|group| groups.topics_of(group).contains(topic));
     is_read.then_some(OtherReaders::Found)
-}
-
-fn count_delayed(cx: &Context, topic: &TopicName) -> u64 {
-    cx.engine().schedules().list(0, |other| other == topic).total
-}
-
-/// Whether a reader other than `queue` may need a topic. If the readers are unknown, that applies to
-/// any topic that has records, including delayed ones.
-pub(crate) fn is_shared(cx: &Context, queue: &DeploymentName, topic: &TopicName) -> bool {
-    match other_readers(cx, queue, topic) {
-        None => false,
-        Some(OtherReaders::Found) => true,
-        // Delayed records first, since they move to the topic when they are due.
-        Some(OtherReaders::Unknown) => {
-            count_delayed(cx, topic) > 0
-                || cx.engine().topics().describe(topic).is_ok_and(|topic| topic.records() > 0)
-        }
-    }
 }
 
 /// Skips all records of a queue, including leased ones, and cancels the delayed ones.
@@ -171,7 +157,7 @@ impl Handler for QueuePurge {
         let mut topics = Vec::new();
         for topic in cx.engine().queues().settings(&name)?.on {
             // Delayed records belong to the topic, and once due they look like any other record.
-            let count = count_delayed(cx, &topic);
+            let count = cx.engine().schedules().list(0, |other| *other == topic).total;
             match other_readers(cx, &name, &topic) {
                 None => topics.push(topic),
                 Some(readers) if count > 0 => {

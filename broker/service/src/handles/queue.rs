@@ -7,7 +7,7 @@ use logmill_wire::{
 };
 
 use crate::caller::{Caller, Context};
-use crate::handlers::queues::{QueueRedrive, is_shared, poll};
+use crate::handlers::queues::{QueueRedrive, other_readers, poll};
 use crate::permission::Permission;
 use crate::{Result, metrics};
 
@@ -205,7 +205,7 @@ impl Queue {
 
     /// Whether another deployment or a consumer group may need a topic of the queue's shard.
     pub fn shares(&self, topic: &TopicName) -> bool {
-        is_shared(&self.cx, &self.name, topic)
+        other_readers(&self.cx, &self.name, topic).is_some()
     }
 
     /// The time up to which message IDs were derived from positions alone.
