@@ -1,0 +1,51 @@
+//! A model-based test of the whole broker. `tests/simulation/README.md` explains it.
+//!
+//! [`generate`] turns a seed into [operations](operation). The [`driver`] applies each to a [`broker`]
+//! in this process, and the [`model`] checks everything that the broker did as a result.
+
+#![expect(clippy::unwrap_used, reason = "the harness fails a test by panicking")]
+
+mod simulation {
+    pub(crate) mod broker;
+    pub(crate) mod driver;
+    pub(crate) mod feature;
+    pub(crate) mod generate;
+    pub(crate) mod model;
+    pub(crate) mod operation;
+    pub(crate) mod search;
+    pub(crate) mod shrink;
+    pub(crate) mod violation;
+}
+
+use std::path::PathBuf;
+
+use logmill_tests::{DEADLINE, repository};
+
+use simulation::{broker, driver, feature, generate, model, operation, search, shrink, violation};
+
+#[test]
+fn random_operations_keep_the_guarantees() {
+    let report = search::run();
+    eprintln!("{report}");
+    assert!(report.has_passed(), "the simulation failed; see the report above");
+}
+
+/// Runs the lists in `tests/simulation/regressions`, or only the file `LOGMILL_OPERATIONS`.
+#[test]
+fn saved_operations_keep_the_guarantees() {
+    let files: Vec<PathBuf> = match std::env::var_os("LOGMILL_OPERATIONS") {
+        Some(file) => vec![repository().join(file)],
+        None => {
+            let saved = std::fs::read_dir(repository().join("tests/simulation/regressions"));
+            saved.unwrap().map(|entry| entry.unwrap().path()).collect()
+        }
+    };
+    let mut failures = Vec::new();
+    for file in files {
+        let operations = operation::parse(&std::fs::read_to_string(&file).unwrap());
+        if let Err(violation) = driver::run(&operations, search::patience(DEADLINE)) {
+            failures.push(format!("{}: {violation}", file.display()));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}

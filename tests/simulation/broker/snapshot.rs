@@ -1,0 +1,205 @@
+//! Reads what the broker has done, through the operations that clients have.
+
+use std::collections::BTreeMap;
+
+use logmill_model::{
+    DeadLetter, Idempotency, Offset, Record, RecordBatch, StartPosition, TTL_HEADER, TopicName,
+};
+use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
+use logmill_wire::{BrokerStatus, DecisionQuery, ReplayDescription, StateQuery, TracedDecision};
+
+use super::receiver::Exchange;
+use super::{Broker, Machine};
+use crate::model::Model;
+use crate::model::topics::{Content, Provenance, Stored};
+use crate::operation::TOPICS;
+
+/// The topic whose commits enclose a snapshot.
+pub(crate) const BARRIER: &str = "barrier";
+
+pub(crate) fn topic_name(topic: usize) -> TopicName {
+    format!("t{topic}").parse().unwrap()
+}
+
+/// The broker between two commits, without what the model has already seen.
+pub(crate) struct Snapshot {
+    pub(crate) status: BrokerStatus,
+    /// By topic and partition.
+    pub(crate) topics: Vec<Vec<Chunk>>,
+    pub(crate) deployments: BTreeMap<String, Progress>,
+    /// The values of the delayed records.
+    pub(crate) delayed: Vec<String>,
+    /// The time of the last record of each cron entry, by the name of its topic.
+    pub(crate) crons: BTreeMap<TopicName, Option<u64>>,
+    pub(crate) replay: Option<ReplayDescription>,
+    pub(crate) exchanges: Vec<Exchange>,
+}
+
+/// All records of a partition from an offset on.
+pub(crate) struct Chunk {
+    pub(crate) start: u64,
+    pub(crate) from: u64,
+    pub(crate) end: u64,
+    pub(crate) records: BTreeMap<u64, Stored>,
+}
+
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) decisions: Vec<TracedDecision>,
+    pub(crate) next_decision: Option<Offset>,
+    /// The module's counts, by partition and key.
+    pub(crate) state: BTreeMap<(u32, String), u64>,
+}
+
+impl From<&Record> for Content {
+    fn from(record: &Record) -> Self {
+        let text = |bytes: &bytes::Bytes| String::from_utf8_lossy(bytes).into_owned();
+        let letter = DeadLetter::from_record(record).map(|letter| Provenance {
+            deployment: letter.deployment,
+            offset: letter.source.offset.0,
+        });
+        Self {
+            key: record.key.as_ref().map(text).unwrap_or_default(),
+            value: record.value.as_ref().map(text).unwrap_or_default(),
+            idempotency_key: record.header(Idempotency::HEADER).map(text),
+            ttl: record.control(TTL_HEADER).is_some(),
+            count: record.header("count").and_then(|count| text(count).parse().ok()),
+            letter,
+        }
+    }
+}
+
+impl Broker {
+    /// Takes a snapshot; `None` if the broker committed something meanwhile. An `audit` reads the
+    /// records that the model has seen too.
+    pub(crate) async fn snapshot(
+        &self,
+        machine: &Machine,
+        model: &Model,
+        audit: bool,
+        exchanges: &mut Vec<Exchange>,
+    ) -> Result<Option<Snapshot>, Fault> {
+        let first = self.barrier().await?;
+        let snapshot = self.read(model, audit).await;
+        exchanges.extend(machine.receiver.take());
+        if self.barrier().await? != first + 1 {
+            return Ok(None);
+        }
+        let snapshot = match snapshot {
+            // Retention trims a partition shortly after its commit.
+            Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => return Ok(None),
+            snapshot => snapshot?,
+        };
+        self.disk.count_snapshot();
+        Ok(Some(Snapshot { exchanges: std::mem::take(exchanges), ..snapshot }))
+    }
+
+    /// Commits, so that all earlier commits are visible. Returns the commit's number.
+    async fn barrier(&self) -> Result<u64, Fault> {
+        let writer = self.caller.writer(&BARRIER.parse().unwrap())?;
+        let batches = Batches::new(&[Record::default()], Some(0), 1)?;
+        let batches = batches.iter().map(|batch| Produce::new(0, batch.clone())).collect();
+        Ok(writer.append(batches).await?.await?[0].csn.0)
+    }
+
+    async fn read(&self, model: &Model, audit: bool) -> Result<Snapshot, Fault> {
+        let status = self.call(ops::Status).await?;
+        let mut topics = Vec::new();
+        for topic in 0..TOPICS {
+            let name = topic_name(topic);
+            let known = &model.topics[topic];
+            let mut chunks = Vec::new();
+            let described = status.topics.iter().filter(|described| described.name == name);
+            for partition in described.flat_map(|described| &described.partitions) {
+                let seen = known.partitions.get(partition.partition as usize);
+                let seen = seen.filter(|_| !audit && !known.was_compacted);
+                let from = seen.map_or(0, |seen| seen.end).max(partition.start.0);
+                let end = partition.end.0;
+                let records = self.records(&name, partition.partition, from..end).await?;
+                chunks.push(Chunk { start: partition.start.0, from, end, records });
+            }
+            topics.push(chunks);
+        }
+        let mut deployments = BTreeMap::new();
+        for (name, known) in
+            model.deployments.iter().filter(|(_, known)| known.spec.kind.has_lanes())
+        {
+            let progress = self.progress(name, known.next_decision, known.spec.state).await?;
+            deployments.insert(name.clone(), progress);
+        }
+        let mut delayed = Vec::new();
+        for schedule in self.call(ops::ScheduleLs { topic: None, max: 1000 }).await?.schedules {
+            let described = self.call(ops::ScheduleDescribe { id: schedule.id }).await?;
+            delayed.push(Content::from(&described.record).value);
+        }
+        let crons = self.call(ops::CronLs).await?.into_iter();
+        let crons = crons.map(|cron| (cron.entry.topic, cron.last_ts.map(|ts| ts.0))).collect();
+        let replay = match &model.replay {
+            Some(replay) => {
+                Some(self.call(ops::ReplayShow { replay: replay.id, examples: true }).await?)
+            }
+            None => None,
+        };
+        Ok(Snapshot { status, topics, deployments, delayed, crons, replay, exchanges: Vec::new() })
+    }
+
+    async fn records(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        offsets: std::ops::Range<u64>,
+    ) -> Result<BTreeMap<u64, Stored>, Fault> {
+        let mut found = BTreeMap::new();
+        let mut next = offsets.start;
+        while next < offsets.end {
+            let chunk = self.caller.reader(topic)?.read(partition, Offset(next), 1 << 20).await?;
+            next = chunk.batches.last().map_or(offsets.end, |last| last.envelope.end_offset().0);
+            for stored in &chunk.batches {
+                let records = stored.batch.decompressed(1 << 20)?;
+                for record in &records {
+                    let offset =
+                        RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);
+                    let content = Content::from(&record.to_record(records.bytes()));
+                    let append_ms = stored.envelope.append_ts.0;
+                    found.insert(
+                        offset.0,
+                        Stored { content, append_ms, csn: stored.envelope.csn.0 },
+                    );
+                }
+            }
+        }
+        found.retain(|offset, _| offsets.contains(offset));
+        Ok(found)
+    }
+
+    /// Reads from the engine, since the service would start a low-priority thread for each query.
+    async fn progress(
+        &self,
+        name: &str,
+        next: Option<Offset>,
+        has_state: bool,
+    ) -> Result<Progress, Fault> {
+        let mut progress = Progress { next_decision: next, ..Progress::default() };
+        loop {
+            let query = DecisionQuery {
+                name: name.parse().unwrap(),
+                version: None,
+                reason: None,
+                from: StartPosition::Earliest,
+                next: progress.next_decision,
+            };
+            let page = self.engine.traces().decisions(&query).await?;
+            progress.decisions.extend(page.decisions);
+            let Some(next) = page.next else { break };
+            progress.next_decision = Some(next);
+        }
+        if has_state {
+            let query = StateQuery::all(name.parse().unwrap());
+            for entry in self.engine.deployments().module_state(&query).await? {
+                let count = String::from_utf8_lossy(&entry.value).parse().unwrap();
+                progress.state.insert((entry.place.partition, entry.place.key), count);
+            }
+        }
+        Ok(progress)
+    }
+}

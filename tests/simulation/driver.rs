@@ -1,0 +1,249 @@
+//! Applies operations to the broker and the model, and waits after each until the broker is idle.
+
+mod deployments;
+mod faults;
+mod module;
+mod panics;
+mod topics;
+mod workers;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use logmill_tests::{DEADLINE, pause};
+use tempfile::TempDir;
+
+use crate::broker::receiver::Exchange;
+use crate::broker::{Broker, Machine, clock};
+use crate::feature::Exercised;
+use crate::model::Model;
+use crate::operation::{Answer, Health, Kind, Operation, Policy, TOPICS};
+use crate::violation::{Checked, Violation, ensure};
+use faults::Crash;
+pub(crate) use module::prepare;
+
+/// The most rounds that draining may take.
+const DRAIN_ROUNDS_MAX: u32 = 300;
+
+struct Driver {
+    machine: Machine,
+    broker: Broker,
+    model: Model,
+    /// How long the broker may make no progress while work is due.
+    patience: Duration,
+    /// The crash that the current or next operation suffers.
+    crash: Option<Crash>,
+    backup: Option<(TempDir, Model)>,
+    /// Whether the next snapshot reads all records again.
+    needs_audit: bool,
+    /// The exchanges that no snapshot has had yet.
+    exchanges: Vec<Exchange>,
+    /// The body of each idempotency key. A restore does not reset the receiver.
+    bodies: BTreeMap<String, String>,
+}
+
+/// Runs the operations on a new broker, ends all faults, and drains it.
+pub(crate) fn run(operations: &[Operation], patience: Duration) -> Checked<Exercised> {
+    prepare();
+    panics::watch();
+    // Only a runtime with one thread can skip time.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    runtime.block_on(Box::pin(async {
+        let mut driver = Driver::start(patience).await?;
+        let result = driver.run(operations).await;
+        driver.broker.kill(&driver.machine, None).await;
+        panics::check().and(result).map(|()| driver.model.exercised)
+    }))
+}
+
+impl Driver {
+    async fn start(patience: Duration) -> Checked<Self> {
+        let machine = Machine::new();
+        module::install(&machine);
+        let broker = Broker::start(&machine).await?;
+        Ok(Self {
+            machine,
+            broker,
+            model: Model::default(),
+            patience,
+            crash: None,
+            backup: None,
+            needs_audit: false,
+            exchanges: Vec::new(),
+            bodies: BTreeMap::new(),
+        })
+    }
+
+    async fn run(&mut self, operations: &[Operation]) -> Checked {
+        self.create_topics().await?;
+        for (index, operation) in operations.iter().enumerate() {
+            self.step(operation).await.map_err(|Violation { rule, detail }| {
+                Violation::new(
+                    rule,
+                    format!("{detail}\n  in operation {}: {operation:?}", index + 1),
+                )
+            })?;
+        }
+        self.drain().await.map_err(|Violation { rule, detail }| {
+            Violation::new(rule, format!("{detail}\n  while draining"))
+        })
+    }
+
+    async fn step(&mut self, operation: &Operation) -> Checked {
+        if let Operation::Crash { at, power_cut } = *operation {
+            self.crash = Some(Crash::new(at, power_cut));
+            return Ok(());
+        }
+        // Tokio's time is skipped, so it cannot measure this deadline.
+        let began = Instant::now();
+        let deadline = async {
+            while began.elapsed() < 2 * DEADLINE {
+                pause(DEADLINE).await;
+            }
+        };
+        tokio::select! {
+            result = Box::pin(self.apply(operation)) => result?,
+            () = deadline => return Err(Violation::new("a request gets a response", "timed out")),
+        }
+        self.crash_if_planned().await?;
+        self.settle().await
+    }
+
+    async fn apply(&mut self, operation: &Operation) -> Checked {
+        match operation {
+            Operation::Produce { topic, records } => self.produce(*topic, records).await,
+            Operation::Delay { topic, record } => self.delay(*topic, record).await,
+            Operation::Cancel => self.cancel().await,
+            Operation::Cron { topic, record } => self.cron(*topic, record.as_ref()).await,
+            Operation::Alter { topic, policy } => self.alter(*topic, *policy).await,
+            Operation::AddPartition { topic } => self.add_partition(*topic).await,
+            Operation::Recreate { topic } => self.recreate(*topic).await,
+            Operation::Consume { topic } => self.consume(*topic).await,
+            Operation::Create { name, spec } => self.create(name, *spec).await,
+            Operation::Deploy { name } => self.deploy(name).await,
+            Operation::Rollback { name } => self.rollback(name).await,
+            Operation::Pause { name } => self.pause(name).await,
+            Operation::Resume { name } => self.resume(name).await,
+            Operation::Delete { name } => self.delete(name).await,
+            Operation::Seek { name, to } => self.seek(name, *to).await,
+            Operation::LimitState { name, tight } => self.limit_state(name, *tight).await,
+            Operation::Replay { name, live } => self.replay(name, *live).await,
+            Operation::Receive { name, max } => self.receive(name, *max).await,
+            Operation::Settle { name, lease, late, answer } => {
+                self.answer(name, *lease, *late, *answer).await
+            }
+            Operation::Redrive { name, letter } => self.redrive(name, *letter).await,
+            Operation::Edit { name, letter, value } => self.edit(name, *letter, value).await,
+            Operation::Backup => self.back_up().await,
+            Operation::Restore => self.restore().await,
+            Operation::Restart => self.restart().await,
+            Operation::Receiver(health) => {
+                self.machine.receiver.set_health(*health);
+                Ok(())
+            }
+            Operation::Advance { ms } => {
+                self.arm_crash();
+                self.advance(*ms).await;
+                Ok(())
+            }
+            Operation::Crash { .. } => unreachable!("a crash is part of the next step"),
+        }
+    }
+
+    async fn advance(&mut self, ms: u64) {
+        self.machine.clock.advance(ms).await;
+        self.model.now_ms = self.machine.clock.now_ms();
+    }
+
+    /// Checks snapshots until the broker has nothing left to do at the current time.
+    async fn settle(&mut self) -> Checked {
+        let mut progressed = Instant::now();
+        loop {
+            panics::check()?;
+            clock::skip(clock::TICK).await;
+            let snapshot = self.broker.snapshot(
+                &self.machine,
+                &self.model,
+                self.needs_audit,
+                &mut self.exchanges,
+            );
+            let Some(snapshot) = snapshot.await? else {
+                ensure!(
+                    progressed.elapsed() < DEADLINE,
+                    "an idle broker stops committing",
+                    "timed out"
+                );
+                continue;
+            };
+            self.needs_audit = false;
+            for Exchange { idempotency_key, body, .. } in &snapshot.exchanges {
+                let first =
+                    self.bodies.entry(idempotency_key.clone()).or_insert_with(|| body.clone());
+                ensure!(
+                    first == body,
+                    "different requests have different keys",
+                    "{first} and {body}"
+                );
+            }
+            if self.model.observe(&snapshot)? {
+                progressed = Instant::now();
+                continue;
+            }
+            match self.model.check_idle(&snapshot.status) {
+                Err(_) if progressed.elapsed() < self.patience => {
+                    pause(Duration::from_millis(1)).await
+                }
+                idle => return idle,
+            }
+        }
+    }
+
+    /// Once nothing blocks them and workers ack everything, all records get an outcome.
+    async fn drain(&mut self) -> Checked {
+        self.step(&Operation::Receiver(Health::Healed)).await?;
+        for topic in 0..TOPICS {
+            let policy = self.model.topics[topic].policy;
+            if policy.full {
+                self.step(&Operation::Alter { topic, policy: Policy { full: false, ..policy } })
+                    .await?;
+            }
+            if self.model.timers.crons.contains_key(&topic) {
+                self.step(&Operation::Cron { topic, record: None }).await?;
+            }
+        }
+        for round in 0.. {
+            let Some(unfinished) = self.model.unfinished() else { break };
+            ensure!(round < DRAIN_ROUNDS_MAX, "everything drains once faults stop", "{unfinished}");
+            for name in self.model.deployments.keys().cloned().collect::<Vec<_>>() {
+                self.unblock(&name).await?;
+            }
+            self.step(&Operation::Advance { ms: if round < 4 { 1100 } else { 61_000 } }).await?;
+        }
+        self.needs_audit = true;
+        self.settle().await?;
+        self.check_groups().await?;
+        self.check_letters().await
+    }
+
+    /// Does what `status` asks an operator to do, and works off a queue.
+    async fn unblock(&mut self, name: &str) -> Checked {
+        let deployment = &self.model.deployments[name];
+        let kind = deployment.spec.kind;
+        let has_state_limit = deployment.has_state_limit;
+        let name = || name.to_owned();
+        if deployment.is_paused || self.is_lost(&name()).await? {
+            self.step(&Operation::Resume { name: name() }).await?;
+        }
+        if has_state_limit {
+            self.step(&Operation::LimitState { name: name(), tight: false }).await?;
+        }
+        if kind == Kind::Queue {
+            self.step(&Operation::Receive { name: name(), max: 100 }).await?;
+            for ticket in self.current_tickets(&name()) {
+                self.settle_ticket(&name(), ticket, Answer::Ack).await?;
+            }
+            self.settle().await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,320 @@
+//! Operations on deployments.
+
+use logmill_model::{
+    Backoff, DeploymentName, DeploymentPatch, Order, OutputGrant, RecordConditions, StartPosition,
+    World,
+};
+use logmill_service::{ErrorCode, Fault, ops};
+use logmill_wire::{
+    CreateWebhook, DeployRequest, LaneState, ReplayMode, ReplayRequest, ResetRequest,
+};
+
+use super::topics::ANCHOR;
+use super::{Driver, module};
+use crate::broker::receiver::host;
+use crate::broker::snapshot::topic_name;
+use crate::feature::Feature;
+use crate::model::deployments::Deployment;
+use crate::model::modules::Replay;
+use crate::model::queues::lease_ms;
+use crate::model::topics::Position;
+use crate::operation::{BACKOFF_MS, CLAIM_MS, Kind, Spec, Target};
+use crate::violation::{Checked, ensure};
+
+pub(super) fn parsed(name: &str) -> DeploymentName {
+    name.parse().unwrap()
+}
+
+fn patch(spec: Spec, is_new: bool) -> DeploymentPatch {
+    let out = OutputGrant {
+        alias: (spec.kind != Kind::Binding).then(|| "out".to_owned()),
+        topic: topic_name(spec.to),
+    };
+    let out = (!matches!(spec.kind, Kind::Queue | Kind::Webhook)).then(|| vec![out]);
+    if !spec.kind.has_lanes() {
+        return DeploymentPatch {
+            on: Some(vec![topic_name(spec.on)]),
+            out,
+            ..DeploymentPatch::default()
+        };
+    }
+    let otherwise = if spec.kind == Kind::Queue { Order::None } else { Order::Partition };
+    DeploymentPatch {
+        on: Some(vec![topic_name(spec.on), ANCHOR.parse().unwrap()]),
+        out,
+        from: is_new.then_some(StartPosition::Earliest),
+        max_attempts: Some(spec.attempts),
+        backoff: Some(Backoff::Fixed(BACKOFF_MS)),
+        order: Some(if spec.by_key { Order::Key } else { otherwise }),
+        dlq: Some(topic_name(spec.dlq)),
+        ..DeploymentPatch::default()
+    }
+}
+
+/// The config of `tests/guests/simulated`.
+fn config(name: &str, spec: Spec, revision: u32) -> Vec<(String, String)> {
+    let entries = [
+        (true, "tag", format!("{name}.{revision}")),
+        (spec.http, "url", format!("https://{}/", host(name))),
+        (spec.state, "state", String::new()),
+        (spec.claims, "claims", String::new()),
+        (revision % 2 == 1, "fixed", String::new()),
+    ];
+    entries
+        .into_iter()
+        .filter(|entry| entry.0)
+        .map(|(_, key, value)| (key.to_owned(), value))
+        .collect()
+}
+
+impl Driver {
+    /// The settings of a deployment, if it exists.
+    pub(super) fn spec(&self, name: &str) -> Option<Spec> {
+        self.model.deployments.get(name).map(|deployment| deployment.spec)
+    }
+
+    pub(super) fn deployment(&mut self, name: &str) -> &mut Deployment {
+        self.model.deployments.get_mut(name).unwrap()
+    }
+
+    /// Deploys a revision, and returns its version.
+    async fn install(&self, name: &str, spec: Spec, revision: u32) -> Result<u32, Fault> {
+        let mut patch = patch(spec, revision == 0);
+        let request = match spec.kind {
+            Kind::Queue => DeployRequest::queue(parsed(name), Some(lease_ms(revision)), patch),
+            Kind::Binding => {
+                let pattern = Some(if revision % 2 == 1 { "a" } else { "#" }.to_owned());
+                DeployRequest::binding(
+                    parsed(name),
+                    RecordConditions { pattern, ..Default::default() },
+                    patch,
+                )
+            }
+            Kind::Webhook => return self.install_webhook(name, patch).await,
+            Kind::Consumer | Kind::Router => {
+                let digest = self.broker.call(module::upload(spec.kind)).await?.digest;
+                patch.config = Some(config(name, spec, revision));
+                // The deadline is real time, and the machine may be busy.
+                patch.deadline_ms = Some(60_000);
+                patch.memory_bytes = Some(4 << 20);
+                patch.idempotency_window_ms = spec.claims.then_some(CLAIM_MS);
+                patch.allow_http = spec.http.then(|| vec![host(name)]);
+                let world =
+                    Some(if spec.kind == Kind::Router { World::Router } else { World::Consumer });
+                DeployRequest { world, patch, ..DeployRequest::new(parsed(name), digest) }
+            }
+        };
+        let request = DeployRequest { confirmed: true, ..request };
+        let deploy = self.broker.call(ops::ModuleDeploy(Box::new(request)));
+        let is_probed = spec.kind == Kind::Binding && !self.model.may_block(spec.on);
+        tokio::select! {
+        deployed = deploy => Ok(deployed?.version),
+        fault = self.probe(spec.on), if is_probed => Err(fault),
+        }
+    }
+
+    /// Produces without records until that is rejected, which a new binding must never cause.
+    async fn probe(&self, topic: usize) -> Fault {
+        loop {
+            let append = async {
+                self.broker.caller.writer(&topic_name(topic))?.append(Vec::new()).await?.await
+            };
+            if let Err(fault) = append.await {
+                return fault;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn install_webhook(&self, name: &str, patch: DeploymentPatch) -> Result<u32, Fault> {
+        if patch.from.is_none() {
+            let rotate = serde_json::json!({ "name": name });
+            let rotate: ops::WebhookRotate = serde_json::from_value(rotate).unwrap();
+            return Ok(self.broker.call(rotate).await?.version);
+        }
+        // A webhook's dead-letter topic has the default name at first, and no record fails until it is set.
+        let default = parsed(name).dead_letter_topic();
+        self.create_topic(default.clone()).await?;
+        let create = serde_json::json!({
+            "name": name,
+            "on": patch.on,
+            "url": format!("https://{}/", host(name)),
+            "allow_private": false,
+            "from": StartPosition::Latest,
+        });
+        let create: CreateWebhook = serde_json::from_value(create).unwrap();
+        self.broker.call(ops::WebhookCreate(Box::new(create))).await?;
+        let request = DeployRequest {
+            digest: None,
+            world: Some(World::Webhook),
+            patch: DeploymentPatch { from: None, ..patch },
+            ..DeployRequest::queue(parsed(name), None, DeploymentPatch::default())
+        };
+        let deployed = self.broker.call(ops::ModuleDeploy(Box::new(request))).await;
+        if deployed.is_err() {
+            self.broker.call(ops::ModuleDelete { name: parsed(name) }).await?;
+        }
+        self.broker.call(ops::TopicDelete { topic: default }).await?;
+        Ok(deployed?.version)
+    }
+
+    pub(super) async fn create(&mut self, name: &str, spec: Spec) -> Checked {
+        if self.spec(name).is_some() {
+            return Ok(());
+        }
+        let may_be_rejected = self.model.would_feed_router(&Deployment::new(spec, 0));
+        let mut deployment = match self.install(name, spec, 0).await {
+            Err(fault) if may_be_rejected && fault.code == ErrorCode::DeploymentRejected => {
+                return Ok(());
+            }
+            version => Deployment::new(spec, version?),
+        };
+        let source = &self.model.topics[spec.on];
+        if matches!(spec.kind, Kind::Consumer | Kind::Queue) {
+            for (partition, records) in (0..).zip(&source.partitions) {
+                let start = Position { topic: spec.on, partition, offset: records.start };
+                deployment.seek(source, start, self.model.now_ms);
+            }
+        }
+        self.model.deployments.insert(name.to_owned(), deployment);
+        Ok(())
+    }
+
+    pub(super) async fn deploy(&mut self, name: &str) -> Checked {
+        let Some(spec) = self.spec(name) else { return Ok(()) };
+        let revision = self.deployment(name).revision + 1;
+        let version = self.install(name, spec, revision).await?;
+        let deployment = self.deployment(name);
+        deployment.activate(version, revision);
+        // A new version of a module resumes it.
+        deployment.is_paused &= !matches!(spec.kind, Kind::Consumer | Kind::Router);
+        self.mark(spec.on, Feature::Deploy);
+        Ok(())
+    }
+
+    pub(super) async fn rollback(&mut self, name: &str) -> Checked {
+        let Some(spec) = self.spec(name).filter(|spec| spec.kind != Kind::Webhook) else {
+            return Ok(());
+        };
+        let deployment = self.deployment(name);
+        let before = deployment.versions.range(..deployment.version).next_back();
+        let Some((&version, &revision)) = before else { return Ok(()) };
+        self.broker
+            .call(ops::ModuleRollback { name: parsed(name), to: Some(version), confirmed: true })
+            .await?;
+        let deployment = self.deployment(name);
+        deployment.activate(version, revision);
+        deployment.is_paused = false;
+        self.mark(spec.on, Feature::Rollback);
+        Ok(())
+    }
+
+    pub(super) async fn pause(&mut self, name: &str) -> Checked {
+        let Some(spec) = self.spec(name) else { return Ok(()) };
+        self.broker.call(ops::ModulePause { name: parsed(name) }).await?;
+        self.deployment(name).is_paused = true;
+        self.mark(spec.on, Feature::Pause);
+        Ok(())
+    }
+
+    pub(super) async fn resume(&mut self, name: &str) -> Checked {
+        if self.spec(name).is_some() {
+            let skip_lost = self.is_lost(name).await?;
+            self.broker.call(ops::ModuleResume { name: parsed(name), skip_lost }).await?;
+            self.deployment(name).is_paused = false;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn is_lost(&self, name: &str) -> Checked<bool> {
+        let described = self.broker.call(ops::ModuleDescribe { name: parsed(name) }).await?;
+        Ok(described.lanes.iter().any(|lane| lane.state == LaneState::Lost))
+    }
+
+    pub(super) async fn delete(&mut self, name: &str) -> Checked {
+        let Some(spec) = self.spec(name) else { return Ok(()) };
+        self.broker.call(ops::ModuleDelete { name: parsed(name) }).await?;
+        self.model.deployments.remove(name);
+        self.model.forget_requests(name);
+        self.mark(spec.on, Feature::Recreate);
+        Ok(())
+    }
+
+    pub(super) async fn seek(&mut self, name: &str, target: Target) -> Checked {
+        let Some(spec) = self.spec(name).filter(|spec| spec.kind.has_lanes()) else {
+            return Ok(());
+        };
+        let now_ms = self.model.now_ms;
+        let (to, since_ms) = match target {
+            Target::Earliest => (StartPosition::Earliest, 0),
+            Target::Latest => (StartPosition::Latest, u64::MAX),
+            Target::Ago(ms) => (StartPosition::Ago(ms), now_ms - ms),
+        };
+        let request = ResetRequest {
+            name: parsed(name),
+            to,
+            topic: Some(topic_name(spec.on)),
+            partition: None,
+            forget_claims: false,
+            forget_state: false,
+            confirmed: true,
+        };
+        let source = self.model.topics[spec.on].clone();
+        for moved in self.broker.call(ops::ModuleReset(request)).await? {
+            let records = &source.partitions[moved.partition as usize];
+            let mut existing = records.existing(0);
+            let is_right = existing
+                .all(|(offset, stored)| (offset >= moved.to.0) == (stored.append_ms >= since_ms));
+            ensure!(
+                is_right || source.may_remove(),
+                "a seek finds its position",
+                "{target:?}: {moved:?}"
+            );
+            let to = Position { topic: spec.on, partition: moved.partition, offset: moved.to.0 };
+            self.deployment(name).seek(&source, to, now_ms);
+        }
+        self.deployment(name).is_reproducible = false;
+        self.mark(spec.on, Feature::Seek);
+        Ok(())
+    }
+
+    pub(super) async fn limit_state(&mut self, name: &str, tight: bool) -> Checked {
+        if self.spec(name).is_some_and(|spec| spec.kind == Kind::Consumer) {
+            let limits = ops::ModuleLimits {
+                name: parsed(name),
+                memory_bytes: None,
+                deadline_ms: None,
+                max_state_bytes: Some(if tight { 300 } else { 1 << 20 }),
+                confirmed: true,
+            };
+            self.broker.call(limits).await?;
+            let deployment = self.deployment(name);
+            deployment.has_state_limit = tight;
+            deployment.is_reproducible = false;
+        }
+        Ok(())
+    }
+
+    /// A live replay waits for retries and for its destinations, so it runs only where it needs neither.
+    pub(super) async fn replay(&mut self, name: &str, live: bool) -> Checked {
+        let Some(spec) = self.spec(name).filter(|spec| spec.kind == Kind::Consumer) else {
+            return Ok(());
+        };
+        let deployment = &self.model.deployments[name];
+        if deployment.has_state_limit {
+            return Ok(());
+        }
+        let is_live = live
+            && deployment.is_odd()
+            && !self.model.may_block(spec.to)
+            && !deployment.letters.iter().any(|(_, letter)| letter.is_edited);
+        let request = ReplayRequest {
+            topic: Some(topic_name(spec.on)),
+            mode: if is_live { ReplayMode::Live } else { ReplayMode::DryRun },
+            ..ReplayRequest::new(parsed(name), StartPosition::Earliest)
+        };
+        let id = self.broker.call(ops::ReplayStart(request)).await?.replay;
+        self.model.replay = Some(Replay { id, name: name.to_owned(), is_live });
+        Ok(())
+    }
+}

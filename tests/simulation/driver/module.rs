@@ -1,0 +1,57 @@
+//! The simulation's modules, which are built and compiled once per process.
+
+use std::ffi::OsString;
+use std::fs;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use logmill_service::ops;
+
+use crate::broker::{Broker, Machine};
+use crate::operation::Kind;
+
+struct Modules {
+    consumer: Bytes,
+    router: Bytes,
+    /// The files of the cache of compiled code.
+    cache: Vec<(OsString, Vec<u8>)>,
+}
+
+static MODULES: LazyLock<Modules> = LazyLock::new(|| {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    runtime.block_on(Box::pin(async {
+        let machine = Machine::new();
+        let broker = Broker::start(&machine).await.unwrap();
+        let compile = async |name| {
+            let component = Bytes::from(fs::read(logmill_tests::guest(name).await).unwrap());
+            broker.call(ops::ModuleUpload { component: component.clone() }).await.unwrap();
+            component
+        };
+        let consumer = compile("simulated").await;
+        let router = compile("simulated-router").await;
+        broker.shut_down().await.unwrap();
+        let files =
+            fs::read_dir(machine.data_dir.path().join("cache")).unwrap().map(Result::unwrap);
+        let cache = files.map(|file| (file.file_name(), fs::read(file.path()).unwrap())).collect();
+        Modules { consumer, router, cache }
+    }))
+});
+
+/// Builds and compiles the modules. Call it outside of a runtime.
+pub(crate) fn prepare() {
+    LazyLock::force(&MODULES);
+}
+
+pub(super) fn upload(kind: Kind) -> ops::ModuleUpload {
+    let component = if kind == Kind::Router { &MODULES.router } else { &MODULES.consumer };
+    ops::ModuleUpload { component: component.clone() }
+}
+
+/// Fills a machine's cache of compiled code.
+pub(super) fn install(machine: &Machine) {
+    let cache = machine.data_dir.path().join("cache");
+    fs::create_dir(&cache).unwrap();
+    for (name, bytes) in &MODULES.cache {
+        fs::write(cache.join(name), bytes).unwrap();
+    }
+}

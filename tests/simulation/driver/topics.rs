@@ -1,0 +1,246 @@
+//! Operations on topics, their records and their group.
+
+use logmill_model::{
+    DeliverAt, GroupName, Header, Idempotency, Offset, OnExpired, OnFull, PolicyChange, Record,
+    TTL_HEADER, TopicName, TopicPolicy,
+};
+use logmill_service::{ErrorCode, Fault, ops};
+use logmill_wire::{CronEntry, ScheduleRequest, TopicPartition};
+
+use super::Driver;
+use crate::broker::snapshot::{BARRIER, topic_name};
+use crate::feature::Feature;
+use crate::model::timers::{Cron, Delayed};
+use crate::model::topics::{Partition, Topic};
+use crate::model::writes::{Cause, Write};
+use crate::operation::{
+    CRON_MS, DEDUPE_MS, DELAY_MS, Input, Policy, RECORD_TTL_MS, RETENTION_MS, TOPICS, TTL_MS,
+};
+use crate::violation::{Checked, ensure};
+
+/// A second source of each deployment, with one expired record that is never removed. Retention keeps
+/// decisions as long as the oldest record of the sources, so the model sees all of them.
+pub(super) const ANCHOR: &str = "anchor";
+
+const PARTITIONS_MAX: usize = 3;
+
+fn record(input: &Input) -> Record {
+    let key = input.idempotency_key.clone().map(|key| Header::new(Idempotency::HEADER, key));
+    let ttl = input.ttl.then(|| Header::new(TTL_HEADER, RECORD_TTL_MS.to_string()));
+    Record {
+        key: Some(input.key.clone().into()),
+        value: Some(input.value.clone().into()),
+        headers: key.into_iter().chain(ttl).collect(),
+        ..Record::default()
+    }
+}
+
+fn group() -> GroupName {
+    "group".parse().unwrap()
+}
+
+impl Driver {
+    pub(super) async fn create_topics(&mut self) -> Checked {
+        self.create_topic(BARRIER.parse().unwrap()).await?;
+        let anchor: TopicName = ANCHOR.parse().unwrap();
+        self.create_topic(anchor.clone()).await?;
+        let expired = Record { headers: vec![Header::new(TTL_HEADER, "1")], ..Record::default() };
+        self.broker.produce(&anchor, &[expired]).await?;
+        for topic in 0..TOPICS {
+            self.create_topic(topic_name(topic)).await?;
+            self.model.topics[topic].partitions.push(Partition::default());
+        }
+        self.advance(100).await;
+        Ok(())
+    }
+
+    pub(super) async fn create_topic(&self, topic: TopicName) -> Result<(), Fault> {
+        let create =
+            ops::TopicCreate { topic, partitions: 1, policy: TopicPolicy::default(), shard: None };
+        self.broker.call(create).await?;
+        Ok(())
+    }
+
+    pub(super) async fn produce(&mut self, topic: usize, inputs: &[Input]) -> Checked {
+        self.arm_crash();
+        let records: Vec<_> = inputs.iter().map(record).collect();
+        let result = self.broker.produce(&topic_name(topic), &records).await;
+        let published = match self.unless_crashed(result) {
+            Err(fault) if fault.code.is_retryable() && self.model.may_block(topic) => {
+                if fault.code == ErrorCode::TopicFull {
+                    self.mark(topic, Feature::Full);
+                }
+                return Ok(());
+            }
+            published => published?,
+        };
+        for (index, input) in inputs.iter().enumerate() {
+            let stored =
+                published.as_ref().map(|all| all[index]).filter(|at| at.append_ts.is_some());
+            self.model.writes.push(Write {
+                sequence: Some("client".to_owned()),
+                acknowledged: stored.map(|at| (at.partition, at.offset.0)),
+                is_unknown: published.is_none(),
+                ..Write::new(topic, input.into(), Cause::Produced)
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delay(&mut self, topic: usize, input: &Input) -> Checked {
+        let request = ScheduleRequest {
+            topic: topic_name(topic),
+            partition: None,
+            record: record(input),
+            deliver: DeliverAt::Delay(DELAY_MS),
+        };
+        let schedule = self.broker.call(ops::ScheduleCreate(Box::new(request))).await?;
+        if schedule.duplicate {
+            ensure!(input.idempotency_key.is_some(), "only a key makes a duplicate", "{input:?}");
+        } else {
+            let write = Write::new(topic, input.into(), Cause::Delayed);
+            let due_ms = self.model.now_ms + DELAY_MS;
+            self.model.timers.delayed.push(Delayed { write, due_ms, id: Some(schedule.id) });
+        }
+        Ok(())
+    }
+
+    pub(super) async fn cancel(&mut self) -> Checked {
+        let delayed = &mut self.model.timers.delayed;
+        let Some(at) = delayed.iter().position(|delayed| delayed.id.is_some()) else {
+            return Ok(());
+        };
+        if self.broker.call(ops::ScheduleCancel { id: delayed[at].id.unwrap() }).await? {
+            delayed.remove(at);
+        } else {
+            let Delayed { write, due_ms, .. } = &delayed[at];
+            ensure!(*due_ms <= self.model.now_ms, "a delayed record can be canceled", "{write:?}");
+        }
+        Ok(())
+    }
+
+    pub(super) async fn cron(&mut self, topic: usize, input: Option<&Input>) -> Checked {
+        let name = || format!("cron{topic}").parse().unwrap();
+        if self.model.timers.crons.remove(&topic).is_some() {
+            self.broker.call(ops::CronDelete { name: name() }).await?;
+        }
+        if let Some(input) = input {
+            let entry = CronEntry {
+                name: name(),
+                topic: topic_name(topic),
+                expression: format!("*/{} * * * * *", CRON_MS / 1000),
+                timezone: "UTC".to_owned(),
+                record: record(input),
+            };
+            self.broker.call(ops::CronCreate(Box::new(entry))).await?;
+            self.model
+                .timers
+                .crons
+                .insert(topic, Cron { content: input.into(), last_ms: self.model.now_ms });
+        }
+        Ok(())
+    }
+
+    pub(super) async fn alter(&mut self, topic: usize, policy: Policy) -> Checked {
+        let settings = TopicPolicy {
+            retention_time_ms: policy.retention.then_some(RETENTION_MS),
+            retention_bytes: policy.full.then_some(1),
+            on_full: if policy.full { OnFull::Reject } else { OnFull::DropOldest },
+            compact: policy.compact,
+            dedupe_window_ms: policy.dedupe.then_some(DEDUPE_MS),
+            ttl_ms: policy.ttl.then_some(TTL_MS),
+            on_expired: if policy.dead_letter_expired {
+                OnExpired::DeadLetter
+            } else {
+                OnExpired::Drop
+            },
+            ..TopicPolicy::default()
+        };
+        self.change_topic(topic, settings.as_change(), None).await?;
+        self.model.topics[topic].alter(policy);
+        Ok(())
+    }
+
+    pub(super) async fn add_partition(&mut self, topic: usize) -> Checked {
+        let count = self.model.topics[topic].partitions.len();
+        if count < PARTITIONS_MAX {
+            self.change_topic(topic, PolicyChange::default(), Some(count as u32 + 1)).await?;
+            let Topic { partitions, committed, .. } = &mut self.model.topics[topic];
+            partitions.push(Partition::default());
+            // A group that reads the topic reads the new partition from its first record.
+            if !committed.is_empty() {
+                committed.insert(count as u32, 0);
+            }
+            self.mark(topic, Feature::Partitions);
+        }
+        Ok(())
+    }
+
+    async fn change_topic(
+        &self,
+        topic: usize,
+        change: PolicyChange,
+        partitions: Option<u32>,
+    ) -> Checked {
+        let topic = topic_name(topic);
+        let alter = ops::TopicAlter {
+            topic,
+            change,
+            partitions,
+            accepts_moved_keys: true,
+            confirmed: true,
+        };
+        self.broker.call(alter).await?;
+        Ok(())
+    }
+
+    pub(super) async fn recreate(&mut self, topic: usize) -> Checked {
+        let deleted = self.broker.call(ops::TopicDelete { topic: topic_name(topic) }).await;
+        if self.model.deployments.values().any(|deployment| deployment.uses(topic)) {
+            let is_rejected =
+                deleted.as_ref().is_err_and(|fault| fault.code == ErrorCode::TopicInUse);
+            ensure!(is_rejected, "a topic in use is not deleted", "t{topic}: {deleted:?}");
+            return Ok(());
+        }
+        deleted?;
+        self.mark(topic, Feature::Recreate);
+        self.create_topic(topic_name(topic)).await?;
+        let policy = self.model.topics[topic].policy;
+        self.model.topics[topic] =
+            Topic { partitions: vec![Partition::default()], ..Topic::default() };
+        self.model.timers.delayed.retain(|delayed| delayed.write.topic != topic);
+        self.alter(topic, policy).await
+    }
+
+    pub(super) async fn consume(&mut self, topic: usize) -> Checked {
+        self.check_groups().await?;
+        let Topic { partitions, committed, .. } = &mut self.model.topics[topic];
+        let mut offsets = Vec::new();
+        for (partition, records) in (0..).zip(partitions) {
+            let next = committed.entry(partition).or_default();
+            *next = records.existing(*next).nth(2).map_or(records.end, |(offset, _)| offset);
+            offsets.push((TopicPartition { topic: topic_name(topic), partition }, Offset(*next)));
+        }
+        self.broker.call(ops::GroupCommit { group: group(), member: None, offsets }).await?;
+        self.mark(topic, Feature::Groups);
+        Ok(())
+    }
+
+    /// Checks that the group has exactly the offsets that it has committed in the current topics.
+    pub(super) async fn check_groups(&self) -> Checked {
+        let groups = self.broker.call(ops::GroupLs).await?;
+        for (topic, known) in self.model.topics.iter().enumerate() {
+            let partitions = groups.iter().flat_map(|group| &group.partitions);
+            let own = partitions.filter(|partition| partition.topic == topic_name(topic));
+            let found =
+                own.filter_map(|found| Some((found.partition, found.committed?.0))).collect();
+            ensure!(
+                known.committed == found,
+                "a group keeps its offsets",
+                "t{topic}: {found:?} instead of {:?}",
+                known.committed
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,358 @@
+//! Turns a seed into operations.
+//!
+//! Each seed enables a random subset of the features, and most of its operations concern one topic
+//! ("Swarm Testing", Groce et al., 2012). So the enabled features meet often.
+
+use logmill_tests::Rng;
+
+use crate::feature::Feature;
+use crate::operation::{Answer, Health, Input, Kind, Operation, Policy, Spec, TOPICS, Target};
+
+const STEPS: usize = 45;
+
+/// Generates the operations of one step; none if they have nothing to act on.
+type Step = fn(&mut Generator) -> Option<Vec<Operation>>;
+
+/// Each step with its weight, and the feature that enables it.
+const TABLE: &[(u64, Option<Feature>, Step)] = &[
+    (16, None, Generator::produce),
+    (12, None, Generator::advance),
+    (2, None, Generator::alter),
+    (2, None, Generator::create),
+    (3, Some(Feature::Delay), Generator::delay),
+    (2, Some(Feature::Cron), Generator::cron),
+    (2, Some(Feature::Full), Generator::fill),
+    (1, Some(Feature::State), Generator::limit_state),
+    (1, Some(Feature::Http), Generator::receiver),
+    (1, Some(Feature::Webhooks), Generator::receiver),
+    (8, Some(Feature::Queues), Generator::work),
+    (4, Some(Feature::LateSettle), Generator::settle_late),
+    (3, Some(Feature::Groups), Generator::consume),
+    (4, Some(Feature::Redrive), Generator::redrive),
+    (3, Some(Feature::Edit), Generator::edit),
+    (3, Some(Feature::Replay), Generator::replay),
+    (2, Some(Feature::Deploy), Generator::deploy),
+    (2, Some(Feature::Rollback), Generator::rollback),
+    (3, Some(Feature::Pause), Generator::pause),
+    (2, Some(Feature::Seek), Generator::seek),
+    (2, Some(Feature::Partitions), Generator::add_partition),
+    (2, Some(Feature::Recreate), Generator::recreate),
+    (2, Some(Feature::Restore), Generator::restore),
+    (3, Some(Feature::Crash), Generator::crash),
+];
+
+const KINDS: [(Kind, Feature); 5] = [
+    (Kind::Consumer, Feature::Modules),
+    (Kind::Queue, Feature::Queues),
+    (Kind::Webhook, Feature::Webhooks),
+    (Kind::Binding, Feature::Bindings),
+    (Kind::Router, Feature::Routers),
+];
+
+struct Generator {
+    rng: Rng,
+    features: Vec<Feature>,
+    focus: usize,
+    verbs: Vec<&'static str>,
+    records: u32,
+    policies: [Policy; TOPICS],
+    deployments: Vec<(String, Spec)>,
+    /// Operations that end a condition, such as a pause. They follow a few steps later.
+    postponed: Vec<Operation>,
+}
+
+/// The operations of a seed, which uses some of these features.
+pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
+    let mut rng = Rng::from_seed(seed);
+    let share = rng.between(4, 9);
+    let features = available.iter().copied().filter(|_| rng.between(1, 10) <= share).collect();
+    let mut verbs = vec!["pass", "reject"];
+    verbs.extend(
+        ["fan", "rekey", "drop", "fail", "fail", "flaky"].iter().filter(|_| rng.once_in(2)),
+    );
+    let mut generator = Generator {
+        focus: usize::from(rng.once_in(2)),
+        rng,
+        features,
+        verbs,
+        records: 0,
+        policies: Default::default(),
+        deployments: Vec::new(),
+        postponed: Vec::new(),
+    };
+    let mut operations = generator.set_up();
+    for _ in 0..STEPS {
+        operations.extend(generator.step());
+    }
+    operations
+}
+
+impl Generator {
+    fn set_up(&mut self) -> Vec<Operation> {
+        for (verb, feature) in [("later", Feature::Delay), ("call", Feature::Http)] {
+            self.verbs.extend(self.has(feature).then_some(verb));
+        }
+        let mut operations: Vec<_> = (0..TOPICS).map(|topic| self.new_policy(topic)).collect();
+        for kind in self.kinds() {
+            operations.push(self.new_deployment(kind, self.focus));
+        }
+        operations.extend(self.create().into_iter().flatten());
+        operations
+    }
+
+    fn step(&mut self) -> Vec<Operation> {
+        if !self.postponed.is_empty() && self.rng.once_in(5) {
+            return vec![self.postponed.remove(0)];
+        }
+        let enabled =
+            TABLE.iter().filter(|(_, needs, _)| needs.is_none_or(|needs| self.has(needs)));
+        let steps: Vec<Step> =
+            enabled.flat_map(|(weight, _, step)| (0..*weight).map(|_| *step)).collect();
+        self.pick(&steps).and_then(|step| step(self)).unwrap_or_default()
+    }
+
+    fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// True once in `n`, if the feature is enabled.
+    fn uses(&mut self, feature: Feature, n: u64) -> bool {
+        self.has(feature) && self.rng.once_in(n)
+    }
+
+    fn below(&mut self, end: usize) -> usize {
+        self.rng.between(0, end as u64 - 1) as usize
+    }
+
+    fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
+        (!all.is_empty()).then(|| all[self.below(all.len())].clone())
+    }
+
+    /// A topic that deployments may read.
+    fn topic(&mut self) -> usize {
+        if self.rng.once_in(3) { self.below(TOPICS - 1) } else { self.focus }
+    }
+
+    fn after(&mut self, topic: usize) -> usize {
+        topic + 1 + if self.rng.once_in(2) { 0 } else { self.below(TOPICS - 1 - topic) }
+    }
+
+    fn kinds(&self) -> Vec<Kind> {
+        KINDS.iter().filter(|(_, feature)| self.has(*feature)).map(|(kind, _)| *kind).collect()
+    }
+
+    fn name(&mut self, fits: fn(Kind) -> bool) -> Option<String> {
+        let fitting = self.deployments.iter().filter(|(_, spec)| fits(spec.kind));
+        let names: Vec<_> = fitting.map(|(name, _)| name.clone()).collect();
+        self.pick(&names)
+    }
+
+    fn value(&mut self) -> String {
+        self.records += 1;
+        let mut value = format!("r{}", self.records);
+        for _ in 0..self.below(3) {
+            let verb = self.below(self.verbs.len());
+            value = format!("{value} {}", self.verbs[verb]);
+        }
+        value
+    }
+
+    fn input(&mut self) -> Input {
+        let has_key = self.uses(Feature::Dedupe, 2) || self.uses(Feature::Claims, 2);
+        Input {
+            key: ["a", "b", "c", "d", "e", "f"][self.below(6)].to_owned(),
+            value: self.value(),
+            idempotency_key: has_key.then(|| format!("i{}", self.below(3))),
+            ttl: self.uses(Feature::Ttl, 6),
+        }
+    }
+
+    fn new_policy(&mut self, topic: usize) -> Operation {
+        let compact = self.uses(Feature::Compaction, 2);
+        self.policies[topic] = Policy {
+            dedupe: !compact && self.has(Feature::Dedupe) && !self.rng.once_in(4),
+            ttl: self.uses(Feature::Ttl, 2),
+            dead_letter_expired: self.uses(Feature::Ttl, 2),
+            retention: self.uses(Feature::Retention, 2),
+            compact,
+            full: false,
+        };
+        Operation::Alter { topic, policy: self.policies[topic] }
+    }
+
+    fn new_deployment(&mut self, kind: Kind, on: usize) -> Operation {
+        let is_consumer = kind == Kind::Consumer;
+        let is_patient = kind == Kind::Webhook && self.rng.once_in(2);
+        let spec = Spec {
+            kind,
+            on,
+            to: self.after(on),
+            dlq: self.after(on),
+            attempts: if is_patient { 12 } else { 1 + self.below(3) as u32 },
+            by_key: kind.has_lanes() && self.rng.once_in(2),
+            state: is_consumer && self.has(Feature::State),
+            claims: is_consumer && self.has(Feature::Claims),
+            http: is_consumer && self.has(Feature::Http),
+        };
+        let name = format!("{kind:?}{}", self.deployments.len()).to_lowercase();
+        self.deployments.push((name.clone(), spec));
+        Operation::Create { name, spec }
+    }
+
+    fn produce(&mut self) -> Option<Vec<Operation>> {
+        let records = (0..=self.below(5)).map(|_| self.input()).collect();
+        Some(vec![Operation::Produce { topic: self.topic(), records }])
+    }
+
+    fn advance(&mut self) -> Option<Vec<Operation>> {
+        let ms = self.pick(&[500, 1100, 1100, 2100, 2100, 3100, 7000, 13_000, 61_000])?;
+        Some(vec![Operation::Advance { ms }])
+    }
+
+    fn alter(&mut self) -> Option<Vec<Operation>> {
+        let topic = self.topic();
+        Some(vec![self.new_policy(topic)])
+    }
+
+    fn create(&mut self) -> Option<Vec<Operation>> {
+        let kind = self.pick(&self.kinds())?;
+        let on = self.below(TOPICS - 1);
+        Some(vec![self.new_deployment(kind, on)])
+    }
+
+    fn delay(&mut self) -> Option<Vec<Operation>> {
+        Some(vec![match self.rng.once_in(5) {
+            true => Operation::Cancel,
+            false => Operation::Delay { topic: self.topic(), record: self.input() },
+        }])
+    }
+
+    fn cron(&mut self) -> Option<Vec<Operation>> {
+        let record = (!self.rng.once_in(5)).then(|| self.input());
+        Some(vec![Operation::Cron { topic: self.topic(), record }])
+    }
+
+    fn fill(&mut self) -> Option<Vec<Operation>> {
+        let topic = self.focus + self.below(2);
+        let policy = self.policies[topic];
+        self.postponed.push(Operation::Alter { topic, policy });
+        let policy = Policy { full: true, compact: false, ..policy };
+        Some(vec![Operation::Alter { topic, policy }])
+    }
+
+    fn limit_state(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(|kind| kind == Kind::Consumer)?;
+        self.postponed.push(Operation::LimitState { name: name.clone(), tight: false });
+        Some(vec![Operation::LimitState { name, tight: true }])
+    }
+
+    fn receiver(&mut self) -> Option<Vec<Operation>> {
+        self.postponed.push(Operation::Receiver(Health::Scripted));
+        Some(vec![Operation::Receiver(Health::Down)])
+    }
+
+    fn settle(&mut self, name: &str, late: bool) -> Option<Operation> {
+        use Answer::{Ack, Extend, Reject, Release, Retry};
+        let answer = self.pick(&[Ack, Ack, Ack, Retry, Reject, Release, Extend])?;
+        Some(Operation::Settle { name: name.to_owned(), lease: self.below(4), late, answer })
+    }
+
+    fn work(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(|kind| kind == Kind::Queue)?;
+        let max = 1 + self.below(4) as u32;
+        let mut operations = vec![Operation::Receive { name: name.clone(), max }];
+        for _ in 0..self.below(3) {
+            operations.push(self.settle(&name, false)?);
+        }
+        Some(operations)
+    }
+
+    fn settle_late(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(|kind| kind == Kind::Queue)?;
+        let mut operations = Vec::new();
+        if self.rng.once_in(2) {
+            operations.push(Operation::Receive { name: name.clone(), max: 2 });
+            operations.push(Operation::Advance { ms: 3200 });
+        }
+        operations.push(self.settle(&name, true)?);
+        Some(operations)
+    }
+
+    fn consume(&mut self) -> Option<Vec<Operation>> {
+        Some(vec![Operation::Consume { topic: self.topic() }])
+    }
+
+    fn redrive(&mut self) -> Option<Vec<Operation>> {
+        Some(vec![Operation::Redrive { name: self.name(Kind::has_lanes)?, letter: self.below(4) }])
+    }
+
+    fn edit(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(Kind::has_lanes)?;
+        Some(vec![Operation::Edit { name, letter: self.below(4), value: self.value() }])
+    }
+
+    fn replay(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(|kind| kind == Kind::Consumer)?;
+        let live = self.rng.once_in(2);
+        let fix =
+            (live && self.has(Feature::Deploy)).then(|| Operation::Deploy { name: name.clone() });
+        Some(fix.into_iter().chain([Operation::Replay { name, live }]).collect())
+    }
+
+    fn deploy(&mut self) -> Option<Vec<Operation>> {
+        Some(vec![Operation::Deploy { name: self.name(|_| true)? }])
+    }
+
+    fn rollback(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(|kind| kind != Kind::Webhook)?;
+        self.postponed.push(Operation::Rollback { name: name.clone() });
+        Some(vec![Operation::Deploy { name }])
+    }
+
+    fn pause(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(|_| true)?;
+        self.postponed.push(Operation::Resume { name: name.clone() });
+        Some(vec![Operation::Pause { name }])
+    }
+
+    fn seek(&mut self) -> Option<Vec<Operation>> {
+        let to = self.pick(&[Target::Earliest, Target::Latest, Target::Ago(4050)])?;
+        Some(vec![Operation::Seek { name: self.name(Kind::has_lanes)?, to }])
+    }
+
+    fn add_partition(&mut self) -> Option<Vec<Operation>> {
+        Some(vec![Operation::AddPartition { topic: self.topic() }])
+    }
+
+    /// Recreates a deployment, or a topic with the deployments that use it.
+    fn recreate(&mut self) -> Option<Vec<Operation>> {
+        let topic = self.topic();
+        let one = self.name(|_| true).filter(|_| self.rng.once_in(2));
+        let mut affected = self.deployments.clone();
+        affected.retain(|(name, spec)| match &one {
+            Some(one) => one == name,
+            None => [spec.on, spec.to, spec.dlq].contains(&topic),
+        });
+        let deleted = affected.iter().map(|(name, _)| Operation::Delete { name: name.clone() });
+        let mut operations: Vec<_> = deleted.collect();
+        operations.extend(one.is_none().then_some(Operation::Recreate { topic }));
+        operations
+            .extend(affected.into_iter().map(|(name, spec)| Operation::Create { name, spec }));
+        Some(operations)
+    }
+
+    fn restore(&mut self) -> Option<Vec<Operation>> {
+        self.postponed.push(Operation::Restore);
+        Some(vec![Operation::Backup])
+    }
+
+    fn crash(&mut self) -> Option<Vec<Operation>> {
+        if self.rng.once_in(5) {
+            return Some(vec![Operation::Restart]);
+        }
+        let crash =
+            Operation::Crash { at: self.rng.between(1, 8), power_cut: !self.rng.once_in(3) };
+        let victim = if self.rng.once_in(2) { self.produce()? } else { self.step() };
+        Some([vec![crash], victim].concat())
+    }
+}

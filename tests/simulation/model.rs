@@ -1,0 +1,81 @@
+//! The reference model, written from the guarantees in `broker/docs`.
+//!
+//! The broker is concurrent, so the model does not predict what it does next. Instead, it checks each
+//! [`Snapshot`]: every decision must be allowed, and every new record must be the result of exactly one
+//! decision, request or timer (safety). It also knows what the broker still has to do at the current time,
+//! and the driver waits for that (liveness).
+
+pub(crate) mod deployments;
+pub(crate) mod lanes;
+pub(crate) mod modules;
+pub(crate) mod queues;
+mod senders;
+pub(crate) mod timers;
+pub(crate) mod topics;
+pub(crate) mod writes;
+
+use std::collections::BTreeMap;
+
+use logmill_wire::BrokerStatus;
+
+use crate::broker::snapshot::Snapshot;
+use crate::feature::Exercised;
+use crate::operation::TOPICS;
+use crate::violation::Checked;
+use deployments::Deployment;
+use modules::Replay;
+use senders::Host;
+use timers::Timers;
+use topics::Topic;
+use writes::Write;
+
+/// A backup is a clone of this.
+#[derive(Clone, Default)]
+pub(crate) struct Model {
+    pub(crate) now_ms: u64,
+    pub(crate) topics: [Topic; TOPICS],
+    pub(crate) deployments: BTreeMap<String, Deployment>,
+    pub(crate) timers: Timers,
+    /// The replay that is running.
+    pub(crate) replay: Option<Replay>,
+    /// The records that the next snapshot must have.
+    pub(crate) writes: Vec<Write>,
+    pub(crate) exercised: Exercised,
+    hosts: BTreeMap<String, Host>,
+}
+
+impl Model {
+    /// Checks a snapshot and adopts it. Returns whether the broker has done anything.
+    pub(crate) fn observe(&mut self, snapshot: &Snapshot) -> Checked<bool> {
+        let appended = self.observe_topics(&snapshot.topics)?;
+        self.observe_timers(snapshot)?;
+        self.observe_exchanges(&snapshot.exchanges);
+        let has_decided = self.observe_lanes(snapshot)?;
+        self.check_senders()?;
+        self.observe_replay(snapshot.replay.as_ref())?;
+        let has_changed = has_decided || !appended.is_empty() || !snapshot.exchanges.is_empty();
+        self.account_for(appended)?;
+        self.check_deployments(&snapshot.status)?;
+        Ok(has_changed)
+    }
+
+    /// Fails while the broker has work to do now, unless `status` names what blocks it.
+    pub(crate) fn check_idle(&self, status: &BrokerStatus) -> Checked {
+        self.check_timers_idle()?;
+        self.check_replay_idle()?;
+        self.check_lanes_idle(status)
+    }
+
+    /// Describes a record that has no outcome yet, if there is one.
+    pub(crate) fn unfinished(&self) -> Option<String> {
+        let delayed = self.timers.delayed.first().map(|delayed| format!("{:?}", delayed.write));
+        delayed.or_else(|| {
+            self.deployments.iter().find_map(|(name, deployment)| {
+                let mut entries = deployment.lanes.values().flat_map(|lane| lane.pending.values());
+                entries
+                    .find(|entry| entry.removed.is_none())
+                    .map(|entry| format!("{name}: {entry:?}"))
+            })
+        })
+    }
+}

@@ -1,0 +1,191 @@
+//! Deployments: their versions, dead letters and counts.
+
+use std::collections::BTreeMap;
+
+use logmill_model::Counts;
+use logmill_wire::{BrokerStatus, DeploymentDescription, DeploymentStatus};
+
+use super::Model;
+use super::lanes::{Entry, Lane, LaneId};
+use super::queues::Ticket;
+use super::topics::{Content, Position, Stored, Topic};
+use crate::operation::{Kind, Spec};
+use crate::violation::{Checked, Violation, ensure};
+
+#[derive(Clone)]
+pub(crate) struct Deployment {
+    pub(crate) spec: Spec,
+    /// Odd revisions differ: a consumer is `fixed`, and a binding copies only the key `a`.
+    pub(crate) revision: u32,
+    pub(crate) version: u32,
+    /// The revision of each version.
+    pub(crate) versions: BTreeMap<u32, u32>,
+    pub(crate) is_paused: bool,
+    pub(crate) has_state_limit: bool,
+    /// Whether the outcomes so far are those that the active version would reach from the start.
+    pub(crate) is_reproducible: bool,
+    pub(crate) lanes: BTreeMap<LaneId, Lane>,
+    /// The open dead letters.
+    pub(crate) letters: Vec<(Position, Letter)>,
+    /// When each key was claimed.
+    pub(crate) claims: BTreeMap<String, u64>,
+    /// All leases that workers have received.
+    pub(crate) tickets: Vec<Ticket>,
+    /// The number of HTTP requests that its module has made.
+    pub(crate) requests: u64,
+    pub(crate) counts: Counts,
+    pub(crate) next_decision: Option<logmill_model::Offset>,
+}
+
+/// What a redrive restores.
+#[derive(Debug, Clone)]
+pub(crate) struct Letter {
+    pub(crate) lane: LaneId,
+    pub(crate) offset: u64,
+    pub(crate) content: Content,
+    pub(crate) is_edited: bool,
+}
+
+impl Deployment {
+    pub(crate) fn new(spec: Spec, version: u32) -> Self {
+        Self {
+            spec,
+            revision: 0,
+            version,
+            versions: BTreeMap::from([(version, 0)]),
+            is_paused: false,
+            has_state_limit: false,
+            is_reproducible: true,
+            lanes: BTreeMap::new(),
+            letters: Vec::new(),
+            claims: BTreeMap::new(),
+            tickets: Vec::new(),
+            requests: 0,
+            counts: Counts::default(),
+            next_decision: None,
+        }
+    }
+
+    pub(crate) fn activate(&mut self, version: u32, revision: u32) {
+        self.versions.insert(version, revision);
+        self.version = version;
+        self.revision = revision;
+        self.is_reproducible = false;
+    }
+
+    pub(crate) fn is_odd(&self) -> bool {
+        self.revision % 2 == 1
+    }
+
+    pub(crate) fn copies(&self, content: &Content) -> bool {
+        !self.is_odd() || content.key == "a"
+    }
+
+    /// The topics that it writes to.
+    pub(crate) fn destinations(&self) -> Vec<usize> {
+        match self.spec.kind {
+            Kind::Consumer => vec![self.spec.to, self.spec.dlq],
+            Kind::Queue | Kind::Webhook => vec![self.spec.dlq],
+            Kind::Binding | Kind::Router => vec![self.spec.to],
+        }
+    }
+
+    pub(crate) fn uses(&self, topic: usize) -> bool {
+        self.spec.on == topic || self.destinations().contains(&topic)
+    }
+
+    pub(crate) fn enqueue(&mut self, position: Position, stored: &Stored, now_ms: u64) {
+        if self.spec.kind.has_lanes() {
+            let entry = Entry {
+                home: Some(position),
+                append_ms: stored.append_ms,
+                ..Entry::new(stored.content.clone(), now_ms)
+            };
+            self.lane(LaneId::Partition(position.partition)).add(position.offset, entry);
+        }
+    }
+
+    pub(crate) fn lane(&mut self, id: LaneId) -> &mut Lane {
+        self.lanes.entry(id).or_default()
+    }
+
+    /// Continues a lane at an offset. Redriven records without an outcome are open dead letters again.
+    pub(crate) fn seek(&mut self, source: &Topic, to: Position, now_ms: u64) {
+        let pending = std::mem::take(&mut self.lane(LaneId::Partition(to.partition)).pending);
+        for entry in pending.into_values() {
+            self.letters.extend(entry.home.zip(entry.redriven));
+        }
+        for (offset, stored) in source.partitions[to.partition as usize].existing(to.offset) {
+            self.enqueue(Position { offset, ..to }, stored, now_ms);
+        }
+    }
+
+    /// Returns an open dead letter to its lane.
+    pub(crate) fn redrive(&mut self, index: usize, now_ms: u64) {
+        let (position, letter) = self.letters.remove(index);
+        let entry = Entry {
+            home: Some(position),
+            redriven: Some(letter.clone()),
+            ..Entry::new(letter.content, now_ms)
+        };
+        self.lane(letter.lane).add(letter.offset, entry);
+        self.is_reproducible = false;
+    }
+}
+
+pub(crate) fn describe<'a>(
+    status: &'a BrokerStatus,
+    name: &str,
+) -> Checked<&'a DeploymentDescription> {
+    let found = status.deployments.iter().find(|described| described.name.as_str() == name);
+    found.ok_or_else(|| Violation::new("a deployment stays", name))
+}
+
+impl Model {
+    /// The bindings and routers of a topic.
+    pub(crate) fn routes(&self, topic: usize) -> impl Iterator<Item = (&String, &Deployment)> {
+        let is_route =
+            move |route: &Deployment| route.spec.on == topic && !route.spec.kind.has_lanes();
+        self.deployments.iter().filter(move |(_, route)| is_route(route))
+    }
+
+    /// Whether a deployment would write to a topic that has a router. The broker may reject that.
+    pub(crate) fn would_feed_router(&self, new: &Deployment) -> bool {
+        let all = || self.deployments.values().chain([new]);
+        let mut routers = all().filter(|router| router.spec.kind == Kind::Router);
+        routers.any(|router| all().any(|writer| writer.destinations().contains(&router.spec.on)))
+    }
+
+    pub(super) fn check_deployments(&self, status: &BrokerStatus) -> Checked {
+        ensure!(status.corrupt.is_empty(), "a crash corrupts nothing", "{:?}", status.corrupt);
+        ensure!(
+            status.deployments.len() == self.deployments.len(),
+            "exactly the created deployments exist",
+            "{:?}",
+            status.deployments
+        );
+        for (name, deployment) in &self.deployments {
+            let described = describe(status, name)?;
+            ensure!(
+                described.active_version == deployment.version
+                    && described.state != DeploymentStatus::Failed
+                    && (described.state == DeploymentStatus::Paused) == deployment.is_paused,
+                "a deployment keeps its version and state",
+                "{described:?}"
+            );
+            let found = described.counts;
+            let expected = deployment.counts;
+            ensure!(
+                (found.done, found.dead_lettered) == (expected.done, expected.dead_lettered),
+                "counts are exact",
+                "{name}: {found:?} instead of {expected:?}"
+            );
+            ensure!(
+                found.lost + found.expired >= expected.lost + expected.expired,
+                "expired and removed records are counted",
+                "{name}: {found:?} instead of {expected:?}"
+            );
+        }
+        Ok(())
+    }
+}

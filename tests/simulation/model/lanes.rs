@@ -1,0 +1,416 @@
+//! What consumers, queues and webhooks share: one outcome per record, order, attempts and expiry.
+
+use std::collections::BTreeMap;
+
+use logmill_model::{FailureReason, HttpOutput};
+use logmill_wire::{
+    BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, ProblemKind,
+    TracedDecision, TracedVerdict,
+};
+
+use super::Model;
+use super::deployments::{Deployment, Letter, describe};
+use super::topics::{Content, Position, Provenance, Removal};
+use super::writes::{Cause, Write};
+use crate::broker::snapshot::{Snapshot, topic_name};
+use crate::feature::Feature;
+use crate::operation::{Answer, BACKOFF_MS, Kind, RECORD_TTL_MS, Spec, TTL_MS};
+use crate::violation::{Checked, Violation, ensure};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LaneId {
+    Partition(u32),
+    /// The HTTP requests of a module, numbered from 0.
+    Requests,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Lane {
+    /// The records without an outcome, by offset.
+    pub(crate) pending: BTreeMap<u64, Entry>,
+    /// The module's count for each key.
+    pub(crate) state: BTreeMap<String, u64>,
+    /// How often each value has entered the lane as a new record.
+    pub(crate) entered: BTreeMap<String, usize>,
+}
+
+/// A record without an outcome.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Entry {
+    pub(crate) content: Content,
+    /// Where it is stored: in the source, or in the dead-letter topic if it was redriven.
+    pub(crate) home: Option<Position>,
+    pub(crate) append_ms: u64,
+    pub(crate) entered_ms: u64,
+    pub(crate) redriven: Option<Letter>,
+    pub(crate) removed: Option<Removal>,
+    pub(crate) failures: u32,
+    /// The next attempt may begin from the first time on, and must have begun by the second.
+    pub(crate) not_before_ms: u64,
+    pub(crate) due_ms: u64,
+    /// The indexes of its tickets, and when the last one expires, unless its attempt has ended.
+    pub(crate) tickets: Vec<usize>,
+    pub(crate) leased_until_ms: Option<u64>,
+    /// A worker's answer that the broker has accepted, or may have.
+    pub(crate) answer: Option<Answer>,
+    pub(crate) is_answer_unknown: bool,
+    /// The times at which a webhook retried other records before it tried this one.
+    pub(crate) overtaken_ms: Vec<u64>,
+}
+
+/// A decision of the broker, and the record that it is about.
+pub(super) struct Attempt<'a> {
+    pub(super) name: &'a str,
+    pub(super) spec: Spec,
+    pub(super) lane: LaneId,
+    pub(super) offset: u64,
+    pub(super) entry: Entry,
+    pub(super) decision: &'a TracedDecision,
+}
+
+/// The result of an attempt, before the limit on attempts applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Done,
+    Dropped,
+    Failed,
+    Rejected,
+}
+
+impl Entry {
+    pub(crate) fn new(content: Content, now_ms: u64) -> Self {
+        Self { content, entered_ms: now_ms, ..Self::default() }
+    }
+
+    fn has_begun(&self) -> bool {
+        self.failures > 0 || self.leased_until_ms.is_some()
+    }
+}
+
+impl Attempt<'_> {
+    pub(super) fn describe(&self) -> String {
+        format!("{}: {:?} about {:?}", self.name, self.decision, self.entry)
+    }
+}
+
+impl Lane {
+    pub(crate) fn add(&mut self, offset: u64, entry: Entry) {
+        if entry.redriven.as_ref().is_none_or(|letter| letter.is_edited) {
+            *self.entered.entry(entry.content.value.clone()).or_default() += 1;
+        }
+        self.pending.insert(offset, entry);
+    }
+}
+
+impl Deployment {
+    /// The other records of a lane that must not be handled at the same time as this one.
+    pub(super) fn rivals(&self, lane: LaneId, offset: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        let pending = &self.lanes[&lane].pending;
+        let key = &pending[&offset].content.key;
+        let by_key = self.spec.by_key || lane == LaneId::Requests;
+        let is_unordered = self.spec.kind == Kind::Queue && !by_key;
+        pending.iter().map(|(at, other)| (*at, other)).filter(move |(at, other)| {
+            *at != offset && !is_unordered && (!by_key || other.content.key == *key)
+        })
+    }
+
+    /// Whether nothing can keep the broker from attempting a record now.
+    pub(super) fn is_ready(&self, lane: LaneId, offset: u64, now_ms: u64) -> bool {
+        let entry = &self.lanes[&lane].pending[&offset];
+        let blocks = |(at, other): (u64, &Entry)| {
+            other.has_begun() || (at < offset && other.removed.is_none())
+        };
+        entry.removed.is_none()
+            && entry.leased_until_ms.is_none()
+            && entry.due_ms <= now_ms
+            && !self.rivals(lane, offset).any(blocks)
+    }
+}
+
+impl Model {
+    pub(super) fn is_expired(&self, spec: Spec, entry: &Entry) -> bool {
+        let policy = self.topics[spec.on].policy;
+        // A dead letter is never dropped as expired.
+        let is_letter = entry.content.letter.is_some();
+        let own = (entry.content.ttl && !is_letter).then_some(RECORD_TTL_MS);
+        let applies = policy.ttl && (!is_letter || policy.dead_letter_expired);
+        let ttl_ms = own.or_else(|| applies.then_some(TTL_MS));
+        entry.home.is_some()
+            && entry.redriven.is_none()
+            && ttl_ms.is_some_and(|ttl_ms| entry.append_ms + ttl_ms < self.now_ms)
+    }
+
+    /// Checks that a record may be attempted now.
+    pub(super) fn check_turn(&self, name: &str, lane: LaneId, offset: u64) -> Checked {
+        let deployment = &self.deployments[name];
+        let entry = &deployment.lanes[&lane].pending[&offset];
+        let record = format_args!("{name} {lane:?}@{offset}: {entry:?}");
+        ensure!(!deployment.is_paused, "a paused deployment attempts nothing", "{record}");
+        ensure!(entry.not_before_ms <= self.now_ms, "a retry waits for its backoff", "{record}");
+        ensure!(
+            !self.is_expired(deployment.spec, entry),
+            "an expired record is not delivered",
+            "{record}"
+        );
+        // A redriven record does not interrupt a later one that has begun.
+        let overtaken = deployment.rivals(lane, offset).find(|(at, other)| {
+            *at < offset
+                && other.removed.is_none()
+                && !self.is_expired(deployment.spec, other)
+                && entry.redriven.is_none()
+                && !(other.redriven.is_some() && (entry.has_begun() || !deployment.spec.by_key))
+        });
+        ensure!(
+            overtaken.is_none(),
+            "records are attempted in order",
+            "{record} before {overtaken:?}"
+        );
+        Ok(())
+    }
+
+    /// Returns whether there were new decisions.
+    pub(super) fn observe_lanes(&mut self, snapshot: &Snapshot) -> Checked<bool> {
+        for (name, progress) in &snapshot.deployments {
+            self.mark_removed(name);
+            for decision in &progress.decisions {
+                self.observe_decision(name, decision)?;
+            }
+            self.deployments.get_mut(name).unwrap().next_decision = progress.next_decision;
+            self.forget_removed(name, describe(&snapshot.status, name)?);
+            self.check_answers(name)?;
+            self.check_state(name, &progress.state)?;
+        }
+        Ok(snapshot.deployments.values().any(|progress| !progress.decisions.is_empty()))
+    }
+
+    fn mark_removed(&mut self, name: &str) {
+        let mut deployment = self.deployments.remove(name).unwrap();
+        for entry in deployment.lanes.values_mut().flat_map(|lane| lane.pending.values_mut()) {
+            entry.removed = entry.home.and_then(|home| self.removal(home));
+        }
+        deployment.letters.retain(|(position, _)| self.removal(*position).is_none());
+        self.deployments.insert(name.to_owned(), deployment);
+    }
+
+    /// Forgets the removed records that a lane has passed. Those that retention removed are lost.
+    fn forget_removed(&mut self, name: &str, described: &DeploymentDescription) {
+        let Deployment { spec, lanes, counts, .. } = self.deployments.get_mut(name).unwrap();
+        for (id, lane) in lanes {
+            let cursor = match description(described, *spec, *id) {
+                Some(lane) => lane.cursor.0,
+                None if described.requests.as_ref().is_some_and(|all| all.waiting == 0) => u64::MAX,
+                None => 0,
+            };
+            let is_passed =
+                |offset: &u64, entry: &mut Entry| entry.removed.is_some() && *offset < cursor;
+            for (_, entry) in lane.pending.extract_if(.., is_passed) {
+                counts.lost += u64::from(
+                    entry.removed == Some(Removal::Retention) && entry.redriven.is_none(),
+                );
+            }
+        }
+    }
+
+    fn observe_decision(&mut self, name: &str, decision: &TracedDecision) -> Checked {
+        let deployment = self.deployments.get_mut(name).unwrap();
+        let spec = deployment.spec;
+        let lane = match decision.topic.as_str() {
+            HttpOutput::TOPIC => LaneId::Requests,
+            topic if topic == topic_name(spec.on).as_str() => LaneId::Partition(decision.partition),
+            // The anchor's record.
+            _ => {
+                deployment.counts.expired += 1;
+                return Ok(());
+            }
+        };
+        let offset = decision.offset.0;
+        let Some(entry) = deployment.lane(lane).pending.get(&offset).cloned() else {
+            return self.observe_replayed(name, lane, decision);
+        };
+        let attempt = Attempt { name, spec, lane, offset, entry, decision };
+        let is_dropped = decision.verdict == TracedVerdict::Drop;
+        let outcome = match (spec.kind, lane) {
+            _ if decision.reason == Some(FailureReason::Expired) => self.expire(&attempt)?,
+            (Kind::Consumer, LaneId::Partition(_)) => self.call_module(&attempt)?,
+            _ if is_dropped && attempt.entry.removed.is_some() => Outcome::Dropped,
+            (Kind::Queue, _) => self.end_lease(&attempt)?,
+            _ => self.send(&attempt)?,
+        };
+        self.settle(&attempt, outcome)
+    }
+
+    fn expire(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
+        let Attempt { name, spec, entry, decision, .. } = attempt;
+        let is_dropped = decision.verdict == TracedVerdict::Drop;
+        let is_removed = entry.removed.is_some() && is_dropped;
+        let is_leased = entry.leased_until_ms.is_some_and(|until| until > self.now_ms);
+        ensure!(
+            is_removed || (self.is_expired(*spec, entry) && !is_leased),
+            "a record does not expire early",
+            "{}",
+            attempt.describe()
+        );
+        self.exercised.mark(spec.on, Feature::Ttl);
+        if self.topics[spec.on].policy.dead_letter_expired && !is_removed {
+            return Ok(Outcome::Rejected);
+        }
+        let deployment = self.deployments.get_mut(*name).unwrap();
+        deployment.counts.expired += 1;
+        Ok(Outcome::Dropped)
+    }
+
+    fn settle(&mut self, attempt: &Attempt<'_>, outcome: Outcome) -> Checked {
+        let Attempt { name, spec, lane, offset, entry, decision } = attempt;
+        let is_request = *lane == LaneId::Requests;
+        let attempts = if is_request { 16 } else { spec.attempts };
+        let expected = match outcome {
+            Outcome::Done => TracedVerdict::Done,
+            Outcome::Dropped => TracedVerdict::Drop,
+            Outcome::Failed if entry.failures + 1 < attempts => TracedVerdict::Retry,
+            Outcome::Failed | Outcome::Rejected => TracedVerdict::DeadLetter,
+        };
+        ensure!(
+            decision.verdict == expected,
+            "a record has the outcome of its attempt",
+            "expected {expected:?}; {}",
+            attempt.describe()
+        );
+        let deployment = self.deployments.get_mut(*name).unwrap();
+        let pending = &mut deployment.lane(*lane).pending;
+        if expected == TracedVerdict::Retry {
+            let entry = pending.get_mut(offset).unwrap();
+            let is_timeout = spec.kind == Kind::Queue && entry.answer.take().is_none();
+            // That of requests doubles from one second, with jitter.
+            let longest_ms = if is_request { 1_101 << entry.failures } else { BACKOFF_MS };
+            entry.not_before_ms =
+                self.now_ms + if is_timeout || is_request { 0 } else { BACKOFF_MS };
+            entry.due_ms = self.now_ms + longest_ms;
+            entry.failures += 1;
+            entry.leased_until_ms = None;
+            return Ok(());
+        }
+        pending.remove(offset);
+        if !is_request {
+            deployment.counts.done += u64::from(expected == TracedVerdict::Done);
+            deployment.counts.dead_lettered += u64::from(expected == TracedVerdict::DeadLetter);
+        }
+        if expected == TracedVerdict::DeadLetter {
+            self.writes.push(dead_letter(attempt));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_lanes_idle(&self, status: &BrokerStatus) -> Checked {
+        let problems = status.problems();
+        for (name, deployment) in &self.deployments {
+            let described = describe(status, name)?;
+            ensure!(
+                described.state != DeploymentStatus::Compiling,
+                "a deployment starts",
+                "{name}"
+            );
+            let reports = |kind| {
+                let mut own = problems
+                    .iter()
+                    .filter(|problem| problem.deployment.as_ref() == Some(&described.name));
+                own.any(|problem| problem.kind == kind)
+            };
+            let may_wait = deployment.destinations().iter().any(|topic| self.may_block(*topic));
+            for id in deployment.lanes.keys() {
+                let found = description(described, deployment.spec, *id);
+                let is_excused = match found.map(|lane| lane.state) {
+                    _ if deployment.is_paused => reports(ProblemKind::Paused),
+                    None => {
+                        may_wait
+                            && described.requests.as_ref().is_some_and(|all| all.reason.is_some())
+                    }
+                    Some(LaneState::Running) => may_wait && reports(ProblemKind::Waiting),
+                    Some(LaneState::Halted) => {
+                        deployment.has_state_limit && reports(ProblemKind::Halted)
+                    }
+                    Some(LaneState::Lost) => {
+                        ensure!(
+                            deployment.spec.kind == Kind::Consumer,
+                            format!("a {:?} continues after retention", deployment.spec.kind),
+                            "{described:?}"
+                        );
+                        self.topics[deployment.spec.on].had_retention && reports(ProblemKind::Lost)
+                    }
+                    Some(LaneState::Corrupt) => false,
+                };
+                if !is_excused {
+                    self.check_lane_idle(name, *id).map_err(|Violation { rule, detail }| {
+                        let rule = if may_wait {
+                            format!("status names what blocks a {:?}", deployment.spec.kind)
+                        } else {
+                            rule
+                        };
+                        Violation::new(
+                            rule,
+                            format!("{detail}; {found:?}, {:?}", described.requests),
+                        )
+                    })?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_lane_idle(&self, name: &str, lane: LaneId) -> Checked {
+        let deployment = &self.deployments[name];
+        let kind = deployment.spec.kind;
+        if kind != Kind::Consumer {
+            let mut entries = deployment.lanes[&lane].pending.values();
+            let is_waiting =
+                |entry: &Entry| entry.removed.is_none() && entry.leased_until_ms.is_none();
+            let expired =
+                entries.find(|entry| is_waiting(entry) && self.is_expired(deployment.spec, entry));
+            ensure!(
+                expired.is_none(),
+                format!("a {kind:?} expires records on time"),
+                "{name}: {expired:?}"
+            );
+        }
+        if kind == Kind::Queue {
+            return self.check_leases_idle(name, lane);
+        }
+        if (kind == Kind::Webhook || lane == LaneId::Requests) && self.may_hold_requests(name) {
+            return Ok(());
+        }
+        let mut pending = deployment.lanes[&lane].pending.iter();
+        let ready = pending.find(|(offset, _)| deployment.is_ready(lane, **offset, self.now_ms));
+        ensure!(
+            ready.is_none(),
+            format!("a {kind:?} attempts a record that is due"),
+            "{name} {lane:?}: {ready:?}"
+        );
+        Ok(())
+    }
+}
+
+fn description(
+    described: &DeploymentDescription,
+    spec: Spec,
+    id: LaneId,
+) -> Option<&LaneDescription> {
+    let topic = topic_name(spec.on);
+    described
+        .lanes
+        .iter()
+        .find(|lane| lane.topic == topic && LaneId::Partition(lane.partition) == id)
+}
+
+/// A dead letter of a dead letter keeps its first provenance, and the simulation does not redrive it.
+fn dead_letter(Attempt { name, spec, lane, offset, entry, .. }: &Attempt<'_>) -> Write {
+    let mut content = entry.content.clone();
+    let letter =
+        Letter { lane: *lane, offset: *offset, content: content.clone(), is_edited: false };
+    let letter = content.letter.is_none().then(|| ((*name).to_owned(), letter));
+    content
+        .letter
+        .get_or_insert_with(|| Provenance { deployment: (*name).to_owned(), offset: *offset });
+    if *lane == LaneId::Requests {
+        content.key.clear();
+    }
+    Write { letter, ..Write::new(spec.dlq, content, Cause::DeadLetter) }
+}

@@ -1,0 +1,195 @@
+//! Consumers: the verdicts and outputs of `tests/guests/simulated`, state, claims and replays.
+
+use std::collections::BTreeMap;
+
+use logmill_wire::{ReplayDescription, ReplayId, ReplayState, TracedDecision, TracedVerdict};
+
+use super::Model;
+use super::lanes::{Attempt, Entry, LaneId, Outcome};
+use super::timers::Delayed;
+use super::topics::Content;
+use super::writes::{Cause, Write};
+use crate::feature::Feature;
+use crate::operation::{CLAIM_MS, DELAY_MS};
+use crate::violation::{Checked, Violation, ensure};
+
+#[derive(Clone)]
+pub(crate) struct Replay {
+    pub(crate) id: ReplayId,
+    pub(crate) name: String,
+    pub(crate) is_live: bool,
+}
+
+impl Model {
+    pub(super) fn call_module(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
+        let Attempt { name, spec, lane, offset, entry, decision } = attempt;
+        self.check_turn(name, *lane, *offset)?;
+        self.exercised.mark(spec.on, Feature::Modules);
+        let deployment = self.deployments.get_mut(*name).unwrap();
+        ensure!(
+            (decision.version, decision.attempt) == (deployment.version, entry.failures + 1),
+            "the active version makes the next attempt",
+            "{}",
+            attempt.describe()
+        );
+        let claim = entry.content.idempotency_key.as_ref().filter(|_| spec.claims);
+        let claimed_ms = claim.and_then(|key| deployment.claims.get(key));
+        if claimed_ms.is_some_and(|claimed_ms| claimed_ms + CLAIM_MS > self.now_ms) {
+            self.exercised.mark(spec.on, Feature::Claims);
+            return Ok(Outcome::Dropped);
+        }
+        let outcome = match entry.content.value.split(' ').nth(1) {
+            Some("drop") => Outcome::Dropped,
+            _ if deployment.is_odd() => Outcome::Done,
+            Some("reject") => return Ok(Outcome::Rejected),
+            Some("fail") => return Ok(Outcome::Failed),
+            Some("flaky") if entry.failures == 0 => return Ok(Outcome::Failed),
+            _ => Outcome::Done,
+        };
+        deployment.claims.extend(claim.map(|key| (key.clone(), self.now_ms)));
+        if outcome == Outcome::Done {
+            let mut count = 0;
+            if spec.state {
+                self.exercised.mark(spec.on, Feature::State);
+                let state =
+                    deployment.lane(*lane).state.entry(entry.content.key.clone()).or_default();
+                *state += 1;
+                count = *state;
+            }
+            self.emit(name, decision, &entry.content, Some(count));
+        }
+        Ok(outcome)
+    }
+
+    /// Expects the outputs and requests of a record that is done.
+    fn emit(&mut self, name: &str, decision: &TracedDecision, input: &Content, count: Option<u64>) {
+        let deployment = self.deployments.get_mut(name).unwrap();
+        let spec = deployment.spec;
+        let mut words = input.value.splitn(3, ' ');
+        let id = words.next().unwrap_or_default();
+        let verb = words.next().unwrap_or_default();
+        let rest = words.next().map(|rest| format!(" {rest}")).unwrap_or_default();
+        let TracedDecision { partition, offset, .. } = decision;
+        let revision = deployment.revision;
+        let output = |index: u32| {
+            let content = Content {
+                key: input.key.clone(),
+                value: format!("{id}/{name}.{revision}@{partition}.{offset}#{index}{rest}"),
+                idempotency_key: input.idempotency_key.clone(),
+                count,
+                ..Content::default()
+            };
+            Write {
+                is_exempt: true,
+                sequence: Some(format!("{name}/{partition}/{}", input.key)),
+                ..Write::new(spec.to, content, Cause::Output)
+            }
+        };
+        let mut first = output(0);
+        match verb {
+            "call" if spec.http => {
+                let Content { key, value, .. } = first.content;
+                let entry = Entry::new(Content { key, value, ..Content::default() }, self.now_ms);
+                let offset = deployment.requests;
+                deployment.requests += 1;
+                deployment.lane(LaneId::Requests).add(offset, entry);
+            }
+            "fan" => self.writes.extend([first, output(1)]),
+            "rekey" => {
+                first.content.idempotency_key = Some("own".to_owned());
+                first.is_exempt = first.content.idempotency_key == input.idempotency_key;
+                self.writes.push(first);
+            }
+            "later" => {
+                let write = Write { sequence: None, cause: Cause::Delayed, ..first };
+                self.timers.delayed.push(Delayed {
+                    write,
+                    due_ms: self.now_ms + DELAY_MS,
+                    id: None,
+                });
+            }
+            _ => self.writes.push(first),
+        }
+    }
+
+    pub(super) fn check_state(&self, name: &str, found: &BTreeMap<(u32, String), u64>) -> Checked {
+        let mut expected = BTreeMap::new();
+        for (id, lane) in &self.deployments[name].lanes {
+            if let LaneId::Partition(partition) = id {
+                expected.extend(
+                    lane.state.iter().map(|(key, count)| ((*partition, key.clone()), *count)),
+                );
+            }
+        }
+        ensure!(
+            *found == expected,
+            "module state is exact",
+            "{name}: {found:?} instead of {expected:?}"
+        );
+        Ok(())
+    }
+
+    /// Only a live replay decides on a record that has an outcome, and only if its dead letter is open.
+    pub(super) fn observe_replayed(
+        &mut self,
+        name: &str,
+        lane: LaneId,
+        decision: &TracedDecision,
+    ) -> Checked {
+        let is_replaying =
+            self.replay.as_ref().is_some_and(|replay| replay.is_live && replay.name == name);
+        let deployment = self.deployments.get_mut(name).unwrap();
+        let is_its = |lane_of: LaneId, offset: u64| {
+            is_replaying && (lane_of, offset) == (lane, decision.offset.0)
+        };
+        let open =
+            deployment.letters.iter().position(|(_, letter)| is_its(letter.lane, letter.offset));
+        let open = open.ok_or_else(|| {
+            Violation::new("a record has one outcome", format!("{name}: {decision:?}"))
+        })?;
+        if matches!(decision.verdict, TracedVerdict::Done | TracedVerdict::Drop) {
+            let content = deployment.letters[open].1.content.clone();
+            deployment.letters.retain(|(_, letter)| !is_its(letter.lane, letter.offset));
+            if decision.verdict == TracedVerdict::Done {
+                let claim = content.idempotency_key.clone().filter(|_| deployment.spec.claims);
+                deployment.claims.extend(claim.map(|key| (key, self.now_ms)));
+                self.emit(name, decision, &content, None);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn observe_replay(&mut self, described: Option<&ReplayDescription>) -> Checked {
+        let Some(described) = described.filter(|described| described.state.has_ended()) else {
+            return Ok(());
+        };
+        let Replay { name, is_live, .. } = self.replay.take().unwrap();
+        let deployment = &self.deployments[&name];
+        let source = &self.topics[deployment.spec.on];
+        ensure!(
+            described.state == ReplayState::Done || source.had_retention,
+            "a replay completes",
+            "{described:?}"
+        );
+        let is_complete = !self.topics.iter().any(super::Topic::may_remove);
+        ensure!(
+            is_live
+                || !deployment.is_reproducible
+                || !is_complete
+                || described.counts.differences == 0,
+            "a replay of the same module decides the same",
+            "{:?}",
+            described.examples
+        );
+        if described.counts.records > 0 {
+            self.exercised.mark(deployment.spec.on, Feature::Replay);
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_replay_idle(&self) -> Checked {
+        let running = self.replay.as_ref().map(|replay| &replay.name);
+        ensure!(running.is_none(), "a replay ends", "of {running:?}");
+        Ok(())
+    }
+}

@@ -1,0 +1,148 @@
+//! Webhooks and the requests of modules: at least once, stable keys, and a fair circuit breaker.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logmill_wire::TracedVerdict;
+
+use super::Model;
+use super::lanes::{Attempt, LaneId, Outcome};
+use super::topics::Content;
+use super::writes::{Cause, Write};
+use crate::broker::receiver::{Exchange, response};
+use crate::feature::Feature;
+use crate::violation::{Checked, Violation, ensure};
+
+/// Failures in a row that may open the breaker, and the longest time for which it stays open.
+const BREAKER_FAILURES: usize = 5;
+const BREAKER_MS: u64 = 60_050;
+/// At how many different times a webhook may retry other records before an untried one.
+const OVERTAKEN_MAX: usize = 2;
+
+/// The host of one deployment name.
+#[derive(Clone, Default)]
+pub(super) struct Host {
+    /// The responses that no decision has used yet.
+    responses: Vec<Exchange>,
+    /// The idempotency keys that each body was sent with.
+    keys: BTreeMap<String, BTreeSet<String>>,
+    /// At least the number of failures in a row.
+    failures: usize,
+    /// Requests may be held back until then, even if the breaker has closed.
+    held_until_ms: u64,
+}
+
+impl Model {
+    pub(super) fn observe_exchanges(&mut self, exchanges: &[Exchange]) {
+        for (name, host) in &mut self.hosts {
+            let mut own =
+                exchanges.iter().filter(|exchange| exchange.deployment == *name).peekable();
+            if own.peek().is_some()
+                && own.all(|exchange| exchange.status < 500)
+                && std::mem::take(&mut host.failures) >= BREAKER_FAILURES
+            {
+                host.held_until_ms = host.held_until_ms.max(self.now_ms + 1000);
+            }
+        }
+        for exchange in exchanges {
+            let host = self.hosts.entry(exchange.deployment.clone()).or_default();
+            host.keys
+                .entry(exchange.body.clone())
+                .or_default()
+                .insert(exchange.idempotency_key.clone());
+            host.responses.push(exchange.clone());
+            host.failures += usize::from(exchange.status >= 500);
+            if host.failures >= BREAKER_FAILURES {
+                host.held_until_ms = self.now_ms + BREAKER_MS;
+            }
+        }
+    }
+
+    pub(super) fn may_hold_requests(&self, name: &str) -> bool {
+        let host = self.hosts.get(name);
+        host.is_some_and(|host| {
+            host.failures >= BREAKER_FAILURES || self.now_ms < host.held_until_ms
+        })
+    }
+
+    /// Forgets the requests of a deleted deployment. The breaker belongs to the host, and stays.
+    pub(crate) fn forget_requests(&mut self, name: &str) {
+        if let Some(host) = self.hosts.get_mut(name) {
+            host.keys.clear();
+            host.responses.clear();
+        }
+    }
+
+    pub(super) fn send(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
+        let Attempt { name, spec, lane, offset, entry, decision } = attempt;
+        self.check_turn(name, *lane, *offset)?;
+        // After a crash, a request may have several responses.
+        let responses = &mut self.hosts.entry((*name).to_owned()).or_default().responses;
+        let fits = |exchange: &Exchange| match decision.verdict {
+            TracedVerdict::Done => exchange.status == 200,
+            TracedVerdict::Retry => exchange.status >= 500,
+            _ => exchange.status != 200,
+        };
+        let found = responses
+            .iter()
+            .rposition(|exchange| exchange.body == entry.content.value && fits(exchange));
+        let found = found
+            .ok_or_else(|| Violation::new("the receiver's response decides", attempt.describe()))?;
+        let status = responses.remove(found).status;
+        let is_request = *lane == LaneId::Requests;
+        self.exercised.mark(spec.on, if is_request { Feature::Http } else { Feature::Webhooks });
+        if is_request && status == 200 {
+            let content = Content {
+                key: entry.content.key.clone(),
+                value: response(&entry.content.value),
+                ..Content::default()
+            };
+            self.writes.push(Write::new(spec.to, content, Cause::Reply));
+        }
+        if entry.failures > 0 && status >= 500 {
+            self.overtake(name, *lane);
+        }
+        Ok(match status {
+            200 => Outcome::Done,
+            400 => Outcome::Rejected,
+            _ => Outcome::Failed,
+        })
+    }
+
+    /// Notes a retry in the untried records of its lane that were ready before.
+    fn overtake(&mut self, name: &str, lane: LaneId) {
+        let deployment = self.deployments.get_mut(name).unwrap();
+        let mut ready: Vec<u64> = deployment.lanes[&lane].pending.keys().copied().collect();
+        ready.retain(|offset| deployment.is_ready(lane, *offset, self.now_ms));
+        for offset in ready {
+            let entry = deployment.lane(lane).pending.get_mut(&offset).unwrap();
+            if entry.entered_ms < self.now_ms && !entry.overtaken_ms.contains(&self.now_ms) {
+                entry.overtaken_ms.push(self.now_ms);
+            }
+        }
+    }
+
+    pub(super) fn check_senders(&self) -> Checked {
+        for (name, host) in &self.hosts {
+            let lanes =
+                || self.deployments.get(name).into_iter().flat_map(|found| found.lanes.values());
+            for (body, keys) in &host.keys {
+                let records: usize = lanes().filter_map(|lane| lane.entered.get(body)).sum();
+                ensure!(records > 0, "only a durable record is sent", "{name}: {body}");
+                ensure!(
+                    keys.len() <= records,
+                    "a request keeps its idempotency key",
+                    "{name}: {body} has {keys:?}"
+                );
+            }
+            let mut entries = lanes().flat_map(|lane| lane.pending.values());
+            let starved = entries
+                .find(|entry| entry.failures == 0 && entry.overtaken_ms.len() > OVERTAKEN_MAX);
+            ensure!(
+                starved.is_none(),
+                "failing records do not starve an untried one",
+                "{name}: {starved:?}"
+            );
+        }
+        Ok(())
+    }
+}

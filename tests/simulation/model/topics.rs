@@ -1,0 +1,178 @@
+//! Topics: a stored record never changes, and only retention and compaction remove it.
+
+use std::collections::BTreeMap;
+
+use super::Model;
+use crate::broker::snapshot::Chunk;
+use crate::feature::Feature;
+use crate::operation::{Input, Policy, RETENTION_MS};
+use crate::violation::{Checked, ensure};
+
+/// The parts of a record that the model follows.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Content {
+    pub(crate) key: String,
+    pub(crate) value: String,
+    pub(crate) idempotency_key: Option<String>,
+    /// Whether it has a TTL of its own.
+    pub(crate) ttl: bool,
+    /// The module's count for the key, in an output.
+    pub(crate) count: Option<u64>,
+    pub(crate) letter: Option<Provenance>,
+}
+
+/// The first failure of a dead letter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Provenance {
+    pub(crate) deployment: String,
+    pub(crate) offset: u64,
+}
+
+impl From<&Input> for Content {
+    fn from(input: &Input) -> Self {
+        let Input { key, value, idempotency_key, ttl } = input.clone();
+        Self { key, value, idempotency_key, ttl, ..Self::default() }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Stored {
+    pub(crate) content: Content,
+    pub(crate) append_ms: u64,
+    pub(crate) csn: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Position {
+    pub(crate) topic: usize,
+    pub(crate) partition: u32,
+    pub(crate) offset: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Removal {
+    Retention,
+    Compaction,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Topic {
+    pub(crate) policy: Policy,
+    /// A removal may take effect after the policy has changed again.
+    pub(crate) was_compacted: bool,
+    pub(crate) had_retention: bool,
+    pub(crate) partitions: Vec<Partition>,
+    /// When each idempotency key was last stored, and whether the topic has had a dedupe window since.
+    pub(crate) keys: BTreeMap<String, (u64, bool)>,
+    /// The offsets of the group, by partition.
+    pub(crate) committed: BTreeMap<u32, u64>,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Partition {
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+    /// All records that it ever had.
+    pub(crate) records: BTreeMap<u64, Stored>,
+    pub(crate) removed: BTreeMap<u64, Removal>,
+}
+
+impl Topic {
+    pub(crate) fn alter(&mut self, policy: Policy) {
+        self.policy = policy;
+        self.was_compacted |= policy.compact;
+        self.had_retention |= policy.retention;
+        self.keys.values_mut().for_each(|(_, is_known)| *is_known &= policy.dedupe);
+    }
+
+    pub(crate) fn may_remove(&self) -> bool {
+        self.was_compacted || self.had_retention
+    }
+}
+
+impl Partition {
+    /// The records that it still has, from an offset on.
+    pub(crate) fn existing(&self, from: u64) -> impl Iterator<Item = (u64, &Stored)> {
+        let records = self.records.range(from..).map(|(offset, stored)| (*offset, stored));
+        records.filter(|(offset, _)| !self.removed.contains_key(offset))
+    }
+}
+
+impl Model {
+    pub(crate) fn removal(&self, position: Position) -> Option<Removal> {
+        let partition = &self.topics[position.topic].partitions[position.partition as usize];
+        partition.removed.get(&position.offset).copied()
+    }
+
+    /// Returns the new records, and passes them to the lanes.
+    pub(super) fn observe_topics(
+        &mut self,
+        topics: &[Vec<Chunk>],
+    ) -> Checked<Vec<(Position, Stored)>> {
+        let mut appended = Vec::new();
+        for (topic, chunks) in topics.iter().enumerate() {
+            let expected = self.topics[topic].partitions.len();
+            ensure!(
+                chunks.len() == expected,
+                "a topic keeps its partitions",
+                "t{topic} has {} instead of {expected}",
+                chunks.len()
+            );
+            for (partition, chunk) in (0..).zip(chunks) {
+                let known = &mut self.topics[topic].partitions[partition as usize];
+                ensure!(
+                    chunk.end >= known.end,
+                    "a durable record stays",
+                    "t{topic}/{partition} ends at {} instead of {}",
+                    chunk.end,
+                    known.end
+                );
+                for offset in known.end..chunk.end {
+                    let position = Position { topic, partition, offset };
+                    ensure!(
+                        chunk.records.contains_key(&offset),
+                        "offsets are dense",
+                        "{position:?}"
+                    );
+                    known.records.insert(offset, chunk.records[&offset].clone());
+                    appended.push((position, chunk.records[&offset].clone()));
+                }
+                known.start = chunk.start;
+                known.end = chunk.end;
+                self.observe_removals(topic, partition, chunk)?;
+            }
+        }
+        for (position, stored) in &appended {
+            let readers = self.deployments.values_mut();
+            for deployment in readers.filter(|deployment| deployment.spec.on == position.topic) {
+                deployment.enqueue(*position, stored, self.now_ms);
+            }
+        }
+        Ok(appended)
+    }
+
+    fn observe_removals(&mut self, topic: usize, partition: u32, chunk: &Chunk) -> Checked {
+        let Topic { was_compacted, had_retention, partitions, .. } = &mut self.topics[topic];
+        let known = &mut partitions[partition as usize];
+        let mut removed = Vec::new();
+        for (offset, stored) in known.existing(0) {
+            let place = format_args!("t{topic}/{partition}@{offset}: {stored:?}");
+            if offset < chunk.start {
+                let is_old = *had_retention && stored.append_ms + RETENTION_MS <= self.now_ms;
+                ensure!(is_old, "retention removes only old records", "{place}");
+                removed.push((offset, Removal::Retention));
+                self.exercised.mark(topic, Feature::Retention);
+            } else if let Some(found) = chunk.records.get(&offset) {
+                ensure!(found == stored, "a record never changes", "{place} is now {found:?}");
+            } else if offset >= chunk.from {
+                let mut later = known.records.range(offset + 1..);
+                let is_superseded = later.any(|(_, later)| later.content.key == stored.content.key);
+                ensure!(*was_compacted && is_superseded, "a durable record stays", "{place}");
+                removed.push((offset, Removal::Compaction));
+                self.exercised.mark(topic, Feature::Compaction);
+            }
+        }
+        known.removed.extend(removed);
+        Ok(())
+    }
+}

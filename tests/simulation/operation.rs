@@ -1,0 +1,226 @@
+//! The operations of a run, and their text: one JSON value per line.
+//!
+//! Every list is valid, so that any part of a failing one can be left out: an operation on something
+//! that does not exist does nothing.
+
+use logmill_model::is_default;
+use serde::{Deserialize, Serialize};
+
+/// The number of topics, `t0` and so on. Records only move to topics with higher numbers.
+pub(crate) const TOPICS: usize = 4;
+
+// Time advances in multiples of 100 ms, and these are none, so nothing happens exactly at a deadline.
+pub(crate) const DEDUPE_MS: u64 = 10_050;
+pub(crate) const TTL_MS: u64 = 6_050;
+pub(crate) const RECORD_TTL_MS: u64 = 2_050;
+pub(crate) const RETENTION_MS: u64 = 12_050;
+pub(crate) const DELAY_MS: u64 = 3_050;
+pub(crate) const BACKOFF_MS: u64 = 1_050;
+pub(crate) const LEASE_MS: u64 = 2_050;
+pub(crate) const CLAIM_MS: u64 = 20_050;
+pub(crate) const CRON_MS: u64 = 10_000;
+
+/// One step of a client, an operator or the environment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Operation {
+    Produce {
+        topic: usize,
+        records: Vec<Input>,
+    },
+    Delay {
+        topic: usize,
+        record: Input,
+    },
+    /// Cancels the oldest delayed record of a client.
+    Cancel,
+    /// Creates the topic's cron entry, or deletes it for `None`.
+    Cron {
+        topic: usize,
+        record: Option<Input>,
+    },
+    Alter {
+        topic: usize,
+        policy: Policy,
+    },
+    AddPartition {
+        topic: usize,
+    },
+    /// Deletes a topic and creates it again.
+    Recreate {
+        topic: usize,
+    },
+    /// Reads a few records as a group, and commits.
+    Consume {
+        topic: usize,
+    },
+    Create {
+        name: String,
+        spec: Spec,
+    },
+    /// Deploys the next revision; rotates the secret of a webhook.
+    Deploy {
+        name: String,
+    },
+    Rollback {
+        name: String,
+    },
+    Pause {
+        name: String,
+    },
+    /// Resumes, and skips records that retention has removed.
+    Resume {
+        name: String,
+    },
+    Delete {
+        name: String,
+    },
+    Seek {
+        name: String,
+        to: Target,
+    },
+    /// Sets a state limit that fits two keys, or lifts it.
+    LimitState {
+        name: String,
+        tight: bool,
+    },
+    Receive {
+        name: String,
+        max: u32,
+    },
+    /// Settles a lease, counted from the newest. Unless it may be `late`, only current leases count.
+    Settle {
+        name: String,
+        lease: usize,
+        late: bool,
+        answer: Answer,
+    },
+    /// Redrives an open dead letter, counted from the oldest.
+    Redrive {
+        name: String,
+        letter: usize,
+    },
+    Edit {
+        name: String,
+        letter: usize,
+        value: String,
+    },
+    Replay {
+        name: String,
+        live: bool,
+    },
+    Receiver(Health),
+    Advance {
+        ms: u64,
+    },
+    Backup,
+    Restore,
+    /// Shuts down and starts again.
+    Restart,
+    /// Kills the broker during the next operation, at this change of its disk or soon after the operation.
+    Crash {
+        at: u64,
+        power_cut: bool,
+    },
+}
+
+/// A record of a client. `tests/guests/simulated` describes its value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Input {
+    pub(crate) key: String,
+    pub(crate) value: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) idempotency_key: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) ttl: bool,
+}
+
+/// The rules of a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Policy {
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) dedupe: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) ttl: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) dead_letter_expired: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) retention: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) compact: bool,
+    /// Whether a partition that has a record rejects more.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) full: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Kind {
+    Consumer,
+    Queue,
+    Webhook,
+    Binding,
+    Router,
+}
+
+impl Kind {
+    pub(crate) fn has_lanes(self) -> bool {
+        !matches!(self, Self::Binding | Self::Router)
+    }
+}
+
+/// The settings of a deployment. Each kind ignores those that it does not have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Spec {
+    pub(crate) kind: Kind,
+    pub(crate) on: usize,
+    pub(crate) to: usize,
+    pub(crate) dlq: usize,
+    pub(crate) attempts: u32,
+    /// Whether the order is by key. Otherwise it is by partition, and a queue has none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) by_key: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) state: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) claims: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) http: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Target {
+    Earliest,
+    Latest,
+    /// This many milliseconds ago.
+    Ago(u64),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Answer {
+    Ack,
+    Retry,
+    Reject,
+    Release,
+    Extend,
+}
+
+/// How the HTTP receiver responds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) enum Health {
+    /// As the first verb of the body demands.
+    #[default]
+    Scripted,
+    Down,
+    /// Always with 200.
+    Healed,
+}
+
+pub(crate) fn print(operations: &[Operation]) -> String {
+    operations.iter().map(|operation| serde_json::to_string(operation).unwrap() + "\n").collect()
+}
+
+/// Parses a list. Lines that begin with `#` are comments.
+pub(crate) fn parse(text: &str) -> Vec<Operation> {
+    let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines.map(|line| serde_json::from_str(line).expect(line)).collect()
+}
