@@ -9,6 +9,7 @@ pub(crate) mod deployments;
 pub(crate) mod lanes;
 pub(crate) mod modules;
 pub(crate) mod queues;
+mod requests;
 mod senders;
 pub(crate) mod timers;
 pub(crate) mod topics;
@@ -51,6 +52,7 @@ impl Model {
         self.observe_timers(snapshot)?;
         self.observe_exchanges(&snapshot.exchanges);
         let has_decided = self.observe_lanes(snapshot)?;
+        self.observe_requests(&appended, &snapshot.status)?;
         self.check_senders()?;
         self.observe_replay(snapshot.replay.as_ref())?;
         let has_changed = has_decided || !appended.is_empty() || !snapshot.exchanges.is_empty();

@@ -27,8 +27,7 @@ pub(crate) struct Snapshot {
     /// By topic and partition.
     pub(crate) topics: Vec<Vec<Chunk>>,
     pub(crate) deployments: BTreeMap<String, Progress>,
-    /// The values of the delayed records.
-    pub(crate) delayed: Vec<String>,
+    pub(crate) delayed: Vec<Content>,
     /// The time of the last record of each cron entry, by the name of its topic.
     pub(crate) crons: BTreeMap<TopicName, Option<u64>>,
     pub(crate) replay: Option<ReplayDescription>,
@@ -130,7 +129,7 @@ impl Broker {
         let mut delayed = Vec::new();
         for schedule in self.call(ops::ScheduleLs { topic: None, max: 1000 }).await?.schedules {
             let described = self.call(ops::ScheduleDescribe { id: schedule.id }).await?;
-            delayed.push(Content::from(&described.record).value);
+            delayed.push(Content::from(&described.record));
         }
         let crons = self.call(ops::CronLs).await?.into_iter();
         let crons = crons.map(|cron| (cron.entry.topic, cron.last_ts.map(|ts| ts.0))).collect();

@@ -70,6 +70,8 @@ impl Driver {
     pub(super) async fn restore(&mut self) -> Checked {
         let Some((directory, mut model)) = self.backup.take() else { return Ok(()) };
         self.broker.kill(&self.machine, None).await;
+        self.machine.receiver.take();
+        self.exchanges.clear();
         self.machine.restore(directory.path());
         model.exercised = std::mem::take(&mut self.model.exercised);
         self.model = model;

@@ -33,6 +33,7 @@ pub(crate) struct Deployment {
     pub(crate) tickets: Vec<Ticket>,
     /// The number of HTTP requests that its module has made.
     pub(crate) requests: u64,
+    pub(crate) request_counts: Counts,
     pub(crate) counts: Counts,
     pub(crate) next_decision: Option<logmill_model::Offset>,
 }
@@ -61,6 +62,7 @@ impl Deployment {
             claims: BTreeMap::new(),
             tickets: Vec::new(),
             requests: 0,
+            request_counts: Counts::default(),
             counts: Counts::default(),
             next_decision: None,
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{FailureReason, HttpOutput};
+use logmill_model::FailureReason;
 use logmill_wire::{
     BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, ProblemKind,
     TracedDecision, TracedVerdict,
@@ -215,7 +215,6 @@ impl Model {
         let deployment = self.deployments.get_mut(name).unwrap();
         let spec = deployment.spec;
         let lane = match decision.topic.as_str() {
-            HttpOutput::TOPIC => LaneId::Requests,
             topic if topic == topic_name(spec.on).as_str() => LaneId::Partition(decision.partition),
             // The anchor's record.
             _ => {
@@ -229,11 +228,11 @@ impl Model {
         };
         let attempt = Attempt { name, spec, lane, offset, entry, decision };
         let is_dropped = decision.verdict == TracedVerdict::Drop;
-        let outcome = match (spec.kind, lane) {
+        let outcome = match spec.kind {
             _ if decision.reason == Some(FailureReason::Expired) => self.expire(&attempt)?,
-            (Kind::Consumer, LaneId::Partition(_)) => self.call_module(&attempt)?,
+            Kind::Consumer => self.call_module(&attempt)?,
             _ if is_dropped && attempt.entry.removed.is_some() => Outcome::Dropped,
-            (Kind::Queue, _) => self.end_lease(&attempt)?,
+            Kind::Queue => self.end_lease(&attempt)?,
             _ => self.send(&attempt)?,
         };
         self.settle(&attempt, outcome)
@@ -261,12 +260,10 @@ impl Model {
 
     fn settle(&mut self, attempt: &Attempt<'_>, outcome: Outcome) -> Checked {
         let Attempt { name, spec, lane, offset, entry, decision } = attempt;
-        let is_request = *lane == LaneId::Requests;
-        let attempts = if is_request { 16 } else { spec.attempts };
         let expected = match outcome {
             Outcome::Done => TracedVerdict::Done,
             Outcome::Dropped => TracedVerdict::Drop,
-            Outcome::Failed if entry.failures + 1 < attempts => TracedVerdict::Retry,
+            Outcome::Failed if entry.failures + 1 < spec.attempts => TracedVerdict::Retry,
             Outcome::Failed | Outcome::Rejected => TracedVerdict::DeadLetter,
         };
         ensure!(
@@ -280,22 +277,17 @@ impl Model {
         if expected == TracedVerdict::Retry {
             let entry = pending.get_mut(offset).unwrap();
             let is_timeout = spec.kind == Kind::Queue && entry.answer.take().is_none();
-            // That of requests doubles from one second, with jitter.
-            let longest_ms = if is_request { 1_101 << entry.failures } else { BACKOFF_MS };
-            entry.not_before_ms =
-                self.now_ms + if is_timeout || is_request { 0 } else { BACKOFF_MS };
-            entry.due_ms = self.now_ms + longest_ms;
+            entry.due_ms = self.now_ms + BACKOFF_MS;
+            entry.not_before_ms = if is_timeout { self.now_ms } else { entry.due_ms };
             entry.failures += 1;
             entry.leased_until_ms = None;
             return Ok(());
         }
         pending.remove(offset);
-        if !is_request {
-            deployment.counts.done += u64::from(expected == TracedVerdict::Done);
-            deployment.counts.dead_lettered += u64::from(expected == TracedVerdict::DeadLetter);
-        }
+        deployment.counts.done += u64::from(expected == TracedVerdict::Done);
+        deployment.counts.dead_lettered += u64::from(expected == TracedVerdict::DeadLetter);
         if expected == TracedVerdict::DeadLetter {
-            self.writes.push(dead_letter(attempt));
+            self.writes.push(dead_letter(name, *spec, *lane, *offset, entry));
         }
         Ok(())
     }
@@ -401,15 +393,18 @@ fn description(
 }
 
 /// A dead letter of a dead letter keeps its first provenance, and the simulation does not redrive it.
-fn dead_letter(Attempt { name, spec, lane, offset, entry, .. }: &Attempt<'_>) -> Write {
+pub(super) fn dead_letter(
+    name: &str,
+    spec: Spec,
+    lane: LaneId,
+    offset: u64,
+    entry: &Entry,
+) -> Write {
     let mut content = entry.content.clone();
-    let letter =
-        Letter { lane: *lane, offset: *offset, content: content.clone(), is_edited: false };
-    let letter = content.letter.is_none().then(|| ((*name).to_owned(), letter));
-    content
-        .letter
-        .get_or_insert_with(|| Provenance { deployment: (*name).to_owned(), offset: *offset });
-    if *lane == LaneId::Requests {
+    let letter = Letter { lane, offset, content: content.clone(), is_edited: false };
+    let letter = content.letter.is_none().then(|| (name.to_owned(), letter));
+    content.letter.get_or_insert_with(|| Provenance { deployment: name.to_owned(), offset });
+    if lane == LaneId::Requests {
         content.key.clear();
     }
     Write { letter, ..Write::new(spec.dlq, content, Cause::DeadLetter) }

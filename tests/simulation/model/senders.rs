@@ -6,9 +6,7 @@ use logmill_wire::TracedVerdict;
 
 use super::Model;
 use super::lanes::{Attempt, LaneId, Outcome};
-use super::topics::Content;
-use super::writes::{Cause, Write};
-use crate::broker::receiver::{Exchange, response};
+use crate::broker::receiver::Exchange;
 use crate::feature::Feature;
 use crate::violation::{Checked, Violation, ensure};
 
@@ -72,11 +70,15 @@ impl Model {
         }
     }
 
+    pub(super) fn responses(&mut self, name: &str) -> &mut Vec<Exchange> {
+        &mut self.hosts.entry(name.to_owned()).or_default().responses
+    }
+
     pub(super) fn send(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
         let Attempt { name, spec, lane, offset, entry, decision } = attempt;
         self.check_turn(name, *lane, *offset)?;
         // After a crash, a request may have several responses.
-        let responses = &mut self.hosts.entry((*name).to_owned()).or_default().responses;
+        let responses = self.responses(name);
         let fits = |exchange: &Exchange| match decision.verdict {
             TracedVerdict::Done => exchange.status == 200,
             TracedVerdict::Retry => exchange.status >= 500,
@@ -88,16 +90,7 @@ impl Model {
         let found = found
             .ok_or_else(|| Violation::new("the receiver's response decides", attempt.describe()))?;
         let status = responses.remove(found).status;
-        let is_request = *lane == LaneId::Requests;
-        self.exercised.mark(spec.on, if is_request { Feature::Http } else { Feature::Webhooks });
-        if is_request && status == 200 {
-            let content = Content {
-                key: entry.content.key.clone(),
-                value: response(&entry.content.value),
-                ..Content::default()
-            };
-            self.writes.push(Write::new(spec.to, content, Cause::Reply));
-        }
+        self.exercised.mark(spec.on, Feature::Webhooks);
         if entry.failures > 0 && status >= 500 {
             self.overtake(name, *lane);
         }
@@ -109,7 +102,7 @@ impl Model {
     }
 
     /// Notes a retry in the untried records of its lane that were ready before.
-    fn overtake(&mut self, name: &str, lane: LaneId) {
+    pub(super) fn overtake(&mut self, name: &str, lane: LaneId) {
         let deployment = self.deployments.get_mut(name).unwrap();
         let mut ready: Vec<u64> = deployment.lanes[&lane].pending.keys().copied().collect();
         ready.retain(|offset| deployment.is_ready(lane, *offset, self.now_ms));

@@ -56,8 +56,11 @@ impl Model {
         let mut waiting = snapshot.delayed.clone();
         // A module may delay the same value again after a seek, so the latest ones are those that wait.
         for delayed in std::mem::take(&mut self.timers.delayed).into_iter().rev() {
-            if let Some(at) = waiting.iter().position(|value| *value == delayed.write.content.value)
-            {
+            let Content { value, count, .. } = &delayed.write.content;
+            let is_it = |found: &Content| {
+                found.value == *value && (count.is_none() || found.count == *count)
+            };
+            if let Some(at) = waiting.iter().position(is_it) {
                 waiting.remove(at);
                 self.timers.delayed.insert(0, delayed);
             } else {

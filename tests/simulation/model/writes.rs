@@ -54,7 +54,7 @@ impl Write {
         }
     }
 
-    fn is(&self, topic: usize, found: &Content) -> bool {
+    pub(super) fn is(&self, topic: usize, found: &Content) -> bool {
         let expected = &self.content;
         // The broker chooses the key of a request, and the idempotency key of its reply.
         topic == self.topic
@@ -171,14 +171,17 @@ impl Model {
         csn: Option<u64>,
         accounts: &mut Accounts,
     ) -> Checked<Option<Stored>> {
-        let found = accounts.unexplained.iter().position(|(at, stored)| {
+        let candidates = accounts.unexplained.iter().enumerate().filter(|(_, (at, stored))| {
             write.is(at.topic, &stored.content)
                 && csn.is_none_or(|csn| csn == stored.csn)
                 && write
                     .acknowledged
                     .is_none_or(|acknowledged| acknowledged == (at.partition, at.offset))
         });
-        let Some(found) = found else {
+        // After a seek, outputs may differ only in their count.
+        let found =
+            candidates.min_by_key(|(_, (_, stored))| stored.content.count != write.content.count);
+        let Some((found, _)) = found else {
             accounts.missing.push((write.clone(), what.to_owned()));
             return Ok(None);
         };
