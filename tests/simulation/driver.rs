@@ -77,14 +77,12 @@ impl Driver {
     async fn run(&mut self, operations: &[Operation]) -> Checked {
         self.create_topics().await?;
         for (index, operation) in operations.iter().enumerate() {
-            self.step(operation).await.map_err(|Violation { rule, detail }| {
-                Violation::new(
-                    rule,
-                    format!("{detail}\n  in operation {}: {operation:?}", index + 1),
-                )
+            self.step(operation).await.map_err(|Violation { rule, detail, .. }| {
+                let detail = format!("{detail}\n  in operation {}: {operation:?}", index + 1);
+                Violation { rule, detail, operation: Some(index) }
             })?;
         }
-        self.drain().await.map_err(|Violation { rule, detail }| {
+        self.drain().await.map_err(|Violation { rule, detail, .. }| {
             Violation::new(rule, format!("{detail}\n  while draining"))
         })
     }

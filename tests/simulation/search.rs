@@ -93,7 +93,8 @@ impl Report {
         continues.then(|| self.first_seed + self.seeds - 1)
     }
 
-    fn add(&mut self, seed: u64, violation: Violation, operations: Vec<Operation>) {
+    fn add(&mut self, seed: u64, violation: Violation, mut operations: Vec<Operation>) {
+        operations.truncate(violation.operation.map_or(usize::MAX, |index| index + 1));
         if self.failures.iter().all(|known| known.violation.rule != violation.rule) {
             let found_after = self.began.elapsed();
             eprintln!("seed {seed}, after {found_after:.1?}: {violation}");

@@ -9,13 +9,15 @@ use logmill_service::Fault;
 pub(crate) struct Violation {
     pub(crate) rule: String,
     pub(crate) detail: String,
+    /// The index of the operation that revealed it.
+    pub(crate) operation: Option<usize>,
 }
 
 pub(crate) type Checked<T = ()> = Result<T, Violation>;
 
 impl Violation {
     pub(crate) fn new(rule: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self { rule: rule.into(), detail: detail.into() }
+        Self { rule: rule.into(), detail: detail.into(), operation: None }
     }
 }
 

@@ -1,6 +1,6 @@
 //! What consumers, queues and webhooks share: one outcome per record, order, attempts and expiry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::FailureReason;
 use logmill_wire::{
@@ -12,6 +12,7 @@ use super::Model;
 use super::deployments::{Deployment, Letter, describe};
 use super::topics::{Content, Position, Provenance, Removal};
 use super::writes::{Cause, Write};
+use crate::broker::clock::TICK;
 use crate::broker::snapshot::{Snapshot, topic_name};
 use crate::feature::Feature;
 use crate::operation::{Answer, BACKOFF_MS, Kind, RECORD_TTL_MS, Spec, TTL_MS};
@@ -28,6 +29,8 @@ pub(crate) enum LaneId {
 pub(crate) struct Lane {
     /// The records without an outcome, by offset.
     pub(crate) pending: BTreeMap<u64, Entry>,
+    /// The records whose last outcome is a dead letter.
+    pub(crate) failed: BTreeSet<u64>,
     /// The module's count for each key.
     pub(crate) state: BTreeMap<String, u64>,
     /// How often each value has entered the lane as a new record.
@@ -177,6 +180,7 @@ impl Model {
             }
             self.deployments.get_mut(name).unwrap().next_decision = progress.next_decision;
             self.forget_removed(name, describe(&snapshot.status, name)?);
+            self.postpone_expired(name);
             self.check_answers(name)?;
             self.check_state(name, &progress.state)?;
         }
@@ -190,6 +194,18 @@ impl Model {
         }
         deployment.letters.retain(|(position, _)| self.removal(*position).is_none());
         self.deployments.insert(name.to_owned(), deployment);
+    }
+
+    /// An expired record whose dead letter cannot be written may wait a tick, even if its TTL is lifted.
+    fn postpone_expired(&mut self, name: &str) {
+        let mut lanes = std::mem::take(&mut self.deployments.get_mut(name).unwrap().lanes);
+        let spec = self.deployments[name].spec;
+        for entry in lanes.values_mut().flat_map(|lane| lane.pending.values_mut()) {
+            if self.may_block(spec.dlq) && self.is_expired(spec, entry) {
+                entry.due_ms = entry.due_ms.max(self.now_ms + TICK.as_millis() as u64);
+            }
+        }
+        self.deployments.get_mut(name).unwrap().lanes = lanes;
     }
 
     /// Forgets the removed records that a lane has passed. Those that retention removed are lost.
@@ -273,7 +289,7 @@ impl Model {
             attempt.describe()
         );
         let deployment = self.deployments.get_mut(*name).unwrap();
-        let pending = &mut deployment.lane(*lane).pending;
+        let Lane { pending, failed, .. } = deployment.lane(*lane);
         if expected == TracedVerdict::Retry {
             let entry = pending.get_mut(offset).unwrap();
             let is_timeout = spec.kind == Kind::Queue && entry.answer.take().is_none();
@@ -284,6 +300,10 @@ impl Model {
             return Ok(());
         }
         pending.remove(offset);
+        match expected {
+            TracedVerdict::DeadLetter => failed.insert(*offset),
+            _ => failed.remove(offset),
+        };
         deployment.counts.done += u64::from(expected == TracedVerdict::Done);
         deployment.counts.dead_lettered += u64::from(expected == TracedVerdict::DeadLetter);
         if expected == TracedVerdict::DeadLetter {
@@ -331,17 +351,19 @@ impl Model {
                     Some(LaneState::Corrupt) => false,
                 };
                 if !is_excused {
-                    self.check_lane_idle(name, *id).map_err(|Violation { rule, detail }| {
-                        let rule = if may_wait {
-                            format!("status names what blocks a {:?}", deployment.spec.kind)
-                        } else {
-                            rule
-                        };
-                        Violation::new(
-                            rule,
-                            format!("{detail}; {found:?}, {:?}", described.requests),
-                        )
-                    })?;
+                    self.check_lane_idle(name, *id).map_err(
+                        |Violation { rule, detail, .. }| {
+                            let rule = if may_wait {
+                                format!("status names what blocks a {:?}", deployment.spec.kind)
+                            } else {
+                                rule
+                            };
+                            Violation::new(
+                                rule,
+                                format!("{detail}; {found:?}, {:?}", described.requests),
+                            )
+                        },
+                    )?;
                 }
             }
         }

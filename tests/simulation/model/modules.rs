@@ -11,7 +11,7 @@ use super::topics::Content;
 use super::writes::{Cause, Write};
 use crate::feature::Feature;
 use crate::operation::{CLAIM_MS, DELAY_MS};
-use crate::violation::{Checked, Violation, ensure};
+use crate::violation::{Checked, ensure};
 
 #[derive(Clone)]
 pub(crate) struct Replay {
@@ -129,7 +129,7 @@ impl Model {
         Ok(())
     }
 
-    /// Only a live replay decides on a record that has an outcome, and only if its dead letter is open.
+    /// Only a live replay decides on a record that has an outcome, and only if that is a dead letter.
     pub(super) fn observe_replayed(
         &mut self,
         name: &str,
@@ -139,17 +139,17 @@ impl Model {
         let is_replaying =
             self.replay.as_ref().is_some_and(|replay| replay.is_live && replay.name == name);
         let deployment = self.deployments.get_mut(name).unwrap();
-        let is_its = |lane_of: LaneId, offset: u64| {
-            is_replaying && (lane_of, offset) == (lane, decision.offset.0)
-        };
-        let open =
-            deployment.letters.iter().position(|(_, letter)| is_its(letter.lane, letter.offset));
-        let open = open.ok_or_else(|| {
-            Violation::new("a record has one outcome", format!("{name}: {decision:?}"))
-        })?;
+        let offset = decision.offset.0;
+        ensure!(
+            is_replaying && deployment.lane(lane).failed.contains(&offset),
+            "a record has one outcome",
+            "{name}: {decision:?}"
+        );
         if matches!(decision.verdict, TracedVerdict::Done | TracedVerdict::Drop) {
-            let content = deployment.letters[open].1.content.clone();
-            deployment.letters.retain(|(_, letter)| !is_its(letter.lane, letter.offset));
+            let source = &self.topics[deployment.spec.on].partitions[decision.partition as usize];
+            let content = source.records[&offset].content.clone();
+            deployment.lane(lane).failed.remove(&offset);
+            deployment.letters.retain(|(_, letter)| (letter.lane, letter.offset) != (lane, offset));
             if decision.verdict == TracedVerdict::Done {
                 let claim = content.idempotency_key.clone().filter(|_| deployment.spec.claims);
                 deployment.claims.extend(claim.map(|key| (key, self.now_ms)));
