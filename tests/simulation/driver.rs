@@ -7,7 +7,7 @@ mod panics;
 mod topics;
 mod workers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use logmill_tests::{DEADLINE, pause};
@@ -40,6 +40,8 @@ struct Driver {
     exchanges: Vec<Exchange>,
     /// The body of each idempotency key. A restore does not reset the receiver.
     bodies: BTreeMap<String, String>,
+    /// The keys from before a restore. Another version of a module may make their requests again.
+    restored_keys: BTreeSet<String>,
 }
 
 /// Runs the operations on a new broker, ends all faults, and drains it.
@@ -71,6 +73,7 @@ impl Driver {
             needs_audit: false,
             exchanges: Vec::new(),
             bodies: BTreeMap::new(),
+            restored_keys: BTreeSet::new(),
         })
     }
 
@@ -174,15 +177,7 @@ impl Driver {
                 continue;
             };
             self.needs_audit = false;
-            for Exchange { idempotency_key, body, .. } in &snapshot.exchanges {
-                let first =
-                    self.bodies.entry(idempotency_key.clone()).or_insert_with(|| body.clone());
-                ensure!(
-                    first == body,
-                    "different requests have different keys",
-                    "{first} and {body}"
-                );
-            }
+            snapshot.exchanges.iter().try_for_each(|exchange| self.check_key(exchange))?;
             if self.model.observe(&snapshot)? {
                 progressed = Instant::now();
                 continue;
@@ -194,6 +189,21 @@ impl Driver {
                 idle => return idle,
             }
         }
+    }
+
+    fn check_key(&mut self, Exchange { idempotency_key, body, .. }: &Exchange) -> Checked {
+        let before = self.bodies.insert(idempotency_key.clone(), body.clone());
+        let is_restored = self.restored_keys.remove(idempotency_key);
+        let is_same = |before: &String| match is_restored {
+            true => before.split('/').next() == body.split('/').next(),
+            false => before == body,
+        };
+        ensure!(
+            before.as_ref().is_none_or(is_same),
+            "different requests have different keys",
+            "{before:?} and {body}"
+        );
+        Ok(())
     }
 
     /// Once nothing blocks them and workers ack everything, all records get an outcome.

@@ -97,6 +97,9 @@ impl Generator {
             operations.push(self.new_deployment(kind, self.focus));
         }
         operations.extend(self.create().into_iter().flatten());
+        if self.has(Feature::Cron) {
+            operations.push(Operation::Cron { topic: self.focus, record: Some(self.input()) });
+        }
         operations
     }
 
@@ -282,13 +285,26 @@ impl Generator {
         Some(vec![Operation::Consume { topic: self.topic() }])
     }
 
+    /// A deployment with lanes, and perhaps a record that it makes a dead letter.
+    fn dead_letter(&mut self) -> Option<(String, Vec<Operation>)> {
+        let name = self.name(Kind::has_lanes)?;
+        let (_, spec) = *self.deployments.iter().find(|(other, _)| *other == name)?;
+        let mut record = self.input();
+        record.value = format!("r{} reject", self.records);
+        let produce = Operation::Produce { topic: spec.on, records: vec![record] };
+        Some((name, self.rng.once_in(2).then_some(produce).into_iter().collect()))
+    }
+
     fn redrive(&mut self) -> Option<Vec<Operation>> {
-        Some(vec![Operation::Redrive { name: self.name(Kind::has_lanes)?, letter: self.below(4) }])
+        let (name, mut operations) = self.dead_letter()?;
+        operations.push(Operation::Redrive { name, letter: self.below(4) });
+        Some(operations)
     }
 
     fn edit(&mut self) -> Option<Vec<Operation>> {
-        let name = self.name(Kind::has_lanes)?;
-        Some(vec![Operation::Edit { name, letter: self.below(4), value: self.value() }])
+        let (name, mut operations) = self.dead_letter()?;
+        operations.push(Operation::Edit { name, letter: self.below(4), value: self.value() });
+        Some(operations)
     }
 
     fn replay(&mut self) -> Option<Vec<Operation>> {

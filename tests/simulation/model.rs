@@ -22,12 +22,12 @@ use logmill_wire::BrokerStatus;
 use crate::broker::snapshot::Snapshot;
 use crate::feature::Exercised;
 use crate::operation::TOPICS;
-use crate::violation::Checked;
+use crate::violation::{Checked, Violation};
 use deployments::Deployment;
 use modules::Replay;
 use senders::Host;
 use timers::Timers;
-use topics::Topic;
+use topics::{Position, Topic};
 use writes::Write;
 
 /// A backup is a clone of this.
@@ -42,6 +42,8 @@ pub(crate) struct Model {
     /// The records that the next snapshot must have.
     pub(crate) writes: Vec<Write>,
     pub(crate) exercised: Exercised,
+    /// Responses that are wrong unless the next snapshot shows that a record had just been removed.
+    unless_removed: Vec<(Position, Violation)>,
     hosts: BTreeMap<String, Host>,
 }
 

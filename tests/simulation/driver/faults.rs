@@ -72,6 +72,7 @@ impl Driver {
         self.broker.kill(&self.machine, None).await;
         self.machine.receiver.take();
         self.exchanges.clear();
+        self.restored_keys = self.bodies.keys().cloned().collect();
         self.machine.restore(directory.path());
         model.exercised = std::mem::take(&mut self.model.exercised);
         self.model = model;

@@ -143,6 +143,25 @@ impl Model {
             && ttl_ms.is_some_and(|ttl_ms| entry.append_ms + ttl_ms < self.now_ms)
     }
 
+    /// The records that must have an outcome before this one is attempted.
+    pub(super) fn overtaken(
+        &self,
+        name: &str,
+        lane: LaneId,
+        offset: u64,
+    ) -> impl Iterator<Item = (u64, &Entry)> {
+        let deployment = &self.deployments[name];
+        let entry = &deployment.lanes[&lane].pending[&offset];
+        // A redriven record does not interrupt a later one that has begun.
+        deployment.rivals(lane, offset).filter(move |(at, other)| {
+            *at < offset
+                && other.removed.is_none()
+                && !self.is_expired(deployment.spec, other)
+                && entry.redriven.is_none()
+                && !(other.redriven.is_some() && (entry.has_begun() || !deployment.spec.by_key))
+        })
+    }
+
     /// Checks that a record may be attempted now.
     pub(super) fn check_turn(&self, name: &str, lane: LaneId, offset: u64) -> Checked {
         let deployment = &self.deployments[name];
@@ -155,14 +174,7 @@ impl Model {
             "an expired record is not delivered",
             "{record}"
         );
-        // A redriven record does not interrupt a later one that has begun.
-        let overtaken = deployment.rivals(lane, offset).find(|(at, other)| {
-            *at < offset
-                && other.removed.is_none()
-                && !self.is_expired(deployment.spec, other)
-                && entry.redriven.is_none()
-                && !(other.redriven.is_some() && (entry.has_begun() || !deployment.spec.by_key))
-        });
+        let overtaken = self.overtaken(name, lane, offset).next();
         ensure!(
             overtaken.is_none(),
             "records are attempted in order",

@@ -4,9 +4,10 @@ use logmill_wire::{LeaseDescription, LeaseId, SettleOutcome};
 
 use super::Model;
 use super::lanes::{Attempt, LaneId, Outcome};
+use super::topics::Removal;
 use crate::feature::Feature;
 use crate::operation::{Answer, LEASE_MS};
-use crate::violation::{Checked, ensure};
+use crate::violation::{Checked, Violation, ensure};
 
 /// A lease that a worker has received. It may have ended.
 #[derive(Debug, Clone)]
@@ -44,16 +45,18 @@ impl Model {
             "only a record without a lease or an outcome is leased",
             "{name}: {value} with {lease:?}; {entry:?}"
         );
+        let rivals = self.deployments[name].rivals(lane, offset);
+        let leased = rivals.filter(|(_, other)| other.leased_until_ms.is_some());
+        let blockers = self.overtaken(name, lane, offset).chain(leased);
+        for (at, other) in
+            blockers.map(|(at, other)| (at, format!("{other:?}"))).collect::<Vec<_>>()
+        {
+            let rule = "the records of a key are leased in order, one at a time";
+            let violation = Violation::new(rule, format!("{name}: {value} despite {other}"));
+            self.presume_removed(name, lane, at, violation);
+        }
         self.check_turn(name, lane, offset)?;
         let queue = self.deployments.get_mut(name).unwrap();
-        let rival = queue
-            .rivals(lane, offset)
-            .find(|(_, other)| other.leased_until_ms.is_some() && other.removed.is_none());
-        ensure!(
-            rival.is_none(),
-            "one record of a key is leased at a time",
-            "{name}: {value} and {rival:?}"
-        );
         let ticket = queue.tickets.len();
         let lease_ms = lease_ms(queue.revision);
         queue.tickets.push(Ticket { id: lease.id, lane, offset });
@@ -67,6 +70,14 @@ impl Model {
         entry.tickets.push(ticket);
         entry.leased_until_ms = Some(self.now_ms + lease_ms);
         Ok(())
+    }
+
+    /// Accepts a response only if its record was removed, which may have happened since the last snapshot.
+    fn presume_removed(&mut self, name: &str, lane: LaneId, offset: u64, otherwise: Violation) {
+        let lane = self.deployments.get_mut(name).unwrap().lane(lane);
+        let entry = lane.pending.get_mut(&offset).unwrap();
+        entry.removed.get_or_insert(Removal::Retention);
+        self.unless_removed.push((entry.home.unwrap(), otherwise));
     }
 
     /// Fails if a poll must return a record.
@@ -112,8 +123,6 @@ impl Model {
         let may_block = self.may_block(self.deployments[name].spec.dlq);
         let queue = self.deployments.get_mut(name).unwrap();
         let Ticket { lane, offset, .. } = queue.tickets[ticket];
-        let may_remove =
-            self.topics[queue.spec.on].may_remove() || self.topics[queue.spec.dlq].may_remove();
         if standing != Standing::Current {
             self.exercised.mark(queue.spec.on, Feature::LateSettle);
         }
@@ -142,7 +151,7 @@ impl Model {
             (Some(SettleOutcome::Failed(_)), Answer::Retry | Answer::Reject) if may_block => {}
             _ => {
                 let rule = format!("the answer to a {standing:?} lease counts");
-                ensure!(may_remove && entry.removed.is_some(), rule, "{detail}");
+                self.presume_removed(name, lane, offset, Violation::new(rule, detail));
             }
         }
         Ok(())

@@ -142,6 +142,9 @@ impl Model {
                 self.observe_removals(topic, partition, chunk)?;
             }
         }
+        for (position, violation) in std::mem::take(&mut self.unless_removed) {
+            self.removal(position).ok_or(violation)?;
+        }
         for (position, stored) in &appended {
             let readers = self.deployments.values_mut();
             for deployment in readers.filter(|deployment| deployment.spec.on == position.topic) {
@@ -157,17 +160,22 @@ impl Model {
         let mut removed = Vec::new();
         for (offset, stored) in known.existing(0) {
             let place = format_args!("t{topic}/{partition}@{offset}: {stored:?}");
-            if offset < chunk.start {
-                let is_old = *had_retention && stored.append_ms + RETENTION_MS <= self.now_ms;
-                ensure!(is_old, "retention removes only old records", "{place}");
+            if let Some(found) = chunk.records.get(&offset) {
+                ensure!(found == stored, "a record never changes", "{place} is now {found:?}");
+            } else if offset < chunk.start
+                && *had_retention
+                && stored.append_ms + RETENTION_MS <= self.now_ms
+            {
                 removed.push((offset, Removal::Retention));
                 self.exercised.mark(topic, Feature::Retention);
-            } else if let Some(found) = chunk.records.get(&offset) {
-                ensure!(found == stored, "a record never changes", "{place} is now {found:?}");
-            } else if offset >= chunk.from {
+            } else if offset < chunk.start || offset >= chunk.from {
                 let mut later = known.records.range(offset + 1..);
                 let is_superseded = later.any(|(_, later)| later.content.key == stored.content.key);
-                ensure!(*was_compacted && is_superseded, "a durable record stays", "{place}");
+                ensure!(
+                    *was_compacted && is_superseded,
+                    "only old or superseded records are removed",
+                    "{place}"
+                );
                 removed.push((offset, Removal::Compaction));
                 self.exercised.mark(topic, Feature::Compaction);
             }
