@@ -135,6 +135,7 @@ impl Driver {
             }
             Operation::Redrive { name, letter } => self.redrive(name, *letter).await,
             Operation::Edit { name, letter, value } => self.edit(name, *letter, value).await,
+            Operation::Clean => self.clean().await,
             Operation::Backup => self.back_up().await,
             Operation::Restore => self.restore().await,
             Operation::Restart => self.restart().await,

@@ -21,6 +21,7 @@ const TABLE: &[(u64, Option<Feature>, Step)] = &[
     (2, None, Generator::create),
     (3, Some(Feature::Delay), Generator::delay),
     (2, Some(Feature::Cron), Generator::cron),
+    (3, Some(Feature::Compaction), |_| Some(vec![Operation::Clean])),
     (2, Some(Feature::Full), Generator::fill),
     (1, Some(Feature::State), Generator::limit_state),
     (1, Some(Feature::Http), Generator::receiver),
@@ -240,7 +241,8 @@ impl Generator {
         let policy = self.policies[topic];
         self.postponed.push(Operation::Alter { topic, policy });
         let policy = Policy { full: true, compact: false, ..policy };
-        Some(vec![Operation::Alter { topic, policy }])
+        let produce = Operation::Produce { topic, records: vec![self.input()] };
+        Some(vec![Operation::Alter { topic, policy }, produce])
     }
 
     fn limit_state(&mut self) -> Option<Vec<Operation>> {

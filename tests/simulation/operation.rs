@@ -112,6 +112,8 @@ pub(crate) enum Operation {
     Advance {
         ms: u64,
     },
+    /// Gives the cleaner a reason to rewrite files, which compacts them.
+    Clean,
     Backup,
     Restore,
     /// Shuts down and starts again.

@@ -23,6 +23,9 @@ use crate::violation::{Checked, ensure};
 pub(super) const ANCHOR: &str = "anchor";
 
 const PARTITIONS_MAX: usize = 3;
+/// Most of a journal file.
+const FILLER_BYTES: usize = 10 << 10;
+const CLEAN_ROUNDS_MAX: u32 = 20;
 
 fn record(input: &Input) -> Record {
     let key = input.idempotency_key.clone().map(|key| Header::new(Idempotency::HEADER, key));
@@ -210,6 +213,24 @@ impl Driver {
             Topic { partitions: vec![Partition::default()], ..Topic::default() };
         self.model.timers.delayed.retain(|delayed| delayed.write.topic != topic);
         self.alter(topic, policy).await
+    }
+
+    /// Compaction has no deadline, so this waits for it only briefly.
+    pub(super) async fn clean(&mut self) -> Checked {
+        let barrier: TopicName = BARRIER.parse().unwrap();
+        let filler = Record { value: Some(vec![0; FILLER_BYTES].into()), ..Record::default() };
+        for _ in 0..3 {
+            self.broker.produce(&barrier, std::slice::from_ref(&filler)).await?;
+        }
+        self.broker.call(ops::TopicDelete { topic: barrier.clone() }).await?;
+        self.create_topic(barrier).await?;
+        for _ in 0..CLEAN_ROUNDS_MAX {
+            if !self.model.topics.iter().any(Topic::is_compactable) {
+                break;
+            }
+            self.settle().await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn consume(&mut self, topic: usize) -> Checked {

@@ -224,13 +224,19 @@ impl Model {
     fn forget_removed(&mut self, name: &str, described: &DeploymentDescription) {
         let Deployment { spec, lanes, counts, .. } = self.deployments.get_mut(name).unwrap();
         for (id, lane) in lanes {
-            let cursor = match description(described, *spec, *id) {
+            let found = description(described, *spec, *id);
+            // The cursor says nothing about redriven records.
+            let is_busy = found.is_some_and(|lane| lane.parked + lane.in_flight > 0);
+            let cursor = match found {
                 Some(lane) => lane.cursor.0,
                 None if described.requests.as_ref().is_some_and(|all| all.waiting == 0) => u64::MAX,
                 None => 0,
             };
-            let is_passed =
-                |offset: &u64, entry: &mut Entry| entry.removed.is_some() && *offset < cursor;
+            let is_passed = |offset: &u64, entry: &mut Entry| {
+                entry.removed.is_some()
+                    && *offset < cursor
+                    && !(is_busy && entry.redriven.is_some())
+            };
             for (_, entry) in lane.pending.extract_if(.., is_passed) {
                 counts.lost += u64::from(
                     entry.removed == Some(Removal::Retention) && entry.redriven.is_none(),

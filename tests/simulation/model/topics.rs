@@ -1,6 +1,6 @@
 //! Topics: a stored record never changes, and only retention and compaction remove it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Model;
 use crate::broker::snapshot::Chunk;
@@ -83,6 +83,15 @@ impl Topic {
         self.was_compacted |= policy.compact;
         self.had_retention |= policy.retention;
         self.keys.values_mut().for_each(|(_, is_known)| *is_known &= policy.dedupe);
+    }
+
+    /// Whether compaction has something to remove.
+    pub(crate) fn is_compactable(&self) -> bool {
+        self.policy.compact
+            && self.partitions.iter().any(|partition| {
+                let mut keys = BTreeSet::new();
+                !partition.existing(0).all(|(_, stored)| keys.insert(&stored.content.key))
+            })
     }
 
     pub(crate) fn may_remove(&self) -> bool {
