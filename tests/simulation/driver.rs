@@ -160,6 +160,7 @@ impl Driver {
     /// Checks snapshots until the broker has nothing left to do at the current time.
     async fn settle(&mut self) -> Checked {
         let mut progressed = Instant::now();
+        let mut is_flushed = false;
         loop {
             panics::check()?;
             clock::skip(clock::TICK).await;
@@ -184,8 +185,13 @@ impl Driver {
                 continue;
             }
             match self.model.check_idle(&snapshot.status) {
+                // Leaves the CPU to the broker's low-priority threads.
                 Err(_) if progressed.elapsed() < self.patience => {
-                    pause(Duration::from_millis(1)).await
+                    pause(progressed.elapsed() / 8).await;
+                }
+                Ok(()) if !is_flushed && self.model.has_due_timer() => {
+                    self.flush_timers().await?;
+                    is_flushed = true;
                 }
                 idle => return idle,
             }

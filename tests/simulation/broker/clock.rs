@@ -42,16 +42,28 @@ impl TimeSource for MockClock {
 
 /// Fires the timers that are due within this time.
 pub(crate) async fn skip(time: Duration) {
-    /// Resumes the time even if the caller is canceled.
-    struct Paused;
-
-    impl Drop for Paused {
-        fn drop(&mut self) {
-            tokio::time::resume();
-        }
-    }
-
-    tokio::time::pause();
-    let _paused = Paused;
+    let _paused = Paused::new();
     tokio::time::advance(time).await;
+}
+
+/// Returns once no task can run and no blocking task is running: only then does paused time pass.
+pub(crate) async fn quiesce() {
+    let _paused = Paused::new();
+    logmill_tests::pause(Duration::from_millis(1)).await;
+}
+
+/// Pauses Tokio's time, and resumes it even if the caller is canceled.
+struct Paused;
+
+impl Paused {
+    fn new() -> Self {
+        tokio::time::pause();
+        Self
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        tokio::time::resume();
+    }
 }

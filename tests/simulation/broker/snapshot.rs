@@ -9,7 +9,7 @@ use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
 use logmill_wire::{BrokerStatus, DecisionQuery, ReplayDescription, StateQuery, TracedDecision};
 
 use super::receiver::Exchange;
-use super::{Broker, Machine};
+use super::{Broker, Machine, clock};
 use crate::model::Model;
 use crate::model::topics::{Content, Provenance, Stored};
 use crate::operation::TOPICS;
@@ -79,6 +79,8 @@ impl Broker {
         exchanges: &mut Vec<Exchange>,
     ) -> Result<Option<Snapshot>, Fault> {
         let first = self.barrier().await?;
+        // Work that the model cannot predict, such as a probe, must not overlap the next operation.
+        clock::quiesce().await;
         let snapshot = self.read(model, audit).await;
         exchanges.extend(machine.receiver.take());
         if self.barrier().await? != first + 1 {

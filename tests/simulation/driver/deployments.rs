@@ -92,6 +92,7 @@ impl Driver {
             }
             Kind::Webhook => return self.install_webhook(name, patch).await,
             Kind::Consumer | Kind::Router => {
+                module::install(&self.machine);
                 let digest = self.broker.call(module::upload(spec.kind)).await?.digest;
                 patch.config = Some(config(name, spec, revision));
                 // The deadline is real time, and the machine may be busy.

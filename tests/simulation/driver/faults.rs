@@ -5,7 +5,7 @@ use std::time::Duration;
 use logmill_service::{Fault, ops};
 use logmill_tests::pause;
 
-use super::Driver;
+use super::{Driver, module};
 use crate::broker::Broker;
 use crate::feature::Feature;
 use crate::operation::{Kind, TOPICS};
@@ -81,6 +81,7 @@ impl Driver {
     }
 
     async fn start_again(&mut self, feature: Feature) -> Checked {
+        module::install(&self.machine);
         self.broker = Broker::start(&self.machine).await?;
         self.needs_audit = true;
         let has_router =

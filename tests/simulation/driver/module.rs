@@ -47,11 +47,11 @@ pub(super) fn upload(kind: Kind) -> ops::ModuleUpload {
     ops::ModuleUpload { component: component.clone() }
 }
 
-/// Fills a machine's cache of compiled code.
+/// Fills a machine's cache of compiled code. The broker removes the code that no deployment uses.
 pub(super) fn install(machine: &Machine) {
     let cache = machine.data_dir.path().join("cache");
-    fs::create_dir(&cache).unwrap();
-    for (name, bytes) in &MODULES.cache {
+    fs::create_dir_all(&cache).unwrap();
+    for (name, bytes) in MODULES.cache.iter().filter(|(name, _)| !cache.join(name).exists()) {
         fs::write(cache.join(name), bytes).unwrap();
     }
 }

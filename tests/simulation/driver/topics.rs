@@ -1,13 +1,17 @@
 //! Operations on topics, their records and their group.
 
+use std::time::Instant;
+
 use logmill_model::{
     DeliverAt, GroupName, Header, Idempotency, Offset, OnExpired, OnFull, PolicyChange, Record,
     TTL_HEADER, TopicName, TopicPolicy,
 };
 use logmill_service::{ErrorCode, Fault, ops};
+use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{CronEntry, ScheduleRequest, TopicPartition};
 
 use super::Driver;
+use crate::broker::clock;
 use crate::broker::snapshot::{BARRIER, topic_name};
 use crate::feature::Feature;
 use crate::model::timers::{Cron, Delayed};
@@ -104,6 +108,28 @@ impl Driver {
             let write = Write::new(topic, input.into(), Cause::Delayed);
             let due_ms = self.model.now_ms + DELAY_MS;
             self.model.timers.delayed.push(Delayed { write, due_ms, id: Some(schedule.id) });
+        }
+        Ok(())
+    }
+
+    /// Waits until the broker has tried all deliveries that are due. It does so in rounds, and the round
+    /// that delivers the first of these records has ended when the second one is delivered.
+    pub(super) async fn flush_timers(&self) -> Checked {
+        for _ in 0..2 {
+            let request = ScheduleRequest {
+                topic: BARRIER.parse().unwrap(),
+                partition: None,
+                record: Record::default(),
+                deliver: DeliverAt::Delay(0),
+            };
+            self.broker.call(ops::ScheduleCreate(Box::new(request))).await?;
+            let began = Instant::now();
+            let list = || ops::ScheduleLs { topic: Some(BARRIER.parse().unwrap()), max: 1 };
+            while !self.broker.call(list()).await?.schedules.is_empty() {
+                ensure!(began.elapsed() < DEADLINE, "a blocked topic delays no other", "timed out");
+                clock::skip(clock::TICK).await;
+                pause(began.elapsed() / 8).await;
+            }
         }
         Ok(())
     }

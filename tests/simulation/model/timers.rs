@@ -13,7 +13,7 @@ use crate::operation::{CRON_MS, TOPICS};
 use crate::violation::{Checked, ensure};
 
 /// The longest time after which a rejected delivery is tried again.
-const RETRY_MS: u64 = 60_050;
+const RETRY_MS: u64 = 1_050;
 
 #[derive(Clone, Default)]
 pub(crate) struct Timers {
@@ -37,6 +37,12 @@ pub(crate) struct Cron {
     pub(crate) content: Content,
     /// The time of its last record, or of its creation.
     pub(crate) last_ms: u64,
+}
+
+impl Cron {
+    fn is_due(&self, now_ms: u64) -> bool {
+        self.last_ms / CRON_MS < now_ms / CRON_MS
+    }
 }
 
 impl Timers {
@@ -94,6 +100,11 @@ impl Model {
         Ok(())
     }
 
+    pub(crate) fn has_due_timer(&self) -> bool {
+        self.timers.delayed.iter().any(|delayed| delayed.due_ms <= self.now_ms)
+            || self.timers.crons.values().any(|cron| cron.is_due(self.now_ms))
+    }
+
     pub(super) fn check_timers_idle(&self) -> Checked {
         let is_bound = |topic: usize| self.timers.excused_until_ms[topic] < self.now_ms;
         for Delayed { write, due_ms, .. } in &self.timers.delayed {
@@ -104,9 +115,8 @@ impl Model {
             );
         }
         for (topic, cron) in &self.timers.crons {
-            let is_due = cron.last_ms / CRON_MS < self.now_ms / CRON_MS;
             ensure!(
-                !is_due || !is_bound(*topic),
+                !cron.is_due(self.now_ms) || !is_bound(*topic),
                 "a cron entry produces",
                 "t{topic}: {:?}",
                 cron.content
