@@ -14,6 +14,7 @@ use logmill_tests::{DEADLINE, pause};
 use tempfile::TempDir;
 
 use crate::broker::receiver::Exchange;
+use crate::broker::snapshot::Snapshot;
 use crate::broker::{Broker, Machine, clock};
 use crate::feature::Exercised;
 use crate::model::Model;
@@ -162,22 +163,8 @@ impl Driver {
         let mut progressed = Instant::now();
         let mut is_flushed = false;
         loop {
-            panics::check()?;
             clock::skip(clock::TICK).await;
-            let snapshot = self.broker.snapshot(
-                &self.machine,
-                &self.model,
-                self.needs_audit,
-                &mut self.exchanges,
-            );
-            let Some(snapshot) = snapshot.await? else {
-                ensure!(
-                    progressed.elapsed() < DEADLINE,
-                    "an idle broker stops committing",
-                    "timed out"
-                );
-                continue;
-            };
+            let snapshot = self.snapshot().await?;
             self.needs_audit = false;
             snapshot.exchanges.iter().try_for_each(|exchange| self.check_key(exchange))?;
             if self.model.observe(&snapshot)? {
@@ -195,6 +182,20 @@ impl Driver {
                 }
                 idle => return idle,
             }
+        }
+    }
+
+    async fn snapshot(&mut self) -> Checked<Snapshot> {
+        let began = Instant::now();
+        loop {
+            panics::check()?;
+            let Self { broker, machine, model, needs_audit, exchanges, .. } = self;
+            if let Some(snapshot) = broker.snapshot(machine, model, *needs_audit, exchanges).await?
+            {
+                return Ok(snapshot);
+            }
+            ensure!(began.elapsed() < DEADLINE, "an idle broker stops committing", "timed out");
+            pause(began.elapsed() / 8).await;
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use logmill_model::{
     DeadLetter, Idempotency, Offset, Record, RecordBatch, StartPosition, TTL_HEADER, TopicName,
+    World,
 };
 use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
 use logmill_wire::{BrokerStatus, DecisionQuery, ReplayDescription, StateQuery, TracedDecision};
@@ -68,9 +69,14 @@ impl From<&Record> for Content {
     }
 }
 
+fn is_calling_module(status: &BrokerStatus) -> bool {
+    let consumers = status.deployments.iter().filter(|found| found.world == World::Consumer);
+    consumers.flat_map(|found| &found.lanes).any(|lane| lane.in_flight > 0)
+}
+
 impl Broker {
-    /// Takes a snapshot; `None` if the broker committed something meanwhile. An `audit` reads the
-    /// records that the model has seen too.
+    /// Takes a snapshot; `None` if the broker committed something meanwhile, or is about to. An `audit`
+    /// reads the records that the model has seen too.
     pub(crate) async fn snapshot(
         &self,
         machine: &Machine,
@@ -91,6 +97,9 @@ impl Broker {
             Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => return Ok(None),
             snapshot => snapshot?,
         };
+        if is_calling_module(&snapshot.status) {
+            return Ok(None);
+        }
         self.disk.count_snapshot();
         Ok(Some(Snapshot { exchanges: std::mem::take(exchanges), ..snapshot }))
     }

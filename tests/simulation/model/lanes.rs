@@ -213,7 +213,10 @@ impl Model {
         let mut lanes = std::mem::take(&mut self.deployments.get_mut(name).unwrap().lanes);
         let spec = self.deployments[name].spec;
         for entry in lanes.values_mut().flat_map(|lane| lane.pending.values_mut()) {
-            if self.may_block(spec.dlq) && self.is_expired(spec, entry) {
+            if spec.kind != Kind::Consumer
+                && self.may_block(spec.dlq)
+                && self.is_expired(spec, entry)
+            {
                 entry.due_ms = entry.due_ms.max(self.now_ms + TICK.as_millis() as u64);
             }
         }
