@@ -288,7 +288,11 @@ fn reject_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
 /// Turns a backup into a regular data directory and removes its partial files. Otherwise, a later
 /// backup could overwrite the data that the broker adds.
 fn end_backup(storage: &dyn Storage) -> Result<(), Error> {
-    storage.remove_if_exists(MANIFEST).context("remove", MANIFEST)?;
+    if storage.exists(MANIFEST)? {
+        storage.remove(MANIFEST).context("remove", MANIFEST)?;
+        // If a power cut brought it back, it would list files that have changed since.
+        storage.sync_names("", SyncSite::ROOT_FOLDER)?;
+    }
     for dir in [FOLDER, SEGMENT_FOLDER] {
         for name in storage.names(dir)?.iter().filter(|name| name.ends_with(PART_SUFFIX)) {
             let path = format!("{dir}/{name}");
