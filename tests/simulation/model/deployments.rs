@@ -27,8 +27,8 @@ pub(crate) struct Deployment {
     pub(crate) lanes: BTreeMap<LaneId, Lane>,
     /// The open dead letters.
     pub(crate) letters: Vec<(Position, Letter)>,
-    /// When each key was claimed.
-    pub(crate) claims: BTreeMap<String, u64>,
+    /// When each key was claimed, and in which lane.
+    pub(crate) claims: BTreeMap<String, (u64, LaneId)>,
     /// All leases that workers have received.
     pub(crate) tickets: Vec<Ticket>,
     /// The number of HTTP requests that its module has made.

@@ -33,8 +33,14 @@ impl Model {
             attempt.describe()
         );
         let claim = entry.content.idempotency_key.as_ref().filter(|_| spec.claims);
-        let claimed_ms = claim.and_then(|key| deployment.claims.get(key));
-        if claimed_ms.is_some_and(|claimed_ms| claimed_ms + CLAIM_MS > self.now_ms) {
+        // An attempt that fails claims nothing, so another lane may claim its key before it is stored.
+        let has_failed =
+            matches!(decision.verdict, TracedVerdict::Retry | TracedVerdict::DeadLetter);
+        let is_seen = claim.and_then(|key| deployment.claims.get(key)).is_some_and(|(ms, by)| {
+            let is_concurrent = *ms == self.now_ms && by != lane;
+            ms + CLAIM_MS > self.now_ms && !(has_failed && is_concurrent)
+        });
+        if is_seen {
             self.exercised.mark(spec.on, Feature::Claims);
             return Ok(Outcome::Dropped);
         }
@@ -46,7 +52,7 @@ impl Model {
             Some("flaky") if entry.failures == 0 => return Ok(Outcome::Failed),
             _ => Outcome::Done,
         };
-        deployment.claims.extend(claim.map(|key| (key.clone(), self.now_ms)));
+        deployment.claims.extend(claim.map(|key| (key.clone(), (self.now_ms, *lane))));
         if outcome == Outcome::Done {
             let mut count = 0;
             if spec.state {
@@ -152,7 +158,7 @@ impl Model {
             deployment.letters.retain(|(_, letter)| (letter.lane, letter.offset) != (lane, offset));
             if decision.verdict == TracedVerdict::Done {
                 let claim = content.idempotency_key.clone().filter(|_| deployment.spec.claims);
-                deployment.claims.extend(claim.map(|key| (key, self.now_ms)));
+                deployment.claims.extend(claim.map(|key| (key, (self.now_ms, lane))));
                 self.emit(name, decision, &content, None);
             }
         }
