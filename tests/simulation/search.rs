@@ -13,7 +13,7 @@ use crate::violation::Violation;
 use crate::{driver, generate};
 
 /// The seeds from 0 that always run.
-const SEEDS: u64 = 60;
+const SEEDS: u64 = 80;
 /// More seeds run, up to this one, while a pair of features has not met.
 const SEEDS_MAX: u64 = 400;
 const THREADS: usize = 2;
