@@ -1,10 +1,11 @@
 //! Runs seeds until the budget is used, and reports coverage and shrunk failures.
 
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use logmill_tests::{DEADLINE, Rng, soak, soaks};
+use logmill_tests::{DEADLINE, soak, soaks};
 
 use crate::feature::{Coverage, Feature};
 use crate::operation::{Operation, print};
@@ -51,7 +52,7 @@ pub(crate) fn run() -> Report {
     let features = Feature::available();
     let only = std::env::var("LOGMILL_SEED").ok();
     let only = only.map(|seed| seed.parse().expect("LOGMILL_SEED is a number"));
-    let fresh = || if soaks() { Rng::new().number() / 2 } else { 0 };
+    let fresh = || if soaks() { RandomState::new().hash_one(()) / 2 } else { 0 };
     driver::prepare();
     let report = Mutex::new(Report {
         began: Instant::now(),
