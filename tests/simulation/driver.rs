@@ -25,6 +25,8 @@ pub(crate) use module::prepare;
 
 /// The most rounds that draining may take.
 const DRAIN_ROUNDS_MAX: u32 = 300;
+/// How long to wait for calls that the model does not require. Giving up is not a violation.
+const CALL_WAIT: Duration = Duration::from_millis(300);
 
 struct Driver {
     machine: Machine,
@@ -162,8 +164,11 @@ impl Driver {
     async fn settle(&mut self) -> Checked {
         let mut progressed = Instant::now();
         let mut is_flushed = false;
+        let mut is_calling = false;
         loop {
-            clock::skip(clock::TICK).await;
+            if !std::mem::take(&mut is_calling) {
+                clock::skip(clock::TICK).await;
+            }
             let snapshot = self.snapshot().await?;
             self.needs_audit = false;
             snapshot.exchanges.iter().try_for_each(|exchange| self.check_key(exchange))?;
@@ -174,6 +179,11 @@ impl Driver {
             match self.model.check_idle(&snapshot.status) {
                 // Leaves the CPU to the broker's low-priority threads.
                 Err(_) if progressed.elapsed() < self.patience => {
+                    pause(progressed.elapsed() / 8).await;
+                }
+                // A blocked lane is trying again, and may succeed. A tick would begin another try.
+                Ok(()) if snapshot.has_records_in_flight() && progressed.elapsed() < CALL_WAIT => {
+                    is_calling = true;
                     pause(progressed.elapsed() / 8).await;
                 }
                 Ok(()) if !is_flushed && self.model.has_due_timer() => {

@@ -69,14 +69,18 @@ impl From<&Record> for Content {
     }
 }
 
-fn is_calling_module(status: &BrokerStatus) -> bool {
-    let consumers = status.deployments.iter().filter(|found| found.world == World::Consumer);
-    consumers.flat_map(|found| &found.lanes).any(|lane| lane.in_flight > 0)
+impl Snapshot {
+    /// Whether a module is being called, or its lane waits for a claim.
+    pub(crate) fn has_records_in_flight(&self) -> bool {
+        let consumers =
+            self.status.deployments.iter().filter(|found| found.world == World::Consumer);
+        consumers.flat_map(|found| &found.lanes).any(|lane| lane.in_flight > 0)
+    }
 }
 
 impl Broker {
-    /// Takes a snapshot; `None` if the broker committed something meanwhile, or is about to. An `audit`
-    /// reads the records that the model has seen too.
+    /// Takes a snapshot; `None` if the broker committed something meanwhile. An `audit` reads the
+    /// records that the model has seen too.
     pub(crate) async fn snapshot(
         &self,
         machine: &Machine,
@@ -97,9 +101,6 @@ impl Broker {
             Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => return Ok(None),
             snapshot => snapshot?,
         };
-        if is_calling_module(&snapshot.status) {
-            return Ok(None);
-        }
         self.disk.count_snapshot();
         Ok(Some(Snapshot { exchanges: std::mem::take(exchanges), ..snapshot }))
     }
