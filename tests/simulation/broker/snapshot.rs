@@ -47,8 +47,8 @@ pub(crate) struct Chunk {
 pub(crate) struct Progress {
     pub(crate) decisions: Vec<TracedDecision>,
     pub(crate) next_decision: Option<Offset>,
-    /// The module's counts, by partition and key.
-    pub(crate) state: BTreeMap<(u32, String), u64>,
+    /// The module's counts, by partition and key, if they were read.
+    pub(crate) state: Option<BTreeMap<(u32, String), u64>>,
 }
 
 impl From<&Record> for Content {
@@ -135,7 +135,9 @@ impl Broker {
         for (name, known) in
             model.deployments.iter().filter(|(_, known)| known.spec.kind.has_lanes())
         {
-            let progress = self.progress(name, known.next_decision, known.spec.state).await?;
+            // Reading the state of a lane that is not running can take a second.
+            let reads_state = known.spec.state && (audit || !known.is_paused);
+            let progress = self.progress(name, known.next_decision, reads_state).await?;
             deployments.insert(name.clone(), progress);
         }
         let mut delayed = Vec::new();
@@ -188,7 +190,7 @@ impl Broker {
         &self,
         name: &str,
         next: Option<Offset>,
-        has_state: bool,
+        reads_state: bool,
     ) -> Result<Progress, Fault> {
         let mut progress = Progress { next_decision: next, ..Progress::default() };
         loop {
@@ -204,11 +206,12 @@ impl Broker {
             let Some(next) = page.next else { break };
             progress.next_decision = Some(next);
         }
-        if has_state {
+        if reads_state {
+            let state = progress.state.insert(BTreeMap::new());
             let query = StateQuery::all(name.parse().unwrap());
             for entry in self.engine.deployments().module_state(&query).await? {
                 let count = String::from_utf8_lossy(&entry.value).parse().unwrap();
-                progress.state.insert((entry.place.partition, entry.place.key), count);
+                state.insert((entry.place.partition, entry.place.key), count);
             }
         }
         Ok(progress)

@@ -194,7 +194,9 @@ impl Model {
             self.forget_removed(name, describe(&snapshot.status, name)?);
             self.postpone_expired(name);
             self.check_answers(name)?;
-            self.check_state(name, &progress.state)?;
+            if let Some(state) = &progress.state {
+                self.check_state(name, state)?;
+            }
         }
         Ok(snapshot.deployments.values().any(|progress| !progress.decisions.is_empty()))
     }
