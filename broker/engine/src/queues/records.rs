@@ -101,11 +101,7 @@ impl QueueLane {
             failed.filter(|failed| failed.attempts > 0).map(|failed| failed.first_failed_ts);
         let tried_ts = self.driver.delivery.tried_ts(offset);
         let Some(stored) = self.stored_record(offset, place).await? else {
-            if place.is_none() && offset < self.driver.source.start() {
-                self.skip_removed_record(offset);
-            } else if let Some(dead_letter) = self.driver.delivery.remove_missing(offset) {
-                self.driver.spec.report_lost(offset, dead_letter, self.driver.db.clock.now());
-            }
+            self.skip_missing(offset);
             return Ok(None);
         };
         let StoredRecord { record, append_ts, hops, is_redriven } = stored;
@@ -122,6 +118,15 @@ impl QueueLane {
             hops,
             record,
         }))
+    }
+
+    /// Gives up a parked record that retention or compaction has removed.
+    pub(super) fn skip_missing(&mut self, offset: Offset) {
+        if self.driver.dead_letter_of(offset).is_none() && offset < self.driver.source.start() {
+            self.skip_removed_record(offset);
+        } else if let Some(dead_letter) = self.driver.delivery.remove_missing(offset) {
+            self.driver.spec.report_lost(offset, dead_letter, self.driver.db.clock.now());
+        }
     }
 
     /// The record at an offset of the source, or its dead letter if it was redriven from there.

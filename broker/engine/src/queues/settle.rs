@@ -206,8 +206,10 @@ impl QueueLane {
                 Ok(stored) => stored,
                 Err(error) => return self.defer_dead_letters(error.to_string()),
             };
-            if stored.is_none() && place.is_none() && offset < self.driver.source.start() {
-                self.skip_removed_record(offset);
+            if stored.is_none() {
+                self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
+                self.spans.remove(&offset);
+                self.skip_missing(offset);
                 return SettleOutcome::Done;
             }
         }
@@ -239,9 +241,6 @@ impl QueueLane {
                     attempt = failed.attempts.max(1);
                     dead_letter =
                         stored.map(|stored| self.dead_letter(offset, &stored, failure, failed));
-                    if dead_letter.is_none() {
-                        tracing::error!(%offset, "cannot write a dead letter: the record was already removed");
-                    }
                     Decision::DeadLettered(reason)
                 } else {
                     self.last_failures.insert(offset, &failure.to_string());
