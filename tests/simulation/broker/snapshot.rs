@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeadLetter, Idempotency, Offset, Record, RecordBatch, StartPosition, TTL_HEADER, TopicName,
-    World,
+    DeadLetter, FailureReason, Idempotency, Offset, Record, RecordBatch, StartPosition, TTL_HEADER,
+    TopicName, World,
 };
 use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
 use logmill_wire::{BrokerStatus, DecisionQuery, ReplayDescription, StateQuery, TracedDecision};
@@ -54,10 +54,12 @@ pub(crate) struct Progress {
 impl From<&Record> for Content {
     fn from(record: &Record) -> Self {
         let text = |bytes: &bytes::Bytes| String::from_utf8_lossy(bytes).into_owned();
-        let letter = DeadLetter::from_record(record).map(|letter| Provenance {
-            deployment: letter.deployment,
-            offset: letter.source.offset.0,
-        });
+        let letter =
+            DeadLetter::from_record(record).map(DeadLetter::latest).map(|letter| Provenance {
+                is_expired: letter.reason == FailureReason::Expired.as_str(),
+                deployment: letter.deployment,
+                offset: letter.source.offset.0,
+            });
         Self {
             key: record.key.as_ref().map(text).unwrap_or_default(),
             value: record.value.as_ref().map(text).unwrap_or_default(),

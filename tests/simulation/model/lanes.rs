@@ -133,10 +133,15 @@ impl Deployment {
 impl Model {
     pub(super) fn is_expired(&self, spec: Spec, entry: &Entry) -> bool {
         let policy = self.topics[spec.on].policy;
-        // A dead letter is never dropped as expired.
+        // A dead letter is never dropped as expired, and does not expire twice in a row.
         let is_letter = entry.content.letter.is_some();
         let own = (entry.content.ttl && !is_letter).then_some(RECORD_TTL_MS);
-        let applies = policy.ttl && (!is_letter || policy.dead_letter_expired);
+        let applies = policy.ttl
+            && entry
+                .content
+                .letter
+                .as_ref()
+                .is_none_or(|letter| policy.dead_letter_expired && !letter.is_expired);
         let ttl_ms = own.or_else(|| applies.then_some(TTL_MS));
         entry.home.is_some()
             && entry.redriven.is_none()
@@ -330,7 +335,8 @@ impl Model {
         deployment.counts.done += u64::from(expected == TracedVerdict::Done);
         deployment.counts.dead_lettered += u64::from(expected == TracedVerdict::DeadLetter);
         if expected == TracedVerdict::DeadLetter {
-            self.writes.push(dead_letter(name, *spec, *lane, *offset, entry));
+            let is_expired = decision.reason == Some(FailureReason::Expired);
+            self.writes.push(dead_letter(name, *spec, *lane, *offset, entry, is_expired));
         }
         Ok(())
     }
@@ -437,20 +443,23 @@ fn description(
         .find(|lane| lane.topic == topic && LaneId::Partition(lane.partition) == id)
 }
 
-/// A dead letter of a dead letter keeps its first provenance, and the simulation does not redrive it.
+/// It belongs to the deployment that failed, even if the record was the dead letter of another.
 pub(super) fn dead_letter(
     name: &str,
     spec: Spec,
     lane: LaneId,
     offset: u64,
     entry: &Entry,
+    is_expired: bool,
 ) -> Write {
-    let mut content = entry.content.clone();
+    let mut content = Content { letter: None, ..entry.content.clone() };
     let letter = Letter { lane, offset, content: content.clone(), is_edited: false };
-    let letter = content.letter.is_none().then(|| (name.to_owned(), letter));
-    content.letter.get_or_insert_with(|| Provenance { deployment: name.to_owned(), offset });
+    content.letter = Some(Provenance { deployment: name.to_owned(), offset, is_expired });
     if lane == LaneId::Requests {
         content.key.clear();
     }
-    Write { letter, ..Write::new(spec.dlq, content, Cause::DeadLetter) }
+    Write {
+        letter: Some((name.to_owned(), letter)),
+        ..Write::new(spec.dlq, content, Cause::DeadLetter)
+    }
 }

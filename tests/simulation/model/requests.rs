@@ -69,7 +69,7 @@ impl Model {
             let content = Content { key, value: response(&exchange.body), ..Content::default() };
             Write::new(spec.to, content, Cause::Reply)
         } else {
-            dead_letter(name, spec, lane, offset, &entry)
+            dead_letter(name, spec, lane, offset, &entry, false)
         };
         let may_end = exchange.status < 500 || entry.failures + 1 >= ATTEMPTS;
         let stored = unclaimed.iter().position(|(at, stored)| write.is(at.topic, &stored.content));

@@ -21,11 +21,13 @@ pub(crate) struct Content {
     pub(crate) letter: Option<Provenance>,
 }
 
-/// The first failure of a dead letter.
+/// The deployment and the source record of a dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Provenance {
     pub(crate) deployment: String,
     pub(crate) offset: u64,
+    /// Whether its last failure was an expiry.
+    pub(crate) is_expired: bool,
 }
 
 impl From<&Input> for Content {
