@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
+    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId, World,
 };
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
@@ -142,7 +142,8 @@ impl DeadLetters {
         if let Some(why) = db.quarantine.lane(lane) {
             return Err(Skip::Reason(why.to_owned()));
         }
-        if db.lost(lane, &cursor).is_some() {
+        // Only a module halts: queues and webhooks skip removed records by themselves.
+        if dlq.deployment.world == World::Consumer && db.lost(lane, &cursor).is_some() {
             let topic = &source.topic;
             let partition = source.partition;
             return Err(Skip::Reason(format!(
