@@ -50,8 +50,9 @@ async fn a_delayed_output_waits_and_is_committed_with_the_outcome_of_its_input()
     bench.prepare(3).await;
     let module = module(|offset, _| {
         let year = 365 * 24 * 3_600_000;
-        let at =
-            logmill_state::clock::now().plus_ms([3_600_000, 0, year + 60_000][offset as usize]);
+        // The call began before this reading of the clock, so the present would be in its future.
+        let past = logmill_state::clock::now().minus_ms(600_000);
+        let at = past.plus_ms([3_600_000, 0, year + 660_000][offset as usize]);
         let headers = vec![Header::new("deliver-at", at.to_string()), Header::new("a", "1")];
         Ok(Verdict::Done(vec![Output { headers, ..output(offset, 0) }]))
     });
