@@ -252,6 +252,22 @@ async fn ended_task(broker: &Connector, source: &str) -> Value {
 }
 
 #[tokio::test]
+async fn a_message_keeps_its_id_in_a_chain_of_dead_letter_queues_and_on_its_way_back() {
+    let broker = Broker::start(PROGRAM).await;
+    create_with_dead_letter_queue(&broker, "c", "d").await;
+    for (source, dead) in [("b", "c"), ("a", "b")] {
+        create_with_dead_letter_queue(&broker, source, dead).await;
+    }
+    let sent = call(&broker, "SendMessage", json!({"QueueUrl": "a", "MessageBody": "m"})).await;
+    for queue in ["a", "b", "c", "d"] {
+        let received = receive_and_fail(&broker, queue).await;
+        assert_eq!(received["MessageId"], sent["MessageId"], "{queue}");
+    }
+    broker.run("dlq redrive c --offset 0").await.ok();
+    assert_eq!(receive_and_fail(&broker, "c").await["MessageId"], sent["MessageId"], "redriven");
+}
+
+#[tokio::test]
 async fn a_move_task_does_not_count_dead_letters_that_were_already_redriven() {
     let broker = Broker::start(PROGRAM).await;
     create_with_dead_letter_queue(&broker, "jobs", "dead").await;

@@ -18,7 +18,7 @@ mod sweep;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{LaneId, Offset, Record, Timestamp};
+use logmill_model::{LaneId, Offset, Record, RecordOrigin, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_wire::{Disposition, LeaseId, SettleOutcome};
 use ring::hmac;
@@ -114,6 +114,8 @@ pub struct QueuedRecord {
     pub tried_ts: Option<Timestamp>,
     /// When it was edited as a dead letter, if it was.
     pub edited_ts: Option<Timestamp>,
+    /// The origin of its dead letter if it was redriven, since `record` has no provenance then.
+    pub redriven_origin: Option<Box<RecordOrigin>>,
     /// Number of modules it has passed through.
     pub hops: u8,
     /// The record.

@@ -29,8 +29,10 @@ const HISTORY: &str = "dlq-history";
 const HISTORY_MAX: usize = 16;
 const EDITED_FROM: &str = "dlq-edited-from";
 const EDITED_TS: &str = "dlq-edited-ts";
+/// A [`RecordOrigin`] as `TOPIC/PARTITION@OFFSET`, then a space and the append time if it is known.
+const ORIGIN: &str = "dlq-origin";
 /// Headers added by the first failure and by an edit.
-const OTHER_HEADERS: usize = 14;
+const OTHER_HEADERS: usize = 15;
 
 const _: () = assert!(OTHER_HEADERS + HISTORY_MAX <= limits::BROKER_HEADERS_MAX);
 
@@ -43,6 +45,47 @@ pub struct RecordSource {
     pub partition: u32,
     /// The offset.
     pub offset: Offset,
+}
+
+/// The record that a chain of dead letters began with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordOrigin {
+    /// Its position.
+    pub source: RecordSource,
+    /// When it was appended there. None in dead letters from older brokers.
+    pub append_ts: Option<Timestamp>,
+}
+
+impl RecordOrigin {
+    /// Reads the origin from a record's headers; None if it is not a dead letter.
+    pub fn from_record(record: &Record) -> Option<Self> {
+        let DeadLetter { source, source_append_ts, .. } = DeadLetter::from_record(record)?;
+        let earlier = record.control(ORIGIN).and_then(|value| Self::decode(value));
+        Some(earlier.unwrap_or(Self { source, append_ts: source_append_ts }))
+    }
+
+    fn encode(&self) -> String {
+        let RecordSource { topic, partition, offset } = &self.source;
+        match self.append_ts {
+            Some(time) => format!("{topic}/{partition}@{offset} {time}"),
+            None => format!("{topic}/{partition}@{offset}"),
+        }
+    }
+
+    fn decode(value: &[u8]) -> Option<Self> {
+        let (place, rest) = std::str::from_utf8(value).ok()?.rsplit_once('@')?;
+        let (topic, partition) = place.rsplit_once('/')?;
+        let (offset, append_ts) = match rest.split_once(' ') {
+            Some((offset, time)) => (offset, Some(Timestamp(time.parse().ok()?))),
+            None => (rest, None),
+        };
+        let source = RecordSource {
+            topic: topic.to_owned(),
+            partition: partition.parse().ok()?,
+            offset: Offset(offset.parse().ok()?),
+        };
+        Some(Self { source, append_ts })
+    }
 }
 
 /// Why, where and when a record failed.
@@ -105,7 +148,7 @@ impl DeadLetter {
 
     /// Returns `record` with this provenance in its headers. If it is already a dead letter, its
     /// first provenance stays and this one is added to its history, which keeps the last 16. That is
-    /// meant for a redriven record; for any other, pass its [`original`](Self::original).
+    /// meant for a redriven record; for any other, use [`replace_in`](Self::replace_in).
     pub fn attach_to(&self, record: &Record) -> Record {
         let mut encoded = record.clone();
         if record.control(REASON).is_some() {
@@ -133,6 +176,14 @@ impl DeadLetter {
         add(ATTEMPTS, self.attempts.to_string());
         add(FIRST_FAILED, self.first_failed_ts.to_string());
         add(LAST_FAILED, self.last_failed_ts.to_string());
+        encoded
+    }
+
+    /// Returns `record` with this provenance instead of any earlier one. Only its [`RecordOrigin`] stays.
+    pub fn replace_in(&self, record: &Record) -> Record {
+        let mut encoded = self.attach_to(&Self::original(record));
+        let origin = RecordOrigin::from_record(record);
+        encoded.headers.extend(origin.map(|origin| Header::new(ORIGIN, origin.encode())));
         encoded
     }
 
@@ -255,6 +306,26 @@ mod tests {
     }
 
     #[test]
+    fn a_replaced_provenance_keeps_the_origin() {
+        for append_ts in [Some(Timestamp(3)), None] {
+            let first =
+                DeadLetter { source_append_ts: append_ts, ..dead_letter(FailureReason::Trap) };
+            let origin = Some(RecordOrigin { source: first.source.clone(), append_ts });
+            let mut encoded = first.replace_in(&Record::default());
+            assert_eq!(encoded, first.attach_to(&Record::default()));
+            assert_eq!(RecordOrigin::from_record(&encoded), origin);
+            for topic in ["t.dlq", "t.dlq.dlq"] {
+                let source = RecordSource { topic: topic.into(), partition: 0, offset: Offset(1) };
+                let later = DeadLetter { source, ..dead_letter(FailureReason::Error) };
+                encoded = later.replace_in(&encoded);
+                assert_eq!(DeadLetter::from_record(&encoded), Some(later));
+                assert_eq!(RecordOrigin::from_record(&encoded), origin);
+            }
+            assert_eq!(DeadLetter::original(&encoded), Record::default());
+        }
+    }
+
+    #[test]
     fn an_edited_dead_letter_has_the_new_value_and_names_the_one_it_replaces() {
         let record = Record { key: Some("k".into()), create_ts: Timestamp(1), ..Record::default() };
         let encoded = dead_letter(FailureReason::Trap).attach_to(&record);
@@ -327,7 +398,7 @@ mod tests {
             ..DeadLetter::new(FailureReason::InvalidOutput, &detail, source, &name, 1, digest)
         };
         let record = Record::default();
-        let mut encoded = dead_letter.attach_to(&record);
+        let mut encoded = dead_letter.replace_in(&dead_letter.attach_to(&record));
         for _ in 0..20 {
             encoded = DeadLetter::edited(
                 &dead_letter.attach_to(&encoded),

@@ -46,7 +46,7 @@ pub use batch::{BatchBuilder, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch, Re
 pub use compression::Compression;
 pub use conditions::{RecordConditions, RecordFilter, RecordSelection};
 pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
-pub use dead_letter::{DeadLetter, RecordSource};
+pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
 pub use deployment::{
     Backoff, BuiltIn, ConsumerSpec, Counts, DeliverySpec, DeploymentKind, DeploymentPatch,
     DeploymentSpec, DesiredState, InapplicableSetting, LimitsChange, ModuleLimits, Order,

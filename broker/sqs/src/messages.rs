@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use logmill_model::{DeadLetter, Header, Idempotency, Offset, Record, Timestamp};
+use logmill_model::{DeadLetter, Header, Idempotency, Offset, Record, RecordOrigin, Timestamp};
 use logmill_service::QueuedRecord;
 use ring::digest;
 use serde::{Deserialize, Serialize};
@@ -272,19 +272,18 @@ impl Received<'_> {
         wanted: &AttributeFilter,
         identity: impl Fn(&str) -> u64,
     ) -> Message {
-        let QueuedRecord { offset, record, .. } = queued;
+        let QueuedRecord { offset, record, redriven_origin, .. } = queued;
         let body = body_text(record.value.as_deref().unwrap_or_default());
         let dead_letter = DeadLetter::from_record(record);
-        // A message keeps its id when it becomes a dead letter.
+        // A message keeps its id through all dead-letter queues and redrives.
+        let origin =
+            redriven_origin.as_deref().cloned().or_else(|| RecordOrigin::from_record(record));
         let id =
             record.control(MESSAGE_ID).map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-        let id = id.unwrap_or_else(|| match &dead_letter {
-            Some(DeadLetter { source, source_append_ts, .. }) => self.ids.id(
-                identity(&source.topic),
-                source.partition,
-                source.offset,
-                *source_append_ts,
-            ),
+        let id = id.unwrap_or_else(|| match origin {
+            Some(RecordOrigin { source, append_ts }) => {
+                self.ids.id(identity(&source.topic), source.partition, source.offset, append_ts)
+            }
             None => self.ids.id(identity(topic), self.partition, *offset, Some(queued.append_ts)),
         });
         let attributes = attributes::from_record(record, |name| wanted.has(name));

@@ -71,7 +71,7 @@ impl DeadLetterOrigin<'_> {
         };
         let record = match is_redriven {
             true => dead_letter.attach_to(record),
-            false => dead_letter.attach_to(&DeadLetter::original(record)),
+            false => dead_letter.replace_in(record),
         };
         RecordWrite { topic: dlq.clone(), record, hops: hops.saturating_add(1), deliver_at: None }
     }
