@@ -217,6 +217,30 @@ async fn deleting_a_queue_keeps_a_topic_that_a_group_reads() {
 }
 
 #[tokio::test]
+async fn a_queue_that_is_created_again_on_its_kept_topic_is_empty() {
+    let broker = Broker::start(PROGRAM).await;
+    create_queue(&broker, "q", false).await;
+    let bodies = ["m1", "m2", "m3"];
+    for body in bodies {
+        call(&broker, "SendMessage", json!({"QueueUrl": "q", "MessageBody": body})).await;
+        assert_eq!(receive_ten(&broker, "q", 10).await.0, [body]);
+        broker.run("consume q --group g --max 1").await.ok();
+        call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
+        create_queue(&broker, "q", false).await;
+    }
+    assert_eq!(broker.values("q").await, bodies);
+}
+
+#[tokio::test]
+async fn a_queue_on_any_other_existing_topic_begins_with_its_records() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("q", 1).await;
+    broker.produce("q", &["earlier"]).await;
+    create_queue(&broker, "q", false).await;
+    assert_eq!(receive_ten(&broker, "q", 10).await.0, ["earlier"]);
+}
+
+#[tokio::test]
 async fn a_denied_create_queue_names_the_admin_right() {
     let broker = Broker::start(PROGRAM).await;
     let tenant = broker.with_token("a", "--allow admin --topic a.*").await;

@@ -105,6 +105,26 @@ impl Topics {
         self.describe(name)
     }
 
+    /// Durably sets [`TopicRecord::is_queue_deleted`].
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`].
+    pub async fn mark_queue_deleted(&self, name: &TopicName) -> Result<(), Error> {
+        self.db
+            .change_catalog(|catalog| {
+                let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+                // Allowed on a full disk, since it precedes a deletion.
+                let class = CommitClass::Housekeeping;
+                let mut change = CatalogChange { class, ..CatalogChange::default() };
+                if !topic.is_queue_deleted {
+                    let topic = TopicRecord { is_queue_deleted: true, ..(**topic).clone() };
+                    change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
+                }
+                Ok((change, ()))
+            })
+            .await
+    }
+
     /// Checks a change of a topic's policy without applying it.
     ///
     /// # Errors

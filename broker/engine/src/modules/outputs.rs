@@ -468,6 +468,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
+            is_queue_deleted: false,
         };
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
@@ -501,6 +502,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
+            is_queue_deleted: false,
         };
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));

@@ -26,11 +26,19 @@ pub struct TopicPlacement {
     pub partitions: u32,
     /// Its policy.
     pub policy: TopicPolicy,
+    /// Whether the SQS queue that created it was deleted.
+    pub is_queue_deleted: bool,
 }
 
 impl TopicPlacement {
     fn new(shard: ShardId, topic: &TopicRecord) -> Self {
-        Self { id: topic.identity(), shard, partitions: topic.partitions, policy: topic.policy }
+        Self {
+            id: topic.identity(),
+            shard,
+            partitions: topic.partitions,
+            policy: topic.policy,
+            is_queue_deleted: topic.is_queue_deleted,
+        }
     }
 }
 

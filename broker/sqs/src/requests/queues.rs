@@ -5,9 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, PolicyChange, Right, TopicName, TopicPolicy,
+    Backoff, DeploymentName, DeploymentPatch, PolicyChange, Right, StartPosition, TopicName,
+    TopicPolicy,
 };
-use logmill_service::{ErrorCode, Fault, Queue as Handle, ops};
+use logmill_service::{ErrorCode, Fault, Queue as Handle, TopicPlacement, ops};
 use logmill_wire::DeployRequest;
 use serde::{Deserialize, Serialize};
 
@@ -85,11 +86,13 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     let create = ops::TopicCreate { topic: topic.clone(), partitions: 1, policy, shard: None };
     let created = caller.call(create).await;
     let is_created = created.is_ok();
+    let mut from = None;
     match created {
         Ok(_) => attributes.set_own_topic(caller.topic(&topic)?.id),
-        // The topic's records become the first messages.
         Err(fault) if fault.code == ErrorCode::TopicExists => {
-            let policy = client.caller.topic(&topic)?.policy;
+            let TopicPlacement { policy, is_queue_deleted, .. } = caller.topic(&topic)?;
+            // The topic's records become the first messages, unless they belong to a deleted queue.
+            from = is_queue_deleted.then_some(StartPosition::Latest);
             if requested.contains_key(RETENTION) {
                 check_retention(&topic, &policy, &attributes.policy(&name))?;
             }
@@ -104,6 +107,7 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     }
     let mut request = deploy_request(client, &name, &attributes, true)?;
     request.patch.on = Some(vec![topic.clone()]);
+    request.patch.from = from;
     if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
         // Otherwise a later queue of this name would not own the topic.
         if is_created && let Err(fault) = caller.call(ops::TopicDelete { topic }).await {
@@ -260,6 +264,10 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
     let caller = &client.caller;
     let may_delete = |topic: &TopicName| caller.principal().allows(Right::Admin, topic);
     let own = queue.own_topic(&handle).filter(may_delete);
+    if let Some(topic) = own.clone() {
+        // First, since the topic also outlives the queue if this request is interrupted.
+        caller.call(ops::TopicMarkQueueDeleted { topic }).await?;
+    }
     caller.call(ops::ModuleDelete { name: queue.name.clone() }).await?;
     let Some(own) = own else { return Ok(()) };
     let created_ts = caller.call(ops::TopicDescribe { topic: own.clone() }).await?.created_ts;

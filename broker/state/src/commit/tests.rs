@@ -22,6 +22,7 @@ fn first_topic(id: u64) -> Commit {
         moving: None,
         identity: None,
         webhook: None,
+        is_queue_deleted: false,
     };
     let record = CatalogRecord::Topic(format!("t{id}").parse().unwrap(), Some(topic)).encode();
     let partition = PartitionId::CATALOG;

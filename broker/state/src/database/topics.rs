@@ -102,6 +102,7 @@ impl CatalogChange {
             moving: None,
             identity: None,
             webhook: None,
+            is_queue_deleted: false,
         };
         self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
     }

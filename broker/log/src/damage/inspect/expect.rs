@@ -111,6 +111,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
+            is_queue_deleted: false,
         };
         CatalogRecord::Topic("t".parse().unwrap(), Some(topic))
     }

@@ -226,6 +226,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
+            is_queue_deleted: false,
         };
         let claim =
             |(name, claim): &(&str, u64)| (topic(name), NameClaim { claim: *claim, partitions: 2 });
