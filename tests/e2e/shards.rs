@@ -70,6 +70,9 @@ async fn sharding_is_transparent_to_clients() {
     assert_eq!(names, ["count.dlq", "counts", "t0", "t1", "t2"]);
     let duplicate = broker.run("topic create counts --shard 2").await;
     duplicate.rejected(1, "topic counts already exists");
+    let create = json!({"QueueName": "new"});
+    let misdirected = sqs(cluster.other(cluster.owner().await), "CreateQueue", &create).await;
+    misdirected.rejected(503, "send the request to the owner of shard 0");
     broker.run("topic delete t2 --yes").await.ok();
     broker.run("topic describe t2").await.rejected(1, "does not exist");
     broker.run("topic create t1 --shard 0").await.rejected(1, "already exists");

@@ -94,7 +94,8 @@ async fn handle(
     request: Request,
 ) -> Result<Bytes, SqsFailure> {
     let Owner::Here(shard) = visitor.peer.service.locate(None).await? else {
-        return Err(Error::new(Kind::Unavailable, "this broker owns no shard; try again").into());
+        let text = "this broker owns no shard; send the request to the owner of the queue's shard (shard 0 for CreateQueue), whose HTTP address `logmill cluster status` shows";
+        return Err(Error::new(Kind::Unavailable, text).into());
     };
     let (head, body) = request.into_parts();
     let signature = Signature::read(&head.headers, shard.now())

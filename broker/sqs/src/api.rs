@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use logmill_model::{DeploymentName, Right, Timestamp};
-use logmill_service::{Caller, ErrorCode, Queue as Handle};
+use logmill_service::{Caller, ErrorCode, Fault, Queue as Handle};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
@@ -146,6 +146,12 @@ impl Client {
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
                 let text = format!("queue {name} does not exist; create it with CreateQueue");
                 return Err(Error::new(Kind::NoQueue, text));
+            }
+            Err(fault @ Fault { code: ErrorCode::OtherShard, index: Some(shard), .. }) => {
+                let text = format!(
+                    "queue {name} is not on this broker; send the request to the owner of shard {shard}, whose HTTP address `logmill cluster status` shows"
+                );
+                return Err(Fault { text, ..fault }.into());
             }
             handle => handle?,
         };
