@@ -4,8 +4,10 @@ use std::time::{Duration, Instant};
 
 use logmill_client::{Client, ConsumedRecord, World};
 use logmill_tests::{
-    Broker, Cluster, DataDir, ObjectStore, guest, read_all, record, text, until, within,
+    Broker, Cluster, DataDir, HttpResponse, ObjectStore, guest, http, read_all, record, text,
+    until, within,
 };
+use serde_json::Value;
 
 use crate::PROGRAM;
 
@@ -18,14 +20,66 @@ async fn produce(client: &Client, keys: impl Iterator<Item = String>) {
     within("all records are acked", producer.flush()).await.unwrap();
 }
 
+/// Sends `POST /queues/PATH`.
+pub(crate) async fn post_to_queue(broker: &Broker, path: &str) -> HttpResponse {
+    let bearer = format!("Bearer {}", broker.token());
+    http(broker, &format!("POST /queues/{path}"), &[("authorization", &bearer)], b"").await
+}
+
+/// Leases the next record of a queue, and returns the path of its lease.
+async fn lease(broker: &Broker, queue: &str, duration: &str) -> String {
+    let path = format!("{queue}/receive?wait=20s&lease={duration}");
+    let leased: Vec<Value> = post_to_queue(broker, &path).await.json(200);
+    format!("{queue}/leases/{}", leased[0]["lease"]["id"].as_str().unwrap())
+}
+
+/// Creates two ordered queues and an unordered one, and leases a record of each for one second.
+async fn lease_briefly(owner: &Broker) -> [String; 3] {
+    owner.create_topic("jobs", 1).await;
+    for queue in ["idle --order key", "ordered --order key", "unordered"] {
+        owner.run(&format!("queue create {queue} --on jobs --backoff fixed:0s")).await.ok();
+    }
+    owner.produce("jobs", &["job"]).await;
+    [
+        lease(owner, "idle", "1s").await,
+        lease(owner, "ordered", "1s").await,
+        lease(owner, "unordered", "1s").await,
+    ]
+}
+
+/// Settles the leases of [`lease_briefly`] after they have ended.
+async fn check_late_acks(owner: &Broker, [idle, ordered, unordered]: [String; 3]) {
+    // These wait for the earlier leases to end, of which that of `idle` is the first.
+    let newer_ordered = lease(owner, "ordered", "1h").await;
+    let newer_unordered = lease(owner, "unordered", "1h").await;
+    for (lease, action, status) in [
+        (&idle, "retry", 409),
+        (&idle, "ack", 200),
+        (&idle, "ack", 409),
+        (&ordered, "ack", 409),
+        (&newer_ordered, "ack", 200),
+        (&unordered, "reject", 409),
+        (&unordered, "ack", 200),
+        (&newer_unordered, "ack", 409),
+    ] {
+        let response = post_to_queue(owner, &format!("{lease}/{action}")).await;
+        assert_eq!(response.status, status, "{lease}/{action}: {response:?}");
+    }
+    for queue in ["idle", "ordered", "unordered"] {
+        let described = owner.describe(queue).await;
+        assert_eq!((described.counts.done, described.lag()), (1, 0), "{queue}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn producers_and_modules_fail_over_when_the_owner_is_killed() {
+async fn producers_modules_and_leases_fail_over_when_the_owner_is_killed() {
     let component = guest("stateful").await;
     let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 3).await;
     let first = cluster.owner().await;
     let elsewhere = cluster.other(first);
     elsewhere.create_topic("t", 2).await;
     elsewhere.deploy("count", World::Consumer, &component, "--on t --out counts").await;
+    let leases = lease_briefly(&cluster.brokers[&first]).await;
     let client = elsewhere.client().await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
     let mut sent = 0;
@@ -57,6 +111,7 @@ async fn producers_and_modules_fail_over_when_the_owner_is_killed() {
         keys.dedup();
         assert_eq!((read.len(), keys.len()), (602, 602), "{topic}: lost or duplicated records");
     }
+    check_late_acks(&cluster.brokers[&cluster.owner().await], leases).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
