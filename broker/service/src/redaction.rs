@@ -111,6 +111,7 @@ impl Context {
             | Error::DeploymentRejected(_)
             | Error::ResetRejected { .. }
             | Error::QueueRejected(_)
+            | Error::NotAQueue { .. }
             | Error::ReplayRejected(_)
             | Error::LettersRejected(_)
             | Error::LettersFull

@@ -211,6 +211,14 @@ pub enum Error {
     /// A worker's request is invalid for the queue.
     #[error("queue request rejected: {0}")]
     QueueRejected(String),
+    /// A request for a queue names a deployment of another kind.
+    #[error("{name} is a {world}, not a queue")]
+    NotAQueue {
+        /// The deployment.
+        name: DeploymentName,
+        /// Its kind.
+        world: logmill_model::World,
+    },
     /// The replay request is invalid, or the replay could not continue.
     #[error("replay request rejected: {0}")]
     ReplayRejected(String),
@@ -511,6 +519,7 @@ impl From<Error> for Fault {
             | Error::Backup(_)
             | Error::NoCluster
             | Error::QueueRejected(_)
+            | Error::NotAQueue { .. }
             | Error::ReplayRejected(_)
             | Error::ScheduleRejected(_)
             | Error::ResetRejected { .. }

@@ -86,13 +86,13 @@ impl Queues {
     /// The settings of a queue.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], also if it is not a queue.
+    /// [`Error::UnknownDeployment`], [`Error::NotAQueue`].
     pub fn settings(&self, name: &DeploymentName) -> Result<DeploymentSpec, Error> {
         let catalog = self.db.views.catalog();
-        let version =
-            catalog.active_version(name).filter(|version| version.settings.world() == World::Queue);
         let unknown = || self.db.quarantine.no_deployment(name);
-        version.map(|version| version.settings.clone()).ok_or_else(unknown)
+        let settings = &catalog.active_version(name).ok_or_else(unknown)?.settings;
+        require_queue(name, settings.world())?;
+        Ok(settings.clone())
     }
 
     /// Counts the records that are in a queue's topics, but whose delay has not passed.
@@ -376,7 +376,7 @@ impl Queues {
 pub(super) fn require_queue(name: &DeploymentName, world: World) -> Result<(), Error> {
     match world {
         World::Queue => Ok(()),
-        _ => Err(Error::QueueRejected(format!("{name} is a {world}, not a queue"))),
+        _ => Err(Error::NotAQueue { name: name.clone(), world }),
     }
 }
 

@@ -43,7 +43,7 @@ impl Deployments {
     /// [Resets](Self::reset) a queue, once the caller has confirmed the effect.
     ///
     /// # Errors
-    /// [`Error::ConfirmationRequired`]; [`Error::QueueRejected`] if it is not a queue; those of a reset.
+    /// [`Error::ConfirmationRequired`]; [`Error::NotAQueue`]; those of a reset.
     pub async fn seek(&self, request: QueueSeek) -> Result<Vec<MovedLane>, Error> {
         let QueueSeek { queue: name, to, topic, partition, confirmed } = request;
         let world = self.db.views.catalog().existing(&name)?.world;

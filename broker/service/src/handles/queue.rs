@@ -1,6 +1,6 @@
 //! Queues, for protocols that address them instead of topics.
 
-use logmill_engine::Polled;
+use logmill_engine::{Error, Polled};
 use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName};
 use logmill_wire::{
     DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, QueuePoll, SettleOutcome,
@@ -45,10 +45,7 @@ impl Caller {
         let cx = self.route(|engine| !engine.deployments().topics_of(&name).is_empty());
         let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(Right::Consume);
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
-            cx.engine()
-                .queues()
-                .settings(&name)
-                .map_err(|error| not_a_queue(&cx, &name).unwrap_or_else(|| cx.fault(error)))
+            cx.engine().queues().settings(&name).map_err(|error| open_fault(&cx, error))
         })?;
         Ok(Queue { cx, name, settings, worker: None })
     }
@@ -76,11 +73,15 @@ impl Caller {
     }
 }
 
-/// The fault for a deployment of another kind, if the caller may see it.
-fn not_a_queue(cx: &Context, name: &DeploymentName) -> Option<Fault> {
-    let world = cx.engine().deployments().describe(name).ok()?.world;
-    let text = format!("{name} is a {world}, not a queue");
-    (!cx.hides(name)).then(|| Fault::new(ErrorCode::UnknownDeployment, text))
+/// A deployment of another kind counts as a missing queue. Only a caller that may see it learns its kind.
+fn open_fault(cx: &Context, error: Error) -> Fault {
+    match error {
+        Error::NotAQueue { name, .. } if cx.hides(&name) => {
+            cx.fault(Error::UnknownDeployment(name))
+        }
+        Error::NotAQueue { .. } => Fault::new(ErrorCode::UnknownDeployment, error.to_string()),
+        error => cx.fault(error),
+    }
 }
 
 fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
