@@ -101,41 +101,20 @@ impl Handler for ops::QueueSeek {
     }
 }
 
-/// Why deleting a topic's records may affect a reader other than a queue.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum OtherReaders {
-    /// A deployment or a consumer group reads the topic.
-    Found,
-    /// This broker does not know the consumer groups.
-    Unknown,
-}
-
-impl OtherReaders {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Found => "has other readers",
-            Self::Unknown => "may have consumer groups on another broker",
-        }
-    }
-}
-
-/// The readers of a topic other than `queue`; `None` if there are certainly none.
-pub(crate) fn other_readers(
+/// Whether a topic has readers other than `queue`, or this broker cannot rule that out.
+pub(crate) fn may_have_other_readers(
     cx: &Context,
     queue: &DeploymentName,
     topic: &TopicName,
-) -> Option<OtherReaders> {
+) -> bool {
     let deployments = cx.engine().deployments().list();
     if deployments.iter().any(|other| other.name != *queue && other.sources.contains(topic)) {
-        return Some(OtherReaders::Found);
+        return true;
     }
     // Only the owner of the first shard knows the groups.
-    let Some(first) = cx.service().shard(ShardId::FIRST) else {
-        return Some(OtherReaders::Unknown);
-    };
+    let Some(first) = cx.service().shard(ShardId::FIRST) else { return true };
     let groups = first.engine.groups();
-    let is_read = groups.names().iter().any(|group| groups.topics_of(group).contains(topic));
-    is_read.then_some(OtherReaders::Found)
+    groups.names().iter().any(|group| groups.topics_of(group).contains(topic))
 }
 
 /// Skips all records of a queue, including leased ones, and cancels the delayed ones.
@@ -158,15 +137,12 @@ impl Handler for QueuePurge {
         for topic in cx.engine().queues().settings(&name)?.on {
             // Delayed records belong to the topic, and once due they look like any other record.
             let count = cx.engine().schedules().list(0, |other| *other == topic).total;
-            match other_readers(cx, &name, &topic) {
-                None => topics.push(topic),
-                Some(readers) if count > 0 => {
-                    let readers = readers.as_str();
-                    return Err(Error::QueueRejected(format!(
-                        "cannot purge {name}: its topic {topic} {readers}, which would lose the delayed records ({count}); wait until they are due, or cancel them for all readers with `logmill schedule cancel`"
-                    )));
-                }
-                Some(_) => {}
+            if !may_have_other_readers(cx, &name, &topic) {
+                topics.push(topic);
+            } else if count > 0 {
+                return Err(Error::QueueRejected(format!(
+                    "cannot purge {name}: its topic {topic} has other readers (or, in a cluster, may have consumer groups on another broker), which would lose the delayed records ({count}); wait until they are due, or cancel them for all readers with `logmill schedule cancel`"
+                )));
             }
         }
         let delayed = || cx.engine().schedules().list(PAGE_MAX, |topic| topics.contains(topic));

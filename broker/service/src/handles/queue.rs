@@ -7,7 +7,7 @@ use logmill_wire::{
 };
 
 use crate::caller::{Caller, Context};
-use crate::handlers::queues::{QueueRedrive, other_readers, poll};
+use crate::handlers::queues::{QueueRedrive, may_have_other_readers, poll};
 use crate::permission::Permission;
 use crate::{Result, metrics};
 
@@ -206,7 +206,7 @@ impl Queue {
 
     /// Whether another deployment or a consumer group may need a topic of the queue's shard.
     pub fn shares(&self, topic: &TopicName) -> bool {
-        other_readers(&self.cx, &self.name, topic).is_some()
+        may_have_other_readers(&self.cx, &self.name, topic)
     }
 
     /// The time up to which message IDs were derived from positions alone.
