@@ -21,6 +21,8 @@ pub struct Queue {
     pub settings: DeploymentSpec,
     /// The name under which it leases records; None uses the caller's address.
     pub worker: Option<String>,
+    /// Whether it leases [key runs](QueuePoll::key_runs).
+    pub key_runs: bool,
 }
 
 /// The size of a queue.
@@ -47,7 +49,7 @@ impl Caller {
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
             cx.engine().queues().settings(&name).map_err(|error| open_fault(&cx, error))
         })?;
-        Ok(Queue { cx, name, settings, worker: None })
+        Ok(Queue { cx, name, settings, worker: None, key_runs: false })
     }
 
     /// The local queues on which it has any right, by name.
@@ -65,6 +67,7 @@ impl Caller {
                 name,
                 settings,
                 worker: None,
+                key_runs: false,
             }));
         }
         queues.sort_by(|a, b| a.name.cmp(&b.name));
@@ -94,28 +97,17 @@ impl Queue {
     /// # Errors
     /// Forbidden without the right to consume; unauthenticated or shutting down, also while it waits.
     pub async fn receive(&self, max: u32, wait_ms: u64, lease_ms: Option<u64>) -> Result<Polled> {
-        self.lease(QueuePoll { max, wait_ms, lease_ms, ..QueuePoll::new(self.name.clone()) }).await
-    }
-
-    /// Like [`receive`](Self::receive), with [key runs](QueuePoll::key_runs).
-    ///
-    /// # Errors
-    /// As `receive`.
-    pub async fn receive_key_runs(
-        &self,
-        max: u32,
-        wait_ms: u64,
-        lease_ms: Option<u64>,
-    ) -> Result<Polled> {
-        let request = QueuePoll::new(self.name.clone());
-        self.lease(QueuePoll { max, wait_ms, lease_ms, key_runs: true, ..request }).await
-    }
-
-    async fn lease(&self, request: QueuePoll) -> Result<Polled> {
         let cx = self.consumer()?;
         // Leases nothing while the response would not fit. A long poll holds no memory.
         cx.caller.peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
-        let request = QueuePoll { worker: self.worker.clone(), ..request };
+        let request = QueuePoll {
+            max,
+            wait_ms,
+            lease_ms,
+            worker: self.worker.clone(),
+            key_runs: self.key_runs,
+            ..QueuePoll::new(self.name.clone())
+        };
         cx.confirmed(cx.interruptible(Box::pin(poll(&cx, request))).await?).await
     }
 

@@ -43,7 +43,7 @@ pub(crate) async fn receive(
         receive_request_attempt_id,
         wanted,
     } = request;
-    let (handle, queue) = client.queue(&queue_url, Right::Consume)?;
+    let (mut handle, queue) = client.queue(&queue_url, Right::Consume)?;
     let max = number("MaxNumberOfMessages", max_number_of_messages.unwrap_or(1), 1, 10)?;
     let default = |name| queue.attributes.number(name).cast_signed();
     let wait = wait_time_seconds.unwrap_or_else(|| default("ReceiveMessageWaitTimeSeconds"));
@@ -65,10 +65,8 @@ pub(crate) async fn receive(
     }
     let lease_ms = (visibility > 0).then_some(visibility * 1000);
     let max = u32::try_from(max).unwrap_or(1);
-    let polled = match queue.is_fifo() {
-        true => handle.receive_key_runs(max, wait * 1000, lease_ms).await?,
-        false => handle.receive(max, wait * 1000, lease_ms).await?,
-    };
+    handle.key_runs = queue.is_fifo();
+    let polled = handle.receive(max, wait * 1000, lease_ms).await?;
     let received = Received {
         queue: &queue,
         region: &client.region,
