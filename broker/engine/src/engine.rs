@@ -374,6 +374,7 @@ impl Engine {
 
     /// The broker's status. Computes disk usage, which may be slow.
     pub async fn status(&self) -> BrokerStatus {
+        let deployments = self.deployments().report_all().await;
         let stats = self.log_stats();
         let disk = self.options().log.disk_usage(stats.journal_bytes).await;
         BrokerStatus {
@@ -397,7 +398,7 @@ impl Engine {
             backup: self.backups().progress(),
             open_dead_letters: self.dead_letters().count_open(),
             topics: self.topics().list(),
-            deployments: self.deployments().list(),
+            deployments,
         }
     }
 

@@ -67,7 +67,7 @@ impl SharedIndex {
 impl DeadLetters {
     /// Indexes the new dead letters of shared topics, so that descriptions of deployments count only
     /// their own. Reads about 4 MiB at most; later calls continue.
-    pub async fn index_shared(&self) {
+    pub(crate) async fn index_shared(&self) {
         let mut bytes = 0;
         for id in self.track_shared() {
             while bytes < SCAN_BYTES_MAX {

@@ -19,14 +19,29 @@ use crate::supervisor::deployment::{Deployment, ModuleStatus};
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
 impl Deployments {
-    /// All deployments, by name.
+    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters.
+    pub async fn report_all(&self) -> Vec<DeploymentDescription> {
+        self.dead_letters.index_shared().await;
+        self.list()
+    }
+
+    /// Like [`describe`](Self::describe), for a response: it first updates the count of dead letters.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`].
+    pub async fn report(&self, name: &DeploymentName) -> Result<DeploymentDescription, Error> {
+        self.dead_letters.index_shared().await;
+        self.describe(name)
+    }
+
+    /// All deployments, by name. In a shared dead-letter topic, `open_dead_letters` is an upper bound.
     #[must_use]
     pub fn list(&self) -> Vec<DeploymentDescription> {
         let catalog = self.db.views.catalog();
         catalog.deployments().filter_map(|(name, _)| self.description(&catalog, name)).collect()
     }
 
-    /// One deployment.
+    /// One deployment, as in [`list`](Self::list).
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`].

@@ -23,7 +23,6 @@ impl Handler for ops::Status {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().dead_letters().index_shared().await;
         let mut status = list(cx, |cx| Handle::current().block_on(cx.engine().status())).await?;
         // Only administrators may list tokens.
         if !cx.allows(Permission::Administrator) {

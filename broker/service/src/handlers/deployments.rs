@@ -10,6 +10,7 @@ use logmill_model::{
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
 use logmill_wire::{CreateWebhook, DeployRequest, WebhookHeader, ops};
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::{Result, list, parameters, redact_topic};
@@ -93,9 +94,9 @@ impl Handler for ops::ModuleLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().dead_letters().index_shared().await;
         list(cx, |cx| {
-            let mut deployments = cx.engine().deployments().list();
+            let mut deployments =
+                Handle::current().block_on(cx.engine().deployments().report_all());
             deployments.retain(|deployment| cx.allows(Permission::Deployment(&deployment.name)));
             deployments.iter_mut().for_each(|deployment| cx.redact_waiting(deployment));
             deployments
@@ -110,8 +111,7 @@ impl Handler for ops::ModuleDescribe {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().dead_letters().index_shared().await;
-        let mut deployment = cx.engine().deployments().describe(&self.name)?;
+        let mut deployment = cx.engine().deployments().report(&self.name).await?;
         cx.redact_waiting(&mut deployment);
         Ok(deployment)
     }
