@@ -16,6 +16,7 @@ mod connection_file;
 mod error;
 mod hooks;
 mod input;
+mod lane_flags;
 mod logging;
 mod mapping;
 mod output;

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, RecordSource, StartPosition, TopicName};
+use logmill_model::{DeploymentName, RecordSource, StartPosition};
 use logmill_wire::{
     ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
 };
 use serde_json::json;
 
 use crate::confirm::ConfirmFlag;
+use crate::lane_flags::LaneFlags;
 use crate::output::row;
 use crate::quantity::{counted, format_duration, format_time, parse_rate};
 use crate::record_json::DifferenceJson;
@@ -50,12 +51,8 @@ pub(crate) struct Args {
     /// Exclusive end position [default: the current end]
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     to: Option<StartPosition>,
-    /// Only this topic
-    #[arg(long)]
-    topic: Option<TopicName>,
-    /// Only this partition; required for an offset if there are several
-    #[arg(long)]
-    partition: Option<u32>,
+    #[command(flatten)]
+    lanes: LaneFlags,
     /// Version to run [default: the active one]
     #[arg(long)]
     version: Option<u32>,
@@ -129,8 +126,8 @@ impl Args {
             name,
             from,
             to: self.to,
-            topic: self.topic,
-            partition: self.partition,
+            topic: self.lanes.topic,
+            partition: self.lanes.partition,
             version: self.version,
             deploy: None,
             mode: self.mode,

@@ -1,9 +1,10 @@
 //! `logmill module reset`: moves the cursors of a deployment.
 
-use logmill_model::{DeploymentName, StartPosition, TopicName};
+use logmill_model::{DeploymentName, StartPosition};
 use logmill_wire::{DeploymentDescription, MovedLane, ResetRequest};
 
 use crate::confirm::ConfirmFlag;
+use crate::lane_flags::LaneFlags;
 use crate::{Result, Session};
 
 /// Reset a deployment's cursors to reprocess or skip records
@@ -22,12 +23,8 @@ pub(crate) struct Args {
     /// New position: earliest, latest, an offset, @TIME or -DURATION
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     to: StartPosition,
-    /// Only this topic
-    #[arg(long)]
-    topic: Option<TopicName>,
-    /// Only this partition; required for an offset if there are several
-    #[arg(long)]
-    partition: Option<u32>,
+    #[command(flatten)]
+    lanes: LaneFlags,
     /// Clear all claimed idempotency keys, so that their records are reprocessed. Without
     /// --forget-state, state that counts records counts them twice
     #[arg(long)]
@@ -42,7 +39,8 @@ pub(crate) struct Args {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { name, to, topic, partition, forget_claims, forget_state, confirm } = self;
+        let Self { name, to, lanes, forget_claims, forget_state, confirm } = self;
+        let LaneFlags { topic, partition } = lanes;
         let what = format!("move cursors of {name} to {to}");
         confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys"))?;
         let admin = session.admin().await?;

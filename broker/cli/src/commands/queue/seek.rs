@@ -2,10 +2,11 @@
 
 use anyhow::Context as _;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, StartPosition, Timestamp, TopicName};
+use logmill_model::{DeploymentName, StartPosition, Timestamp};
 use logmill_wire::{MovedLane, ops};
 
 use crate::confirm::ConfirmFlag;
+use crate::lane_flags::LaneFlags;
 use crate::{Output, Result};
 
 /// Move a queue to a time, to deliver records again or to skip them
@@ -27,12 +28,8 @@ pub(crate) struct Args {
     /// Any position: earliest, latest, an offset, @TIME or -DURATION
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     to: Option<StartPosition>,
-    /// Only this topic
-    #[arg(long)]
-    topic: Option<TopicName>,
-    /// Only this partition; required for an offset if there are several
-    #[arg(long)]
-    partition: Option<u32>,
+    #[command(flatten)]
+    lanes: LaneFlags,
     #[command(flatten)]
     confirm: ConfirmFlag,
 }
@@ -44,7 +41,7 @@ fn parse_time(text: &str) -> Result<StartPosition> {
 
 impl Args {
     pub(super) async fn run(self, admin: &Admin, output: &mut Output) -> Result<()> {
-        let Self { queue, time, to, topic, partition, confirm } = self;
+        let Self { queue, time, to, lanes: LaneFlags { topic, partition }, confirm } = self;
         let to = time.or(to).context("specify --time or --to")?;
         let request = ops::QueueSeek { queue, to, topic, partition, confirmed: false };
         let seek =
