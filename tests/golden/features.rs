@@ -198,7 +198,12 @@ async fn add_topics(broker: &Broker) {
     ] {
         broker.run(line).await.ok();
     }
-    let is_trimmed = async || broker.values("trimmed").await.is_empty().then_some(());
+    // A subscription would fail if retention removed the record between its start and its first read.
+    let admin = broker.admin().await;
+    let is_trimmed = async || {
+        let topic = admin.topic("trimmed".parse().unwrap()).await.unwrap();
+        (topic.partitions[0].start.0 == 1).then_some(())
+    };
     until("retention records a new start offset in _segments", is_trimmed).await;
     assert!(!post_delivery(broker).await);
     // Daily, and first due in one to two hours: not before the test advances the clock.
