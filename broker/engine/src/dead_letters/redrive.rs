@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId, World,
+    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
 };
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
@@ -142,8 +142,7 @@ impl DeadLetters {
         if let Some(why) = db.quarantine.lane(lane) {
             return Err(Skip::Reason(why.to_owned()));
         }
-        // Only a module halts: queues and webhooks skip removed records by themselves.
-        if dlq.deployment.world == World::Consumer && db.lost(lane, &cursor).is_some() {
+        if db.lost(dlq.deployment.world, lane, &cursor).is_some() {
             let topic = &source.topic;
             let partition = source.partition;
             return Err(Skip::Reason(format!(

@@ -1,7 +1,7 @@
 //! Describes deployments and their lanes, and reads their logs.
 
 use logmill_model::{
-    Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName, World,
+    Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName,
 };
 use logmill_state::internal::FailedAttempts;
 use logmill_state::views::catalog::Catalog;
@@ -83,8 +83,7 @@ impl Deployments {
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
             counts.add(&cursor.record.counts);
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
-            // Only a module halts: queues and webhooks skip the records by themselves.
-            let lost = self.db.lost(lane, &cursor).filter(|_| record.world == World::Consumer);
+            let lost = self.db.lost(record.world, lane, &cursor);
             let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
             let status =
                 running.as_ref().and_then(|running| running.lane_status(lane)).unwrap_or_default();

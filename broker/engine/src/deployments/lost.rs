@@ -56,7 +56,7 @@ impl Deployments {
         }
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
-            let Some(lost) = self.db.lost(lane, &cursor) else { continue };
+            let Some(lost) = self.db.lost(record.world, lane, &cursor) else { continue };
             if change.cursors.len() + cursor.parked_records.len() > PARKED_RECORDS_MAX
                 && !skipped.is_empty()
             {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, Timestamp, TopicName};
+use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, Timestamp, TopicName, World};
 use logmill_wire::{LostOffsets, StartOffset};
 
 use super::{CatalogChange, Database};
@@ -13,8 +13,11 @@ use crate::views::cursors::{LaneCursor, revision_precondition};
 
 impl Database {
     /// The offsets that a lane has lost, if its cursor is before the partition's start. A cursor that may be
-    /// outdated proves nothing.
-    pub fn lost(&self, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
+    /// outdated proves nothing. Only a module halts: queues and webhooks skip removed records by themselves.
+    pub fn lost(&self, world: World, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
+        if world != World::Consumer {
+            return None;
+        }
         let from = cursor.low_watermark();
         let to = self.log.start_offset(lane.source);
         let is_lost = from < to && self.quarantine.lane(lane).is_none() && !cursor.is_unknown();
