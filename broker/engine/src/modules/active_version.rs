@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::limits::{BATCHES_MAX, ROUTER_INSTANCES_MAX};
+use crate::matching::InvalidBinding;
 use crate::modules::handler::Guest;
 use crate::modules::outputs::Grants;
 
@@ -74,6 +75,8 @@ pub(crate) enum NotReady {
     Quarantined(String),
     #[error("failed: {0}")]
     Failed(String),
+    #[error("failed: {0}")]
+    InvalidBinding(Arc<InvalidBinding>),
     #[error("not a {0}")]
     OtherKind(&'static str),
 }

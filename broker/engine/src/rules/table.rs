@@ -12,8 +12,8 @@ use logmill_wire::ExpressionFailures;
 
 use super::routers::written_topics;
 use crate::Error;
-use crate::matching::FailureCounter;
 use crate::matching::bindings::{Binding, Bindings, NamedBinding};
+use crate::matching::{FailureCounter, InvalidBinding};
 use crate::modules::active_version::NotReady;
 
 /// The bindings and routers of each topic. Immutable.
@@ -36,7 +36,7 @@ pub(crate) struct RoutingTable {
 struct Compiled {
     version: Arc<VersionRecord>,
     /// The binding, or why it is invalid.
-    binding: Result<Arc<Binding>, String>,
+    binding: Result<Arc<Binding>, Arc<InvalidBinding>>,
     failures: Arc<FailureCounter>,
 }
 
@@ -63,13 +63,15 @@ impl RoutingTable {
                 let failures = Arc::new(FailureCounter::new(name));
                 let binding = Binding::new(conditions, &version.settings)
                     .map(|binding| Arc::new(binding.with_failure_counter(&failures)))
-                    .map_err(|error| error.to_string());
+                    .map_err(Arc::new);
                 Compiled { version: Arc::clone(version), binding, failures }
             });
             let ready = match (db.quarantine.everything(), &record.state) {
                 (Some(why), _) => Err(NotReady::Quarantined(why.to_owned())),
                 (None, DesiredState::Paused { .. }) => Err(NotReady::Paused),
-                (None, DesiredState::Running) => compiled.binding.clone().map_err(NotReady::Failed),
+                (None, DesiredState::Running) => {
+                    compiled.binding.clone().map_err(NotReady::InvalidBinding)
+                }
             };
             for topic in &version.settings.on {
                 let edges = version.settings.outputs().map(|to| (name.clone(), to.clone()));
