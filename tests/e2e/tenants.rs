@@ -270,6 +270,33 @@ async fn a_waiting_lane_does_not_name_a_foreign_binding() {
 }
 
 #[tokio::test]
+async fn a_wait_reason_is_hidden_only_if_its_own_subject_is() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
+    let module = guest("scripted").await;
+    broker.deploy("a.m", World::Consumer, &module, "--on a.in --out a.out --dlq a.dlq").await;
+    // Both hidden names occur in the text of the visible reason.
+    broker.run("binding create i --on a.out --to d").await.ok();
+    broker.run("binding create a.b --on a.out --to a.copies").await.ok();
+    broker.produce("a.in", &["1 done"]).await;
+    broker.settled("a.m").await;
+    let wait_for = async |text: &str| {
+        logmill_tests::until(text, async || {
+            let shown = tenant.run("module describe a.m -o json").await.ok().stdout;
+            assert!(!shown.contains("topic full"), "{shown}");
+            shown.contains(text).then_some(())
+        })
+        .await;
+    };
+    broker.run("module pause a.b").await.ok();
+    broker.produce("a.in", &["2 done"]).await;
+    wait_for("binding a.b is paused").await;
+    broker.run("topic alter d --retention-bytes 1 --on-full reject --yes").await.ok();
+    broker.run("module resume a.b").await.ok();
+    wait_for("ask an administrator").await;
+}
+
+#[tokio::test]
 async fn a_producer_gets_the_message_of_a_foreign_router_but_not_its_outputs() {
     let broker = Broker::start(PROGRAM).await;
     let producer = broker.with_token("ap", "--allow produce --topic a.*").await;

@@ -32,6 +32,7 @@ use crate::modules::in_flight::InFlightFile;
 use crate::modules::workers::Workers;
 use crate::modules::{Modules, crash_reports};
 use crate::options::runtime_of;
+use crate::rules::wait::WaitReason;
 use crate::supervisor::{LaneServices, Supervisor};
 use crate::{
     AuditLog, Backups, DeadLetters, Deployments, Error, Groups, Options, Queues, Replays,
@@ -374,7 +375,7 @@ impl Engine {
 
     /// The broker's status. Computes disk usage, which may be slow.
     pub async fn status(&self) -> BrokerStatus {
-        let deployments = self.deployments().report_all().await;
+        let deployments = self.deployments().report_all(&WaitReason::to_string).await;
         let stats = self.log_stats();
         let disk = self.options().log.disk_usage(stats.journal_bytes).await;
         BrokerStatus {

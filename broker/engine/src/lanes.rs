@@ -38,6 +38,7 @@ use crate::Error;
 use crate::limits::DUE_RECORDS_MAX;
 use crate::modules::handler::Handler;
 use crate::modules::outputs::OutputsHash;
+use crate::rules::wait::WaitReason;
 use call::LaneContext;
 use commits::InFlightCommit;
 use driver::{Event, LaneDriver, Redriven};
@@ -71,7 +72,7 @@ enum Interrupt {
     /// The step's premises have changed; the next step starts at once.
     Restart,
     /// A dependency is unavailable for the given reason; the lane retries later.
-    Wait(String),
+    Wait(WaitReason),
     /// The lane cannot continue until an operator changes the deployment.
     Halt(String),
     /// These offsets are unreadable.
@@ -170,7 +171,7 @@ impl Lane {
     /// Requests a pause and stops handling records, since each would be dead-lettered.
     async fn halt_for_pause(&mut self) {
         let why = "the module fails on every record; it is being paused";
-        self.driver.status.report(Some(why.to_owned()));
+        self.driver.status.report(Some(why.to_owned().into()));
         let request = self.context.breaker.request_pause(self.driver.spec.dlq.as_str());
         self.driver.stop.run_until_cancelled(request).await;
         self.driver.halt().await;
@@ -179,7 +180,7 @@ impl Lane {
     /// Waits for new records, if there is room for them, or until a parked record is due.
     async fn wait_for_records(&mut self) {
         if let Some(why) = self.driver.delivery.describe_limit() {
-            self.driver.status.report(Some(why));
+            self.driver.status.report(Some(why.into()));
         }
         let db = Arc::clone(&self.driver.db);
         let expiry = claim_wait::expire_later(&self.store.claims, &db);
@@ -245,7 +246,7 @@ impl Lane {
             Some(Blocker::DiskFull) => Break(Interrupt::WaitForSpace(CommitClass::Produce)),
             Some(Blocker::Claim(wait)) => Break(Interrupt::WaitForClaim(wait)),
             Some(full @ Blocker::StateFull { .. }) => Break(Interrupt::Halt(full.to_string())),
-            Some(blocker) => Break(Interrupt::Wait(blocker.to_string())),
+            Some(blocker) => Break(Interrupt::Wait(blocker.to_string().into())),
             None => Continue(()),
         }
     }
@@ -316,7 +317,7 @@ impl Lane {
                 self.driver.reload();
                 rest?;
                 earlier?;
-                Break(Interrupt::Wait(error.to_string()))
+                Break(Interrupt::Wait(error.into()))
             }
         }
     }

@@ -20,12 +20,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use logmill_model::{LaneId, Offset, Record, RecordOrigin, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
-use logmill_wire::{Disposition, LeaseId, SettleOutcome};
+use logmill_wire::{Disposition, LeaseId};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
+use crate::rules::wait::{FormatReason, WaitReason};
 
 /// Handle to a running queue.
 pub(crate) struct Queue {
@@ -46,6 +47,24 @@ pub(crate) enum QueueRequest {
     Disposition(Vec<(LeaseId, Disposition)>, oneshot::Sender<Vec<SettleOutcome>>),
     /// Results of the broker's own sender.
     Settle(Vec<SettledRecord>, oneshot::Sender<Vec<SettleOutcome>>),
+}
+
+/// The result of settling a lease, before its reason is formatted for the caller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum SettleOutcome {
+    Done,
+    LeaseLost,
+    Failed(WaitReason),
+}
+
+impl SettleOutcome {
+    pub(crate) fn to_wire(&self, format: FormatReason<'_>) -> logmill_wire::SettleOutcome {
+        match self {
+            Self::Done => logmill_wire::SettleOutcome::Done,
+            Self::LeaseLost => logmill_wire::SettleOutcome::LeaseLost,
+            Self::Failed(why) => logmill_wire::SettleOutcome::Failed(format(why)),
+        }
+    }
 }
 
 /// The result of an attempt by the broker's own sender.

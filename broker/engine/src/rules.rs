@@ -8,14 +8,15 @@
 mod copies;
 pub(crate) mod routers;
 pub(crate) mod table;
+pub(crate) mod wait;
 
 use std::sync::Arc;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch};
-use logmill_state::Append;
 use logmill_state::commit::fingerprints;
 use logmill_state::database::Database;
+use logmill_state::{Append, Rejection};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -97,6 +98,17 @@ impl Rules {
         *appends = self.pool.run(Some(name.clone()), copy).await??;
         add_keys(table, &mut appends[count..]).await?;
         Ok(Some(permit))
+    }
+}
+
+/// Converts an error of [`Rules::apply`] to the rejection of a deployment's commit.
+pub(crate) fn to_rejection(error: Error) -> Rejection {
+    match error {
+        Error::RouterRejected { reason, .. } => Rejection::Unroutable(reason),
+        Error::RouterNotReady { deployment, state } => {
+            Rejection::BindingNotReady { binding: deployment, state }
+        }
+        error => Rejection::Blocked(error.to_string()),
     }
 }
 

@@ -1,9 +1,8 @@
 //! Removes the topics and deployments that a caller may not see from errors. A request reaches them
 //! without naming them: its records are routed to other topics, and other tenants use its topics.
 
-use logmill_engine::Error;
+use logmill_engine::{BlockedBy, Error, WaitReason};
 use logmill_model::{DeploymentName, FailureReason};
-use logmill_wire::{DeploymentDescription, SettleOutcome};
 
 use crate::caller::Context;
 
@@ -21,40 +20,16 @@ impl Context {
             && (topics.is_empty() || !sees_all || !self.is_granted(name))
     }
 
-    /// Replaces the wait reasons of a deployment that name a binding or topic hidden from the caller.
-    pub(crate) fn redact_waiting(&self, deployment: &mut DeploymentDescription) {
-        let lanes = deployment.lanes.iter_mut().map(|lane| &mut lane.waiting);
-        let requests = deployment.requests.iter_mut().map(|requests| &mut requests.reason);
-        self.redact_routes(&deployment.name, lanes.chain(requests).flatten());
-    }
-
-    /// The same for the reasons why a queue could not settle records.
-    pub(crate) fn redact_outcomes(&self, queue: &DeploymentName, outcomes: &mut [SettleOutcome]) {
-        let reasons = outcomes.iter_mut().filter_map(|outcome| match outcome {
-            SettleOutcome::Failed(why) => Some(why),
-            _ => None,
-        });
-        self.redact_routes(queue, reasons);
-    }
-
-    fn redact_routes<'a>(
-        &self,
-        name: &DeploymentName,
-        reasons: impl Iterator<Item = &'a mut String>,
-    ) {
-        let mut reasons = reasons.peekable();
-        if self.principal().is_administrator() || reasons.peek().is_none() {
-            return;
-        }
-        let downstream = self.engine().deployments().downstream_of(name);
-        for why in reasons {
-            let names_hidden = downstream.iter().any(|(binding, topic)| {
-                (why.contains(binding.as_str()) && self.hides(binding))
-                    || (why.contains(topic.as_str()) && !self.principal().sees(topic))
-            });
-            if names_hidden {
-                "its records are routed to a binding or topic that accepts none now, and that this token cannot access; ask an administrator".clone_into(why);
-            }
+    /// The text of a wait reason, or a replacement if it names a binding or topic hidden from the caller.
+    pub(crate) fn format_wait_reason(&self, reason: &WaitReason) -> String {
+        let is_hidden = match reason.blocked_by() {
+            Some(BlockedBy::Binding(binding)) => self.hides(binding),
+            Some(BlockedBy::Topic(topic)) => !self.principal().sees(topic),
+            None => false,
+        };
+        match is_hidden {
+            true => "its records are routed to a binding or topic that accepts none now, and that this token cannot access; ask an administrator".to_owned(),
+            false => reason.to_string(),
         }
     }
 

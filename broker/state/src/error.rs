@@ -573,7 +573,7 @@ fn rejection_code(rejection: &Rejection) -> ErrorCode {
         Rejection::DiskFull => ErrorCode::DiskFull,
         Rejection::Invalid { .. } => ErrorCode::BadRequest,
         Rejection::TooManyKeys(_) => ErrorCode::Overloaded,
-        Rejection::Blocked(_) => ErrorCode::RouterNotReady,
+        Rejection::BindingNotReady { .. } | Rejection::Blocked(_) => ErrorCode::RouterNotReady,
         Rejection::Unroutable(_) => ErrorCode::RouterRejected,
         Rejection::DuplicateKeys { .. }
         | Rejection::Duplicate(_)

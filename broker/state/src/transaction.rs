@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use logmill_model::{
-    BatchKeys, CommitClass, Csn, DuplicateRecord, Epoch, Offset, OutputSources, PartitionId,
-    ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicId,
+    BatchKeys, CommitClass, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, OutputSources,
+    PartitionId, ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicId,
 };
 
 /// Batches to append atomically, and their preconditions.
@@ -219,7 +219,15 @@ pub enum Rejection {
     /// The disk is too full for a commit of this class. Checked before everything else.
     #[error("disk full; free space or delete a topic, and writes resume automatically")]
     DiskFull,
-    /// A binding on the way of a lane's records cannot copy them now. Has the cause.
+    /// A binding on the way of a lane's records cannot copy them now.
+    #[error("binding {binding} is {state}")]
+    BindingNotReady {
+        /// The binding.
+        binding: DeploymentName,
+        /// Its state.
+        state: String,
+    },
+    /// The rules of a topic could not be applied to a lane's records. Has the cause.
     #[error("{0}")]
     Blocked(String),
     /// The bindings of a topic reject an output of a module. Has the reason, such as `unrouted`.

@@ -14,31 +14,44 @@ use crate::Error;
 use crate::deployments::Deployments;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
 use crate::rules::routers::describe_bypass;
+use crate::rules::wait::{FormatReason, WaitReason};
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
 
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
 impl Deployments {
-    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters.
-    pub async fn report_all(&self) -> Vec<DeploymentDescription> {
+    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters, and formats
+    /// the wait reasons of lanes with `format`.
+    pub async fn report_all(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         self.dead_letters.index_shared().await;
-        self.list()
+        self.list_with(format)
     }
 
-    /// Like [`describe`](Self::describe), for a response: it first updates the count of dead letters.
+    /// One deployment, as in [`report_all`](Self::report_all).
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`].
-    pub async fn report(&self, name: &DeploymentName) -> Result<DeploymentDescription, Error> {
+    pub async fn report(
+        &self,
+        name: &DeploymentName,
+        format: FormatReason<'_>,
+    ) -> Result<DeploymentDescription, Error> {
         self.dead_letters.index_shared().await;
-        self.describe(name)
+        self.describe_with(name, format)
     }
 
     /// All deployments, by name. In a shared dead-letter topic, `open_dead_letters` is an upper bound.
     #[must_use]
     pub fn list(&self) -> Vec<DeploymentDescription> {
+        self.list_with(&WaitReason::to_string)
+    }
+
+    fn list_with(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         let catalog = self.db.views.catalog();
-        catalog.deployments().filter_map(|(name, _)| self.description(&catalog, name)).collect()
+        catalog
+            .deployments()
+            .filter_map(|(name, _)| self.description(&catalog, name, format))
+            .collect()
     }
 
     /// One deployment, as in [`list`](Self::list).
@@ -46,14 +59,24 @@ impl Deployments {
     /// # Errors
     /// [`Error::UnknownDeployment`].
     pub fn describe(&self, name: &DeploymentName) -> Result<DeploymentDescription, Error> {
+        self.describe_with(name, &WaitReason::to_string)
+    }
+
+    fn describe_with(
+        &self,
+        name: &DeploymentName,
+        format: FormatReason<'_>,
+    ) -> Result<DeploymentDescription, Error> {
         let catalog = self.db.views.catalog();
-        self.description(&catalog, name).ok_or_else(|| self.db.quarantine.no_deployment(name))
+        self.description(&catalog, name, format)
+            .ok_or_else(|| self.db.quarantine.no_deployment(name))
     }
 
     fn description(
         &self,
         catalog: &Catalog,
         name: &DeploymentName,
+        format: FormatReason<'_>,
     ) -> Option<DeploymentDescription> {
         let record = catalog.deployment(name)?;
         let version = catalog.active_version(name)?;
@@ -89,6 +112,7 @@ impl Deployments {
                 running.as_ref().and_then(|running| running.lane_status(lane)).unwrap_or_default();
             let lag = self.db.lag(lane, &cursor);
             let in_flight = status.in_flight + cursor.leased().count() as u64;
+            let waiting = status.waiting.as_ref().map(format);
             lanes.push(LaneDescription {
                 topic: topic.clone(),
                 partition: lane.source.index,
@@ -104,7 +128,7 @@ impl Deployments {
                 },
                 lost: status.lost.or(lost),
                 removed_ts: cursor.record.removed_ts.filter(is_recent),
-                waiting: status.waiting.or_else(|| match (lost, cursor.first_failed()) {
+                waiting: waiting.or_else(|| match (lost, cursor.first_failed()) {
                     (Some(lost), _) => Some(lost_reason(name, lost)),
                     _ if let Some(filter) = filter.as_ref().filter(|_| lag > 0)
                         && let Err(error) = self.supervisor.filter_of(filter, topic) =>
@@ -137,7 +161,7 @@ impl Deployments {
                 .settings
                 .dlq()
                 .map_or(0, |dlq| self.dead_letters.count_open_of(catalog, name, dlq)),
-            requests: self.describe_requests(record.id, running.as_deref()),
+            requests: self.describe_requests(record.id, running.as_deref(), format),
             expression_failures: running
                 .and_then(|running| running.expression_failures.get())
                 .or_else(|| self.supervisor.rules.table().expression_failures(name)),
@@ -149,6 +173,7 @@ impl Deployments {
         &self,
         deployment: DeploymentId,
         running: Option<&Deployment>,
+        format: FormatReason<'_>,
     ) -> Option<RequestsDescription> {
         let (lane, cursor) = self.db.views.requests_lane(deployment)?;
         let counts = &cursor.record.counts;
@@ -158,7 +183,7 @@ impl Deployments {
             dead_lettered: counts.dead_lettered,
             reason: running
                 .and_then(|running| running.lane_status(lane))
-                .and_then(|status| status.waiting),
+                .and_then(|status| status.waiting.as_ref().map(format)),
         })
     }
 
@@ -198,12 +223,6 @@ impl Deployments {
             topics.extend(version.settings.sources_and_outputs().cloned());
         }
         topics
-    }
-
-    /// The bindings that the outputs and dead letters of a deployment may pass, with each destination.
-    #[must_use]
-    pub fn downstream_of(&self, name: &DeploymentName) -> Vec<(DeploymentName, TopicName)> {
-        self.supervisor.rules.table().downstream_of(name)
     }
 
     /// The topics that a deployment reads and writes.

@@ -13,12 +13,13 @@ use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::ops::{
     LeaseFilter, PendingLease, PendingPage, QueuePending, QueueRelease, ReleasedLeases,
 };
-use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome, TopicPartition};
+use logmill_wire::{Disposition, LeaseId, QueuePoll, TopicPartition};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
-use crate::queues::{Leased, Queue, QueueRequest, Receive, ReceiveMode};
+use crate::queues::{Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome};
+use crate::rules::wait::{FormatReason, WaitReason};
 use crate::supervisor::Supervisor;
 use crate::{Error, Principal, QueuedRecord};
 
@@ -26,7 +27,7 @@ use crate::{Error, Principal, QueuedRecord};
 #[derive(Debug, Default)]
 pub struct Polled {
     /// The result of settling each lease, in request order.
-    pub outcomes: Vec<SettleOutcome>,
+    pub outcomes: Vec<logmill_wire::SettleOutcome>,
     /// The topic of the records.
     pub topic: String,
     /// Their partition.
@@ -50,6 +51,19 @@ impl Queues {
     /// [`Error::UnknownDeployment`], [`Error::QueueRejected`]; nothing has changed then.
     /// [`Error::Forbidden`] if the queue reads other topics by the time it leases records.
     pub async fn poll(&self, principal: &Principal, poll: QueuePoll) -> Result<Polled, Error> {
+        self.poll_with(principal, poll, &WaitReason::to_string).await
+    }
+
+    /// Like [`poll`](Self::poll), and formats the reasons of failed outcomes with `format`.
+    ///
+    /// # Errors
+    /// As [`poll`](Self::poll).
+    pub async fn poll_with(
+        &self,
+        principal: &Principal,
+        poll: QueuePoll,
+        format: FormatReason<'_>,
+    ) -> Result<Polled, Error> {
         check(&poll)?;
         let until = Instant::now() + Duration::from_millis(poll.wait_ms);
         let answers = async {
@@ -66,6 +80,8 @@ impl Queues {
         };
         // Run concurrently, so that they can share a commit.
         let (outcomes, received) = tokio::join!(answers, received);
+        let outcomes: Result<Vec<_>, Error> =
+            outcomes.map(|all| all.iter().map(|outcome| outcome.to_wire(format)).collect());
         let Some((queue, lane, Leased { id, until, records })) = received? else {
             return Ok(Polled { outcomes: outcomes?, ..Polled::default() });
         };
@@ -166,8 +182,9 @@ impl Queues {
             replies.push((indices, replied));
         }
         for (indices, replied) in replies {
-            let failed =
-                || SettleOutcome::Failed("the queue is being restarted; try again".to_owned());
+            let failed = || {
+                SettleOutcome::Failed("the queue is being restarted; try again".to_owned().into())
+            };
             let replied = replied.await.unwrap_or_else(|_| vec![failed(); indices.len()]);
             for (at, outcome) in indices.into_iter().zip(replied) {
                 outcomes[at] = outcome;
@@ -310,7 +327,11 @@ impl Queues {
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::ConfirmationRequired`]; nothing has changed then.
     /// [`Error::QueueRejected`] with the reason, which states whether some records were released.
-    pub async fn release(&self, request: &QueueRelease) -> Result<ReleasedLeases, Error> {
+    pub async fn release(
+        &self,
+        request: &QueueRelease,
+        format: FormatReason<'_>,
+    ) -> Result<ReleasedLeases, Error> {
         let QueueRelease { queue: name, only, confirmed } = request;
         let lanes = self.select_lanes(name, only)?;
         let now = self.db.now();
@@ -331,6 +352,7 @@ impl Queues {
             for answers in answers.chunks(QueuePoll::ANSWERS_MAX) {
                 for outcome in self.settle_leased(name, answers).await? {
                     if let SettleOutcome::Failed(why) = &outcome {
+                        let why = format(why);
                         return Err(Error::QueueRejected(format!(
                             "failed to release all records of {name}, after releasing {released}: {why}"
                         )));

@@ -14,6 +14,7 @@ use super::run_to_completion;
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::limits::PARKED_RECORDS_MAX;
+use crate::rules::wait::WaitReason;
 
 /// The planned move of a lane's cursor.
 struct Move {
@@ -63,7 +64,7 @@ impl Deployments {
         let moves = self.plan_moves(&request).await?;
         let sum = |count: fn(&Move) -> u64| moves.iter().map(count).sum::<u64>();
         let repeated = sum(|lane| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0));
-        let open = self.report(&request.name).await?.open_dead_letters;
+        let open = self.report(&request.name, &WaitReason::to_string).await?.open_dead_letters;
         let dead_letters = if repeated > 0 && open > 0 {
             format!(
                 ", but leave its dead letters open ({open}), so redriving those whose records are delivered again would process them twice"

@@ -29,7 +29,7 @@ impl Lane {
                 "claim limit reached: {CLAIMS_MAX} keys within the idempotency-window; wait for claims to expire, or shorten the window"
             ),
         };
-        self.driver.status.report(Some(why));
+        self.driver.status.report(Some(why.into()));
         self.driver.wait_to_retry().await;
     }
 

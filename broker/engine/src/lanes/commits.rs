@@ -189,7 +189,7 @@ impl Lane {
                 }
                 Interrupt::Restart
             }
-            rejection => Interrupt::Wait(self.driver.db.views.to_error(rejection).to_string()),
+            rejection => Interrupt::Wait(self.driver.db.views.to_error(rejection).into()),
         }
     }
 }

@@ -191,7 +191,7 @@ impl<T> LaneDriver<T> {
 
     /// Waits until the disk has room for a commit, a redrive is requested, or the lane is stopped.
     pub(super) async fn wait_for_space(&mut self, class: CommitClass) {
-        self.status.report(Some("disk full".to_owned()));
+        self.status.report(Some("disk full".to_owned().into()));
         tokio::select! {
             () = self.db.wait_for_space(class) => {}
             () = self.redrives.ready() => {}
@@ -214,7 +214,7 @@ impl<T> LaneDriver<T> {
     }
 
     pub(crate) async fn halt_deleted(&mut self) {
-        self.status.report(Some(format!("topic {} was deleted", self.spec.topic)));
+        self.status.report(Some(format!("topic {} was deleted", self.spec.topic).into()));
         self.halt().await;
     }
 }

@@ -18,7 +18,7 @@ use metrics::{counter, histogram};
 
 use crate::Error;
 use crate::limits::COMMITS_AHEAD_MAX;
-use crate::rules::{OnFailure, Rules, count_duplicates};
+use crate::rules::{OnFailure, Rules, count_duplicates, to_rejection};
 
 /// A lane's pending commits. `T` is the data that the lane needs to complete one.
 pub(crate) struct CommitPipeline<T> {
@@ -92,11 +92,7 @@ impl<T> CommitPipeline<T> {
         match self.rules.apply(&table, &mut commit.appends, on_failure).await {
             Ok(_) => Ok(None),
             Err(Error::ShuttingDown) => Err(Error::ShuttingDown),
-            Err(Error::RouterRejected { reason, .. }) => Ok(Some(Rejection::Unroutable(reason))),
-            Err(Error::RouterNotReady { deployment, state }) => {
-                Ok(Some(Rejection::Blocked(format!("binding {deployment} is {state}"))))
-            }
-            Err(error) => Ok(Some(Rejection::Blocked(error.to_string()))),
+            Err(error) => Ok(Some(to_rejection(error))),
         }
     }
 

@@ -124,6 +124,6 @@ impl Lane {
 fn interrupt(error: &Error, from: Offset, is_redriven: bool) -> Interrupt {
     match corruption(error, from, is_redriven) {
         Some((why, lost)) => Interrupt::Corrupt(why, lost),
-        None => Interrupt::Wait(error.to_string()),
+        None => Interrupt::Wait(error.to_string().into()),
     }
 }

@@ -27,7 +27,7 @@ impl Lane {
                     self.driver.halt().await;
                 }
                 Some(Err(error)) => {
-                    self.driver.status.report(Some(error.to_string()));
+                    self.driver.status.report(Some(error.into()));
                     self.driver.redrives.reject_pending();
                     self.driver.wait_to_retry().await;
                 }

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use logmill_wire::LostOffsets;
 use parking_lot::Mutex;
 
+use crate::rules::wait::WaitReason;
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LaneStatus {
     pub(crate) in_flight: u64,
-    pub(crate) waiting: Option<String>,
+    pub(crate) waiting: Option<WaitReason>,
     pub(crate) is_corrupt: bool,
     /// Whether the lane has reached a limit of its deployment.
     pub(crate) is_halted: bool,
@@ -30,17 +32,17 @@ impl SharedStatus {
     }
 
     /// Sets the wait reason without logging it.
-    pub(crate) fn set_waiting(&self, waiting: Option<String>) {
+    pub(crate) fn set_waiting(&self, waiting: Option<WaitReason>) {
         self.0.lock().waiting = waiting;
     }
 
     /// Resets the status to a wait reason, and logs the reason if it has changed.
-    pub(crate) fn report(&self, waiting: Option<String>) {
+    pub(crate) fn report(&self, waiting: Option<WaitReason>) {
         let mut status = self.0.lock();
         if let Some(why) = &waiting
             && status.waiting != waiting
         {
-            tracing::warn!(why, "the lane is waiting");
+            tracing::warn!(why = why.to_string(), "the lane is waiting");
         }
         *status = LaneStatus { waiting, ..LaneStatus::default() };
     }
@@ -48,7 +50,7 @@ impl SharedStatus {
     pub(super) fn report_halted(&self, why: String) {
         tracing::error!(why, "the lane is halted");
         *self.0.lock() =
-            LaneStatus { waiting: Some(why), is_halted: true, ..LaneStatus::default() };
+            LaneStatus { waiting: Some(why.into()), is_halted: true, ..LaneStatus::default() };
     }
 
     /// Reports that unreadable data halts the lane.
@@ -57,7 +59,11 @@ impl SharedStatus {
         if !status.is_corrupt {
             tracing::error!(why, "the lane is halted");
         }
-        *status =
-            LaneStatus { waiting: Some(why), is_corrupt: true, lost, ..LaneStatus::default() };
+        *status = LaneStatus {
+            waiting: Some(why.into()),
+            is_corrupt: true,
+            lost,
+            ..LaneStatus::default()
+        };
     }
 }

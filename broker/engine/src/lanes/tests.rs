@@ -577,7 +577,7 @@ async fn a_lane_without_its_dead_letter_topic_waits_until_it_is_created() {
     let why = soon(async {
         loop {
             if let Some(why) = bench.status.get().waiting {
-                break why;
+                break why.to_string();
             }
             tokio::task::yield_now().await;
         }

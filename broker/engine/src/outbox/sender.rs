@@ -12,7 +12,6 @@ use logmill_model::FailureReason;
 use logmill_state::clock::Clock;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
-use logmill_wire::SettleOutcome;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -28,7 +27,9 @@ use crate::egress::access::Rejected;
 use crate::lanes::status::SharedStatus;
 use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
 use crate::outbox::request_key::KeyScope;
-use crate::queues::{Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord};
+use crate::queues::{
+    Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettleOutcome, SettledRecord,
+};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum sleep before rechecking the clock, which may have been adjusted.
@@ -173,7 +174,7 @@ impl Sender {
             if is_closed {
                 return None;
             }
-            lane.status.set_waiting(Some(webhook.gate.describe()));
+            lane.status.set_waiting(Some(webhook.gate.describe().into()));
             host_down = host_down.or_else(|| Some(HostDown(&lane.status)));
             // If another lane was faster, this one still offers its record, for the next probe.
             if wait_ms == 0 || probes != probes_before {

@@ -5,14 +5,14 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use logmill_model::{CommitClass, Timestamp};
 use logmill_state::Commit;
 use logmill_state::delivery::AttemptResult;
-use logmill_wire::SettleOutcome;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::lane::QueueLane;
-use super::{LeaseHolder, Leased};
+use super::{LeaseHolder, Leased, SettleOutcome};
 use crate::lanes::pipeline::Completion;
 use crate::limits::LANE_RETRY_WAIT;
+use crate::rules::wait::WaitReason;
 
 /// The replies that wait for a commit.
 #[derive(Default)]
@@ -37,10 +37,10 @@ impl Replies {
     }
 
     /// Fails all replies. Workers waiting for records see their channel close.
-    pub(super) fn fail(self, why: &str) {
+    pub(super) fn fail(self, why: &WaitReason) {
         for (reply, outcomes) in self.answered {
             let failed = |outcome| match outcome {
-                SettleOutcome::Done => SettleOutcome::Failed(why.to_owned()),
+                SettleOutcome::Done => SettleOutcome::Failed(why.clone()),
                 other => other,
             };
             let _ = reply.send(outcomes.into_iter().map(failed).collect());
@@ -95,7 +95,7 @@ impl QueueLane {
             }
             Some(Completion::Rejected { rejection, first, later }) => {
                 let next = std::mem::take(&mut self.next_commit);
-                let why = self.driver.db.views.to_error(rejection).to_string();
+                let why = WaitReason::from(self.driver.db.views.to_error(rejection));
                 if first.has_dead_letters {
                     self.driver.status.report(Some(why.clone()));
                     self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Timestamp};
 use logmill_state::delivery::{AttemptResult, ExpiryPolicy};
-use logmill_wire::SettleOutcome;
 
 use super::lane::QueueLane;
-use super::{Leased, QueuedRecord};
+use super::{Leased, QueuedRecord, SettleOutcome};
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES};
 
 /// When the records without an outcome expire: the parked and leased ones, and the next

@@ -31,6 +31,7 @@ use crate::lanes::source::corruption;
 use crate::lanes::traced::TracedAttempt;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX};
 use crate::modules::outputs::BatchAccumulator;
+use crate::rules::wait::WaitReason;
 
 pub(crate) struct QueueLane {
     pub(super) driver: LaneDriver<Replies>,
@@ -52,7 +53,7 @@ pub(crate) struct QueueLane {
     pub(super) writes: BatchAccumulator,
     /// No record is dead-lettered before this time, for this reason. Until then, leases on final
     /// attempts do not expire.
-    pub(super) undeliverable: Option<(Instant, String)>,
+    pub(super) undeliverable: Option<(Instant, WaitReason)>,
     pub(super) expiries: ExpiryIndex,
     pub(super) last_failures: LastFailures,
     /// When to check for expired and removed records, if the lane has a backlog.
@@ -206,7 +207,7 @@ impl QueueLane {
             return Leased::default();
         }
         if !self.driver.db.space_level().admits(CommitClass::Progress) {
-            self.pause_for("disk full".to_owned());
+            self.pause_for("disk full".to_owned().into());
             return Leased::default();
         }
         let start = self.driver.source.start();
@@ -318,7 +319,7 @@ impl QueueLane {
     pub(super) fn read_failed(&mut self, offset: Offset, error: &Error) {
         let is_redriven = self.driver.dead_letter_of(offset).is_some();
         let Some((why, lost)) = corruption(error, offset, is_redriven) else {
-            return self.pause_for(error.to_string());
+            return self.pause_for(error.to_string().into());
         };
         self.paused_until = Some(Instant::now() + LANE_RETRY_WAIT);
         self.is_corrupt = true;
@@ -414,14 +415,15 @@ impl QueueLane {
     async fn close(&mut self) -> ControlFlow<()> {
         self.outcomes().await?;
         // Nothing else would reply to these workers.
-        std::mem::take(&mut self.next_commit).fail("the queue is halted; its topic was deleted");
+        let why = WaitReason::from("the queue is halted; its topic was deleted".to_owned());
+        std::mem::take(&mut self.next_commit).fail(&why);
         self.requests.close();
         while self.requests.try_recv().is_ok() {}
         Continue(())
     }
 
     /// Briefly stops leasing records after a broker-side error.
-    pub(super) fn pause_for(&mut self, why: String) {
+    pub(super) fn pause_for(&mut self, why: WaitReason) {
         self.paused_until = Some(Instant::now() + LANE_RETRY_WAIT);
         self.is_corrupt = false;
         self.driver.status.report(Some(why));

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use logmill_model::{Offset, Order};
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::DecisionsRecord;
-use logmill_wire::{Decision, SettleOutcome};
+use logmill_wire::Decision;
 
 use super::lane::QueueLane;
 use super::selection::{Selection, Skipped, WINDOW_RECORDS, postponed};
-use super::{Leased, QueuedRecord};
+use super::{Leased, QueuedRecord, SettleOutcome};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::lanes::run::record_info;
@@ -76,7 +76,7 @@ impl QueueLane {
                 // The filter is unavailable, so later records would only be parked as well.
                 Some(Some((AttemptResult::Postponed { .. }, why))) => {
                     selector.selection.take_result(record.offset);
-                    self.pause_for(why);
+                    self.pause_for(why.into());
                     return Ok(None);
                 }
                 // A failure of the filter is an attempt, which is settled under a lease.
@@ -142,7 +142,7 @@ impl QueueLane {
             };
             let outcome = self.settle(leased.id, record.offset, result, detail).await;
             if let SettleOutcome::Failed(why) = outcome {
-                let (result, detail) = postponed(self.driver.db.clock.now(), why);
+                let (result, detail) = postponed(self.driver.db.clock.now(), why.to_string());
                 self.settle(leased.id, record.offset, result, detail).await;
             }
             if is_ordered && result != AttemptResult::Dropped {

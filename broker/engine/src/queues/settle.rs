@@ -6,31 +6,19 @@ use logmill_model::{CommitClass, FailureReason, LogLevel, Offset, PartitionId, T
 use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite, Settlement};
 use logmill_state::internal::{DecisionsRecord, FailedAttempts, ParkedRecord};
 use logmill_wasm::Failure;
-use logmill_wire::{Decision, Disposition, LeaseId, SettleOutcome};
+use logmill_wire::{Decision, Disposition, LeaseId};
 use tokio::time::Instant;
 
-use super::SettledRecord;
 use super::lane::QueueLane;
 use super::records::StoredRecord;
+use super::{SettleOutcome, SettledRecord};
+use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES, RUN_BATCHES_MAX};
+use crate::rules::to_rejection;
+use crate::rules::wait::WaitReason;
 
 const LEASE_EXPIRED: &str = "the lease expired before the worker settled the record";
-
-/// The reason a topic cannot be written now.
-#[derive(Debug, thiserror::Error)]
-enum Unwritable {
-    #[error("disk full")]
-    DiskFull,
-    #[error("topic {0} does not exist; create it to continue")]
-    NoTopic(TopicName),
-    #[error(
-        "topic {0} is full, and rejects records; raise its limit with `logmill topic alter {0}`"
-    )]
-    TopicFull(TopicName),
-    #[error("binding {0} is {1}")]
-    Binding(logmill_model::DeploymentName, String),
-}
 
 impl QueueLane {
     pub(super) async fn answer(
@@ -83,7 +71,7 @@ impl QueueLane {
         for SettledRecord { lease, offset, result, detail, reply } in sent {
             let result = self.enforce_backoff(lease, offset, result);
             if let Some(Err(why)) = reply.as_ref().map(|reply| self.check_topic(&reply.topic)) {
-                let why = format!("cannot write responses: {why}");
+                let why = why.context("cannot write responses");
                 self.driver.status.report(Some(why.clone()));
                 outcomes.push(SettleOutcome::Failed(why));
                 continue;
@@ -116,26 +104,30 @@ impl QueueLane {
 
     /// Checks that a topic, and all that its bindings lead to, are writable now. A rejected commit would
     /// also discard the results of other records.
-    fn check_topic(&self, name: &TopicName) -> Result<(), Unwritable> {
+    fn check_topic(&self, name: &TopicName) -> Result<(), WaitReason> {
         let table = self.driver.commits.rules.table();
-        if let Err(crate::Error::RouterNotReady { deployment, state }) = table.check_ready(name) {
-            return Err(Unwritable::Binding(deployment, state));
-        }
+        table.check_ready(name).map_err(|error| Error::from(to_rejection(error)))?;
         table.reachable(name).into_iter().try_for_each(|topic| self.check_room(topic))
     }
 
-    fn check_room(&self, name: &TopicName) -> Result<(), Unwritable> {
+    fn check_room(&self, name: &TopicName) -> Result<(), WaitReason> {
         if !self.driver.db.space_level().admits(CommitClass::Produce) {
-            return Err(Unwritable::DiskFull);
+            return Err("disk full".to_owned().into());
         }
         let catalog = self.driver.db.views.catalog();
-        let topic = catalog.topic(name).ok_or_else(|| Unwritable::NoTopic(name.clone()))?;
+        let Some(topic) = catalog.topic(name) else {
+            let text = format!("topic {name} does not exist; create it to continue");
+            return Err(WaitReason::for_topic(name, text));
+        };
         let is_full = |id: PartitionId| {
             let max = catalog.full_at_bytes(id.topic);
             max.is_some_and(|max| self.driver.db.log.partition_bytes(id) >= max)
         };
         if topic.partition_ids().any(is_full) {
-            return Err(Unwritable::TopicFull(name.clone()));
+            let text = format!(
+                "topic {name} is full, and rejects records; raise its limit with `logmill topic alter {name}`"
+            );
+            return Err(WaitReason::for_topic(name, text));
         }
         Ok(())
     }
@@ -200,11 +192,11 @@ impl QueueLane {
                 return SettleOutcome::Failed(why.clone());
             }
             if let Err(why) = self.check_topic(&self.driver.spec.dlq) {
-                return self.defer_dead_letters(format!("cannot write dead letters: {why}"));
+                return self.defer_dead_letters(why.context("cannot write dead letters"));
             }
             stored = match self.stored_record(offset, place).await {
                 Ok(stored) => stored,
-                Err(error) => return self.defer_dead_letters(error.to_string()),
+                Err(error) => return self.defer_dead_letters(error.into()),
             };
             if stored.is_none() {
                 self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
@@ -274,7 +266,7 @@ impl QueueLane {
             return false;
         }
         if let Err(why) = self.check_topic(&self.driver.spec.dlq) {
-            self.defer_dead_letters(format!("cannot write dead letters: {why}"));
+            self.defer_dead_letters(why.context("cannot write dead letters"));
             return false;
         }
         if self.undeliverable.take().is_some() {
@@ -284,7 +276,7 @@ impl QueueLane {
     }
 
     /// Fails a final attempt, and any others for a while, because no dead letter can be written.
-    fn defer_dead_letters(&mut self, why: String) -> SettleOutcome {
+    fn defer_dead_letters(&mut self, why: WaitReason) -> SettleOutcome {
         self.driver.status.report(Some(why.clone()));
         self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
         SettleOutcome::Failed(why)

@@ -118,13 +118,6 @@ impl RoutingTable {
         version.flat_map(|version| written_topics(&version.settings))
     }
 
-    /// The bindings that the records of a deployment may pass, with each of their destinations.
-    pub(crate) fn downstream_of(&self, name: &DeploymentName) -> Vec<(DeploymentName, TopicName)> {
-        let topics: HashSet<&TopicName> =
-            self.written_by(name).flat_map(|topic| self.reachable(topic)).collect();
-        topics.into_iter().filter_map(|topic| self.edges.get(topic)).flatten().cloned().collect()
-    }
-
     /// The most records that one output or dead letter of a deployment can become, itself included. A
     /// writer divides its budget for a commit by this, to leave room for the copies.
     pub(crate) fn fan_out(&self, name: &DeploymentName) -> usize {

@@ -156,7 +156,7 @@ impl<'a> Launcher<'a> {
             Err(error) => {
                 let why = error.to_string();
                 tracing::error!(deployment = %self.deployment.name, why, "cannot send the deployment's HTTP requests");
-                lane.status.set_waiting(Some(why));
+                lane.status.set_waiting(Some(why.into()));
             }
         }
     }

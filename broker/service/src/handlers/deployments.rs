@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_engine::Error;
+use logmill_engine::{Error, WaitReason};
 use logmill_model::{
     BuiltIn, DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, Right,
 };
@@ -95,10 +95,10 @@ impl Handler for ops::ModuleLs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         list(cx, |cx| {
+            let format = |reason: &WaitReason| cx.format_wait_reason(reason);
             let mut deployments =
-                Handle::current().block_on(cx.engine().deployments().report_all());
+                Handle::current().block_on(cx.engine().deployments().report_all(&format));
             deployments.retain(|deployment| cx.allows(Permission::Deployment(&deployment.name)));
-            deployments.iter_mut().for_each(|deployment| cx.redact_waiting(deployment));
             deployments
         })
         .await
@@ -111,9 +111,8 @@ impl Handler for ops::ModuleDescribe {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let mut deployment = cx.engine().deployments().report(&self.name).await?;
-        cx.redact_waiting(&mut deployment);
-        Ok(deployment)
+        let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+        cx.engine().deployments().report(&self.name, &format).await
     }
 }
 

@@ -1,6 +1,6 @@
 //! Workers of queues.
 
-use logmill_engine::{Error, Polled, QueuedRecord};
+use logmill_engine::{Error, Polled, QueuedRecord, WaitReason};
 use logmill_model::{BatchBuilder, DeploymentName, Right, ShardId, StartPosition, TopicName};
 use logmill_wire::{
     DeadLettersMarked, LeaseDescription, LeasedRecords, QueuePoll, QueueReply, ResetRequest, ops,
@@ -25,9 +25,8 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
     }
     let peer = cx.caller.peer();
     poll.worker.get_or_insert_with(|| format!("{}://{}", peer.protocol, peer.address));
-    let queue = poll.queue.clone();
-    let mut polled = cx.engine().queues().poll(cx.principal(), poll).await?;
-    cx.redact_outcomes(&queue, &mut polled.outcomes);
+    let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+    let polled = cx.engine().queues().poll_with(cx.principal(), poll, &format).await?;
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
     cx.caller.record_sent(polled.records.len(), bytes);
@@ -83,7 +82,8 @@ impl Handler for ops::QueueRelease {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().queues().release(&self).await
+        let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+        cx.engine().queues().release(&self, &format).await
     }
 }
 

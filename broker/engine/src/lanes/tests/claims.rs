@@ -367,7 +367,7 @@ async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
         }
     })
     .await;
-    let waiting = bench.status.get().waiting.unwrap();
+    let waiting = bench.status.get().waiting.unwrap().to_string();
     assert!(waiting.contains("claim limit reached"), "{waiting}");
     assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(5));
     mock_clock.advance(WINDOW_MS);

@@ -93,7 +93,7 @@ async fn a_lane_waits_at_a_batch_that_does_not_match_its_header() {
         Ok(Verdict::Done(vec![]))
     });
     let lane = tokio::spawn(bench.lane(&module).run());
-    let waiting = || bench.status.get().waiting;
+    let waiting = || bench.status.get().waiting.map(|why| why.to_string());
     soon(async {
         while waiting().is_none() {
             tokio::task::yield_now().await;

@@ -136,7 +136,7 @@ async fn a_lane_at_its_limit_of_parked_records_reports_it_and_waits() {
         }
     })
     .await;
-    let waiting = bench.status.get().waiting.unwrap();
+    let waiting = bench.status.get().waiting.unwrap().to_string();
     assert!(waiting.contains("4 records") && waiting.contains("parked"), "{waiting}");
     assert_eq!(bench.db.views.cursor(LANE).unwrap().record.next, Offset(4));
     bench.stop_lanes();

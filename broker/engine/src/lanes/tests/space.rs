@@ -30,7 +30,7 @@ impl Bench {
     }
 
     pub(super) fn waits(&self) -> Option<String> {
-        self.status.get().waiting
+        self.status.get().waiting.map(|why| why.to_string())
     }
 }
 

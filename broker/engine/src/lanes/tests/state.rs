@@ -133,7 +133,7 @@ pub(super) async fn is_corrupt(bench: &Bench) -> String {
         }
     })
     .await;
-    bench.status.get().waiting.unwrap()
+    bench.status.get().waiting.unwrap().to_string()
 }
 
 #[tokio::test]

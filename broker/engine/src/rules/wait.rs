@@ -1,0 +1,67 @@
+//! The reason why a writer waits. Bindings lead records to topics that their writer may not see, so the
+//! reason states which of those it names.
+
+use logmill_model::{DeploymentName, TopicName};
+use logmill_state::Rejection;
+
+use crate::Error;
+
+/// Why a lane or a replay waits, or why a lease cannot be settled now.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct WaitReason {
+    text: String,
+    blocked_by: Option<BlockedBy>,
+}
+
+/// The binding or topic that accepts no records now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BlockedBy {
+    /// The reason names this binding, and possibly its topics.
+    Binding(DeploymentName),
+    /// The reason names this topic.
+    Topic(TopicName),
+}
+
+/// Formats a wait reason for a caller.
+pub type FormatReason<'a> = &'a (dyn Fn(&WaitReason) -> String + Sync);
+
+impl WaitReason {
+    /// A reason that names a topic.
+    pub(crate) fn for_topic(topic: &TopicName, text: String) -> Self {
+        Self { text, blocked_by: Some(BlockedBy::Topic(topic.clone())) }
+    }
+
+    /// Prefixes the text with the action that failed.
+    pub(crate) fn context(self, action: &str) -> Self {
+        Self { text: format!("{action}: {}", self.text), ..self }
+    }
+
+    /// The binding or topic that it names. `None` if it names only the deployment's own settings.
+    #[must_use]
+    pub fn blocked_by(&self) -> Option<&BlockedBy> {
+        self.blocked_by.as_ref()
+    }
+}
+
+/// For a text that names only the deployment's own settings.
+impl From<String> for WaitReason {
+    fn from(text: String) -> Self {
+        Self { text, blocked_by: None }
+    }
+}
+
+impl From<Error> for WaitReason {
+    fn from(error: Error) -> Self {
+        let text = error.to_string();
+        let blocked_by = match error {
+            Error::Rejected(Rejection::BindingNotReady { binding, .. }) => {
+                Some(BlockedBy::Binding(binding))
+            }
+            Error::RouterNotReady { deployment, .. } => Some(BlockedBy::Binding(deployment)),
+            Error::TopicFull { topic, .. } => Some(BlockedBy::Topic(topic)),
+            _ => None,
+        };
+        Self { text, blocked_by }
+    }
+}
