@@ -107,7 +107,7 @@ impl QueueLane {
     fn check_topic(&self, name: &TopicName) -> Result<(), WaitReason> {
         let table = self.driver.commits.rules.table();
         table.check_ready(name).map_err(|error| Error::from(to_rejection(error)))?;
-        table.reachable(name).into_iter().try_for_each(|topic| self.check_room(topic))
+        table.reachable(name).iter().try_for_each(|topic| self.check_room(topic))
     }
 
     fn check_room(&self, name: &TopicName) -> Result<(), WaitReason> {

@@ -157,7 +157,7 @@ impl<'a> PartitionReplay<'a> {
             counts,
             unsent: Unsent::default(),
             committed: Instant::now(),
-            fan_out: job.rules.table().fan_out(&job.record.name),
+            fan_out: job.rules.table().fan_out_of(&job.record.version.version.settings),
         })
     }
 

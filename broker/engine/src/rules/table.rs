@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use logmill_model::{DeploymentKind, DeploymentName, DesiredState, TopicName};
+use logmill_model::{DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, TopicName};
 use logmill_state::Append;
 use logmill_state::database::Database;
 use logmill_state::internal::VersionRecord;
@@ -12,9 +12,12 @@ use logmill_wire::ExpressionFailures;
 
 use super::routers::written_topics;
 use crate::Error;
+use crate::limits::HOPS_MAX;
 use crate::matching::bindings::{Binding, Bindings, NamedBinding};
 use crate::matching::{FailureCounter, InvalidBinding};
 use crate::modules::active_version::NotReady;
+
+type Graph = HashMap<TopicName, Vec<TopicName>>;
 
 /// The bindings and routers of each topic. Immutable.
 pub(crate) struct RoutingTable {
@@ -23,8 +26,10 @@ pub(crate) struct RoutingTable {
     /// The bindings of each topic, in name order.
     pub(crate) bindings: Bindings,
     compiled: HashMap<DeploymentName, Compiled>,
-    /// The bindings of each topic with each of their destinations, whatever their state.
-    edges: HashMap<TopicName, Vec<(DeploymentName, TopicName)>>,
+    /// The destinations of each topic's bindings, whatever their state.
+    edges: Graph,
+    /// Each topic with bindings, followed by all topics that they lead to. Later tables reuse it.
+    reachable: Arc<Graph>,
     /// The topics that accept no records, each with the binding that would miss them, and its state.
     blocked: HashMap<TopicName, (DeploymentName, String)>,
     /// The routers of each topic, in name order.
@@ -44,9 +49,16 @@ impl RoutingTable {
     /// Builds the table of the durable catalog. Compiles only the bindings that `previous` lacks.
     pub(super) fn build(db: &Database, previous: Option<&Self>) -> Self {
         let catalog = db.views.catalog();
-        let (bindings, compiled, edges, blocked, routers) = Default::default();
-        let mut table =
-            Self { catalog: Arc::clone(&catalog), bindings, compiled, edges, blocked, routers };
+        let (bindings, compiled, edges, reachable, blocked, routers) = Default::default();
+        let mut table = Self {
+            catalog: Arc::clone(&catalog),
+            bindings,
+            compiled,
+            edges,
+            reachable,
+            blocked,
+            routers,
+        };
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
             if let DeploymentKind::Router { .. } = version.settings.kind {
@@ -74,7 +86,7 @@ impl RoutingTable {
                 }
             };
             for topic in &version.settings.on {
-                let edges = version.settings.outputs().map(|to| (name.clone(), to.clone()));
+                let edges = version.settings.outputs().cloned();
                 table.edges.entry(topic.clone()).or_default().extend(edges);
                 match &ready {
                     Ok(binding) => table.bindings.push(topic, (name.clone(), Arc::clone(binding))),
@@ -86,6 +98,10 @@ impl RoutingTable {
             }
             table.compiled.insert(name.clone(), compiled);
         }
+        table.reachable = match previous.filter(|previous| previous.edges == table.edges) {
+            Some(previous) => Arc::clone(&previous.reachable),
+            None => Arc::new(closure(&table.edges)),
+        };
         table
     }
 
@@ -100,22 +116,8 @@ impl RoutingTable {
     }
 
     /// A topic, and all topics that bindings may copy its records to.
-    pub(crate) fn reachable<'a>(&'a self, topic: &'a TopicName) -> Vec<&'a TopicName> {
-        let mut known = HashSet::from([topic]);
-        let mut found = vec![topic];
-        let mut next = 0_usize;
-        while let Some(topic) = found.get(next).copied() {
-            next += 1;
-            let destinations = self.edges.get(topic).into_iter().flatten().map(|(_, to)| to);
-            found.extend(destinations.filter(|to| known.insert(*to)));
-        }
-        found
-    }
-
-    /// The topics that a deployment writes to directly.
-    fn written_by(&self, name: &DeploymentName) -> impl Iterator<Item = &TopicName> {
-        let version = self.catalog.active_version(name).into_iter();
-        version.flat_map(|version| written_topics(&version.settings))
+    pub(crate) fn reachable<'a>(&'a self, topic: &'a TopicName) -> &'a [TopicName] {
+        self.reachable.get(topic).map_or_else(|| std::slice::from_ref(topic), Vec::as_slice)
     }
 
     /// The most records that one output or dead letter of a deployment can become, itself included. A
@@ -124,8 +126,12 @@ impl RoutingTable {
         if self.edges.is_empty() {
             return 1;
         }
-        let bound = self.written_by(name).filter(|topic| self.edges.contains_key(*topic));
-        bound.map(|topic| self.reachable(topic).len()).max().unwrap_or(1)
+        self.catalog.active_version(name).map_or(1, |version| self.fan_out_of(&version.settings))
+    }
+
+    /// Like [`fan_out`](Self::fan_out), for a version that may not be active.
+    pub(crate) fn fan_out_of(&self, settings: &DeploymentSpec) -> usize {
+        written_topics(settings).map(|topic| self.reachable(topic).len()).max().unwrap_or(1)
     }
 
     /// Checks that all bindings that the records of a topic may pass are running.
@@ -136,7 +142,7 @@ impl RoutingTable {
         if self.blocked.is_empty() {
             return Ok(());
         }
-        match self.reachable(topic).into_iter().find_map(|topic| self.blocked.get(topic)) {
+        match self.reachable(topic).iter().find_map(|topic| self.blocked.get(topic)) {
             Some((name, state)) => {
                 Err(Error::RouterNotReady { deployment: name.clone(), state: state.clone() })
             }
@@ -159,5 +165,44 @@ impl RoutingTable {
             first = first.or_else(|| self.bindings.first_of(topic));
         }
         Ok(first)
+    }
+}
+
+/// Maps each topic with edges to itself and the topics within the hop limit, nearest first.
+fn closure(edges: &Graph) -> Graph {
+    edges.keys().map(|topic| (topic.clone(), search(edges, topic))).collect()
+}
+
+fn search(edges: &Graph, source: &TopicName) -> Vec<TopicName> {
+    let mut known = HashSet::from([source]);
+    let mut found = vec![(source, 0_u8)];
+    let mut next = 0_usize;
+    while let Some((topic, hops)) = found.get(next).copied().filter(|(_, hops)| *hops < HOPS_MAX) {
+        next += 1;
+        let destinations = edges.get(topic).into_iter().flatten();
+        found.extend(destinations.filter(|to| known.insert(*to)).map(|to| (to, hops + 1)));
+    }
+    found.into_iter().map(|(topic, _)| topic.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn topics(numbers: impl IntoIterator<Item = u8>) -> Vec<TopicName> {
+        numbers.into_iter().map(topic).collect()
+    }
+
+    fn topic(number: u8) -> TopicName {
+        format!("t{number}").parse().unwrap()
+    }
+
+    #[test]
+    fn a_topic_reaches_each_topic_within_the_hop_limit_once() {
+        let cycle = Graph::from([(topic(0), topics([1, 2])), (topic(1), topics([0, 2, 3]))]);
+        let expected = [(topic(0), topics([0, 1, 2, 3])), (topic(1), topics([1, 0, 2, 3]))];
+        assert_eq!(closure(&cycle), Graph::from(expected));
+        let chain: Graph = (0..2 * HOPS_MAX).map(|at| (topic(at), topics([at + 1]))).collect();
+        assert_eq!(search(&chain, &topic(0)), topics(0..=HOPS_MAX));
     }
 }

@@ -47,7 +47,7 @@ impl Traces {
     ) -> Result<bool, Error> {
         let table = self.rules.table();
         let catalog = &table.catalog;
-        let mut reachable = table.reachable(topic).into_iter().skip(1);
+        let mut reachable = table.reachable(topic).iter().skip(1);
         let window_of = |name: &TopicName| catalog.topic(name)?.policy.dedupe_window_ms;
         if !reachable.any(|name| window_of(name).is_some()) {
             return Ok(true);

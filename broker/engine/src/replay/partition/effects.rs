@@ -128,7 +128,7 @@ impl PartitionReplay<'_> {
         // A shadow replay gets the rules of its shadow topics, not those of the topics that they stand for.
         let table = job.rules.table();
         let _copying = job.wait(job.rules.apply(&table, &mut appends, OnFailure::Reject))?;
-        self.fan_out = table.fan_out(&job.record.name);
+        self.fan_out = table.fan_out_of(&job.record.version.version.settings);
         let class = match appends.is_empty() {
             true => CommitClass::Progress,
             false => CommitClass::Produce,
