@@ -24,7 +24,8 @@ struct Placed {
     duplicates: Vec<(usize, DuplicateRecord)>,
     /// The duplicates and the records that derive from them, in ascending order.
     dropped: Vec<RecordIndex>,
-    /// The partition of each append, and its number of records before any were dropped.
+    /// The partition of each append, and its number of records before any were dropped. Empty if
+    /// no append has idempotency keys.
     proposed: Vec<(PartitionId, u32)>,
     /// Producers and partitions whose sequences need a record, because no envelope proves them.
     producers: Vec<(u64, PartitionId)>,
@@ -43,6 +44,11 @@ impl CommitValidator {
         let csn = self.last_csn().next();
         let time = self.time(now);
         let mut placed = Placed::default();
+        if appends.iter().any(|append| append.keys.is_some()) {
+            let counts =
+                appends.iter().map(|append| (append.partition, append.batch.record_count()));
+            placed.proposed.extend(counts);
+        }
         for append in appends {
             self.place(append, csn, time, &mut placed);
         }
@@ -84,7 +90,6 @@ impl CommitValidator {
         let Append { partition, batch, producer, hops, keys, sources, copied_from } = append;
         let count = batch.last_delta().saturating_add(1);
         let rewritten = !duplicates.is_empty();
-        placed.proposed.push((partition, batch.record_count()));
         let records = keys.map(|keys| keys.records);
         let batch = match records.or_else(|| sources.map(|sources| sources.records)) {
             Some(records) if !dropped.is_empty() => records.without(dropped.iter().copied()),
