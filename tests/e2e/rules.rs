@@ -1,7 +1,9 @@
 //! The bindings, dedupe window and TTL of a topic apply to every write, whatever its source.
 
-use logmill_client::{ProducerOptions, World};
+use logmill_client::{ProducerOptions, ReplayId, ReplayState, World};
 use logmill_tests::{Broker, guest, record, scrape, until};
+use logmill_wire::ReplayDescription;
+use serde_json::json;
 
 use crate::PROGRAM;
 
@@ -178,6 +180,61 @@ async fn a_lane_waits_for_its_destinations_without_spending_an_attempt() {
     let counts = broker.settled("m").await.counts;
     assert_eq!((counts.done, counts.retried, counts.dead_lettered), (2, 0, 0));
     assert_eq!(broker.values("copies").await, ["1 done", "2 done"]);
+}
+
+/// Starts a live replay of all records with version 1 of `m`.
+async fn start_live_replay(broker: &Broker) -> ReplayId {
+    let request =
+        json!({"name": "m", "from": "earliest", "mode": "live", "again": true, "version": 1});
+    broker.admin().await.replay(serde_json::from_value(request).unwrap()).await.unwrap().replay
+}
+
+/// Waits until a replay reports a cause that contains this text.
+async fn wait_for_reason(broker: &Broker, replay: ReplayId, text: &str) {
+    let admin = broker.admin().await;
+    until(&format!("the replay reports {text:?}"), async || {
+        let found = admin.describe_replay(replay, false).await.unwrap();
+        assert_eq!(found.state, ReplayState::Running, "{found:?}");
+        found.reason.filter(|why| why.contains(text))
+    })
+    .await;
+}
+
+async fn wait_for_end(broker: &Broker, replay: ReplayId) -> ReplayDescription {
+    let admin = broker.admin().await;
+    until("the replay ends", async || {
+        let found = admin.describe_replay(replay, false).await.unwrap();
+        found.state.has_ended().then_some(found)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_live_replay_waits_for_its_destinations_and_names_the_cause() {
+    let broker = with_module().await;
+    broker.run("binding create b --on out --to copies").await.ok();
+    broker.produce("in", &["1 done"]).await;
+    broker.settled("m").await;
+    let full = "topic alter copies --retention-bytes 1 --on-full reject --yes";
+    run_all(&broker, &[full, "module pause b"]).await;
+
+    let canceled = start_live_replay(&broker).await;
+    wait_for_reason(&broker, canceled, "binding b is paused").await;
+    let shown = broker.run(&format!("replay show {canceled}")).await.ok().stdout;
+    assert!(shown.contains("it is waiting: binding b is paused"), "{shown}");
+    broker.run(&format!("replay cancel {canceled}")).await.ok();
+    let ended = wait_for_end(&broker, canceled).await;
+    assert_eq!((ended.state, ended.reason), (ReplayState::Canceled, None));
+
+    broker.run("module resume b").await.ok();
+    let replay = start_live_replay(&broker).await;
+    wait_for_reason(&broker, replay, "topic full: partition 0 of copies").await;
+    broker.run("topic alter copies --retention-bytes 1000000 --yes").await.ok();
+    let ended = wait_for_end(&broker, replay).await;
+    assert_eq!((ended.state, ended.reason, ended.counts.records), (ReplayState::Done, None, 1));
+    for topic in ["out", "copies"] {
+        assert_eq!(broker.values(topic).await, ["1 done", "1 done"], "{topic}");
+    }
 }
 
 #[tokio::test]

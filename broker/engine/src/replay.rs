@@ -39,10 +39,12 @@ use crate::lanes::call::Consumer;
 use crate::lanes::claims::{Claims, claim_at};
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::spec::LaneSpec;
-use crate::limits::REPLAYS_KEPT;
+use crate::lanes::status::SharedStatus;
+use crate::limits::{LANE_RETRY_WAIT, REPLAYS_KEPT};
 use crate::modules::Modules;
 use crate::modules::handler::Guest;
 use crate::rules::Rules;
+use crate::rules::wait::WaitReason;
 use crate::supervisor::Supervisor;
 use partition::End;
 use store::{FindClaim, Source};
@@ -60,9 +62,19 @@ pub struct Replays {
     supervisor: Arc<Supervisor>,
     /// Whether a replay creates its shadow topics.
     create_topics: bool,
-    running: Mutex<BTreeMap<ReplayId, (CancelFlag, JoinHandle<()>)>>,
+    running: Mutex<BTreeMap<ReplayId, Running>>,
     /// Locked while a replay is started, paused, resumed or canceled.
     pub(crate) control: tokio::sync::Mutex<()>,
+}
+
+/// The status of each partition of a replay.
+type Statuses = BTreeMap<PartitionId, SharedStatus>;
+
+/// The handle of a started replay.
+struct Running {
+    stop: CancelFlag,
+    task: JoinHandle<()>,
+    statuses: Arc<Statuses>,
 }
 
 /// A running replay, across all its partitions.
@@ -75,6 +87,7 @@ struct Job {
     modules: BTreeMap<u32, Module>,
     store: Arc<DeploymentStore>,
     stop: CancelFlag,
+    statuses: Arc<Statuses>,
     /// Number of differences so far, and bytes of outputs in them; only the first are kept.
     differences: AtomicUsize,
     difference_bytes: AtomicUsize,
@@ -111,6 +124,9 @@ impl Replays {
         let modules = Arc::clone(&self.supervisor.modules);
         let rules = Arc::clone(&self.supervisor.rules);
         let canceled = stop.clone();
+        let statuses = record.ranges.iter().map(|range| (range.source, SharedStatus::default()));
+        let statuses = Arc::new(statuses.collect::<Statuses>());
+        let reported = Arc::clone(&statuses);
         let task = tokio::spawn(async move {
             let result = match compile(&modules, &record).await {
                 Ok(modules) => {
@@ -124,6 +140,7 @@ impl Replays {
                         modules,
                         store,
                         stop: canceled,
+                        statuses: reported,
                         differences: AtomicUsize::new(differences),
                         difference_bytes: AtomicUsize::new(bytes),
                         started: Instant::now(),
@@ -145,13 +162,20 @@ impl Replays {
         });
         let mut running = self.running.lock();
         // Drop replays that have finished.
-        running.retain(|_, (_, task)| !task.is_finished());
-        running.insert(id, (stop, task));
+        running.retain(|_, replay| !replay.task.is_finished());
+        running.insert(id, Running { stop, task, statuses });
+    }
+
+    /// Why a running replay waits, if one of its partitions does.
+    #[must_use]
+    pub fn wait_reason(&self, id: ReplayId) -> Option<WaitReason> {
+        let statuses = Arc::clone(&self.running.lock().get(&id)?.statuses);
+        statuses.values().find_map(|status| status.get().waiting)
     }
 
     /// Stops the threads of a replay. Its progress is durable.
     pub(crate) async fn stop(&self, id: ReplayId) {
-        let Some((stop, task)) = self.running.lock().remove(&id) else { return };
+        let Some(Running { stop, task, .. }) = self.running.lock().remove(&id) else { return };
         stop.cancel();
         // A task that panicked has already logged it.
         let _ = task.await;
@@ -159,8 +183,8 @@ impl Replays {
 
     pub(crate) async fn stop_all(&self) {
         let running = std::mem::take(&mut *self.running.lock());
-        running.values().for_each(|(stop, _)| stop.cancel());
-        for (_, task) in running.into_values() {
+        running.values().for_each(|replay| replay.stop.cancel());
+        for Running { task, .. } in running.into_values() {
             let _ = task.await;
         }
     }
@@ -265,6 +289,23 @@ impl Job {
         if self.stop.is_canceled() { Err(Error::ShuttingDown) } else { Ok(()) }
     }
 
+    /// Sets or clears the reason why a partition waits.
+    fn report(&self, source: PartitionId, waiting: Option<WaitReason>) {
+        if let Some(status) = self.statuses.get(&source) {
+            tracing::warn_span!("replay", id = self.id.0).in_scope(|| status.report(waiting));
+        }
+    }
+
+    /// Waits until it is time to retry a commit. The pause does not permit a burst above the rate.
+    fn wait_to_retry(&self) -> Result<(), Error> {
+        self.sleep_until(Instant::now() + LANE_RETRY_WAIT)?;
+        if let Some(rate) = self.record.rate {
+            let permitted = self.started.elapsed().as_secs().saturating_mul(rate);
+            self.handled.fetch_max(permitted, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
     /// Waits until `due` and returns the current time, or `None` if the replay is stopped.
     fn wait_until(&self, due: Timestamp) -> Option<Timestamp> {
         loop {
@@ -281,7 +322,10 @@ impl Job {
         let Some(rate) = self.record.rate else { return Ok(()) };
         let before = self.handled.fetch_add(1, Ordering::Relaxed);
         let micros = before.saturating_mul(1_000_000) / rate.max(1);
-        let due = self.started + Duration::from_micros(micros);
+        self.sleep_until(self.started + Duration::from_micros(micros))
+    }
+
+    fn sleep_until(&self, due: Instant) -> Result<(), Error> {
         while let Some(left) = due.checked_duration_since(Instant::now()) {
             self.sleep(left.min(SLEEP))?;
         }

@@ -445,7 +445,11 @@ impl Error {
                 | Self::ShardTimeout(_)
                 | Self::TopicFull { .. }
                 | Self::DiskFull
-                | Self::Rejected(Rejection::TooManyKeys(_) | Rejection::Moving(_))
+                | Self::Rejected(
+                    Rejection::TooManyKeys(_)
+                        | Rejection::Moving(_)
+                        | Rejection::BindingNotReady { .. }
+                )
         ) || self.is_conflict()
     }
 

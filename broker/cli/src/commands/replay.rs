@@ -178,7 +178,10 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
         }
         let (done, all) = now.progress();
         let differences = counted(now.counts.differences, "difference");
-        line.set_message(format!("replay {replay}: {done} of {all} records, {differences}"));
+        let waiting = now.reason.map(|why| format!("; waiting: {why}")).unwrap_or_default();
+        line.set_message(format!(
+            "replay {replay}: {done} of {all} records, {differences}{waiting}"
+        ));
         tokio::select! {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => return Ok(None),
@@ -284,7 +287,8 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         "replay {id} of {name}, {version}, {mode}: {state}, {records} in {time}"
     ))?;
     if let Some(reason) = &replay.reason {
-        output.text(format_args!("it failed: {reason}"))?;
+        let what = if *state == ReplayState::Running { "is waiting" } else { "failed" };
+        output.text(format_args!("it {what}: {reason}"))?;
     }
     let verdicts = &counts.verdicts;
     output.text(format_args!(

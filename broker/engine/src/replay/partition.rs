@@ -8,13 +8,13 @@ mod differences;
 mod effects;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Envelope, FailureReason, LaneId, Offset, PartitionId, Record, RecordBatch, Timestamp,
 };
-use logmill_state::Rejection;
 use logmill_state::internal::{
     DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplayRange, ReplayedVersion,
     ReplaysRecord, UpgradePoint,
@@ -31,7 +31,7 @@ use crate::Error;
 use crate::egress::request_key::Origin;
 use crate::lanes::run::Blocker;
 use crate::lanes::store::{ClaimCheck, ClaimWait};
-use crate::limits::{LANE_RETRY_WAIT, READ_BYTES_MAX, REPLAY_CHUNK};
+use crate::limits::{READ_BYTES_MAX, REPLAY_CHUNK};
 use crate::modules::outputs::BatchAccumulator;
 
 /// Poll interval while a replay waits.
@@ -72,6 +72,9 @@ pub(super) struct PartitionReplay<'a> {
     counts: ReplayCounts,
     /// Changes for the next commit.
     unsent: Unsent,
+    /// Its share of the job's differences since the last commit.
+    uncommitted_differences: usize,
+    uncommitted_difference_bytes: usize,
     committed: Instant,
     /// The most records that one output can become through bindings, as of the last commit.
     fan_out: usize,
@@ -90,24 +93,30 @@ struct Unsent {
 
 /// Replays a partition from its durable progress to the end of its range.
 pub(super) fn replay(job: &Job, range: ReplayRange) -> Result<(), End> {
-    let mut has_waited = false;
-    loop {
+    let result = loop {
         match PartitionReplay::new(job, range)?.run() {
-            // A dead letter was redriven or a key was claimed, so resume from the durable state.
-            Err(error) if error.is_conflict() && !job.stop.is_canceled() => {}
-            // A destination cannot accept the outputs now, so wait as a lane does.
-            Err(
-                error @ (Error::RouterNotReady { .. } | Error::Rejected(Rejection::TooManyKeys(_))),
-            ) if !job.stop.is_canceled() => {
-                if !std::mem::replace(&mut has_waited, true) {
-                    tracing::warn!(replay = job.id.0, %error, "the replay is waiting");
-                }
-                job.sleep(LANE_RETRY_WAIT)?;
-            }
             // An error caused by cancellation is not a failure.
-            Err(_) if job.stop.is_canceled() => return Err(End::Stopped),
-            result => return result.map_err(End::from),
+            Err(_) if job.stop.is_canceled() => break Err(End::Stopped),
+            Err(Error::ShuttingDown) => break Err(End::Stopped),
+            // A dead letter was redriven or a key was claimed, so resume from the durable state.
+            Err(error) if error.is_conflict() => {}
+            // The commit is not accepted now. Wait as a lane does, holding no claims.
+            Err(error) if error.is_retryable() => {
+                job.report(range.source, Some(error.into()));
+                job.wait_to_retry()?;
+            }
+            result => break result.map_err(End::from),
         }
+    };
+    job.report(range.source, None);
+    result
+}
+
+impl Drop for PartitionReplay<'_> {
+    /// Frees the quota of differences that were not committed, since a retry finds them again.
+    fn drop(&mut self) {
+        self.job.differences.fetch_sub(self.uncommitted_differences, Ordering::Relaxed);
+        self.job.difference_bytes.fetch_sub(self.uncommitted_difference_bytes, Ordering::Relaxed);
     }
 }
 
@@ -156,6 +165,8 @@ impl<'a> PartitionReplay<'a> {
             durable,
             counts,
             unsent: Unsent::default(),
+            uncommitted_differences: 0,
+            uncommitted_difference_bytes: 0,
             committed: Instant::now(),
             fan_out: job.rules.table().fan_out_of(&job.record.version.version.settings),
         })

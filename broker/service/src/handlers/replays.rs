@@ -1,7 +1,7 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
 use logmill_model::{HttpOutput, Right, TopicName};
-use logmill_wire::{ReplayBaseline, TracedVerdict, ops};
+use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
 use serde_json::json;
 
 use super::{Result, parameters, redact_topic};
@@ -84,6 +84,14 @@ impl Handler for ops::ReplayStart {
     }
 }
 
+/// Adds the reason why a running replay waits.
+fn add_wait_reason(cx: &Context, replay: &mut ReplayDescription) {
+    if replay.state == ReplayState::Running {
+        let reason = cx.engine().replays().wait_reason(replay.replay);
+        replay.reason = reason.map(|reason| cx.format_wait_reason(&reason));
+    }
+}
+
 impl Handler for ops::ReplayLs {
     const COST: Cost = Cost::Large;
 
@@ -94,6 +102,7 @@ impl Handler for ops::ReplayLs {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let mut replays = cx.engine().replays().list();
         replays.retain(|replay| cx.allows(Permission::Replay(replay.replay)));
+        replays.iter_mut().for_each(|replay| add_wait_reason(cx, replay));
         Ok(replays)
     }
 }
@@ -105,6 +114,7 @@ impl Handler for ops::ReplayShow {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let mut replay = cx.engine().replays().describe(self.replay, self.examples)?;
+        add_wait_reason(cx, &mut replay);
         // An earlier version may have written to other topics than the replayed one.
         for recorded in replay.examples.iter_mut().map(|example| &mut example.before) {
             let count = recorded.outputs.len();

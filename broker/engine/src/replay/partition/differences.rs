@@ -43,6 +43,7 @@ impl PartitionReplay<'_> {
         let partition = self.range.source.index;
         let record = RecordSource { topic: topic.to_string(), partition, offset };
         count_difference(&mut self.counts, before.decision, after.decision, outputs, record);
+        self.uncommitted_differences += 1;
         let is_full = self.job.differences.fetch_add(1, Ordering::Relaxed)
             >= REPLAY_DIFFERENCES_MAX
             || self.job.difference_bytes.load(Ordering::Relaxed) >= REPLAY_DIFFERENCES_BYTES_MAX;
@@ -58,6 +59,7 @@ impl PartitionReplay<'_> {
         let after = shown(handled);
         let difference = ReplayDifference { topic, partition, offset, before, after };
         self.job.difference_bytes.fetch_add(difference.bytes(), Ordering::Relaxed);
+        self.uncommitted_difference_bytes += difference.bytes();
         let id = self.job.id;
         let source = self.range.source;
         let difference = ReplaysRecord::Difference(id, source, offset, Some(Box::new(difference)));

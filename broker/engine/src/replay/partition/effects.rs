@@ -18,7 +18,7 @@ use crate::limits::{REPLAY_COMMIT_EVERY, RUN_BYTES_MAX, RUN_RECORDS_MAX};
 use crate::modules::outputs::{OutputsHash, TopicMissing};
 use crate::replay::runner::Handled;
 use crate::replay::shadow_topic;
-use crate::rules::{OnFailure, count_duplicates};
+use crate::rules::{OnFailure, count_duplicates, to_rejection};
 
 impl PartitionReplay<'_> {
     /// Adds the effects of a record to the next commit.
@@ -127,7 +127,11 @@ impl PartitionReplay<'_> {
         let mut appends: Vec<Append> = unsent.outputs.into_appends(&job.db.schedule_ids).collect();
         // A shadow replay gets the rules of its shadow topics, not those of the topics that they stand for.
         let table = job.rules.table();
-        let _copying = job.wait(job.rules.apply(&table, &mut appends, OnFailure::Reject))?;
+        let _copying = match job.wait(job.rules.apply(&table, &mut appends, OnFailure::Reject)) {
+            Ok(permit) => permit,
+            Err(Error::ShuttingDown) => return Err(Error::ShuttingDown),
+            Err(error) => return Err(to_rejection(error).into()),
+        };
         self.fan_out = table.fan_out_of(&job.record.version.version.settings);
         let class = match appends.is_empty() {
             true => CommitClass::Progress,
@@ -169,6 +173,12 @@ impl PartitionReplay<'_> {
         if let Some(((claims, _), base)) = claims.zip(committed.base_offsets.get(claims_at)) {
             claims.mark_durable(*base, committed.time);
         }
+        // A commit that only rebuilds state does not end a wait.
+        if self.next > self.durable.as_ref().map_or(self.range.from, |durable| durable.next) {
+            job.report(source, None);
+        }
+        self.uncommitted_differences = 0;
+        self.uncommitted_difference_bytes = 0;
         (self.durable, self.committed) = (Some(Arc::new(progress)), Instant::now());
         Ok(())
     }
