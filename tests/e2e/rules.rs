@@ -279,6 +279,34 @@ async fn a_router_and_a_writer_of_its_topic_are_rejected_in_either_order() {
 }
 
 #[tokio::test]
+async fn a_router_and_a_replay_to_its_topic_are_rejected_in_either_order() {
+    let module = guest("scripted").await;
+    let broker = with_module().await;
+    broker.produce("in", &["1 done"]).await;
+    broker.settled("m").await;
+    broker.deploy("m", World::Consumer, &module, "--out other").await;
+    broker.deploy("r", World::Router, &module, "--on out --out a").await;
+    let live = "replay m --from earliest --version 1 --mode live --again --yes";
+    broker.run(live).await.rejected(1, "topic out has a router");
+    broker.deploy("r", World::Router, &module, "--on out.replay-1").await;
+    let shadow = "replay m --from earliest --version 1 --mode shadow";
+    broker.run(shadow).await.rejected(1, "topic out.replay-1 has a router");
+
+    // The full topic keeps the replay from finishing.
+    broker.run("topic alter out --retention-bytes 1 --on-full reject --yes").await.ok();
+    let replay = start_live_replay(&broker).await;
+    for command in ["pause", "resume"] {
+        broker.run(&format!("replay {command} {replay}")).await.ok();
+        let deployed = broker.try_deploy("r", World::Router, &module, "--on out").await;
+        assert_eq!(deployed.code, Some(1), "{deployed}");
+        assert!(deployed.stderr.contains("a replay writes to topic out"), "{deployed}");
+        broker.run("module rollback r --yes").await.rejected(1, "a replay writes to topic out");
+    }
+    broker.run(&format!("replay cancel {replay}")).await.ok();
+    broker.run("module rollback r --yes").await.ok();
+}
+
+#[tokio::test]
 async fn creating_bindings_never_rejects_a_producer() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;

@@ -26,6 +26,7 @@ impl Deployments {
         plan: &ResolvedSettings,
     ) -> Result<Deployed, Error> {
         let starts = self.timed_starts(plan).await?;
+        let _replays = self.replays.lock_for(plan.settings.world()).await;
         self.db.change_catalog(|catalog| self.plan_deploy(request, plan, &starts, catalog)).await
     }
 
@@ -62,7 +63,9 @@ impl Deployments {
         let created = self.create_missing(&plan.settings, catalog, &mut change)?;
         let name = &request.name;
         check_filter_users(catalog, name, &plan.settings.on)?;
-        routers::check_deploy(catalog, name, &plan.settings)?;
+        routers::check_deploy(catalog, name, &plan.settings, |topic| {
+            self.replays.writes_to(topic)
+        })?;
         let existing = catalog.deployment(name);
         let id =
             existing.map_or_else(|| DeploymentId(change.next_offset(catalog)), |record| record.id);

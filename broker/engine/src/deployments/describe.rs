@@ -92,7 +92,11 @@ impl Deployments {
             }
             (DesiredState::Running, ModuleStatus::Compiling) => (DeploymentStatus::Compiling, None),
             (DesiredState::Running, _) => {
-                (DeploymentStatus::Running, describe_bypass(catalog, &version.settings))
+                let is_replayed_to = |topic: &TopicName| self.replays.writes_to(topic);
+                (
+                    DeploymentStatus::Running,
+                    describe_bypass(catalog, &version.settings, is_replayed_to),
+                )
             }
         };
         let is_running = state == DeploymentStatus::Running;

@@ -121,7 +121,10 @@ impl Deployments {
         self.supervisor.stop_lanes(name).await;
         let change = |catalog: &CatalogCopy| self.plan_rollback(name, to, catalog);
         let deployed = match self.prepare_version(name, target, None, confirmed).await {
-            Ok(()) => self.db.change_catalog(change).await,
+            Ok(()) => {
+                let _replays = self.replays.lock_for(target.world()).await;
+                self.db.change_catalog(change).await
+            }
             Err(error) => Err(error),
         };
         self.supervisor.activate(name).await;
@@ -140,7 +143,9 @@ impl Deployments {
         let target = version(catalog, name, to)?;
         let on = &target.settings.on;
         check_filter_users(catalog, name, on)?;
-        routers::check_deploy(catalog, name, &target.settings)?;
+        routers::check_deploy(catalog, name, &target.settings, |topic| {
+            self.replays.writes_to(topic)
+        })?;
         if let Some(missing) = on.iter().find(|topic| catalog.topic(topic).is_none()) {
             return Err(Error::UnknownTopic(missing.clone()));
         }

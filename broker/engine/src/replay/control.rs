@@ -14,10 +14,12 @@ use logmill_wire::{
     ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId, ReplayMode, ReplayPartition,
     ReplayRequest, ReplayState,
 };
+use tokio::sync::MutexGuard;
 
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::replay::{Replays, shadow_topic};
+use crate::rules::routers;
 use crate::settings::{ResolvedSettings, unknown_version};
 use crate::{Error, Principal};
 
@@ -103,12 +105,28 @@ impl Replays {
         }
         let id = replays.next_id(self.db.shard());
         authorize(principal, id, &record)?;
+        routers::check_replay(&db.views.catalog(), name, &destinations(id, &record))?;
         if mode == ReplayMode::Shadow {
             self.create_shadow_topics(id, &record).await?;
         }
         super::commit_replay(db, id, record).await?;
         self.start_replay(id);
         self.describe(id, false)
+    }
+
+    /// Keeps replays from starting while a router is checked against them and committed.
+    pub(crate) async fn lock_for(&self, world: World) -> Option<MutexGuard<'_, ()>> {
+        match world {
+            World::Router => Some(self.control.lock().await),
+            _ => None,
+        }
+    }
+
+    /// Whether a running or paused replay writes to a topic.
+    pub(crate) fn writes_to(&self, topic: &TopicName) -> bool {
+        let replays = self.db.views.replays();
+        let mut unfinished = replays.all().filter(|(_, record, _)| !record.state.has_ended());
+        unfinished.any(|(id, record, _)| destinations(id, record).contains(topic))
     }
 
     /// The version that handles the records: one of the deployment, or one that is yet to be deployed.
@@ -312,7 +330,7 @@ impl Replays {
             });
         }
         let topics = match record.mode {
-            ReplayMode::Shadow => written_topics(record),
+            ReplayMode::Shadow => destinations(id, record),
             _ => Vec::new(),
         };
         let until = record.ended_ts.unwrap_or_else(|| self.db.clock.now());
@@ -330,7 +348,7 @@ impl Replays {
             created_ts: record.created_ts,
             elapsed_ms: record.created_ts.ms_until(until),
             partitions,
-            topics: topics.iter().filter_map(|topic| shadow_topic(topic, id).ok()).collect(),
+            topics,
             counts,
             examples: Vec::new(),
         }
@@ -408,6 +426,19 @@ fn version_of(
         limits: deployment.limits,
         version: (**version).clone(),
     })
+}
+
+/// The topics that a replay writes to in its mode.
+fn destinations(id: ReplayId, record: &ReplayRecord) -> Vec<TopicName> {
+    let topics = written_topics(record);
+    match record.mode {
+        ReplayMode::DryRun => Vec::new(),
+        // A replay whose shadow topics have invalid names is never started.
+        ReplayMode::Shadow => {
+            topics.iter().filter_map(|topic| shadow_topic(topic, id).ok()).collect()
+        }
+        ReplayMode::Live => topics,
+    }
 }
 
 /// The topics that the module and its dead letters go to.

@@ -1,7 +1,7 @@
-//! Keeps deployments from writing to topics with routers. Pure.
+//! Keeps deployments and replays from writing to topics with routers. Pure.
 //!
 //! A router runs while a producer waits, and reports its failures to that producer. It sees no output, copy
-//! or dead letter, so a deploy that would let such records bypass it is rejected.
+//! or dead letter, so a deploy or replay that would let such records bypass it is rejected.
 
 use logmill_model::{DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_state::views::catalog::Catalog;
@@ -18,13 +18,22 @@ fn routed_topics(settings: &DeploymentSpec) -> &[TopicName] {
     if settings.world() == World::Router { &settings.on } else { &[] }
 }
 
+fn writes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    written_topics(settings).any(|written| written == topic)
+}
+
+fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    routed_topics(settings).contains(topic)
+}
+
 fn active_settings(catalog: &Catalog) -> impl Iterator<Item = (&DeploymentName, &DeploymentSpec)> {
     let names = catalog.deployments().map(|(name, _)| name);
     names.filter_map(move |name| Some((name, &catalog.active_version(name)?.settings)))
 }
 
 /// Checks the settings that a deploy or rollback activates. A combination that the active version already
-/// has is accepted, so that deployments of older brokers can still be changed.
+/// has is accepted, so that deployments of older brokers can still be changed. `is_replayed_to` returns
+/// whether an unfinished replay writes to a topic.
 ///
 /// # Errors
 /// [`Error::DeploymentRejected`]. It does not name the other deployment, which the caller may not see.
@@ -32,17 +41,13 @@ pub(crate) fn check_deploy(
     catalog: &Catalog,
     name: &DeploymentName,
     settings: &DeploymentSpec,
+    is_replayed_to: impl Fn(&TopicName) -> bool,
 ) -> Result<(), Error> {
     let before = catalog.active_version(name).map(|version| &version.settings);
     let all = || {
         let others = active_settings(catalog).filter(move |(other, _)| *other != name);
         others.map(|(_, settings)| settings).chain([settings])
     };
-    let writes = |settings: &DeploymentSpec, topic: &TopicName| {
-        written_topics(settings).any(|written| written == topic)
-    };
-    let routes =
-        |settings: &DeploymentSpec, topic: &TopicName| routed_topics(settings).contains(topic);
     for topic in written_topics(settings) {
         let is_new = !before.is_some_and(|before| writes(before, topic));
         if is_new && all().any(|other| routes(other, topic)) {
@@ -56,17 +61,53 @@ pub(crate) fn check_deploy(
         if is_new && all().any(|other| writes(other, topic)) {
             return Err(Error::DeploymentRejected(bypassed(topic)));
         }
+        if is_new && is_replayed_to(topic) {
+            return Err(Error::DeploymentRejected(bypassed_by_replay(topic)));
+        }
     }
     Ok(())
 }
 
-/// Why a router misses records, if an older broker has let a deployment write to one of its topics.
-pub(crate) fn describe_bypass(catalog: &Catalog, settings: &DeploymentSpec) -> Option<String> {
+/// Checks the topics that a new replay writes to. As for a deploy, those of the active version are accepted.
+///
+/// # Errors
+/// [`Error::ReplayRejected`]. It does not name the router, which the caller may not see.
+pub(crate) fn check_replay(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    topics: &[TopicName],
+) -> Result<(), Error> {
+    let active = catalog.active_version(name).map(|version| &version.settings);
+    for topic in topics {
+        let is_new = !active.is_some_and(|active| writes(active, topic));
+        if is_new && active_settings(catalog).any(|(_, other)| routes(other, topic)) {
+            return Err(Error::ReplayRejected(format!(
+                "topic {topic} has a router, which sees only produced records, not those of a replay; replay a version with other topics, or replace the router with a binding or a consumer"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Why a router misses records, if an older broker has let a deployment or replay write to one of its topics.
+pub(crate) fn describe_bypass(
+    catalog: &Catalog,
+    settings: &DeploymentSpec,
+    is_replayed_to: impl Fn(&TopicName) -> bool,
+) -> Option<String> {
     let is_written = |topic: &&TopicName| {
         let mut written = active_settings(catalog).flat_map(|(_, other)| written_topics(other));
         written.any(|written| written == *topic)
     };
-    routed_topics(settings).iter().find(is_written).map(bypassed)
+    let topics = routed_topics(settings);
+    let by_replay = || topics.iter().find(|topic| is_replayed_to(topic)).map(bypassed_by_replay);
+    topics.iter().find(is_written).map(bypassed).or_else(by_replay)
+}
+
+fn bypassed_by_replay(topic: &TopicName) -> String {
+    format!(
+        "a replay writes to topic {topic}, but a router sees only produced records; wait for the replay to finish, or cancel it"
+    )
 }
 
 fn bypassed(topic: &TopicName) -> String {
@@ -119,12 +160,17 @@ mod tests {
         writing.out.push(OutputGrant { alias: None, topic });
         let mut catalog = Catalog::default();
         deploy(&mut catalog, &router, &routing);
-        assert_eq!(describe_bypass(&catalog, &routing), None);
+        assert_eq!(describe_bypass(&catalog, &routing, |_| false), None);
+        assert!(describe_bypass(&catalog, &routing, |_| true).unwrap().contains("a replay writes"));
+        assert!(check_replay(&catalog, &writer, &routing.on).is_err());
         deploy(&mut catalog, &writer, &writing);
-        assert!(describe_bypass(&catalog, &routing).unwrap().contains("writes to topic t"));
+        assert!(
+            describe_bypass(&catalog, &routing, |_| false).unwrap().contains("writes to topic t")
+        );
+        assert!(check_replay(&catalog, &writer, &routing.on).is_ok());
         for (name, settings) in [(&router, &routing), (&writer, &writing)] {
-            assert!(check_deploy(&catalog, name, settings).is_ok());
-            assert!(check_deploy(&catalog, &other, settings).is_err());
+            assert!(check_deploy(&catalog, name, settings, |_| false).is_ok());
+            assert!(check_deploy(&catalog, &other, settings, |_| false).is_err());
         }
     }
 }
