@@ -74,6 +74,10 @@ pub(crate) const SEND_LEASE_MS: u64 = 600_000;
 pub(crate) const BREAKER_FAILURES: u32 = 5;
 /// Initial and maximum time that the circuit breaker stays open, in milliseconds.
 pub(crate) const BREAKER_MS: std::ops::RangeInclusive<u64> = 1_000..=60_000;
+/// Initial wait of an untried record after a probe that its own record may have failed, in milliseconds.
+pub(crate) const BREAKER_UNTRIED_MS: u64 = 250;
+/// That wait doubles each time that this many untried records have failed as probes.
+pub(crate) const BREAKER_UNTRIED_PROBES: u32 = 16;
 /// How long requests are signed with a replaced secret too, in milliseconds.
 pub(crate) const WEBHOOK_KEY_MS: u64 = 24 * 3_600_000;
 

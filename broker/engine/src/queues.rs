@@ -108,6 +108,8 @@ pub(crate) enum ReceiveMode {
     KeyRuns,
     /// One record to probe a host with: the one that was tried least recently.
     Probe,
+    /// Like `Probe`, but only a record that was never tried.
+    UntriedProbe,
 }
 
 /// The records leased to a worker in one request.

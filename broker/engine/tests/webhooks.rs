@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_engine::clock::Clock;
 use logmill_engine::{
     BoxError, Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Principal,
     SecretsKey,
@@ -13,6 +14,7 @@ use logmill_model::{
     Backoff, Counts, DeploymentName, PolicyChange, Record, RecordBatch, RetentionLimit, Secret,
     StartPosition, TopicName, TopicPolicy,
 };
+use logmill_state::testing::MockClock;
 use logmill_wire::{CreateWebhook, DeploymentDescription, DeploymentStatus};
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -94,10 +96,12 @@ fn request() -> CreateWebhook {
 async fn open(
     storage: &FaultyStorage,
     modules: &TempDir,
+    clock: Clock,
     respond: fn(&str, usize) -> Option<u16>,
 ) -> (Engine, watch::Receiver<Vec<Sent>>) {
     let (log, sent) = watch::channel(Vec::new());
     let options = Options {
+        clock,
         create_topics: true,
         secrets_key: Some(Arc::new(SecretsKey::new(&[7; 32]))),
         http_client: Some(Arc::new(Receiver { respond, sent: log })),
@@ -112,9 +116,17 @@ impl Bench {
     }
 
     async fn with(request: CreateWebhook, respond: fn(&str, usize) -> Option<u16>) -> Self {
+        Self::with_clock(request, Clock::machine(), respond).await
+    }
+
+    async fn with_clock(
+        request: CreateWebhook,
+        clock: Clock,
+        respond: fn(&str, usize) -> Option<u16>,
+    ) -> Self {
         let storage = FaultyStorage::default();
         let modules = tempfile::tempdir().unwrap();
-        let (engine, sent) = open(&storage, &modules, respond).await;
+        let (engine, sent) = open(&storage, &modules, clock, respond).await;
         engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
         engine.deployments().create_webhook(&Principal::Operator, request).await.unwrap();
         Self { storage, modules, engine, sent }
@@ -122,7 +134,8 @@ impl Bench {
 
     async fn restart(&mut self, respond: fn(&str, usize) -> Option<u16>) {
         self.engine.shutdown().await.unwrap();
-        (self.engine, self.sent) = open(&self.storage, &self.modules, respond).await;
+        (self.engine, self.sent) =
+            open(&self.storage, &self.modules, Clock::machine(), respond).await;
     }
 
     async fn produce(&self, values: &[(&str, &str)]) {
@@ -255,6 +268,49 @@ async fn records_that_always_fail_do_not_keep_other_keys_from_being_tried() {
     bench.produce(&[("a", "blocked"), ("f", "good"), ("g", "good")]).await;
     assert_eq!(bench.outcomes(2).await, (2, 0));
     assert!(!bodies(&bench.sent.borrow()).contains(&"blocked"), "it is not first for its key");
+}
+
+/// A webhook whose breaker was opened by five records with the value `bad`, which always gets a 500.
+async fn poisoned(mock_clock: &MockClock) -> Bench {
+    let request = CreateWebhook { max_attempts: Some(1000), ..request() };
+    let clock = Clock::new(Box::new(mock_clock.clone()));
+    let respond = |body: &str, _: usize| Some(if body == "bad" { 500 } else { 200 });
+    let bench = Bench::with_clock(request, clock, respond).await;
+    bench.produce(&["a", "b", "c", "d", "e"].map(|key| (key, "bad"))).await;
+    bench.described(|found| (found.counts.retried == 5).then_some(())).await;
+    bench
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_untried_poison_record_delays_a_healthy_key_only_briefly() {
+    let mock_clock = MockClock::new();
+    let mut bench = poisoned(&mock_clock).await;
+    bench.produce(&["f", "g", "h", "i", "j", "k"].map(|key| (key, "bad"))).await;
+    bench.produce(&[("l", "good")]).await;
+    mock_clock.advance(1000);
+    for failures in 6..12 {
+        bench.described(|found| (found.counts.retried == failures).then_some(())).await;
+        mock_clock.advance(250);
+    }
+    assert_eq!(bench.outcomes(1).await, (1, 0));
+    assert_eq!(bench.sent(12).await[11].body, "good");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_retries_of_poison_records_back_off_without_delaying_a_new_record() {
+    let mock_clock = MockClock::new();
+    let mut bench = poisoned(&mock_clock).await;
+    for (wait_ms, failures) in [(1000, 6), (2000, 7)] {
+        mock_clock.advance(wait_ms);
+        bench.described(|found| (found.counts.retried == failures).then_some(())).await;
+    }
+    // The next retry must wait for 4 s.
+    mock_clock.advance(250);
+    let is_down = |why: &String| why.contains("is down");
+    bench.described(|description| description.lanes[0].waiting.clone().filter(is_down)).await;
+    bench.produce(&[("f", "good")]).await;
+    assert_eq!(bench.outcomes(1).await, (1, 0));
+    assert_eq!(bench.sent(8).await[7].body, "good");
 }
 
 #[tokio::test(flavor = "multi_thread")]

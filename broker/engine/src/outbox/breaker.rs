@@ -4,10 +4,20 @@
 //! A few records that always fail look like an outage too. So the probe is the record that was tried
 //! least recently, and preferably never: each lane offers its best one, and the breaker chooses among
 //! the lanes of a webhook, or among the requests of a module.
+//!
+//! The wait after a failed probe depends on what the failure shows:
+//!
+//! | probe | untried records wait | retries wait |
+//! |---|---|---|
+//! | [`Health::Down`] | twice as long each time | the same |
+//! | [`Health::Inconclusive`], on a first attempt | briefly; longer only after many such probes | as before |
+//! | [`Health::Inconclusive`], on a retry | as before | twice as long each time |
 
 use logmill_model::Timestamp;
 
-use crate::limits::{BREAKER_FAILURES, BREAKER_MS, SEND_TIME_MAX};
+use crate::limits::{
+    BREAKER_FAILURES, BREAKER_MS, BREAKER_UNTRIED_MS, BREAKER_UNTRIED_PROBES, SEND_TIME_MAX,
+};
 
 /// How often to check whether the probe request has finished, in milliseconds.
 const PROBE_POLL_MS: u64 = 100;
@@ -18,6 +28,9 @@ const RESERVED_MS: u64 = 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
     Up,
+    /// The host failed in a way that the record may have caused.
+    Inconclusive,
+    /// The host is unreachable or overloaded.
     Down,
     /// The host asked for no requests for this many milliseconds.
     Busy(u64),
@@ -25,12 +38,58 @@ pub(super) enum Health {
 
 #[derive(Debug, Default)]
 pub(super) struct Breaker {
+    /// Consecutive failures while it was closed.
     failures: u32,
+    failed_probes: FailedProbes,
     state: State,
     /// The number of probes since it opened.
     probes: u64,
     /// The best record that had to wait since the last probe.
     candidate: Option<Candidate>,
+}
+
+/// The failed probes since the breaker opened, by kind.
+#[derive(Debug, Default)]
+struct FailedProbes {
+    down: u32,
+    /// Inconclusive first attempts.
+    untried: u32,
+    /// Inconclusive retries.
+    retried: u32,
+}
+
+/// Time until a request may be sent, in milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Waits {
+    /// For a record that was never tried.
+    pub(super) untried_ms: u64,
+    /// For any other record. It is never shorter.
+    pub(super) retry_ms: u64,
+}
+
+impl Waits {
+    fn all(ms: u64) -> Self {
+        Self { untried_ms: ms, retry_ms: ms }
+    }
+}
+
+impl FailedProbes {
+    fn add_down(&mut self) -> Waits {
+        self.down = self.down.saturating_add(1);
+        Waits::all(doubled(*BREAKER_MS.start(), self.down))
+    }
+
+    fn add_inconclusive(&mut self, is_retry: bool) -> Waits {
+        let count = if is_retry { &mut self.retried } else { &mut self.untried };
+        *count = count.saturating_add(1);
+        let untried_ms = doubled(BREAKER_UNTRIED_MS, self.untried / BREAKER_UNTRIED_PROBES);
+        Waits { untried_ms, retry_ms: doubled(*BREAKER_MS.start(), self.retried).max(untried_ms) }
+    }
+}
+
+/// Doubles a wait repeatedly, up to the maximum.
+fn doubled(ms: u64, times: u32) -> u64 {
+    ms.saturating_mul(1 << times.min(20)).min(*BREAKER_MS.end())
 }
 
 /// A record that should be the next probe.
@@ -46,19 +105,20 @@ struct Candidate {
 enum State {
     #[default]
     Closed,
-    /// Nothing is sent before this time.
-    Open(Timestamp),
+    /// No first attempt, and no retry, is sent before its time.
+    Open { untried: Timestamp, retry: Timestamp },
     /// One request is probing the host. If it has no result by this time, another may.
-    HalfOpen(Timestamp),
+    HalfOpen { until: Timestamp, is_retry: bool },
 }
 
 impl Breaker {
-    /// Time until a request may be sent, in milliseconds.
-    pub(super) fn wait_ms(&self, now: Timestamp) -> u64 {
+    pub(super) fn waits(&self, now: Timestamp) -> Waits {
         match self.state {
-            State::Closed => 0,
-            State::Open(until) => now.ms_until(until),
-            State::HalfOpen(until) => now.ms_until(until).min(PROBE_POLL_MS),
+            State::Closed => Waits::all(0),
+            State::Open { untried, retry } => {
+                Waits { untried_ms: now.ms_until(untried), retry_ms: now.ms_until(retry) }
+            }
+            State::HalfOpen { until, .. } => Waits::all(now.ms_until(until).min(PROBE_POLL_MS)),
         }
     }
 
@@ -76,7 +136,9 @@ impl Breaker {
         if self.is_closed() {
             return Ok(());
         }
-        let wait_ms = self.wait_ms(now);
+        let is_retry = tried_ts.is_some();
+        let waits = self.waits(now);
+        let wait_ms = if is_retry { waits.retry_ms } else { waits.untried_ms };
         if wait_ms > 0 {
             if self.candidate.is_none_or(|best| tried_ts < best.tried_ts) {
                 self.candidate = Some(Candidate { tried_ts, reserved_until: None });
@@ -90,7 +152,7 @@ impl Breaker {
             return Err(PROBE_POLL_MS);
         }
         let time_max = u64::try_from(SEND_TIME_MAX.as_millis()).unwrap_or(u64::MAX);
-        self.state = State::HalfOpen(now.plus_ms(time_max));
+        self.state = State::HalfOpen { until: now.plus_ms(time_max), is_retry };
         self.probes += 1;
         self.candidate = None;
         Ok(())
@@ -98,20 +160,28 @@ impl Breaker {
 
     /// Records the result of an admitted request.
     pub(super) fn report(&mut self, health: Health, now: Timestamp) {
-        let is_open = matches!(self.state, State::Open(_));
-        match health {
-            Health::Up => *self = Self::default(),
-            // Ignore requests that were sent before the breaker opened.
-            _ if is_open => {}
-            Health::Busy(ms) => self.state = State::Open(now.plus_ms(ms.min(*BREAKER_MS.end()))),
-            Health::Down => {
-                self.failures = self.failures.saturating_add(1);
-                if let Some(doublings) = self.failures.checked_sub(BREAKER_FAILURES) {
-                    let wait_ms = BREAKER_MS.start().saturating_mul(1 << doublings.min(20));
-                    self.state = State::Open(now.plus_ms(wait_ms.min(*BREAKER_MS.end())));
-                }
+        let waits = match (health, self.state) {
+            (Health::Up, _) => {
+                *self = Self::default();
+                return;
             }
-        }
+            // Ignore requests that were sent before the breaker opened.
+            (_, State::Open { .. }) => return,
+            (Health::Busy(ms), _) => Waits::all(ms.min(*BREAKER_MS.end())),
+            (Health::Down | Health::Inconclusive, State::Closed) => {
+                self.failures += 1;
+                if self.failures < BREAKER_FAILURES {
+                    return;
+                }
+                Waits::all(*BREAKER_MS.start())
+            }
+            (Health::Down, State::HalfOpen { .. }) => self.failed_probes.add_down(),
+            (Health::Inconclusive, State::HalfOpen { is_retry, .. }) => {
+                self.failed_probes.add_inconclusive(is_retry)
+            }
+        };
+        let untried = now.plus_ms(waits.untried_ms);
+        self.state = State::Open { untried, retry: now.plus_ms(waits.retry_ms) };
     }
 }
 
@@ -138,27 +208,94 @@ mod tests {
         assert!(breaker.is_closed() && breaker.admit(later, None).is_ok());
     }
 
-    #[test]
-    fn each_failed_probe_doubles_the_wait_up_to_a_limit() {
-        let mut now = Timestamp(1000);
-        let mut breaker = failing(BREAKER_FAILURES, now);
-        let mut waits = Vec::new();
-        for _ in 0..10 {
-            let wait_ms = breaker.wait_ms(now);
-            waits.push(wait_ms);
-            now = now.plus_ms(wait_ms);
-            breaker.admit(now, None).unwrap();
-            breaker.report(Health::Down, now);
+    /// An open breaker, and the time.
+    struct Outage {
+        breaker: Breaker,
+        now: Timestamp,
+    }
+
+    impl Outage {
+        fn new() -> Self {
+            let now = Timestamp(1000);
+            Self { breaker: failing(BREAKER_FAILURES, now), now }
         }
-        assert_eq!(waits[..3], [1000, 2000, 4000]);
+
+        /// Sends a probe as early as possible. Returns how long it waited.
+        fn probe(&mut self, tried_ts: Option<Timestamp>, health: Health) -> u64 {
+            let wait_ms = self.breaker.admit(self.now, tried_ts).unwrap_err();
+            self.now = self.now.plus_ms(wait_ms);
+            self.breaker.admit(self.now, tried_ts).unwrap();
+            self.breaker.report(health, self.now);
+            wait_ms
+        }
+    }
+
+    const TRIED: Option<Timestamp> = Some(Timestamp(1));
+
+    #[test]
+    fn an_outage_or_a_failed_retry_doubles_the_wait_up_to_a_limit() {
+        for (tried_ts, health) in
+            [(None, Health::Down), (TRIED, Health::Down), (TRIED, Health::Inconclusive)]
+        {
+            let mut outage = Outage::new();
+            let waits: Vec<_> = (0..10).map(|_| outage.probe(tried_ts, health)).collect();
+            assert_eq!(waits[..3], [1000, 2000, 4000]);
+            assert_eq!(waits.last(), Some(BREAKER_MS.end()));
+        }
+    }
+
+    #[test]
+    fn each_poison_record_delays_a_healthy_one_only_briefly() {
+        for (poison_records, total_ms) in [(6, 2500), (20, 7250), (50, 34_750)] {
+            let mut outage = Outage::new();
+            let probes = (0..poison_records).map(|_| outage.probe(None, Health::Inconclusive));
+            let waited_ms: u64 = probes.sum();
+            assert_eq!(waited_ms + outage.probe(None, Health::Up), total_ms);
+            assert!(outage.breaker.is_closed());
+        }
+    }
+
+    #[test]
+    fn failed_retries_do_not_delay_an_untried_record() {
+        let mut outage = Outage::new();
+        for _ in 0..10 {
+            outage.probe(TRIED, Health::Inconclusive);
+        }
+        assert_eq!(outage.probe(None, Health::Inconclusive), BREAKER_UNTRIED_MS);
+        assert_eq!(outage.probe(TRIED, Health::Inconclusive), *BREAKER_MS.end());
+    }
+
+    #[test]
+    fn a_host_that_fails_every_record_gets_one_probe_per_minute_in_the_end() {
+        let mut outage = Outage::new();
+        let waits: Vec<_> = (0..180).map(|_| outage.probe(None, Health::Inconclusive)).collect();
+        assert!(waits.iter().sum::<u64>() > 3_600_000);
         assert_eq!(waits.last(), Some(BREAKER_MS.end()));
+    }
+
+    #[test]
+    fn poison_records_do_not_lengthen_the_wait_of_a_later_outage() {
+        let mut outage = Outage::new();
+        for _ in 0..10 {
+            outage.probe(None, Health::Inconclusive);
+        }
+        outage.probe(None, Health::Down);
+        assert_eq!(outage.breaker.waits(outage.now), Waits::all(2000));
+    }
+
+    #[test]
+    fn a_failed_probe_of_a_busy_host_opens_the_breaker_again() {
+        let mut outage = Outage { breaker: Breaker::default(), now: Timestamp(1000) };
+        outage.breaker.report(Health::Busy(500), outage.now);
+        outage.probe(None, Health::Down);
+        assert_eq!(outage.probe(None, Health::Up), 2000);
     }
 
     #[test]
     fn late_responses_and_lost_probes_do_not_extend_the_wait() {
         let now = Timestamp(1000);
         let mut breaker = failing(BREAKER_FAILURES + 60, now);
-        assert_eq!(breaker.wait_ms(now), *BREAKER_MS.start());
+        assert_eq!(breaker.waits(now), Waits::all(*BREAKER_MS.start()));
         let now = now.plus_ms(*BREAKER_MS.start());
         breaker.admit(now, None).unwrap();
         let time_max = u64::try_from(SEND_TIME_MAX.as_millis()).unwrap();
@@ -195,9 +332,9 @@ mod tests {
         let now = Timestamp(1000);
         let mut breaker = Breaker::default();
         breaker.report(Health::Busy(2500), now);
-        assert_eq!(breaker.wait_ms(now), 2500);
+        assert_eq!(breaker.waits(now), Waits::all(2500));
         breaker = Breaker::default();
         breaker.report(Health::Busy(u64::MAX), now);
-        assert_eq!(breaker.wait_ms(now), *BREAKER_MS.end());
+        assert_eq!(breaker.waits(now), Waits::all(*BREAKER_MS.end()));
     }
 }

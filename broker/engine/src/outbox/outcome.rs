@@ -3,7 +3,8 @@
 //! | response | record | host |
 //! |---|---|---|
 //! | 2xx | done | up |
-//! | 429, 5xx, 3xx, none | retried, honoring `retry-after` on 429 and 503 | down |
+//! | 500, 501, 3xx | retried | inconclusive |
+//! | 429, other 5xx, none | retried, honoring `retry-after` on 429 and 503 | down |
 //! | other 4xx | dead-lettered, but retried on 408 and 425 | up |
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -54,6 +55,7 @@ impl Outcome {
             },
             408 | 425 => (retry(None), Health::Up),
             400..=499 => (failed(FailureReason::Rejected, None), Health::Up),
+            300..=399 | 500 | 501 => (retry(None), Health::Inconclusive),
             _ => (retry(None), Health::Down),
         };
         Self { result, detail: describe(response), health }
@@ -114,15 +116,17 @@ mod tests {
         for (status, result, health) in [
             (200, AttemptResult::Done { outputs: 0 }, Health::Up),
             (204, AttemptResult::Done { outputs: 0 }, Health::Up),
-            (302, retry, Health::Down),
+            (302, retry, Health::Inconclusive),
             (400, rejected, Health::Up),
             (404, rejected, Health::Up),
             (408, retry, Health::Up),
             (410, rejected, Health::Up),
             (425, retry, Health::Up),
             (429, retry, Health::Down),
-            (500, retry, Health::Down),
+            (500, retry, Health::Inconclusive),
+            (502, retry, Health::Down),
             (503, retry, Health::Down),
+            (504, retry, Health::Down),
             (0, retry, Health::Down),
         ] {
             let outcome = outcome(status, None);

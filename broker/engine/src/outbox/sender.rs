@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::breaker::Waits;
 use super::gate::Gate;
 use super::masking::mask;
 use super::module_requests::{ModuleRequests, reply};
@@ -74,11 +75,15 @@ struct Slot {
 }
 
 /// Shows in a lane's status that its host is down, until it is dropped.
-struct HostDown<'a>(&'a SharedStatus);
+struct HostDown<'a> {
+    status: &'a SharedStatus,
+    /// The breaker's number of probes when the lane began to wait.
+    probes: u64,
+}
 
 impl Drop for HostDown<'_> {
     fn drop(&mut self) {
-        self.0.set_waiting(None);
+        self.status.set_waiting(None);
     }
 }
 
@@ -118,9 +123,10 @@ impl Sender {
         // Dropping the set cancels the sends.
         let mut sends = JoinSet::new();
         let mut probe = JoinSet::new();
+        let mut still_down = None;
         loop {
             let Ok(mut numbers) = Arc::clone(&slots).acquire_owned().await else { return };
-            let host_down = self.wait_for_host(lane).await;
+            let (mode, host_down) = self.wait_for_host(lane, still_down.take()).await;
             let is_probe = host_down.is_some();
             if !is_probe {
                 let free = u32::try_from(slots.available_permits()).unwrap_or(0);
@@ -132,9 +138,14 @@ impl Sender {
             let memory = Arc::clone(&self.outbox.memory).acquire_many_owned(kib).await;
             let Ok(mut memory) = memory else { return };
             available.mark_unchanged();
-            let received = receive(&lane.requests, numbers.num_permits(), is_probe).await;
+            let received = receive(&lane.requests, numbers.num_permits(), mode).await;
             let Some(leased) = received else { return };
             if leased.records.is_empty() {
+                // Due retries would signal `available` at once, although they must wait.
+                if mode == ReceiveMode::UntriedProbe {
+                    still_down = host_down;
+                    continue;
+                }
                 drop((numbers, memory, own, host_down));
                 if available.changed().await.is_err() {
                     return;
@@ -161,26 +172,38 @@ impl Sender {
         }
     }
 
-    /// Waits while a webhook's breaker is open. Returns `Some` if the lane must offer a single probe.
-    async fn wait_for_host<'a>(&self, lane: &'a SenderLane) -> Option<HostDown<'a>> {
-        let Requests::Webhook(webhook) = &self.requests else { return None };
-        let probes_before = webhook.gate.breaker().probes();
-        let mut host_down = None;
+    /// Waits while a webhook's breaker is open, and returns which records the lane may offer. Unless the
+    /// breaker is closed, that is a single probe. `host_down` continues a wait that found no untried record.
+    async fn wait_for_host<'a>(
+        &self,
+        lane: &'a SenderLane,
+        mut host_down: Option<HostDown<'a>>,
+    ) -> (ReceiveMode, Option<HostDown<'a>>) {
+        let Requests::Webhook(webhook) = &self.requests else {
+            return (ReceiveMode::Default, None);
+        };
+        let mut may_have_untried = host_down.is_none();
         loop {
-            let (wait_ms, is_closed, probes) = {
+            let (Waits { untried_ms, retry_ms }, is_closed, probes) = {
                 let breaker = webhook.gate.breaker();
-                (breaker.wait_ms(self.clock.now()), breaker.is_closed(), breaker.probes())
+                (breaker.waits(self.clock.now()), breaker.is_closed(), breaker.probes())
             };
             if is_closed {
-                return None;
+                return (ReceiveMode::Default, None);
             }
             lane.status.set_waiting(Some(webhook.gate.describe().into()));
-            host_down = host_down.or_else(|| Some(HostDown(&lane.status)));
+            let probes_before =
+                host_down.get_or_insert_with(|| HostDown { status: &lane.status, probes }).probes;
             // If another lane was faster, this one still offers its record, for the next probe.
-            if wait_ms == 0 || probes != probes_before {
-                return host_down;
+            if retry_ms == 0 || probes != probes_before {
+                return (ReceiveMode::Probe, host_down);
             }
+            if untried_ms == 0 && may_have_untried {
+                return (ReceiveMode::UntriedProbe, host_down);
+            }
+            let wait_ms = if untried_ms == 0 { retry_ms } else { untried_ms };
             tokio::time::sleep(Duration::from_millis(wait_ms).min(WAIT_MAX)).await;
+            may_have_untried = true;
         }
     }
 
@@ -258,7 +281,7 @@ impl Sender {
 async fn receive(
     requests: &mpsc::Sender<QueueRequest>,
     records_max: usize,
-    is_probe: bool,
+    mode: ReceiveMode,
 ) -> Option<Leased> {
     let (reply, replied) = oneshot::channel();
     let receive = Receive {
@@ -266,7 +289,7 @@ async fn receive(
         bytes_max: SENDING_BYTES_MAX,
         lease_ms: None,
         worker: None,
-        mode: if is_probe { ReceiveMode::Probe } else { ReceiveMode::Default },
+        mode,
         reply,
     };
     requests.send(QueueRequest::Receive(receive)).await.ok()?;

@@ -227,7 +227,9 @@ impl QueueLane {
                 self.fill(wanted, due, &mut leased, now).await;
             }
             ReceiveMode::KeyRuns => self.fill_key_runs(wanted, &mut leased, now).await,
-            ReceiveMode::Probe => self.fill_probe(wanted, &mut leased, now).await,
+            ReceiveMode::Probe | ReceiveMode::UntriedProbe => {
+                self.fill_probe(wanted, &mut leased, now).await;
+            }
         }
         if let Some(worker) = wanted.worker.clone() {
             self.driver.delivery.set_lessee(id, Lessee { worker, since: now });
@@ -243,6 +245,9 @@ impl QueueLane {
         let best = self.driver.delivery.least_recently_tried(now);
         let untried = best.filter(|offset| self.driver.delivery.tried_ts(*offset).is_none());
         self.fill(wanted, untried.into_iter().collect(), leased, now).await;
+        if wanted.mode == ReceiveMode::UntriedProbe {
+            return;
+        }
         // If the scan ended early, the sender's next request continues it.
         if leased.records.is_empty() && self.paused_until.is_none() && !self.driver.has_new() {
             self.fill(wanted, best.into_iter().collect(), leased, now).await;
