@@ -463,9 +463,14 @@ async fn only_an_admin_gives_a_host_a_secret_header() {
     let create = format!("webhook create w --on in --url https://example.com/ {header}");
     deployer.run(&create).await.rejected(1, "lacks the admin right");
     broker.run(&create).await.ok();
-    deployer.run("webhook rotate w --header x-tenant=eu").await.ok();
-    deployer.run(&format!("webhook rotate w {header}")).await.rejected(1, "lacks the admin right");
-    deployer.run("webhook rotate w --remove-header x-key").await.ok();
+    for command in ["rotate", "alter"] {
+        broker.run(&format!("webhook alter w {header}")).await.ok();
+        deployer.run(&format!("webhook {command} w --header x-tenant={command}")).await.ok();
+        let set_secret = format!("webhook {command} w {header}");
+        deployer.run(&set_secret).await.rejected(1, "lacks the admin right");
+        deployer.run(&format!("webhook {command} w --remove-header x-key")).await.ok();
+    }
+    deployer.run("webhook alter w").await.rejected(2, "--header or --remove-header");
     deployer.run("module rollback w --yes").await.rejected(1, "lacks the admin right");
 }
 
@@ -482,6 +487,8 @@ async fn one_rotation_restores_the_secret_headers_after_the_secrets_key_is_lost(
     broker.produce("in", &["sent"]).await;
     let names_repair = |reason: &String| reason.contains("logmill webhook rotate w");
     broker.described("w", |webhook| webhook.reason.as_ref().is_some_and(names_repair)).await;
+    let alter = format!("webhook alter w {}", secret_header(&broker, "new"));
+    broker.run(&alter).await.rejected(1, "cannot decrypt the signing secret of w");
     broker.run("webhook rotate w").await.rejected(1, "--header x-key=env:VARIABLE");
     broker.run(&format!("webhook rotate w {}", secret_header(&broker, "new"))).await.ok();
     let received = receiver.received(1).await;

@@ -52,6 +52,8 @@ pub struct Deployments {
     pub(crate) replays: Arc<Replays>,
     pub(crate) dead_letters: DeadLetters,
     pub(crate) backups: Arc<Backups>,
+    /// Held while a webhook's settings are read and replaced, so that no change undoes a concurrent one.
+    pub(crate) webhook_changes: Arc<tokio::sync::Mutex<()>>,
     /// Whether a deploy creates the topics that it needs.
     pub(crate) create_topics: bool,
 }

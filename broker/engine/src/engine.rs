@@ -483,6 +483,7 @@ fn topics_and_deployments(
         create_topics: options.create_topics,
     };
     let deployments = Deployments {
+        webhook_changes: Arc::default(),
         db: db(),
         supervisor: Arc::clone(supervisor),
         secrets,

@@ -15,7 +15,7 @@ use logmill_model::{
     StartPosition, TopicName, TopicPolicy,
 };
 use logmill_state::testing::MockClock;
-use logmill_wire::{CreateWebhook, DeploymentDescription, DeploymentStatus};
+use logmill_wire::{CreateWebhook, DeploymentDescription, DeploymentStatus, WebhookHeader};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -28,6 +28,8 @@ struct Sent {
     body: String,
     key: String,
     signatures: usize,
+    /// The header `x-tenant`.
+    tenant: Option<String>,
 }
 
 /// Responds with the status that `respond` returns for a body and its earlier request count; `None`
@@ -47,7 +49,8 @@ impl HttpClient for Receiver {
         let before = self.sent.borrow().iter().filter(|request| request.body == body).count();
         let status = (self.respond)(&body, before);
         let signatures = signatures.split(' ').count();
-        self.sent.send_modify(|sent| sent.push(Sent { body, key, signatures }));
+        let tenant = request.headers.contains_key("x-tenant").then(|| header("x-tenant"));
+        self.sent.send_modify(|sent| sent.push(Sent { body, key, signatures, tenant }));
         Box::pin(async move {
             match status {
                 Some(0) => Err(HttpError::Failed("connection refused".to_owned())),
@@ -346,6 +349,40 @@ async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
         .create_webhook(&Principal::Operator, CreateWebhook { name, url, ..request() })
         .await;
     assert!(rejected.unwrap_err().to_string().contains("belong in a header"));
+}
+
+fn set_tenant(value: &'static str) -> Vec<WebhookHeader> {
+    let value = Some(Secret::new(value));
+    vec![WebhookHeader { name: "x-tenant".to_owned(), value, is_secret: false }]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changing_a_header_keeps_the_signing_secret() {
+    let request = CreateWebhook { headers: set_tenant("us"), ..request() };
+    let mut bench = Bench::with(request, |_, _| Some(200)).await;
+    let deployments = bench.engine.deployments();
+    let altered = deployments.alter_webhook(&Principal::Operator, hook(), set_tenant("eu")).await;
+    let changed = altered.unwrap().changed;
+    let changed: Vec<_> = changed.iter().map(|change| change.setting.as_str()).collect();
+    assert_eq!(changed, ["header.x-tenant"], "a new signing secret is listed as `secret`");
+    bench.produce(&[("a", "1")]).await;
+    let sent = bench.sent(1).await;
+    assert_eq!((sent[0].tenant.as_deref(), sent[0].signatures), (Some("eu"), 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_header_change_and_a_concurrent_rotation_both_take_effect() {
+    let mut bench = Bench::new(|_, _| Some(200)).await;
+    let deployments = bench.engine.deployments();
+    let operator = Principal::Operator;
+    let (rotated, altered) = tokio::join!(
+        Box::pin(deployments.rotate_webhook(&operator, hook(), Vec::new())),
+        Box::pin(deployments.alter_webhook(&operator, hook(), set_tenant("eu"))),
+    );
+    assert_ne!(rotated.unwrap().version, altered.unwrap().version);
+    bench.produce(&[("a", "1")]).await;
+    let sent = bench.sent(1).await;
+    assert_eq!((sent[0].tenant.as_deref(), sent[0].signatures), (Some("eu"), 2));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -351,6 +351,13 @@ operations! {
     } -> (), Admin;
     /// Creates a webhook.
     "webhook.create" WebhookCreate(pub Box<CreateWebhook>) -> WebhookSecret, Admin;
+    /// Changes the headers of a webhook, and keeps its secret.
+    "webhook.alter" WebhookAlter {
+        /// The webhook name.
+        pub name: DeploymentName,
+        /// Headers to set or remove. The others stay.
+        pub headers: Vec<WebhookHeader>,
+    } -> Deployed, Admin;
     /// Replaces the secret of a webhook.
     "webhook.rotate" WebhookRotate {
         /// The webhook name.

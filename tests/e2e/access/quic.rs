@@ -98,6 +98,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
             json!({"name": "acme.hook", "on": ["acme.events"], "url": "https://example.com"}),
         )
         .audited(),
+        control("webhook.alter", json!({"name": "acme.hook", "headers": []})).audited(),
         control("webhook.rotate", json!({"name": "acme.hook"})).audited(),
         control("module.delete", json!({"name": "acme.hook"})).audited(),
     ];

@@ -7,6 +7,7 @@ use itertools::Itertools as _;
 use logmill_model::{Backoff, DeploymentName, Order, StartPosition, TopicName, World};
 use logmill_wire::{CreateWebhook, DeploymentDescription, WebhookHeader, WebhookSecret};
 
+use crate::commands::module::deploy::format_changes;
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::format_time;
@@ -25,20 +26,24 @@ pub(crate) enum Commands {
     /// List webhooks
     #[command(after_help = "Example:\n  logmill webhook ls")]
     Ls,
+    /// Change the headers of a webhook, and keep its secret
+    #[command(after_help = "Example:\n  logmill webhook alter billing --header x-tenant=eu")]
+    Alter {
+        /// The webhook
+        name: DeploymentName,
+        #[command(flatten)]
+        changes: HeaderChanges,
+    },
     /// Replace the secret of a webhook, and print the new one once
     ///
     /// For one day, requests are signed with both secrets. If the broker has lost its secrets key, this
-    /// repairs the webhook; pass each secret header again.
+    /// repairs the webhook; pass each secret header again. `logmill webhook alter` changes only headers.
     #[command(after_help = "Example:\n  logmill webhook rotate billing")]
     Rotate {
         /// The webhook
         name: DeploymentName,
-        /// Also set this header, as in `logmill webhook create`; may be repeated
-        #[arg(long = "header", value_name = "NAME=VALUE")]
-        headers: Vec<String>,
-        /// Also remove this header; may be repeated
-        #[arg(long = "remove-header", value_name = "NAME")]
-        removed: Vec<String>,
+        #[command(flatten)]
+        changes: HeaderChanges,
     },
     /// Delete a webhook and its cursors, but not its topics
     #[command(after_help = "Example:\n  logmill webhook delete billing --yes")]
@@ -48,6 +53,25 @@ pub(crate) enum Commands {
         #[command(flatten)]
         confirm: ConfirmFlag,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct HeaderChanges {
+    /// Set this header, as in `logmill webhook create`; may be repeated
+    #[arg(long = "header", value_name = "NAME=VALUE")]
+    headers: Vec<String>,
+    /// Remove this header; may be repeated
+    #[arg(long = "remove-header", value_name = "NAME")]
+    removed: Vec<String>,
+}
+
+impl HeaderChanges {
+    fn read(self) -> Result<Vec<WebhookHeader>> {
+        let mut headers = read_headers(&self.headers)?;
+        let removal = |name| WebhookHeader { name, value: None, is_secret: false };
+        headers.extend(self.removed.into_iter().map(removal));
+        Ok(headers)
+    }
 }
 
 /// Create a webhook, and print its secret once
@@ -120,10 +144,19 @@ impl Commands {
                 let created = session.admin().await?.create_webhook(request).await?;
                 show_secret(session, &created)
             }
-            Self::Rotate { name, headers, removed } => {
-                let mut headers = read_headers(&headers)?;
-                let removal = |name| WebhookHeader { name, value: None, is_secret: false };
-                headers.extend(removed.into_iter().map(removal));
+            Self::Alter { name, changes } => {
+                let headers = changes.read()?;
+                if headers.is_empty() {
+                    return Err(usage("nothing to change; use --header or --remove-header"));
+                }
+                let altered = session.admin().await?.alter_webhook(name, headers).await?;
+                let changes = format_changes(&altered.changed);
+                let text =
+                    format!("webhook {}, version {}{changes}", altered.name, altered.version);
+                session.output.show_lines(&altered, text)
+            }
+            Self::Rotate { name, changes } => {
+                let headers = changes.read()?;
                 let rotated =
                     session.admin().await?.rotate_webhook_with_headers(name, headers).await?;
                 show_secret(session, &rotated)

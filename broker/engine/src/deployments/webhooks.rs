@@ -5,7 +5,7 @@ use logmill_model::{
     DeploymentName, DeploymentPatch, SecretHeader, TopicName, WebhookKey, WebhookSettings, World,
 };
 use logmill_state::views::catalog::Catalog;
-use logmill_wire::{CreateWebhook, DeployRequest, WebhookHeader, WebhookSecret};
+use logmill_wire::{CreateWebhook, DeployRequest, Deployed, WebhookHeader, WebhookSecret};
 
 use crate::deployments::Deployments;
 use crate::egress::url::parse as parse_url;
@@ -80,6 +80,29 @@ impl Deployments {
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until: None })
     }
 
+    /// Sets or removes `headers` of a webhook, and keeps its signing secrets.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is not a webhook, if a header is
+    /// invalid, or if a secret cannot be decrypted; [`Error::Secret`].
+    pub async fn alter_webhook(
+        &self,
+        principal: &Principal,
+        name: DeploymentName,
+        headers: Vec<WebhookHeader>,
+    ) -> Result<Deployed, Error> {
+        let _changing = self.webhook_changes.lock().await;
+        let mut settings = self.webhook_settings(&name)?;
+        if !settings.keys.iter().all(|key| self.is_readable(&name, key)) {
+            return Err(rejected(format!(
+                "cannot decrypt the signing secret of {name}; `logmill webhook rotate {name}` replaces it, and can set headers too"
+            )));
+        }
+        self.change_headers(&name, &mut settings, &headers)?;
+        let request = DeployRequest::webhook(name, settings, DeploymentPatch::default());
+        self.deploy(principal, request).await
+    }
+
     /// Replaces the secret of a webhook. Requests are signed with both for a day. Sets or removes
     /// `headers` in the same version, so that one rotation recovers from a lost secrets key.
     ///
@@ -92,13 +115,8 @@ impl Deployments {
         name: DeploymentName,
         headers: Vec<WebhookHeader>,
     ) -> Result<WebhookSecret, Error> {
-        let catalog = self.db.views.catalog();
-        let unknown = || self.db.quarantine.no_deployment(&name);
-        let version = catalog.active_version(&name).ok_or_else(unknown)?;
-        let Some(settings) = version.settings.webhook().cloned() else {
-            let what = format!("{name} is a {}, not a webhook", version.settings.world());
-            return Err(Error::DeploymentRejected(what));
-        };
+        let _changing = self.webhook_changes.lock().await;
+        let settings = self.webhook_settings(&name)?;
         let now = self.db.clock.now();
         let until = now.plus_ms(WEBHOOK_KEY_MS);
         let (secret, key) = self.new_key(&name)?;
@@ -108,10 +126,8 @@ impl Deployments {
             .into_iter()
             .map(|key| WebhookKey { until: key.until.or(Some(until)), ..key });
         // A secret whose key file is lost can sign nothing, and would keep the webhook from starting.
-        let is_readable =
-            |key: &WebhookKey| self.secrets.unseal(&purpose(&name), &key.secret).is_ok();
         let previous: Vec<_> =
-            previous.filter(|key| key.until > Some(now) && is_readable(key)).collect();
+            previous.filter(|key| key.until > Some(now) && self.is_readable(&name, key)).collect();
         if previous.len() >= WEBHOOK_KEYS_MAX {
             let what = format!(
                 "{name} has {WEBHOOK_KEYS_MAX} valid secrets; rotate it when the oldest has expired"
@@ -125,6 +141,19 @@ impl Deployments {
         let request = DeployRequest::webhook(name.clone(), settings, DeploymentPatch::default());
         let deployed = self.deploy(principal, request).await?;
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until })
+    }
+
+    /// The settings of a webhook's active version.
+    fn webhook_settings(&self, name: &DeploymentName) -> Result<WebhookSettings, Error> {
+        let catalog = self.db.views.catalog();
+        let unknown = || self.db.quarantine.no_deployment(name);
+        let settings = &catalog.active_version(name).ok_or_else(unknown)?.settings;
+        let other = || rejected(format!("{name} is a {}, not a webhook", settings.world()));
+        settings.webhook().cloned().ok_or_else(other)
+    }
+
+    fn is_readable(&self, name: &DeploymentName, key: &WebhookKey) -> bool {
+        self.secrets.unseal(&purpose(name), &key.secret).is_ok()
     }
 
     /// Sets and removes headers. Rejects a result with a secret that cannot be decrypted: without its

@@ -282,6 +282,24 @@ impl Handler for ops::WebhookCreate {
     }
 }
 
+impl Handler for ops::WebhookAlter {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([header_parameters(&self.headers)])
+    }
+
+    fn resolved_detail(deployed: &Self::Response) -> Option<String> {
+        ops::ModuleDeploy::resolved_detail(deployed)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deployments().alter_webhook(cx.principal(), self.name, self.headers).await
+    }
+}
+
 impl Handler for ops::WebhookRotate {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)

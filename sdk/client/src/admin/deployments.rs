@@ -168,6 +168,19 @@ impl Admin {
         self.call(ops::WebhookCreate(Box::new(webhook))).await
     }
 
+    /// Sets or removes headers of a webhook. Its secret and its other headers stay.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment, or deployment refused if it is not a webhook, a header is
+    /// invalid, or the broker has lost its secrets key.
+    pub async fn alter_webhook(
+        &self,
+        name: DeploymentName,
+        headers: Vec<WebhookHeader>,
+    ) -> Result<Deployed, Error> {
+        self.call(ops::WebhookAlter { name, headers }).await
+    }
+
     /// Replaces the secret of a webhook. Requests are signed with both for a day.
     ///
     /// # Errors
