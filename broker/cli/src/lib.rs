@@ -25,6 +25,7 @@ mod project;
 mod quantity;
 mod record_json;
 mod record_text;
+mod secret_source;
 mod session;
 mod terminal;
 #[cfg(test)]

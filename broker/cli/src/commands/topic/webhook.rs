@@ -1,24 +1,18 @@
 //! The `--webhook-secret` flag. The secret is never on the command line, where other users could
 //! see it.
 
-use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use logmill_model::{Secret, WebhookScheme};
 use logmill_wire::TopicDescription;
 
+use crate::secret_source::SecretSource;
 use crate::terminal;
 
 /// The source of a sender's secret. `None` removes the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct WebhookFlag(Option<(WebhookScheme, Source)>);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Source {
-    Variable(String),
-    File(PathBuf),
-}
+pub(crate) struct WebhookFlag(Option<(WebhookScheme, SecretSource)>);
 
 impl FromStr for WebhookFlag {
     type Err = anyhow::Error;
@@ -33,33 +27,20 @@ impl FromStr for WebhookFlag {
             let schemes = WebhookScheme::ALL.map(WebhookScheme::as_str).join(", ");
             format!("must be off, or start with a scheme and a colon; the schemes are {schemes}")
         })?;
-        let source = match source.split_once(':') {
-            Some(("env", name)) if !name.is_empty() => Source::Variable(name.to_owned()),
-            Some(("file", path)) if !path.is_empty() => Source::File(path.into()),
-            _ => bail!(
+        let source = SecretSource::parse(source)?.with_context(|| {
+            format!(
                 "other users could read a secret on the command line; use {scheme}:env:NAME or {scheme}:file:PATH"
-            ),
-        };
+            )
+        })?;
         Ok(Self(Some((scheme, source))))
     }
 }
 
 impl WebhookFlag {
-    /// Reads the secret, stripping trailing newlines.
+    /// Reads the secret, and checks that it fits the scheme.
     pub(super) fn read(self) -> crate::Result<Option<(WebhookScheme, Secret)>> {
         let Some((scheme, source)) = self.0 else { return Ok(None) };
-        let text = match &source {
-            Source::Variable(name) => std::env::var(name)
-                .with_context(|| format!("cannot read the secret in the variable {name}"))?,
-            Source::File(path) => std::fs::read(path)
-                .and_then(logmill_model::decode_text)
-                .with_context(|| format!("cannot read the secret in {}", path.display()))?,
-        };
-        let text = text.trim_end_matches(['\r', '\n']);
-        if text.is_empty() {
-            bail!("the secret is empty; copy it from the sender's settings");
-        }
-        let secret = Secret::new(text.to_owned());
+        let secret = Secret::new(source.read("the webhook sender")?);
         scheme.key(&secret)?;
         Ok(Some((scheme, secret)))
     }
@@ -83,9 +64,9 @@ mod tests {
     fn secret_is_never_accepted_inline() {
         let parse = |text: &str| text.parse::<WebhookFlag>().map_err(|error| error.to_string());
         assert_eq!(parse("off"), Ok(WebhookFlag(None)));
-        let variable = Source::Variable("S".into());
+        let variable = SecretSource::Variable("S".into());
         assert_eq!(parse("github:env:S"), Ok(WebhookFlag(Some((WebhookScheme::GitHub, variable)))));
-        let file = Source::File("a:b".into());
+        let file = SecretSource::File("a:b".into());
         let standard = WebhookFlag(Some((WebhookScheme::Standard, file)));
         assert_eq!(parse("standard:file:a:b"), Ok(standard));
         for bad in ["", "github", "github:s3cret", "standard:whsec_x", "github:env:", "other:env:S"]
