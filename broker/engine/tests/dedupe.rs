@@ -51,7 +51,7 @@ fn duplicate(index: u32, partition: u32, offset: u64) -> DuplicateRecord {
     DuplicateRecord { index, partition, offset: Offset(offset) }
 }
 
-async fn values(engine: &Engine, topic: &TopicName, partition: u32) -> Vec<String> {
+pub(crate) async fn values(engine: &Engine, topic: &TopicName, partition: u32) -> Vec<String> {
     let wanted =
         Subscribe { topic: topic.clone(), partition, from: StartPosition::Earliest, filter: None };
     let mut subscription = engine.topics().subscribe(wanted).await.unwrap();

@@ -7,5 +7,6 @@ mod dedupe;
 mod harness;
 mod producers;
 mod queues;
+mod rules;
 mod visible;
 mod webhooks;
