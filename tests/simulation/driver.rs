@@ -132,7 +132,10 @@ impl Driver {
             Operation::Seek { name, to } => self.seek(name, *to).await,
             Operation::LimitState { name, tight } => self.limit_state(name, *tight).await,
             Operation::Replay { name, live } => self.replay(name, *live).await,
-            Operation::Receive { name, max } => self.receive(name, *max).await,
+            Operation::Receive { name, max, worker, key_runs } => {
+                self.receive(name, *max, *worker, *key_runs).await
+            }
+            Operation::Release { name, only } => self.release(name, *only).await,
             Operation::Settle { name, lease, late, answer } => {
                 self.answer(name, *lease, *late, *answer).await
             }
@@ -264,7 +267,8 @@ impl Driver {
             self.step(&Operation::LimitState { name: name(), tight: false }).await?;
         }
         if kind == Kind::Queue {
-            self.step(&Operation::Receive { name: name(), max: 100 }).await?;
+            self.step(&Operation::Receive { name: name(), max: 100, worker: 0, key_runs: false })
+                .await?;
             for ticket in self.current_tickets(&name()) {
                 self.settle_ticket(&name(), ticket, Answer::Ack).await?;
             }

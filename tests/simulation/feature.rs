@@ -17,8 +17,8 @@ macro_rules! features {
 
 features! {
     Dedupe Ttl Delay Cron Retention Compaction Full Bindings Routers Modules State Claims Http Queues
-    LateSettle Webhooks Groups Redrive Edit Replay Deploy Rollback Pause Seek Partitions Recreate
-    Restore Crash
+    LateSettle KeyRuns Release Selection Webhooks Breaker Groups Redrive Edit Replay Deploy Rollback
+    Pause Seek Partitions Recreate Restore Crash
 }
 
 /// The pairs that cannot meet, and why.

@@ -6,7 +6,9 @@
 use logmill_tests::Rng;
 
 use crate::feature::Feature;
-use crate::operation::{Answer, Health, Input, Kind, Operation, Policy, Spec, TOPICS, Target};
+use crate::operation::{
+    Answer, Health, Input, Kind, Leases, Operation, Policy, Spec, TOPICS, Target,
+};
 
 const STEPS: usize = 45;
 
@@ -26,8 +28,11 @@ const TABLE: &[(u64, Option<Feature>, Step)] = &[
     (1, Some(Feature::State), Generator::limit_state),
     (1, Some(Feature::Http), Generator::receiver),
     (1, Some(Feature::Webhooks), Generator::receiver),
+    (3, Some(Feature::Breaker), Generator::poison),
     (8, Some(Feature::Queues), Generator::work),
     (4, Some(Feature::LateSettle), Generator::settle_late),
+    (3, Some(Feature::KeyRuns), Generator::work_on_run),
+    (3, Some(Feature::Release), Generator::release),
     (3, Some(Feature::Groups), Generator::consume),
     (4, Some(Feature::Redrive), Generator::redrive),
     (3, Some(Feature::Edit), Generator::edit),
@@ -49,6 +54,9 @@ const KINDS: [(Kind, Feature); 5] = [
     (Kind::Binding, Feature::Bindings),
     (Kind::Router, Feature::Routers),
 ];
+
+/// Equal numbers in several spellings, on both sides of the limit in the condition.
+const PRICES: [&str; 7] = ["450", "450.0", "4.5e2", "449.99", "400", "400.0", "399.99"];
 
 struct Generator {
     rng: Rng,
@@ -90,7 +98,9 @@ pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
 
 impl Generator {
     fn set_up(&mut self) -> Vec<Operation> {
-        for (verb, feature) in [("later", Feature::Delay), ("call", Feature::Http)] {
+        for (verb, feature) in
+            [("later", Feature::Delay), ("call", Feature::Http), ("call", Feature::Http)]
+        {
             self.verbs.extend(self.has(feature).then_some(verb));
         }
         let mut operations: Vec<_> = (0..TOPICS).map(|topic| self.new_policy(topic)).collect();
@@ -151,8 +161,18 @@ impl Generator {
         self.pick(&names)
     }
 
+    fn deployment(&mut self, fits: fn(&Spec) -> bool) -> Option<(String, Spec)> {
+        let fitting: Vec<_> =
+            self.deployments.iter().filter(|(_, spec)| fits(spec)).cloned().collect();
+        self.pick(&fitting)
+    }
+
     fn value(&mut self) -> String {
         self.records += 1;
+        if self.uses(Feature::Selection, 4) {
+            let price = PRICES[self.below(PRICES.len())];
+            return format!(r#"{{"id":{},"price":{price},"count":2}}"#, self.records);
+        }
         let mut value = format!("r{}", self.records);
         for _ in 0..self.below(3) {
             let verb = self.below(self.verbs.len());
@@ -168,7 +188,14 @@ impl Generator {
             value: self.value(),
             idempotency_key: has_key.then(|| format!("i{}", self.below(3))),
             ttl: self.uses(Feature::Ttl, 6),
+            data: self.rng.once_in(6),
         }
+    }
+
+    /// A record with this key and these verbs.
+    fn scripted(&mut self, key: &str, verbs: &str) -> Input {
+        let input = self.input();
+        Input { key: key.to_owned(), value: format!("r{} {verbs}", self.records), ..input }
     }
 
     fn new_policy(&mut self, topic: usize) -> Operation {
@@ -187,16 +214,24 @@ impl Generator {
     fn new_deployment(&mut self, kind: Kind, on: usize) -> Operation {
         let is_consumer = kind == Kind::Consumer;
         let is_patient = kind == Kind::Webhook && self.rng.once_in(2);
+        let needs_keys = match kind {
+            Kind::Queue => self.uses(Feature::KeyRuns, 2),
+            Kind::Webhook => self.uses(Feature::Breaker, 2),
+            _ => false,
+        };
         let spec = Spec {
             kind,
             on,
             to: self.after(on),
             dlq: self.after(on),
             attempts: if is_patient { 12 } else { 1 + self.below(3) as u32 },
-            by_key: kind.has_lanes() && self.rng.once_in(2),
+            by_key: needs_keys || (kind.has_lanes() && self.rng.once_in(2)),
             state: is_consumer && self.has(Feature::State),
             claims: is_consumer && self.has(Feature::Claims),
             http: is_consumer && self.has(Feature::Http),
+            selects: matches!(kind, Kind::Queue | Kind::Binding)
+                && self.has(Feature::Selection)
+                && !self.rng.once_in(4),
         };
         let name = format!("{kind:?}{}", self.deployments.len()).to_lowercase();
         self.deployments.push((name.clone(), spec));
@@ -246,14 +281,37 @@ impl Generator {
     }
 
     fn limit_state(&mut self) -> Option<Vec<Operation>> {
-        let name = self.name(|kind| kind == Kind::Consumer)?;
+        let (name, spec) = self.deployment(|spec| spec.state)?;
         self.postponed.push(Operation::LimitState { name: name.clone(), tight: false });
-        Some(vec![Operation::LimitState { name, tight: true }])
+        let records = ["x", "y", "z"].map(|key| self.scripted(key, "pass")).into();
+        let produce = Operation::Produce { topic: spec.on, records };
+        Some(vec![Operation::LimitState { name, tight: true }, produce])
     }
 
     fn receiver(&mut self) -> Option<Vec<Operation>> {
         self.postponed.push(Operation::Receiver(Health::Scripted));
         Some(vec![Operation::Receiver(Health::Down)])
+    }
+
+    /// Opens a breaker with records that always fail, and leaves time for probes after a healthy one.
+    fn poison(&mut self) -> Option<Vec<Operation>> {
+        let (_, spec) =
+            self.deployment(|spec| spec.http || (spec.kind == Kind::Webhook && spec.by_key))?;
+        let call = if spec.http { "call " } else { "" };
+        let poison = (0..5 + self.below(2))
+            .map(|key| self.scripted(&format!("p{key}"), &format!("{call}fail")))
+            .collect();
+        let healthy = vec![self.scripted("h", &format!("{call}pass"))];
+        let produced =
+            [poison, healthy].map(|records| Operation::Produce { topic: spec.on, records });
+        let waits = [2100, 3100, 7000, 13_000].map(|ms| Operation::Advance { ms });
+        Some(produced.into_iter().chain(waits).collect())
+    }
+
+    fn receive(&mut self, name: &str, max: u32) -> Operation {
+        let worker = self.below(2) as u32;
+        let key_runs = self.uses(Feature::KeyRuns, 2);
+        Operation::Receive { name: name.to_owned(), max, worker, key_runs }
     }
 
     fn settle(&mut self, name: &str, late: bool) -> Option<Operation> {
@@ -265,18 +323,35 @@ impl Generator {
     fn work(&mut self) -> Option<Vec<Operation>> {
         let name = self.name(|kind| kind == Kind::Queue)?;
         let max = 1 + self.below(4) as u32;
-        let mut operations = vec![Operation::Receive { name: name.clone(), max }];
+        let mut operations = vec![self.receive(&name, max)];
         for _ in 0..self.below(3) {
             operations.push(self.settle(&name, false)?);
         }
         Some(operations)
     }
 
+    fn work_on_run(&mut self) -> Option<Vec<Operation>> {
+        let (name, spec) = self.deployment(|spec| spec.kind == Kind::Queue && spec.by_key)?;
+        let records = ["a", "b", "a", "a"].map(|key| self.scripted(key, "pass")).into();
+        Some(vec![
+            Operation::Produce { topic: spec.on, records },
+            Operation::Receive { name: name.clone(), max: 10, worker: 0, key_runs: true },
+            self.settle(&name, false)?,
+        ])
+    }
+
+    fn release(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(|kind| kind == Kind::Queue)?;
+        let only =
+            self.pick(&[Leases::All, Leases::All, Leases::Worker(0), Leases::MinAge(450)])?;
+        Some(vec![self.receive(&name, 2), Operation::Release { name, only }])
+    }
+
     fn settle_late(&mut self) -> Option<Vec<Operation>> {
         let name = self.name(|kind| kind == Kind::Queue)?;
         let mut operations = Vec::new();
         if self.rng.once_in(2) {
-            operations.push(Operation::Receive { name: name.clone(), max: 2 });
+            operations.push(self.receive(&name, 2));
             operations.push(Operation::Advance { ms: 3200 });
         }
         operations.push(self.settle(&name, true)?);
@@ -289,8 +364,7 @@ impl Generator {
 
     /// A deployment with lanes, and perhaps a record that it makes a dead letter.
     fn dead_letter(&mut self) -> Option<(String, Vec<Operation>)> {
-        let name = self.name(Kind::has_lanes)?;
-        let (_, spec) = *self.deployments.iter().find(|(other, _)| *other == name)?;
+        let (name, spec) = self.deployment(|spec| spec.kind.has_lanes())?;
         let mut record = self.input();
         record.value = format!("r{} reject", self.records);
         let produce = Operation::Produce { topic: spec.on, records: vec![record] };
@@ -305,15 +379,19 @@ impl Generator {
 
     fn edit(&mut self) -> Option<Vec<Operation>> {
         let (name, mut operations) = self.dead_letter()?;
-        operations.push(Operation::Edit { name, letter: self.below(4), value: self.value() });
+        let letter = self.below(4);
+        operations.push(Operation::Edit { name: name.clone(), letter, value: self.value() });
+        operations
+            .extend(self.has(Feature::Redrive).then_some(Operation::Redrive { name, letter }));
         Some(operations)
     }
 
     fn replay(&mut self) -> Option<Vec<Operation>> {
         let name = self.name(|kind| kind == Kind::Consumer)?;
         let live = self.rng.once_in(2);
-        let fix =
-            (live && self.has(Feature::Deploy)).then(|| Operation::Deploy { name: name.clone() });
+        // A dry run of another revision has differences.
+        let is_changed = self.has(Feature::Deploy) && (live || self.rng.once_in(2));
+        let fix = is_changed.then(|| Operation::Deploy { name: name.clone() });
         Some(fix.into_iter().chain([Operation::Replay { name, live }]).collect())
     }
 

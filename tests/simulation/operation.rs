@@ -20,6 +20,12 @@ pub(crate) const LEASE_MS: u64 = 2_050;
 pub(crate) const CLAIM_MS: u64 = 20_050;
 pub(crate) const CRON_MS: u64 = 10_000;
 
+/// The number of keys that a lane's state can have under the tight limit.
+pub(crate) const STATE_KEYS: usize = 2;
+
+/// The expression of a queue or binding that selects. It fails on other keys unless the value is JSON.
+pub(crate) const CONDITION: &str = "key < 'd' || value.price * value.count > 800";
+
 /// One step of a client, an operator or the environment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Operation {
@@ -78,7 +84,7 @@ pub(crate) enum Operation {
         name: String,
         to: Target,
     },
-    /// Sets a state limit that fits two keys, or lifts it.
+    /// Sets a state limit that fits [`STATE_KEYS`] keys, or lifts it.
     LimitState {
         name: String,
         tight: bool,
@@ -86,6 +92,15 @@ pub(crate) enum Operation {
     Receive {
         name: String,
         max: u32,
+        #[serde(default, skip_serializing_if = "is_default")]
+        worker: u32,
+        #[serde(default, skip_serializing_if = "is_default")]
+        key_runs: bool,
+    },
+    /// Lists leases as an operator, and releases them.
+    Release {
+        name: String,
+        only: Leases,
     },
     /// Settles a lease, counted from the newest. Unless it may be `late`, only current leases count.
     Settle {
@@ -134,6 +149,9 @@ pub(crate) struct Input {
     pub(crate) idempotency_key: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) ttl: bool,
+    /// Whether it has `ttl` and `deliver-at` as application data, like a record from Kafka or SQS.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) data: bool,
 }
 
 /// The rules of a topic.
@@ -187,6 +205,9 @@ pub(crate) struct Spec {
     pub(crate) claims: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) http: bool,
+    /// Whether the even revisions of a queue or binding have the [`CONDITION`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) selects: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -204,6 +225,14 @@ pub(crate) enum Answer {
     Reject,
     Release,
     Extend,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Leases {
+    All,
+    Worker(u32),
+    /// Those that began at least this many milliseconds ago.
+    MinAge(u64),
 }
 
 /// How the HTTP receiver responds.

@@ -47,6 +47,7 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
                 lists.extend((records.len() > 1).then(|| replaced(&[])));
                 lists.push(replaced(&[Input { idempotency_key: None, ..record.clone() }]));
                 lists.push(replaced(&[Input { ttl: false, ..record.clone() }]));
+                lists.push(replaced(&[Input { data: false, ..record.clone() }]));
             }
             lists.into_iter().map(|records| Operation::Produce { topic, records }).collect()
         }
@@ -64,6 +65,7 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
             Spec { state: false, ..spec },
             Spec { claims: false, ..spec },
             Spec { http: false, ..spec },
+            Spec { selects: false, ..spec },
         ]
         .map(|spec| Operation::Create { name: name.clone(), spec })
         .into(),

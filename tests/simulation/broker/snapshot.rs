@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeadLetter, FailureReason, Idempotency, Offset, Record, RecordBatch, StartPosition, TTL_HEADER,
-    TopicName, World,
+    DeadLetter, DeliverAt, FailureReason, HeaderRole, Idempotency, Offset, Record, RecordBatch,
+    StartPosition, TTL_HEADER, TopicName, World,
 };
 use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
+use logmill_wire::ops::{LeaseFilter, PendingLease};
 use logmill_wire::{BrokerStatus, DecisionQuery, ReplayDescription, StateQuery, TracedDecision};
 
 use super::receiver::Exchange;
 use super::{Broker, Machine, clock};
 use crate::model::Model;
+use crate::model::queues::worker_name;
 use crate::model::topics::{Content, Provenance, Stored};
-use crate::operation::TOPICS;
+use crate::operation::{Kind, Leases, TOPICS};
 
 /// The topic whose commits enclose a snapshot.
 pub(crate) const BARRIER: &str = "barrier";
@@ -49,6 +51,17 @@ pub(crate) struct Progress {
     pub(crate) next_decision: Option<Offset>,
     /// The module's counts, by partition and key, if they were read.
     pub(crate) state: Option<BTreeMap<(u32, String), u64>>,
+    pub(crate) leases: Vec<PendingLease>,
+}
+
+impl From<Leases> for LeaseFilter {
+    fn from(only: Leases) -> Self {
+        match only {
+            Leases::All => Self::default(),
+            Leases::Worker(worker) => Self { worker: Some(worker_name(worker)), ..Self::default() },
+            Leases::MinAge(ms) => Self { min_age_ms: Some(ms), ..Self::default() },
+        }
+    }
 }
 
 impl From<&Record> for Content {
@@ -60,11 +73,16 @@ impl From<&Record> for Content {
                 deployment: letter.deployment,
                 offset: letter.source.offset.0,
             });
+        let is_data = |name| {
+            let mut headers = record.headers.iter();
+            headers.any(|header| header.name == name && header.role == HeaderRole::Data)
+        };
         Self {
             key: record.key.as_ref().map(text).unwrap_or_default(),
             value: record.value.as_ref().map(text).unwrap_or_default(),
             idempotency_key: record.header(Idempotency::HEADER).map(text),
             ttl: record.control(TTL_HEADER).is_some(),
+            data: is_data(TTL_HEADER) && is_data(DeliverAt::HEADER),
             count: record.header("count").and_then(|count| text(count).parse().ok()),
             letter,
         }
@@ -139,7 +157,10 @@ impl Broker {
         {
             // Reading the state of a lane that is not running can take a second.
             let reads_state = known.spec.state && (audit || !known.is_paused);
-            let progress = self.progress(name, known.next_decision, reads_state).await?;
+            let mut progress = self.progress(name, known.next_decision, reads_state).await?;
+            if known.spec.kind == Kind::Queue {
+                progress.leases = self.leases(name, Leases::All).await?;
+            }
             deployments.insert(name.clone(), progress);
         }
         let mut delayed = Vec::new();
@@ -156,6 +177,16 @@ impl Broker {
             None => None,
         };
         Ok(Snapshot { status, topics, deployments, delayed, crons, replay, exchanges: Vec::new() })
+    }
+
+    pub(crate) async fn leases(
+        &self,
+        name: &str,
+        only: Leases,
+    ) -> Result<Vec<PendingLease>, Fault> {
+        let queue = name.parse().unwrap();
+        let pending = ops::QueuePending { queue, only: only.into(), after: None, max: 1000 };
+        Ok(self.call(pending).await?.leases)
     }
 
     async fn records(

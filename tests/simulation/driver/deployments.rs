@@ -1,8 +1,8 @@
 //! Operations on deployments.
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, Order, OutputGrant, RecordConditions, StartPosition,
-    World,
+    Backoff, DeploymentName, DeploymentPatch, Order, OutputGrant, RecordConditions,
+    RecordSelection, StartPosition, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
@@ -18,8 +18,11 @@ use crate::model::deployments::Deployment;
 use crate::model::modules::Replay;
 use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
-use crate::operation::{BACKOFF_MS, CLAIM_MS, Kind, Spec, Target};
+use crate::operation::{BACKOFF_MS, CLAIM_MS, CONDITION, Kind, STATE_KEYS, Spec, Target};
 use crate::violation::{Checked, ensure};
+
+/// The tight state limit. Each key has an overhead of 128 bytes.
+const STATE_BYTES: u64 = 150 * STATE_KEYS as u64;
 
 pub(super) fn parsed(name: &str) -> DeploymentName {
     name.parse().unwrap()
@@ -80,13 +83,17 @@ impl Driver {
     /// Deploys a revision, and returns its version.
     async fn install(&self, name: &str, spec: Spec, revision: u32) -> Result<u32, Fault> {
         let mut patch = patch(spec, revision == 0);
+        let expression = (spec.selects && revision.is_multiple_of(2)).then(|| CONDITION.to_owned());
         let request = match spec.kind {
-            Kind::Queue => DeployRequest::queue(parsed(name), Some(lease_ms(revision)), patch),
+            Kind::Queue => {
+                patch.selection = Some(RecordSelection { expression, filter: None });
+                DeployRequest::queue(parsed(name), Some(lease_ms(revision)), patch)
+            }
             Kind::Binding => {
                 let pattern = Some(if revision % 2 == 1 { "a" } else { "#" }.to_owned());
                 DeployRequest::binding(
                     parsed(name),
-                    RecordConditions { pattern, ..Default::default() },
+                    RecordConditions { pattern, expression, ..Default::default() },
                     patch,
                 )
             }
@@ -183,6 +190,7 @@ impl Driver {
 
     pub(super) async fn deploy(&mut self, name: &str) -> Checked {
         let Some(spec) = self.spec(name) else { return Ok(()) };
+        self.drop_source(name).await?;
         let revision = self.deployment(name).revision + 1;
         let version = self.install(name, spec, revision).await?;
         let deployment = self.deployment(name);
@@ -190,6 +198,23 @@ impl Driver {
         // A new version of a module resumes it.
         deployment.is_paused &= !matches!(spec.kind, Kind::Consumer | Kind::Router);
         self.mark(spec.on, Feature::Deploy);
+        Ok(())
+    }
+
+    /// Tries to deploy a module without a source that has state. Later snapshots show that it stays.
+    async fn drop_source(&self, name: &str) -> Checked {
+        if self.model.deployments[name].lanes.values().all(|lane| lane.state.is_empty()) {
+            return Ok(());
+        }
+        let digest = self.broker.call(module::upload(Kind::Consumer)).await?.digest;
+        let mut request = DeployRequest::new(parsed(name), digest);
+        request.patch.on = Some(vec![ANCHOR.parse().unwrap()]);
+        let deployed = self.broker.call(ops::ModuleDeploy(Box::new(request))).await;
+        ensure!(
+            deployed.as_ref().is_err_and(|fault| fault.code == ErrorCode::ConfirmationRequired),
+            "deleting module state needs confirmation",
+            "{name}: {deployed:?}"
+        );
         Ok(())
     }
 
@@ -285,7 +310,7 @@ impl Driver {
                 name: parsed(name),
                 memory_bytes: None,
                 deadline_ms: None,
-                max_state_bytes: Some(if tight { 300 } else { 1 << 20 }),
+                max_state_bytes: Some(if tight { STATE_BYTES } else { 1 << 20 }),
                 confirmed: true,
             };
             self.broker.call(limits).await?;

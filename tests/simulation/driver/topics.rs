@@ -34,10 +34,12 @@ const CLEAN_ROUNDS_MAX: u32 = 20;
 fn record(input: &Input) -> Record {
     let key = input.idempotency_key.clone().map(|key| Header::new(Idempotency::HEADER, key));
     let ttl = input.ttl.then(|| Header::new(TTL_HEADER, RECORD_TTL_MS.to_string()));
+    // As controls, they would expire the record at once, and delay it for decades.
+    let data = [Header::data(TTL_HEADER, "1"), Header::data(DeliverAt::HEADER, "4000000000000")];
     Record {
         key: Some(input.key.clone().into()),
         value: Some(input.value.clone().into()),
-        headers: key.into_iter().chain(ttl).collect(),
+        headers: data.into_iter().filter(|_| input.data).chain(key).chain(ttl).collect(),
         ..Record::default()
     }
 }

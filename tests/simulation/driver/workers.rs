@@ -13,10 +13,10 @@ use super::Driver;
 use super::deployments::parsed;
 use crate::feature::Feature;
 use crate::model::deployments::Letter;
-use crate::model::queues::Standing;
+use crate::model::queues::{Poll, Standing, worker_name};
 use crate::model::topics::{Content, Position};
 use crate::model::writes::{Cause, Write};
-use crate::operation::{Answer, Kind, LEASE_MS};
+use crate::operation::{Answer, Kind, LEASE_MS, Leases};
 use crate::violation::{Checked, ensure};
 
 impl Driver {
@@ -24,13 +24,24 @@ impl Driver {
         Ok(self.broker.caller.queue(parsed(name), Some(Right::Consume))?)
     }
 
-    pub(super) async fn receive(&mut self, name: &str, max: u32) -> Checked {
+    pub(super) async fn receive(
+        &mut self,
+        name: &str,
+        max: u32,
+        worker: u32,
+        key_runs: bool,
+    ) -> Checked {
         if self.spec(name).is_none_or(|spec| spec.kind != Kind::Queue) {
             return Ok(());
         }
         let began = Instant::now();
         loop {
-            let polled = self.queue(name)?.receive(max, 0, None).await?;
+            let mut queue = self.queue(name)?;
+            queue.worker = Some(worker_name(worker));
+            queue.key_runs = key_runs;
+            let polled = queue.receive(max, 0, None).await?;
+            let first = self.deployment(name).tickets.len();
+            let poll = Poll { worker, run: key_runs.then_some(first) };
             for (id, queued) in &polled.records {
                 let lease = LeaseDescription {
                     id: *id,
@@ -42,8 +53,12 @@ impl Driver {
                     name,
                     polled.partition,
                     &lease,
+                    poll,
                     &Content::from(&queued.record).value,
                 )?;
+            }
+            if key_runs && polled.records.len() < max as usize {
+                self.model.check_runs_complete(name, first);
             }
             if !polled.records.is_empty() {
                 return Ok(());
@@ -55,6 +70,19 @@ impl Driver {
             }
             self.settle().await?;
         }
+    }
+
+    pub(super) async fn release(&mut self, name: &str, only: Leases) -> Checked {
+        let Some(spec) = self.spec(name).filter(|spec| spec.kind == Kind::Queue) else {
+            return Ok(());
+        };
+        let listed = self.broker.leases(name, only).await?;
+        let release = ops::QueueRelease { queue: parsed(name), only: only.into(), confirmed: true };
+        let released = self.broker.call(release).await?.released;
+        if released > 0 {
+            self.mark(spec.on, Feature::Release);
+        }
+        self.model.release(name, only, &listed, released)
     }
 
     /// The indexes of the leases that have not ended.

@@ -83,6 +83,11 @@ impl Deployment {
         !self.is_odd() || content.key == "a"
     }
 
+    /// Whether a record passes the condition of a version, if that has one.
+    pub(crate) fn selects(&self, version: u32, content: &Content) -> bool {
+        !self.spec.selects || self.versions[&version] % 2 == 1 || content.meets_condition()
+    }
+
     /// The topics that it writes to.
     pub(crate) fn destinations(&self) -> Vec<usize> {
         match self.spec.kind {
@@ -128,6 +133,7 @@ impl Deployment {
         let entry = Entry {
             home: Some(position),
             redriven: Some(letter.clone()),
+            is_repeated: !letter.is_edited,
             ..Entry::new(letter.content, now_ms)
         };
         self.lane(letter.lane).add(letter.offset, entry);

@@ -15,7 +15,7 @@ use super::writes::{Cause, Write};
 use crate::broker::clock::TICK;
 use crate::broker::snapshot::{Snapshot, topic_name};
 use crate::feature::Feature;
-use crate::operation::{Answer, BACKOFF_MS, Kind, RECORD_TTL_MS, Spec, TTL_MS};
+use crate::operation::{Answer, BACKOFF_MS, Kind, Leases, RECORD_TTL_MS, STATE_KEYS, Spec, TTL_MS};
 use crate::violation::{Checked, Violation, ensure};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +57,8 @@ pub(crate) struct Entry {
     /// A worker's answer that the broker has accepted, or may have.
     pub(crate) answer: Option<Answer>,
     pub(crate) is_answer_unknown: bool,
+    /// Whether its request may have been answered before, since it comes from an unedited dead letter.
+    pub(crate) is_repeated: bool,
     /// The times at which a webhook retried other records before it tried this one.
     pub(crate) overtaken_ms: Vec<u64>,
 }
@@ -121,7 +123,11 @@ impl Deployment {
     pub(super) fn is_ready(&self, lane: LaneId, offset: u64, now_ms: u64) -> bool {
         let entry = &self.lanes[&lane].pending[&offset];
         let blocks = |(at, other): (u64, &Entry)| {
-            other.has_begun() || (at < offset && other.removed.is_none())
+            // The records of a failed key run are delivered again in order.
+            let follows = at > offset && entry.has_begun() && entry.redriven.is_none();
+            other.leased_until_ms.is_some()
+                || (other.has_begun() && !follows)
+                || (at < offset && other.removed.is_none())
         };
         entry.removed.is_none()
             && entry.leased_until_ms.is_none()
@@ -148,7 +154,7 @@ impl Model {
             && ttl_ms.is_some_and(|ttl_ms| entry.append_ms + ttl_ms < self.now_ms)
     }
 
-    /// The records that must have an outcome before this one is attempted.
+    /// The waiting records that must be attempted before this one.
     pub(super) fn overtaken(
         &self,
         name: &str,
@@ -161,6 +167,8 @@ impl Model {
         deployment.rivals(lane, offset).filter(move |(at, other)| {
             *at < offset
                 && other.removed.is_none()
+                && other.leased_until_ms.is_none()
+                && deployment.selects(deployment.version, &other.content)
                 && !self.is_expired(deployment.spec, other)
                 && entry.redriven.is_none()
                 && !(other.redriven.is_some() && (entry.has_begun() || !deployment.spec.by_key))
@@ -199,6 +207,7 @@ impl Model {
             self.forget_removed(name, describe(&snapshot.status, name)?);
             self.postpone_expired(name);
             self.check_answers(name)?;
+            self.check_pending(name, Leases::All, &progress.leases)?;
             if let Some(state) = &progress.state {
                 self.check_state(name, state)?;
             }
@@ -260,9 +269,9 @@ impl Model {
         let spec = deployment.spec;
         let lane = match decision.topic.as_str() {
             topic if topic == topic_name(spec.on).as_str() => LaneId::Partition(decision.partition),
-            // The anchor's record.
+            // The anchor's record, which has expired and is not selected.
             _ => {
-                deployment.counts.expired += 1;
+                deployment.counts.expired += u64::from(!spec.selects);
                 return Ok(());
             }
         };
@@ -270,12 +279,14 @@ impl Model {
         let Some(entry) = deployment.lane(lane).pending.get(&offset).cloned() else {
             return self.observe_replayed(name, lane, decision);
         };
+        let is_selected = deployment.selects(decision.version, &entry.content);
         let attempt = Attempt { name, spec, lane, offset, entry, decision };
         let is_dropped = decision.verdict == TracedVerdict::Drop;
         let outcome = match spec.kind {
             _ if decision.reason == Some(FailureReason::Expired) => self.expire(&attempt)?,
             Kind::Consumer => self.call_module(&attempt)?,
             _ if is_dropped && attempt.entry.removed.is_some() => Outcome::Dropped,
+            Kind::Queue if is_dropped && !is_selected => self.drop_unselected(&attempt)?,
             Kind::Queue => self.end_lease(&attempt)?,
             _ => self.send(&attempt)?,
         };
@@ -367,7 +378,11 @@ impl Model {
                     }
                     Some(LaneState::Running) => may_wait && reports(ProblemKind::Waiting),
                     Some(LaneState::Halted) => {
-                        deployment.has_state_limit && reports(ProblemKind::Halted)
+                        let reason = found.and_then(|lane| lane.waiting.as_deref());
+                        deployment.has_state_limit
+                            && deployment.lanes[id].state.len() >= STATE_KEYS
+                            && reason.is_some_and(|reason| reason.contains("--max-state"))
+                            && reports(ProblemKind::Halted)
                     }
                     Some(LaneState::Lost) => {
                         ensure!(
@@ -415,6 +430,7 @@ impl Model {
             );
         }
         if kind == Kind::Queue {
+            self.check_selection_idle(name, lane)?;
             return self.check_leases_idle(name, lane);
         }
         if (kind == Kind::Webhook || lane == LaneId::Requests) && self.may_hold_requests(name) {

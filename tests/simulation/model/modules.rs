@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use logmill_wire::{ReplayDescription, ReplayId, ReplayState, TracedDecision, TracedVerdict};
+use logmill_wire::{
+    ReplayDescription, ReplayId, ReplayOutcome, ReplayState, TracedDecision, TracedVerdict,
+};
 
 use super::Model;
 use super::lanes::{Attempt, Entry, LaneId, Outcome};
@@ -10,7 +12,7 @@ use super::timers::Delayed;
 use super::topics::Content;
 use super::writes::{Cause, Write};
 use crate::feature::Feature;
-use crate::operation::{CLAIM_MS, DELAY_MS};
+use crate::operation::{CLAIM_MS, DELAY_MS, STATE_KEYS};
 use crate::violation::{Checked, ensure};
 
 #[derive(Clone)]
@@ -57,18 +59,26 @@ impl Model {
             let mut count = 0;
             if spec.state {
                 self.exercised.mark(spec.on, Feature::State);
-                let state =
-                    deployment.lane(*lane).state.entry(entry.content.key.clone()).or_default();
+                let has_limit = deployment.has_state_limit;
+                let keys = &mut deployment.lane(*lane).state;
+                ensure!(
+                    !has_limit || keys.len() < STATE_KEYS || keys.contains_key(&entry.content.key),
+                    "a lane halts at its state limit",
+                    "{}",
+                    attempt.describe()
+                );
+                let state = keys.entry(entry.content.key.clone()).or_default();
                 *state += 1;
                 count = *state;
             }
-            self.emit(name, decision, &entry.content, Some(count));
+            self.emit(name, decision, entry, Some(count));
         }
         Ok(outcome)
     }
 
     /// Expects the outputs and requests of a record that is done.
-    fn emit(&mut self, name: &str, decision: &TracedDecision, input: &Content, count: Option<u64>) {
+    fn emit(&mut self, name: &str, decision: &TracedDecision, source: &Entry, count: Option<u64>) {
+        let input = &source.content;
         let deployment = self.deployments.get_mut(name).unwrap();
         let spec = deployment.spec;
         let mut words = input.value.splitn(3, ' ');
@@ -82,6 +92,7 @@ impl Model {
                 key: input.key.clone(),
                 value: format!("{id}/{name}.{revision}@{partition}.{offset}#{index}{rest}"),
                 idempotency_key: input.idempotency_key.clone(),
+                data: input.data,
                 count,
                 ..Content::default()
             };
@@ -95,7 +106,9 @@ impl Model {
         match verb {
             "call" if spec.http => {
                 let Content { key, value, .. } = first.content;
-                let entry = Entry::new(Content { key, value, ..Content::default() }, self.now_ms);
+                let content = Content { key, value, ..Content::default() };
+                let entry =
+                    Entry { is_repeated: source.is_repeated, ..Entry::new(content, self.now_ms) };
                 let offset = deployment.requests;
                 deployment.requests += 1;
                 deployment.lane(LaneId::Requests).add(offset, entry);
@@ -159,7 +172,9 @@ impl Model {
             if decision.verdict == TracedVerdict::Done {
                 let claim = content.idempotency_key.clone().filter(|_| deployment.spec.claims);
                 deployment.claims.extend(claim.map(|key| (key, (self.now_ms, lane))));
-                self.emit(name, decision, &content, None);
+                // Like a redrive, it handles a dead letter.
+                let source = Entry { is_repeated: true, ..Entry::new(content, self.now_ms) };
+                self.emit(name, decision, &source, None);
             }
         }
         Ok(())
@@ -187,6 +202,20 @@ impl Model {
             "{:?}",
             described.examples
         );
+        for difference in &described.examples {
+            let records = &source.partitions[difference.partition as usize].records;
+            let verb = records[&difference.offset.0].content.value.split(' ').nth(1);
+            let calls = deployment.spec.http && verb == Some("call");
+            let shows_request = |outcome: &ReplayOutcome| {
+                outcome.verdict.verdict != TracedVerdict::Done
+                    || outcome.outputs.iter().any(|output| output.topic.as_str() == "_requests")
+            };
+            ensure!(
+                !calls || (shows_request(&difference.before) && shows_request(&difference.after)),
+                "a difference shows the HTTP request",
+                "{difference:?}"
+            );
+        }
         if described.counts.records > 0 {
             self.exercised.mark(deployment.spec.on, Feature::Replay);
         }

@@ -1,12 +1,16 @@
-//! Queues: leases, and the answers of workers, on time or late.
+//! Queues: selection, leases, key runs, and the answers of workers, on time or late.
 
+use std::collections::BTreeSet;
+
+use logmill_wire::ops::PendingLease;
 use logmill_wire::{LeaseDescription, LeaseId, SettleOutcome};
 
 use super::Model;
-use super::lanes::{Attempt, LaneId, Outcome};
-use super::topics::Removal;
+use super::deployments::Deployment;
+use super::lanes::{Attempt, Entry, LaneId, Outcome};
+use super::topics::{Position, Removal};
 use crate::feature::Feature;
-use crate::operation::{Answer, LEASE_MS};
+use crate::operation::{Answer, LEASE_MS, Leases};
 use crate::violation::{Checked, Violation, ensure};
 
 /// A lease that a worker has received. It may have ended.
@@ -15,6 +19,16 @@ pub(crate) struct Ticket {
     pub(crate) id: LeaseId,
     lane: LaneId,
     offset: u64,
+    poll: Poll,
+    since_ms: u64,
+}
+
+/// The request that leased a record.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Poll {
+    pub(crate) worker: u32,
+    /// The index of its first ticket, if it asked for key runs.
+    pub(crate) run: Option<usize>,
 }
 
 /// What a ticket still counts for.
@@ -27,12 +41,32 @@ pub(crate) enum Standing {
     Void,
 }
 
+impl Deployment {
+    /// The ticket of a leased record.
+    fn ticket(&self, entry: &Entry) -> Option<&Ticket> {
+        let last = entry.tickets.last().filter(|_| entry.leased_until_ms.is_some());
+        last.map(|ticket| &self.tickets[*ticket])
+    }
+
+    /// Releases the later records of a record's key run, unless their leases end before `from_ms`.
+    fn release_rest(&mut self, lane: LaneId, offset: u64, from_ms: u64) {
+        // Only the records of one run are leased while their key is blocked.
+        let rest = self.rivals(lane, offset);
+        let rest =
+            rest.filter(|(at, other)| *at > offset && other.leased_until_ms >= Some(from_ms));
+        for at in rest.map(|(at, _)| at).collect::<Vec<_>>() {
+            self.lane(lane).pending.get_mut(&at).unwrap().leased_until_ms = None;
+        }
+    }
+}
+
 impl Model {
     pub(crate) fn lease(
         &mut self,
         name: &str,
         partition: u32,
         lease: &LeaseDescription,
+        poll: Poll,
         value: &str,
     ) -> Checked {
         let lane = LaneId::Partition(partition);
@@ -45,13 +79,29 @@ impl Model {
             "only a record without a lease or an outcome is leased",
             "{name}: {value} with {lease:?}; {entry:?}"
         );
-        let rivals = self.deployments[name].rivals(lane, offset);
-        let leased = rivals.filter(|(_, other)| other.leased_until_ms.is_some());
+        let queue = &self.deployments[name];
+        ensure!(
+            queue.selects(queue.version, &queue.lanes[&lane].pending[&offset].content),
+            "a queue delivers only selected records",
+            "{name}: {value}"
+        );
+        let mut leased = Vec::new();
+        for (at, other) in queue.rivals(lane, offset) {
+            match queue.ticket(other) {
+                Some(ticket)
+                    if at < offset && poll.run.is_some() && ticket.poll.run == poll.run =>
+                {
+                    self.exercised.mark(queue.spec.on, Feature::KeyRuns);
+                }
+                Some(_) => leased.push((at, other)),
+                None => {}
+            }
+        }
         let blockers = self.overtaken(name, lane, offset).chain(leased);
         for (at, other) in
             blockers.map(|(at, other)| (at, format!("{other:?}"))).collect::<Vec<_>>()
         {
-            let rule = "the records of a key are leased in order, one at a time";
+            let rule = "the records of a key are leased in order, to one poll at a time";
             let violation = Violation::new(rule, format!("{name}: {value} despite {other}"));
             self.presume_removed(name, lane, at, violation);
         }
@@ -59,7 +109,7 @@ impl Model {
         let queue = self.deployments.get_mut(name).unwrap();
         let ticket = queue.tickets.len();
         let lease_ms = lease_ms(queue.revision);
-        queue.tickets.push(Ticket { id: lease.id, lane, offset });
+        queue.tickets.push(Ticket { id: lease.id, lane, offset, poll, since_ms: self.now_ms });
         self.exercised.mark(queue.spec.on, Feature::Queues);
         let entry = queue.lane(lane).pending.get_mut(&offset).unwrap();
         ensure!(
@@ -80,14 +130,38 @@ impl Model {
         self.unless_removed.push((entry.home.unwrap(), otherwise));
     }
 
+    /// Checks that a poll with room for more has leased the available records of its keys.
+    pub(crate) fn check_runs_complete(&mut self, name: &str, first_ticket: usize) {
+        let queue = &self.deployments[name];
+        let mut missed = BTreeSet::new();
+        for Ticket { lane, offset, .. } in &queue.tickets[first_ticket..] {
+            let next = queue.rivals(*lane, *offset).find(|(at, _)| at > offset);
+            let next = next.filter(|(_, next)| {
+                next.leased_until_ms.is_none()
+                    && next.due_ms <= self.now_ms
+                    && self.is_deliverable(queue, next)
+            });
+            missed.extend(next.map(|(at, _)| (*lane, at)));
+        }
+        for (lane, at) in missed {
+            let detail = format!("{name} {lane:?}@{at}");
+            let violation = Violation::new("a key run has the available records", detail);
+            self.presume_removed(name, lane, at, violation);
+        }
+    }
+
+    fn is_deliverable(&self, queue: &Deployment, entry: &Entry) -> bool {
+        !self.may_block(queue.spec.dlq)
+            && !self.is_expired(queue.spec, entry)
+            && queue.selects(queue.version, &entry.content)
+    }
+
     /// Fails if a poll must return a record.
     pub(crate) fn check_empty(&self, name: &str) -> Checked {
         let queue = &self.deployments[name];
-        for (id, lane) in
-            queue.lanes.iter().filter(|_| !queue.is_paused && !self.may_block(queue.spec.dlq))
-        {
+        for (id, lane) in queue.lanes.iter().filter(|_| !queue.is_paused) {
             let ready = lane.pending.iter().find(|(offset, entry)| {
-                queue.is_ready(*id, **offset, self.now_ms) && !self.is_expired(queue.spec, entry)
+                queue.is_ready(*id, **offset, self.now_ms) && self.is_deliverable(queue, entry)
             });
             ensure!(
                 ready.is_none(),
@@ -140,7 +214,10 @@ impl Model {
             return Ok(());
         };
         match (outcome, answer) {
-            (Some(SettleOutcome::Done), Answer::Release) => entry.leased_until_ms = None,
+            (Some(SettleOutcome::Done), Answer::Release) => {
+                entry.leased_until_ms = None;
+                queue.release_rest(lane, offset, 0);
+            }
             (Some(SettleOutcome::Done), Answer::Extend) => {
                 entry.leased_until_ms = Some(self.now_ms + LEASE_MS)
             }
@@ -157,21 +234,92 @@ impl Model {
         Ok(())
     }
 
-    pub(super) fn end_lease(&self, attempt: &Attempt<'_>) -> Checked<Outcome> {
-        let has_expired = attempt.entry.leased_until_ms.is_some_and(|until| until < self.now_ms);
-        match attempt.entry.answer {
-            Some(Answer::Ack) => Ok(Outcome::Done),
-            Some(Answer::Reject) => Ok(Outcome::Rejected),
-            answer => {
-                ensure!(
-                    answer.is_some() || has_expired,
-                    "a lease lasts its time",
-                    "{}",
-                    attempt.describe()
-                );
-                Ok(Outcome::Failed)
-            }
+    /// Checks a response of `queue pending`. It may still list a record that was removed.
+    pub(super) fn check_pending(
+        &self,
+        name: &str,
+        only: Leases,
+        listed: &[PendingLease],
+    ) -> Checked {
+        let queue = &self.deployments[name];
+        let mut listed = listed.to_vec();
+        for entry in queue.lanes.values().flat_map(|lane| lane.pending.values()) {
+            let Some(Ticket { lane, offset, poll, since_ms, .. }) = queue.ticket(entry) else {
+                continue;
+            };
+            let age_ms = self.now_ms - since_ms;
+            let matches = match only {
+                Leases::All => true,
+                Leases::Worker(worker) => poll.worker == worker,
+                Leases::MinAge(ms) => age_ms >= ms,
+            };
+            let is_it = |found: &mut PendingLease| {
+                matches
+                    && (LaneId::Partition(found.partition), found.offset.0) == (*lane, *offset)
+                    && found.worker == Some(worker_name(poll.worker))
+                    && (found.age_ms, found.attempt) == (Some(age_ms), entry.failures + 1)
+                    && Some(found.until_ts.0) == entry.leased_until_ms
+            };
+            let is_listed = listed.extract_if(.., is_it).count() == 1;
+            ensure!(
+                is_listed == matches || entry.removed.is_some(),
+                "each lease is pending",
+                "{name} {only:?}: {entry:?} of {poll:?}; {listed:?}"
+            );
         }
+        let stray = listed.iter().find(|PendingLease { partition, offset, .. }| {
+            let source = Position { topic: queue.spec.on, partition: *partition, offset: offset.0 };
+            self.removal(source).is_none() && !self.topics[queue.spec.dlq].may_remove()
+        });
+        ensure!(stray.is_none(), "only leases are pending", "{name} {only:?}: {stray:?}");
+        Ok(())
+    }
+
+    /// An operator's release ends the leases that are listed for its filter, and costs no attempt.
+    pub(crate) fn release(
+        &mut self,
+        name: &str,
+        only: Leases,
+        listed: &[PendingLease],
+        released: u64,
+    ) -> Checked {
+        self.check_pending(name, only, listed)?;
+        ensure!(
+            released == listed.len() as u64,
+            "a release counts its leases",
+            "{name}: {released} of {listed:?}"
+        );
+        let queue = self.deployments.get_mut(name).unwrap();
+        for PendingLease { partition, offset, .. } in listed {
+            let lane = queue.lane(LaneId::Partition(*partition));
+            lane.pending.entry(offset.0).and_modify(|entry| entry.leased_until_ms = None);
+        }
+        Ok(())
+    }
+
+    pub(super) fn drop_unselected(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
+        let is_leased = attempt.entry.leased_until_ms.is_some();
+        ensure!(!is_leased, "a lease lasts its time", "{}", attempt.describe());
+        self.exercised.mark(attempt.spec.on, Feature::Selection);
+        Ok(Outcome::Dropped)
+    }
+
+    pub(super) fn end_lease(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
+        let Attempt { name, lane, offset, entry, .. } = attempt;
+        let has_expired = entry.leased_until_ms.is_some_and(|until| until < self.now_ms);
+        ensure!(
+            entry.answer.is_some() || has_expired,
+            "a lease lasts its time",
+            "{}",
+            attempt.describe()
+        );
+        if entry.answer == Some(Answer::Ack) {
+            return Ok(Outcome::Done);
+        }
+        // Leases that expire together each cost an attempt.
+        let from_ms = if entry.answer.is_some() { 0 } else { self.now_ms };
+        self.deployments.get_mut(*name).unwrap().release_rest(*lane, *offset, from_ms);
+        Ok(if entry.answer == Some(Answer::Reject) { Outcome::Rejected } else { Outcome::Failed })
     }
 
     pub(super) fn check_answers(&mut self, name: &str) -> Checked {
@@ -185,6 +333,20 @@ impl Model {
         Ok(())
     }
 
+    /// Records that an earlier version has selected may wait for a poll.
+    pub(super) fn check_selection_idle(&self, name: &str, lane: LaneId) -> Checked {
+        let queue = &self.deployments[name];
+        let first = queue.lanes[&lane].pending.values().next().filter(|entry| {
+            queue.versions.len() == 1 && entry.redriven.is_none() && entry.removed.is_none()
+        });
+        ensure!(
+            first.is_none_or(|entry| queue.selects(queue.version, &entry.content)),
+            "an unselected record is dropped without a worker",
+            "{name}: {first:?}"
+        );
+        Ok(())
+    }
+
     pub(super) fn check_leases_idle(&self, name: &str, lane: LaneId) -> Checked {
         let mut entries = self.deployments[name].lanes[&lane].pending.values();
         let overdue = entries.find(|entry| {
@@ -194,6 +356,10 @@ impl Model {
         ensure!(overdue.is_none(), "a lease expires", "{name}: {overdue:?}");
         Ok(())
     }
+}
+
+pub(crate) fn worker_name(worker: u32) -> String {
+    format!("worker{worker}")
 }
 
 /// The lease duration of a queue's revision.

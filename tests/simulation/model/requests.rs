@@ -78,6 +78,7 @@ impl Model {
             return Ok(false);
         }
         self.check_turn(name, lane, offset)?;
+        self.check_key_is_new(&entry, exchange)?;
         let deployment = self.deployments.get_mut(name).unwrap();
         if let Some(stored) = stored {
             unclaimed.remove(stored);
@@ -89,10 +90,8 @@ impl Model {
             let failed = deployment.lane(lane).pending.get_mut(&offset).unwrap();
             failed.due_ms = self.now_ms + (BACKOFF_MS_MAX << entry.failures.min(12));
             failed.failures += 1;
-            if entry.failures > 0 {
-                self.overtake(name, lane);
-            }
         }
+        self.note_attempt(name, lane, &entry, exchange.status);
         Ok(true)
     }
 }

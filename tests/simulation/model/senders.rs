@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use logmill_wire::TracedVerdict;
 
 use super::Model;
-use super::lanes::{Attempt, LaneId, Outcome};
+use super::lanes::{Attempt, Entry, LaneId, Outcome};
 use crate::broker::receiver::Exchange;
 use crate::feature::Feature;
 use crate::violation::{Checked, Violation, ensure};
@@ -13,7 +13,7 @@ use crate::violation::{Checked, Violation, ensure};
 /// Failures in a row that may open the breaker, and the longest time for which it stays open.
 const BREAKER_FAILURES: usize = 5;
 const BREAKER_MS: u64 = 60_050;
-/// At how many different times a webhook may retry other records before an untried one.
+/// At how many different times a webhook may make only retries while an untried record is ready.
 const OVERTAKEN_MAX: usize = 2;
 
 /// The host of one deployment name.
@@ -23,6 +23,8 @@ pub(super) struct Host {
     responses: Vec<Exchange>,
     /// The idempotency keys that each body was sent with.
     keys: BTreeMap<String, BTreeSet<String>>,
+    /// The idempotency keys of the requests that the receiver has accepted or rejected.
+    answered: BTreeSet<String>,
     /// At least the number of failures in a row.
     failures: usize,
     /// Requests may be held back until then, even if the breaker has closed.
@@ -48,6 +50,11 @@ impl Model {
                 .or_default()
                 .insert(exchange.idempotency_key.clone());
             host.responses.push(exchange.clone());
+            if host.failures >= BREAKER_FAILURES
+                && let Some(deployment) = self.deployments.get(&exchange.deployment)
+            {
+                self.exercised.mark(deployment.spec.on, Feature::Breaker);
+            }
             host.failures += usize::from(exchange.status >= 500);
             if host.failures >= BREAKER_FAILURES {
                 host.held_until_ms = self.now_ms + BREAKER_MS;
@@ -89,11 +96,11 @@ impl Model {
             .rposition(|exchange| exchange.body == entry.content.value && fits(exchange));
         let found = found
             .ok_or_else(|| Violation::new("the receiver's response decides", attempt.describe()))?;
-        let status = responses.remove(found).status;
+        let exchange = responses.remove(found);
+        self.check_key_is_new(entry, &exchange)?;
+        let status = exchange.status;
         self.exercised.mark(spec.on, Feature::Webhooks);
-        if entry.failures > 0 && status >= 500 {
-            self.overtake(name, *lane);
-        }
+        self.note_attempt(name, *lane, entry, status);
         Ok(match status {
             200 => Outcome::Done,
             400 => Outcome::Rejected,
@@ -101,9 +108,31 @@ impl Model {
         })
     }
 
-    /// Notes a retry in the untried records of its lane that were ready before.
-    pub(super) fn overtake(&mut self, name: &str, lane: LaneId) {
+    /// A receiver drops a key that it has answered. So a request after a reset needs a new one, even
+    /// if its body is the same.
+    pub(super) fn check_key_is_new(&mut self, entry: &Entry, exchange: &Exchange) -> Checked {
+        let answered = &mut self.hosts.get_mut(&exchange.deployment).unwrap().answered;
+        ensure!(
+            exchange.status >= 500
+                || answered.insert(exchange.idempotency_key.clone())
+                || entry.is_repeated,
+            "only a redrive repeats the key of an answered request",
+            "{exchange:?} for {entry:?}"
+        );
+        Ok(())
+    }
+
+    /// Notes a failed retry in the untried records of its lane that were ready before. A first attempt
+    /// is progress: if it closes the breaker, the retries that are due may open it again.
+    pub(super) fn note_attempt(&mut self, name: &str, lane: LaneId, entry: &Entry, status: u16) {
         let deployment = self.deployments.get_mut(name).unwrap();
+        if entry.failures == 0 {
+            let entries = deployment.lanes.values_mut().flat_map(|lane| lane.pending.values_mut());
+            entries.for_each(|entry| entry.overtaken_ms.clear());
+        }
+        if entry.failures == 0 || status < 500 {
+            return;
+        }
         let mut ready: Vec<u64> = deployment.lanes[&lane].pending.keys().copied().collect();
         ready.retain(|offset| deployment.is_ready(lane, *offset, self.now_ms));
         for offset in ready {

@@ -16,6 +16,8 @@ pub(crate) struct Content {
     pub(crate) idempotency_key: Option<String>,
     /// Whether it has a TTL of its own.
     pub(crate) ttl: bool,
+    /// Whether it has `ttl` and `deliver-at` as application data, which must have no effect.
+    pub(crate) data: bool,
     /// The module's count for the key, in an output.
     pub(crate) count: Option<u64>,
     pub(crate) letter: Option<Provenance>,
@@ -32,8 +34,17 @@ pub(crate) struct Provenance {
 
 impl From<&Input> for Content {
     fn from(input: &Input) -> Self {
-        let Input { key, value, idempotency_key, ttl } = input.clone();
-        Self { key, value, idempotency_key, ttl, ..Self::default() }
+        let Input { key, value, idempotency_key, ttl, data } = input.clone();
+        Self { key, value, idempotency_key, ttl, data, ..Self::default() }
+    }
+}
+
+impl Content {
+    /// Whether it matches the [`CONDITION`](crate::operation::CONDITION).
+    pub(crate) fn meets_condition(&self) -> bool {
+        let value: serde_json::Value = serde_json::from_str(&self.value).unwrap_or_default();
+        let factors = value["price"].as_f64().zip(value["count"].as_f64());
+        self.key.as_str() < "d" || factors.is_some_and(|(price, count)| price * count > 800.0)
     }
 }
 

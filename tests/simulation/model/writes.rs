@@ -61,7 +61,7 @@ impl Write {
             && (&found.value, &found.letter) == (&expected.value, &expected.letter)
             && (found.key == expected.key || expected.key.is_empty())
             && (found.idempotency_key == expected.idempotency_key || self.cause == Cause::Reply)
-            && found.ttl == expected.ttl
+            && (found.ttl, found.data) == (expected.ttl, expected.data)
     }
 }
 
@@ -150,6 +150,8 @@ impl Model {
                     let value = format!("{name}.{}:{value}", deployment.revision);
                     let content = Content { key, value, idempotency_key, ..Content::default() };
                     self.follow(&Write::new(to, content, Cause::Routed), csn, accounts)?;
+                } else if !deployment.selects(deployment.version, &stored.content) {
+                    self.exercised.mark(write.topic, Feature::Selection);
                 } else if deployment.copies(&stored.content) && reached.insert(to) {
                     self.exercised.mark(write.topic, Feature::Bindings);
                     let copy = Write {

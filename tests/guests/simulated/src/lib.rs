@@ -13,6 +13,8 @@
 //! | `drop` | drops the record |
 //! | `reject`, `fail`, `flaky` | a dead letter, an error, an error at the first attempt; `pass` with the config `fixed` |
 //!
+//! If a record has both `ttl` and `deliver-at`, they are application data, and its outputs copy them.
+//!
 //! Config: `tag` is part of each output's ID. With `state`, the consumer counts the records of each key,
 //! and adds the header `count`. With `claims`, it drops records whose idempotency key it has seen.
 
@@ -29,7 +31,10 @@ impl Simulated {
 }
 
 fn output(message: &Message, value: String, key: Option<&str>) -> Output {
-    let output = Output { key: message.key.clone(), ..Output::new() }.value(value);
+    let mut output = Output { key: message.key.clone(), ..Output::new() }.value(value);
+    if let Some((ttl, time)) = message.header("ttl").zip(message.header("deliver-at")) {
+        output = output.header("ttl", ttl).header("deliver-at", time);
+    }
     match key {
         Some(key) => output.header(KEY, key),
         None => output,
