@@ -1,8 +1,8 @@
 //! Sends dead letters back to their deployment.
 //!
 //! One commit marks a dead letter as redriven and parks its record on the lane that it came from. A running
-//! lane commits that itself, between two runs. For a stopped lane it happens here, under the
-//! lock of its deployment.
+//! lane commits that itself, between two runs. For a stopped or halted lane it happens here, under
+//! the lock of its deployment.
 
 use std::collections::BTreeMap;
 
@@ -188,13 +188,15 @@ impl DeadLetters {
         // While this is locked, the lane cannot be started or stopped.
         let control = self.supervisor.control.lock(&dlq.name).await;
         let redrives = self.supervisor.get(&dlq.name).and_then(|running| running.redrives(lane));
-        if let Some(redrives) = redrives {
+        // A halted lane takes no requests, and loads its cursor again before it continues.
+        if let Some(redrives) = redrives.filter(|redrives| !redrives.is_closed()) {
             drop(control);
             let (request, reply) = Redrive::new(candidates.to_vec());
-            return match (redrives.send(request).await, reply.await) {
-                (Ok(()), Ok(outcomes)) => outcomes.map(Some),
-                _ => Ok(None),
-            };
+            // The error holds the request, so its reply would never fail while the error exists.
+            if redrives.send(request).await.is_err() {
+                return Ok(None);
+            }
+            return reply.await.ok().transpose();
         }
         let Some(cursor) = self.db.views.cursor(lane) else { return Ok(None) };
         let policy = DeliveryPolicy::new(&dlq.delivery, 0);
