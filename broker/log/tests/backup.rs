@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use logmill_log::backup::{INCOMPLETE, Target};
 use logmill_log::faulty::FaultyStorage;
+use logmill_log::storage::SyncSite;
 use logmill_log::{Cost, Error, Log as _, StoredBatch};
 use logmill_model::{ClusterId, Csn, Offset};
 
@@ -39,6 +40,23 @@ fn a_backup_holds_the_pinned_log_without_later_entries() {
         target.finish(&files, &[], b"{}").unwrap();
         check_backup(&backup, commits).unwrap();
     }
+}
+
+#[test]
+fn a_backup_during_a_rollover_holds_the_file_that_is_being_sealed() {
+    let (storage, mut running) = running(60);
+    let log = running.log.clone();
+    let backup = FaultyStorage::new();
+    storage.hold_syncs_at(SyncSite::SEAL);
+    let (durable, copied) = std::thread::scope(|scope| {
+        scope.spawn(|| running.run(60, 1));
+        storage.wait_for_held_sync();
+        let result = (log.pin().map(|pinned| pinned.csn()), back_up(&log, &backup, &mut all));
+        storage.release_syncs();
+        result
+    });
+    copied.unwrap();
+    check_backup(&backup, durable.unwrap().0).unwrap();
 }
 
 #[test]

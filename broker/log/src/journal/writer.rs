@@ -271,9 +271,9 @@ impl Writer {
             stats.journal_files += 1;
             stats.journal_bytes += next.position();
         });
-        let next = Current::new(next, self.newest, &self.visible);
+        // A backup pins the sealed files and the active one, so the old file must always be among them.
         self.seal(SealReason::Rolled)?;
-        self.current = next;
+        self.current = Current::new(next, self.newest, &self.visible);
         Ok(true)
     }
 

@@ -35,9 +35,12 @@ struct Shared {
 }
 
 impl Shared {
-    /// Waits while syncs are held.
-    fn pass_sync(&self) {
+    /// Waits while the syncs of this site are held.
+    fn pass_sync(&self, site: SyncSite) {
         let mut disk = self.disk.lock();
+        if disk.held_site.is_some_and(|held| held != site) {
+            return;
+        }
         disk.waiting_syncs += 1;
         self.syncs.notify_all();
         while disk.hold_syncs {
@@ -117,8 +120,15 @@ impl FaultyStorage {
         self.shared.disk.lock().hold_syncs = true;
     }
 
+    /// Like [`hold_syncs`](Self::hold_syncs), but only those of one site.
+    pub fn hold_syncs_at(&self, site: SyncSite) {
+        let mut disk = self.shared.disk.lock();
+        (disk.hold_syncs, disk.held_site) = (true, Some(site));
+    }
+
     pub fn release_syncs(&self) {
-        self.shared.disk.lock().hold_syncs = false;
+        let mut disk = self.shared.disk.lock();
+        (disk.hold_syncs, disk.held_site) = (false, None);
         self.shared.syncs.notify_all();
     }
 
@@ -242,7 +252,7 @@ impl Storage for FaultyStorage {
     }
 
     fn sync_dir(&self, dir: &str, site: SyncSite) -> io::Result<()> {
-        self.shared.pass_sync();
+        self.shared.pass_sync(site);
         self.shared.disk.lock().sync_dir(dir, site)
     }
 }
@@ -314,7 +324,7 @@ impl StorageFile for FaultyFile {
     }
 
     fn sync(&self, site: SyncSite) -> io::Result<()> {
-        self.shared.pass_sync();
+        self.shared.pass_sync(site);
         let mut disk = self.shared.disk.lock();
         disk.check_power(self.generation)?;
         disk.sync(self.inode, site)

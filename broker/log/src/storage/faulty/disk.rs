@@ -59,6 +59,8 @@ pub(super) struct Disk {
     pub(super) operations: u64,
     pub(super) syncs: BTreeMap<SyncSite, u64>,
     pub(super) hold_syncs: bool,
+    /// The only site whose syncs are held, if there is one.
+    pub(super) held_site: Option<SyncSite>,
     pub(super) waiting_syncs: u64,
 
     dead: bool,
