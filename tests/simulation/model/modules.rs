@@ -193,8 +193,16 @@ impl Model {
             "{described:?}"
         );
         let is_complete = !self.topics.iter().any(super::Topic::may_remove);
+        // A replay does not know the keys that were claimed before the window.
+        let mut records = source.partitions.iter().flat_map(|partition| partition.records.values());
+        let has_old_claim = deployment.spec.claims
+            && records.any(|stored| {
+                stored.content.idempotency_key.is_some()
+                    && stored.append_ms + CLAIM_MS < self.now_ms
+            });
         ensure!(
             is_live
+                || has_old_claim
                 || !deployment.is_reproducible
                 || !is_complete
                 || described.counts.differences == 0,
