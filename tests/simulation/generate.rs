@@ -353,6 +353,13 @@ impl Generator {
         if self.rng.once_in(2) {
             operations.push(self.receive(&name, 2));
             operations.push(Operation::Advance { ms: 3200 });
+        } else if self.uses(Feature::Seek, 2) {
+            // The records of leases from before the seek have new ones.
+            let seek = Operation::Seek { name: name.clone(), to: Target::Earliest };
+            let receive = self.receive(&name, 1);
+            operations.extend([seek.clone(), receive.clone(), seek, receive]);
+            let answer = Answer::Ack;
+            operations.push(Operation::Settle { name: name.clone(), lease: 1, late: true, answer });
         }
         operations.push(self.settle(&name, true)?);
         Some(operations)

@@ -1,5 +1,6 @@
 //! Operations on topics, their records and their group.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use logmill_model::{
@@ -275,14 +276,27 @@ impl Driver {
         Ok(())
     }
 
-    /// Checks that the group has exactly the offsets that it has committed in the current topics.
+    /// Checks that the group has exactly the offsets that it has committed in the current topics, and
+    /// reports the records that were removed after them.
     pub(super) async fn check_groups(&self) -> Checked {
         let groups = self.broker.call(ops::GroupLs).await?;
         for (topic, known) in self.model.topics.iter().enumerate() {
             let partitions = groups.iter().flat_map(|group| &group.partitions);
             let own = partitions.filter(|partition| partition.topic == topic_name(topic));
-            let found =
-                own.filter_map(|found| Some((found.partition, found.committed?.0))).collect();
+            let mut found = BTreeMap::new();
+            for described in own {
+                let Some(Offset(committed)) = described.committed else { continue };
+                found.insert(described.partition, committed);
+                // The start may have moved since the last snapshot.
+                let Partition { start, end, .. } = known.partitions[described.partition as usize];
+                let latest = if known.may_remove() { end } else { start };
+                let range = start.saturating_sub(committed)..=latest.saturating_sub(committed);
+                ensure!(
+                    range.contains(&described.removed),
+                    "a group reports removed records",
+                    "{described:?} instead of {range:?}"
+                );
+            }
             ensure!(
                 known.committed == found,
                 "a group keeps its offsets",
