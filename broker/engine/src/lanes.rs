@@ -148,6 +148,10 @@ impl Lane {
     /// Reports the result of a step, and waits if it was interrupted. Breaks at shutdown.
     async fn resume(&mut self, flow: Flow) -> ControlFlow<()> {
         match flow {
+            // A wait ends only when a commit is accepted.
+            Continue(()) | Break(Interrupt::Restart) if self.has_pending_commits() => {
+                self.driver.status.set_in_flight(0);
+            }
             Continue(()) | Break(Interrupt::Restart) => self.driver.status.report(None),
             Break(Interrupt::Wait(why)) => {
                 self.driver.status.report(Some(why));

@@ -167,6 +167,7 @@ impl Lane {
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
         self.context.breaker.add(result.failures);
         self.claim_waits = 0;
+        self.driver.status.report_progress();
     }
 
     fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Interrupt {

@@ -1,11 +1,15 @@
 //! Lane status, as reported to operators.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use logmill_wire::LostOffsets;
 use parking_lot::Mutex;
 
 use crate::rules::wait::WaitReason;
+
+/// A reason that returns sooner than this continues the same wait: the lane has only retried.
+const SAME_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LaneStatus {
@@ -18,52 +22,117 @@ pub(crate) struct LaneStatus {
     pub(crate) lost: Option<LostOffsets>,
 }
 
+/// A status, and what has been logged about it.
+#[derive(Default)]
+struct Tracked {
+    status: LaneStatus,
+    /// The wait reason that was logged last, and the last time at which it was known to apply.
+    logged: Option<(WaitReason, Instant)>,
+}
+
+impl Tracked {
+    fn set(&mut self, status: LaneStatus, now: Instant) {
+        if let Some((why, applied)) = &mut self.logged
+            && self.status.waiting.as_ref() == Some(&*why)
+        {
+            *applied = now;
+        }
+        self.status = status;
+    }
+
+    /// Resets the status to a wait reason. Returns the reason if it begins a new wait.
+    fn report(&mut self, waiting: Option<WaitReason>, now: Instant) -> Option<&WaitReason> {
+        self.set(LaneStatus { waiting, ..LaneStatus::default() }, now);
+        let why = self.status.waiting.as_ref()?;
+        let is_same = self.logged.as_ref().is_some_and(|(logged, applied)| {
+            logged == why && now.saturating_duration_since(*applied) < SAME_WAIT
+        });
+        if is_same {
+            return None;
+        }
+        self.logged = Some((why.clone(), now));
+        Some(why)
+    }
+}
+
 /// The status of a lane, which the lane updates and its supervisor reads.
 #[derive(Clone, Default)]
-pub(crate) struct SharedStatus(Arc<Mutex<LaneStatus>>);
+pub(crate) struct SharedStatus(Arc<Mutex<Tracked>>);
 
 impl SharedStatus {
     pub(crate) fn get(&self) -> LaneStatus {
-        self.0.lock().clone()
+        self.0.lock().status.clone()
     }
 
     pub(super) fn set_in_flight(&self, in_flight: u64) {
-        self.0.lock().in_flight = in_flight;
+        self.0.lock().status.in_flight = in_flight;
     }
 
     /// Sets the wait reason without logging it.
     pub(crate) fn set_waiting(&self, waiting: Option<WaitReason>) {
-        self.0.lock().waiting = waiting;
+        let mut tracked = self.0.lock();
+        let status = LaneStatus { waiting, ..tracked.status.clone() };
+        tracked.set(status, Instant::now());
     }
 
-    /// Resets the status to a wait reason, and logs the reason if it has changed.
+    /// Clears whatever kept the lane from making progress.
+    pub(super) fn report_progress(&self) {
+        let mut tracked = self.0.lock();
+        let status = LaneStatus { in_flight: tracked.status.in_flight, ..LaneStatus::default() };
+        tracked.set(status, Instant::now());
+    }
+
+    /// Resets the status to a wait reason, and logs the reason once per wait.
     pub(crate) fn report(&self, waiting: Option<WaitReason>) {
-        let mut status = self.0.lock();
-        if let Some(why) = &waiting
-            && status.waiting != waiting
-        {
+        let mut tracked = self.0.lock();
+        if let Some(why) = tracked.report(waiting, Instant::now()) {
             tracing::warn!(why = why.to_string(), "the lane is waiting");
         }
-        *status = LaneStatus { waiting, ..LaneStatus::default() };
     }
 
     pub(super) fn report_halted(&self, why: String) {
         tracing::error!(why, "the lane is halted");
-        *self.0.lock() =
+        let status =
             LaneStatus { waiting: Some(why.into()), is_halted: true, ..LaneStatus::default() };
+        self.0.lock().set(status, Instant::now());
     }
 
     /// Reports that unreadable data halts the lane.
     pub(crate) fn report_corrupt(&self, why: String, lost: Option<LostOffsets>) {
-        let mut status = self.0.lock();
-        if !status.is_corrupt {
+        let mut tracked = self.0.lock();
+        if !tracked.status.is_corrupt {
             tracing::error!(why, "the lane is halted");
         }
-        *status = LaneStatus {
+        let status = LaneStatus {
             waiting: Some(why.into()),
             is_corrupt: true,
             lost,
             ..LaneStatus::default()
         };
+        tracked.set(status, Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_is_logged_once_even_if_retries_clear_its_reason() {
+        let start = Instant::now();
+        let mut tracked = Tracked::default();
+        for (seconds, why, is_logged) in [
+            (0, Some("full"), true),
+            (60, Some("full"), false),
+            (120, None, false),
+            (121, Some("full"), false),
+            (122, Some("paused"), true),
+            (123, None, false),
+            (130, Some("paused"), true),
+        ] {
+            let waiting = why.map(|text| WaitReason::from(text.to_owned()));
+            let now = start + Duration::from_secs(seconds);
+            assert_eq!(tracked.report(waiting, now).is_some(), is_logged, "after {seconds} s");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Lane behavior at each level of a full disk, and recovery once there is space.
 
-use logmill_model::DiskLevel;
+use logmill_model::{DiskLevel, OnFull};
 
 use super::*;
 
@@ -179,5 +179,37 @@ async fn changes_of_state_wait_for_a_full_disk_as_outputs_do() {
     bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(bench.deployment_store.lane(SOURCE).read().after(None).count() as u64, INPUTS - 10);
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn a_lane_reports_a_full_topic_throughout_its_retries() {
+    let storage = MemoryStore::default();
+    let bench = Bench::open(&storage);
+    bench.prepare(INPUTS as usize).await;
+    bench.propose(CommitClass::Produce).await.unwrap();
+    let limit = |bytes| {
+        let catalog = bench.db.views.catalog();
+        let name = catalog.topic_name(OUT.topic).unwrap().clone();
+        let mut topic = TopicRecord::clone(catalog.topic(&name).unwrap());
+        topic.policy.retention_bytes = Some(bytes);
+        topic.policy.on_full = OnFull::Reject;
+        CatalogRecord::Topic(name, Some(topic)).encode()
+    };
+    bench.append(PartitionId::CATALOG, &[limit(1)]).await;
+    let module = module(|offset, _| Ok(Verdict::Done(vec![output(offset, 0)])));
+    let lane = tokio::spawn(bench.lane(&module).run());
+    until(|| bench.waits().is_some()).await;
+    until(|| {
+        assert!(bench.waits().is_some_and(|why| why.starts_with("topic full")));
+        module.seen.lock().iter().filter(|message| message.offset == Some(Offset(0))).count() >= 3
+    })
+    .await;
+
+    bench.append(PartitionId::CATALOG, &[limit(1 << 20)]).await;
+    until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
+    until(|| bench.waits().is_none()).await;
+    bench.stop_lanes();
+    soon(lane).await.unwrap();
     bench.close().await;
 }
