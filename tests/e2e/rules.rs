@@ -222,9 +222,16 @@ async fn a_live_replay_waits_for_its_destinations_and_names_the_cause() {
     wait_for_reason(&broker, canceled, "binding b is paused").await;
     let shown = broker.run(&format!("replay show {canceled}")).await.ok().stdout;
     assert!(shown.contains("it is waiting: binding b is paused"), "{shown}");
+    let listed = broker.run("replay ls").await.ok().stdout;
+    assert!(listed.contains("binding b is paused"), "{listed}");
+    let status = broker.run("status").await.ok().stdout;
+    let problem = format!("waiting: replay {canceled} of m: binding b is paused");
+    assert!(status.contains(&problem), "{status}");
     broker.run(&format!("replay cancel {canceled}")).await.ok();
     let ended = wait_for_end(&broker, canceled).await;
     assert_eq!((ended.state, ended.reason), (ReplayState::Canceled, None));
+    let status = broker.run("status").await.ok().stdout;
+    assert!(!status.contains("waiting: replay"), "{status}");
 
     broker.run("module resume b").await.ok();
     let replay = start_live_replay(&broker).await;

@@ -396,6 +396,7 @@ impl Engine {
             corrupt: self.corrupt(),
             unreadable_webhook_secrets: self.topics().unreadable_webhook_secrets(),
             unreadable_access_keys: self.tokens().unreadable_access_keys(),
+            waiting_replays: self.replays().waiting(),
             backup: self.backups().progress(),
             open_dead_letters: self.dead_letters().count_open(),
             topics: self.topics().list(),

@@ -28,7 +28,7 @@ use logmill_state::internal::{
 };
 use logmill_state::{Append, Commit};
 use logmill_wasm::{CancelFlag, Module};
-use logmill_wire::{ReplayId, ReplayState};
+use logmill_wire::{ReplayId, ReplayState, WaitingReplay};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -171,6 +171,19 @@ impl Replays {
     pub fn wait_reason(&self, id: ReplayId) -> Option<WaitReason> {
         let statuses = Arc::clone(&self.running.lock().get(&id)?.statuses);
         statuses.values().find_map(|status| status.get().waiting)
+    }
+
+    /// The running replays that wait, by id.
+    pub(crate) fn waiting(&self) -> Vec<WaitingReplay> {
+        let replays = self.db.views.replays();
+        replays
+            .all()
+            .filter(|(_, record, _)| record.state == ReplayState::Running)
+            .filter_map(|(replay, record, _)| {
+                let reason = self.wait_reason(replay)?.to_string();
+                Some(WaitingReplay { replay, name: record.name.clone(), reason })
+            })
+            .collect()
     }
 
     /// Stops the threads of a replay. Its progress is durable.

@@ -607,6 +607,7 @@ impl Sharded for Status {
         all.unreadable_access_keys.extend(more.unreadable_access_keys);
         all.unreadable_access_keys.sort();
         all.unreadable_access_keys.dedup();
+        all.waiting_replays.extend(more.waiting_replays);
         TopicLs.merge(&mut all.topics, more.topics);
         ModuleLs.merge(&mut all.deployments, more.deployments);
     }

@@ -29,6 +29,7 @@ pub use describe::{
     BackupProgress, BrokerStatus, ClockJump, DeploymentDescription, DeploymentStatus,
     ExpressionFailures, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
     PartitionDescription, RequestsDescription, SkippedLane, TopicDescription, UnconfirmedClock,
+    WaitingReplay,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,

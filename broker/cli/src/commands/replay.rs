@@ -171,6 +171,7 @@ impl Commands {
 /// Waits for a replay to finish and returns it with its differences, or `None` after Ctrl-C.
 pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<ReplayDescription>> {
     let line = terminal::spinner("{spinner} {msg}");
+    let mut noted: Option<String> = None;
     loop {
         let now = admin.describe_replay(replay, false).await?;
         if now.state != ReplayState::Running {
@@ -178,6 +179,12 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
         }
         let (done, all) = now.progress();
         let differences = counted(now.counts.differences, "difference");
+        if line.is_hidden() && now.reason != noted {
+            if let Some(why) = &now.reason {
+                terminal::note(&format!("replay {replay} is waiting: {}", terminal::escaped(why)));
+            }
+            noted.clone_from(&now.reason);
+        }
         let waiting = now.reason.map(|why| format!("; waiting: {why}")).unwrap_or_default();
         line.set_message(format!(
             "replay {replay}: {done} of {all} records, {differences}{waiting}"
@@ -320,8 +327,21 @@ fn list(output: &mut Output, replays: &[ReplayDescription]) -> Result<()> {
         let ReplayDescription { name, version, mode, state, counts, .. } = replay;
         let version = if replay.is_candidate { "candidate" } else { &version.to_string() };
         let started = format_time(replay.created_ts);
-        row![replay.replay, name, version, mode, state, counts.records, counts.differences, started]
+        let waiting = replay.reason.as_deref().filter(|_| *state == ReplayState::Running);
+        let waiting = waiting.unwrap_or_default();
+        let (records, differences) = (counts.records, counts.differences);
+        row![replay.replay, name, version, mode, state, records, differences, started, waiting]
     });
-    let head = ["replay", "name", "version", "mode", "state", "records", "differences", "started"];
+    let head = [
+        "replay",
+        "name",
+        "version",
+        "mode",
+        "state",
+        "records",
+        "differences",
+        "started",
+        "waiting",
+    ];
     output.table(&head, rows)
 }

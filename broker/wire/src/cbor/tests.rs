@@ -301,6 +301,7 @@ fn every_response_round_trips() {
         corrupt: Vec::new(),
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),
+        waiting_replays: Vec::new(),
         backup: Some(crate::BackupProgress { done_bytes: 1, total_bytes: 2 }),
         clock_unconfirmed: None,
         clock_jump: Some(crate::ClockJump { wall: Timestamp(9), believed: Timestamp(8) }),

@@ -9,6 +9,8 @@ use logmill_model::{
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
+use crate::ReplayId;
+
 /// A topic.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -299,6 +301,17 @@ pub struct BackupProgress {
     pub total_bytes: u64,
 }
 
+/// A running replay whose commits are not accepted now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingReplay {
+    /// Its id.
+    pub replay: ReplayId,
+    /// The deployment.
+    pub name: DeploymentName,
+    /// Why it waits.
+    pub reason: String,
+}
+
 /// The status of the broker.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -336,6 +349,9 @@ pub struct BrokerStatus {
     /// The tokens whose AWS access key cannot be decrypted. Empty unless the caller is an administrator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreadable_access_keys: Vec<TokenName>,
+    /// The running replays that are waiting.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting_replays: Vec<WaitingReplay>,
     /// The progress of a running backup.
     pub backup: Option<BackupProgress>,
     /// Number of open dead letters.

@@ -5,7 +5,10 @@ use logmill_model::{
     named_enum,
 };
 
-use crate::{BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState};
+use crate::{
+    BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState,
+    WaitingReplay,
+};
 
 named_enum! {
     /// A kind of problem, the most urgent first.
@@ -38,7 +41,7 @@ named_enum! {
         DeadLetters = "dead letters",
         /// A deployment writes to the topic of a router, which does not see those records.
         Bypassed = "bypassed",
-        /// A lane is waiting, and will resume automatically.
+        /// A lane or a replay is waiting, and will resume automatically.
         Waiting = "waiting",
     }
 }
@@ -97,6 +100,10 @@ impl BrokerStatus {
             problems.push(Problem::for_broker(ProblemKind::Corrupt, corruption(&self.corrupt)));
         }
         problems.extend(self.deployments.iter().flat_map(DeploymentDescription::problems));
+        for WaitingReplay { replay, name, reason } in &self.waiting_replays {
+            let text = format!("replay {replay} of {name}: {reason}");
+            problems.push(Problem::for_broker(ProblemKind::Waiting, text));
+        }
         problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);
