@@ -266,8 +266,8 @@ async fn records_that_always_fail_do_not_keep_other_keys_from_being_tried() {
     let respond = |body: &str, _: usize| Some(if body == "bad" { 500 } else { 200 });
     let bench = Bench::with(request, respond).await;
     bench.produce(&["a", "b", "c", "d", "e"].map(|key| (key, "bad"))).await;
-    let is_down = |why: &String| why.contains("is down");
-    bench.described(|description| description.lanes[0].waiting.clone().filter(is_down)).await;
+    let is_failing = |why: &String| why.contains("responds, but several requests");
+    bench.described(|description| description.lanes[0].waiting.clone().filter(is_failing)).await;
     bench.produce(&[("a", "blocked"), ("f", "good"), ("g", "good")]).await;
     assert_eq!(bench.outcomes(2).await, (2, 0));
     assert!(!bodies(&bench.sent.borrow()).contains(&"blocked"), "it is not first for its key");
@@ -309,8 +309,8 @@ async fn the_retries_of_poison_records_back_off_without_delaying_a_new_record() 
     }
     // The next retry must wait for 4 s.
     mock_clock.advance(250);
-    let is_down = |why: &String| why.contains("is down");
-    bench.described(|description| description.lanes[0].waiting.clone().filter(is_down)).await;
+    let is_failing = |why: &String| why.contains("responds, but several requests");
+    bench.described(|description| description.lanes[0].waiting.clone().filter(is_failing)).await;
     bench.produce(&[("f", "good")]).await;
     assert_eq!(bench.outcomes(1).await, (1, 0));
     assert_eq!(bench.sent(8).await[7].body, "good");

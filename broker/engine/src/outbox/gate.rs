@@ -24,8 +24,8 @@ pub(super) struct Gate {
     /// Limits this host's in-flight records, so it cannot starve the lane's other hosts.
     pub(super) slots: Semaphore,
     breaker: Mutex<Breaker>,
-    /// Why the last request failed.
-    failure: Mutex<String>,
+    /// What the last failed request shows about the host, and why it failed.
+    failure: Mutex<(Health, String)>,
 }
 
 impl Hosts {
@@ -44,7 +44,7 @@ impl Hosts {
             permits,
             slots: Semaphore::new(SENDS_MAX / 2),
             breaker: Mutex::default(),
-            failure: Mutex::default(),
+            failure: Mutex::new((Health::Up, String::new())),
         }
     }
 }
@@ -57,16 +57,28 @@ impl Gate {
     /// Records the result of a request that the breaker admitted.
     pub(super) fn report(&self, outcome: &Outcome, now: Timestamp) {
         if outcome.health != Health::Up {
-            let mut failure = self.failure.lock();
-            failure.clone_from(&outcome.detail);
+            *self.failure.lock() = (outcome.health, outcome.detail.clone());
         }
         self.breaker().report(outcome.health, now);
     }
 
-    /// Describes for operators why nothing is being sent.
+    /// Describes for operators why requests are held back.
     pub(super) fn describe(&self) -> String {
-        let failure = self.failure.lock();
-        format!("{} is down: {failure}; its records are held until it responds", self.host)
+        let (health, failure) = self.failure.lock().clone();
+        let host = &self.host;
+        match health {
+            Health::Inconclusive => format!(
+                "{host} responds, but several requests in a row have failed: {failure}; their records may be the cause, so records are sent one at a time, untried ones first"
+            ),
+            Health::Busy(_) => {
+                format!(
+                    "{host} has requested a pause: {failure}; its records are held until it ends"
+                )
+            }
+            Health::Up | Health::Down => {
+                format!("{host} is down: {failure}; its records are held until it responds")
+            }
+        }
     }
 }
 
