@@ -226,7 +226,10 @@ async fn an_expression_that_fails_on_every_record_is_reported_until_it_is_correc
     // This restarts the lanes, and evaluates nothing.
     broker.run("queue seek mails --to latest --yes").await.ok();
     let listed = broker.run("queue ls").await.ok();
-    assert!(listed.stdout.contains("FAILURES") && listed.stdout.contains("(last: "), "{listed}");
+    assert!(
+        listed.stdout.contains("EXPRESSION FAILURES") && listed.stdout.contains("(last: "),
+        "{listed}"
+    );
     let status = broker.run("status").await.ok();
     for text in ["dropping: mails: ", "(last: ", "queue seek mails --to earliest"] {
         assert!(status.stdout.contains(text), "{status}");

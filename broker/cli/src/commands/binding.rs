@@ -111,7 +111,8 @@ impl Commands {
             Self::Ls => {
                 let mut bindings = session.admin().await?.deployments().await?;
                 bindings.retain(|binding| binding.world == World::Binding);
-                let columns = ["binding", "state", "on", "copies", "to", "unrouted", "failures"];
+                let columns =
+                    ["binding", "state", "on", "copies", "to", "unrouted", "expression failures"];
                 session.output.list(&bindings, &columns, |binding| {
                     let (conditions, unrouted) = match &binding.settings.kind {
                         DeploymentKind::Binding { conditions, unrouted } => {

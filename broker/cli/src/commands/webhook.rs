@@ -164,8 +164,16 @@ impl Commands {
             Self::Ls => {
                 let mut webhooks = session.admin().await?.deployments().await?;
                 webhooks.retain(|deployment| deployment.world == World::Webhook);
-                let columns =
-                    ["webhook", "url", "state", "on", "lag", "done", "dead-lettered", "failures"];
+                let columns = [
+                    "webhook",
+                    "url",
+                    "state",
+                    "on",
+                    "lag",
+                    "done",
+                    "dead-lettered",
+                    "expression failures",
+                ];
                 session.output.list(&webhooks, &columns, row)
             }
             Self::Delete { name, confirm } => {

@@ -21,7 +21,7 @@ pub(crate) fn list(output: &mut Output, deployments: &[DeploymentDescription]) -
 
 /// Prints queues, with the failures of their expressions.
 pub(crate) fn list_queues(output: &mut Output, queues: &[DeploymentDescription]) -> Result<()> {
-    let columns: Vec<&str> = COLUMNS.into_iter().chain(["failures"]).collect();
+    let columns: Vec<&str> = COLUMNS.into_iter().chain(["expression failures"]).collect();
     output.list(queues, &columns, |queue| {
         let mut cells = summary(queue);
         cells.push(failures(queue));
