@@ -384,6 +384,9 @@ async fn a_trace_suggests_a_redrive_only_for_a_dead_letter() {
         let trace = broker.run(&format!("trace {position}")).await.ok().stdout;
         assert_eq!(trace.contains("dlq redrive"), is_dead_letter, "{trace}");
     }
+    broker.run("dlq purge m --offset 0 --yes").await.ok();
+    let trace = broker.run("trace m.dlq/0@0").await.ok().stdout;
+    assert!(trace.contains("is closed (purged)") && !trace.contains("dlq redrive"), "{trace}");
 }
 
 #[tokio::test]

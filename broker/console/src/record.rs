@@ -23,6 +23,11 @@ struct Consumer {
 }
 
 impl Consumer {
+    /// The number of attempts. A late ack is not one, but implies one.
+    fn attempt_count(&self) -> usize {
+        self.attempts.iter().filter(|attempt| !attempt.is_late_ack()).count().max(1)
+    }
+
     fn last(&self) -> Option<&TracedAttempt> {
         self.attempts.last()
     }

@@ -15,7 +15,7 @@ use logmill_model::{
     Timestamp, TopicId, TopicName,
 };
 use logmill_state::database::Database;
-use logmill_state::internal::{AttemptOutcome, DecisionsRecord, StoredOutput};
+use logmill_state::internal::{AttemptOutcome, DecisionsRecord, RecordPosition, StoredOutput};
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
     DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource,
@@ -78,7 +78,9 @@ impl Traces {
         let stored = if is_dlq && !is_copy { db.record_at(source, offset).await? } else { None };
         let is_dead_letter =
             stored.is_some_and(|(_, record)| record.control(DeadLetter::MARKER).is_some());
-        Ok(Trace { sources, attempts, copies, waiting, is_dead_letter, is_whole })
+        let position = RecordPosition { partition: source, offset };
+        let dead_letter = is_dead_letter.then(|| db.views.dead_letters().status(position));
+        Ok(Trace { sources, attempts, copies, waiting, dead_letter, is_whole })
     }
 
     /// The records that a record was derived or copied from, nearest first, as far as they can be

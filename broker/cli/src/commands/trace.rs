@@ -6,8 +6,8 @@ use logmill_model::{
     DeploymentKind, DeploymentName, FailureReason, Offset, StartPosition, TopicName,
 };
 use logmill_wire::{
-    DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedCopy, TracedDecision,
-    TracedOutput, TracedSource, TracedVerdict, Waiting,
+    DeadLetterStatus, DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedCopy,
+    TracedDecision, TracedOutput, TracedSource, TracedVerdict, Waiting,
 };
 use serde_json::json;
 
@@ -178,13 +178,30 @@ fn format_outcome(verdict: TracedVerdict, reason: Option<FailureReason>) -> Stri
     }
 }
 
-/// Formats what follows the version. An expiry is not an attempt, so it has no number.
+/// Formats what follows the version. An expiry or a late ack is not an attempt, so it has no number.
 fn format_attempt(attempt: u32, verdict: TracedVerdict, reason: Option<FailureReason>) -> String {
     let outcome = format_outcome(verdict, reason);
     match reason {
         Some(FailureReason::Expired) => format!(": {outcome}"),
+        _ if attempt == TracedAttempt::LATE_ACK => format!(": {outcome} (late ack)"),
         _ => format!(" attempt {attempt}: {outcome}"),
     }
+}
+
+fn format_waiting(waiting: &Waiting) -> String {
+    let Waiting { deployment, attempts, retry_at, leased_until } = waiting;
+    if let Some(until) = leased_until {
+        let attempt = attempts.saturating_add(1);
+        return format!(
+            "{deployment}: leased for attempt {attempt}, until {}",
+            format_time(*until)
+        );
+    }
+    let when = match retry_at {
+        Some(at) => format!("next attempt at {}", format_time(*at)),
+        None => "not handled yet".to_owned(),
+    };
+    format!("{deployment}: waiting after {}, {when}", counted(*attempts, "attempt"))
 }
 
 fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Result<()> {
@@ -225,19 +242,17 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     for copy in &trace.copies {
         output.show(&json!({"copy": copy}), format_copy(copy))?;
     }
-    for Waiting { deployment, attempts, retry_at } in &trace.waiting {
-        let when = match retry_at {
-            Some(at) => format!("next attempt at {}", format_time(*at)),
-            None => "not handled yet".to_owned(),
-        };
-        let waiting = json!({
-            "deployment": deployment,
+    for waiting in &trace.waiting {
+        let mut object = json!({
+            "deployment": waiting.deployment,
             "verdict": "waiting",
-            "attempts": attempts,
-            "retry_at": retry_at,
+            "attempts": waiting.attempts,
+            "retry_at": waiting.retry_at,
         });
-        let attempts = counted(*attempts, "attempt");
-        output.show(&waiting, format_args!("{deployment}: waiting after {attempts}, {when}"))?;
+        if let Some(until) = waiting.leased_until {
+            object["leased_until"] = json!(until);
+        }
+        output.show(&object, format_waiting(waiting))?;
     }
     let retries = trace.attempts.iter().filter(|attempt| attempt.verdict == TracedVerdict::Retry);
     for name in retries.map(|attempt| &attempt.deployment).collect::<BTreeSet<_>>() {
@@ -257,7 +272,7 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
 async fn show_untraced(session: &mut Session, topic: &TopicName, trace: &Trace) -> Result<()> {
     let mut readers = session.admin().await?.deployments().await?;
     readers.retain(|reader| reader.sources.contains(topic));
-    let mut is_explained = trace.is_dead_letter || !trace.copies.is_empty();
+    let mut is_explained = trace.dead_letter.is_some() || !trace.copies.is_empty();
     for DeploymentDescription { name, world, settings, .. } in readers {
         if world.has_lanes() {
             session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows its progress"))?;
@@ -270,8 +285,13 @@ async fn show_untraced(session: &mut Session, topic: &TopicName, trace: &Trace) 
             is_explained = true;
         }
     }
-    if trace.is_dead_letter {
-        session.output.text("an open dead letter is reprocessed after `logmill dlq redrive`")?;
+    if let Some(status) = trace.dead_letter {
+        session.output.text(match status {
+            DeadLetterStatus::Open => {
+                "this dead letter is open; `logmill dlq redrive` reprocesses it".to_owned()
+            }
+            closed => format!("this dead letter is closed ({closed})"),
+        })?;
     }
     if !is_explained {
         session.output.text("no consumer of this record was found")?;
@@ -283,6 +303,17 @@ async fn show_untraced(session: &mut Session, topic: &TopicName, trace: &Trace) 
 mod tests {
     use super::*;
     use crate::test_args::parse;
+
+    #[test]
+    fn a_lease_and_a_late_ack_are_not_shown_as_further_attempts() {
+        let until = logmill_model::Timestamp(1000);
+        let deployment = "q".parse().unwrap();
+        let leased = Waiting { deployment, attempts: 0, retry_at: None, leased_until: Some(until) };
+        let expected = format!("q: leased for attempt 1, until {}", format_time(until));
+        assert_eq!(format_waiting(&leased), expected);
+        let late = format_attempt(TracedAttempt::LATE_ACK, TracedVerdict::Done, None);
+        assert_eq!(late, ": done (late ack)");
+    }
 
     #[test]
     fn a_record_is_named_by_its_parts_or_as_it_is_printed() {

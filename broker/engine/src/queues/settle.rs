@@ -6,7 +6,7 @@ use logmill_model::{CommitClass, FailureReason, LogLevel, Offset, PartitionId, T
 use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite, Settlement};
 use logmill_state::internal::{DecisionsRecord, FailedAttempts, ParkedRecord};
 use logmill_wasm::Failure;
-use logmill_wire::{Decision, Disposition, LeaseId};
+use logmill_wire::{Decision, Disposition, LeaseId, TracedAttempt};
 use tokio::time::Instant;
 
 use super::lane::QueueLane;
@@ -30,6 +30,7 @@ impl QueueLane {
         for (LeaseId { mut lease, offset, .. }, answer) in answers {
             let now = self.driver.db.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
+            let is_late = self.driver.delivery.leased_record(lease, offset).is_none();
             let (result, detail) = match answer {
                 Disposition::Extend { lease_ms } => {
                     let is_extended =
@@ -55,7 +56,7 @@ impl QueueLane {
                 AttemptResult::Done { .. } => Vec::new(),
                 _ => self.rest_of_run(lease, offset),
             };
-            let outcome = self.settle(lease, offset, result, detail).await;
+            let outcome = self.settle_as(lease, offset, result, detail, is_late).await;
             if outcome == SettleOutcome::Done {
                 rest.extend(later);
             }
@@ -179,11 +180,24 @@ impl QueueLane {
         result: AttemptResult,
         detail: String,
     ) -> SettleOutcome {
+        self.settle_as(lease, offset, result, detail, false).await
+    }
+
+    /// Like [`settle`](Self::settle). `is_late` if the worker's own lease had ended; then only an ack
+    /// finds a lease.
+    async fn settle_as(
+        &mut self,
+        lease: u64,
+        offset: Offset,
+        result: AttemptResult,
+        detail: String,
+        is_late: bool,
+    ) -> SettleOutcome {
         let Some(leased) = self.driver.delivery.leased_record(lease, offset) else {
             return SettleOutcome::LeaseLost;
         };
         let place = leased.place.as_deref().copied();
-        let mut attempt = attempt_of(leased);
+        let mut attempt = if is_late { TracedAttempt::LATE_ACK } else { attempt_of(leased) };
         let mut stored = None;
         if self.driver.delivery.is_last_leased(lease, offset, result) {
             if let Some((at, why)) = &self.undeliverable

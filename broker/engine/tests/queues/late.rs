@@ -3,9 +3,10 @@
 use logmill_engine::Principal;
 use logmill_model::{DeploymentPatch, Offset, StartPosition};
 use logmill_wire::SettleOutcome::{Done, LeaseLost};
-use logmill_wire::{DeployRequest, Disposition, LeaseId, ResetRequest};
+use logmill_wire::{DeployRequest, Disposition, LeaseId, ResetRequest, TracedVerdict};
 
 use super::{Bench, LEASE_MS, ordered, queue, retry, settings};
+use crate::harness::topic;
 
 /// Leases the next record, and lets the lease expire.
 async fn expired_lease(bench: &Bench) -> LeaseId {
@@ -99,4 +100,21 @@ async fn a_lease_from_before_a_reset_or_a_redrive_settles_nothing() {
         assert_eq!(bench.answer(new, Disposition::Ack).await, Done);
         bench.engine.shutdown().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_shows_a_lease_and_then_a_late_ack() {
+    let bench = Bench::new(settings()).await;
+    bench.produce(&["a"]).await;
+    let (id, ..) = bench.receive(1).await.pop().expect("one record is due");
+    let trace = bench.engine.traces().trace(&topic(), 0, Offset(0)).await.unwrap();
+    let leased = &trace.waiting[0];
+    assert_eq!((leased.attempts, leased.retry_at, leased.leased_until.is_some()), (0, None, true));
+    bench.mock_clock.advance(LEASE_MS);
+    assert_eq!(bench.answer(id, Disposition::Ack).await, Done);
+    let trace = bench.engine.traces().trace(&topic(), 0, Offset(0)).await.unwrap();
+    let attempts: Vec<_> =
+        trace.attempts.iter().map(|found| (found.verdict, found.is_late_ack())).collect();
+    assert_eq!(attempts, [(TracedVerdict::Retry, false), (TracedVerdict::Done, true)]);
+    bench.engine.shutdown().await.unwrap();
 }

@@ -74,7 +74,7 @@ pub struct DecisionRange {
     pub from: Offset,
     /// Number of offsets.
     pub count: u32,
-    /// Number of the attempt, from 1.
+    /// Number of the attempt, from 1; 0 for a late ack.
     pub attempt: u32,
     /// The outcome.
     pub decision: Decision,

@@ -125,8 +125,9 @@ impl LaneCursor {
         let failed = open_record.and_then(|open_record| open_record.failed.as_ref());
         let deployment = deployment.clone();
         let attempts = failed.map_or(0, |failed| failed.attempts);
-        let retry_at = leased.map(|leased| leased.until).or_else(|| Some(failed?.retry_at));
-        Some(Waiting { deployment, attempts, retry_at })
+        let leased_until = leased.map(|leased| leased.until);
+        let retry_at = failed.filter(|_| leased.is_none()).map(|failed| failed.retry_at);
+        Some(Waiting { deployment, attempts, retry_at, leased_until })
     }
 }
 

@@ -6,6 +6,8 @@ use logmill_model::{
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
+use crate::DeadLetterStatus;
+
 /// The attempts at a record, and the consumers that have yet to handle it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
@@ -19,9 +21,9 @@ pub struct Trace {
     pub copies: Vec<TracedCopy>,
     /// The consumers that have yet to handle it.
     pub waiting: Vec<Waiting>,
-    /// Whether it is a dead letter in the dead-letter topic of a deployment.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_dead_letter: bool,
+    /// Its status, if it is a dead letter in the dead-letter topic of a deployment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dead_letter: Option<DeadLetterStatus>,
     /// Whether the trace covers all decisions since the record was appended.
     pub is_whole: bool,
 }
@@ -95,7 +97,7 @@ pub struct TracedDecision {
     pub offset: Offset,
     /// The version of the deployment.
     pub version: u32,
-    /// Number of the attempt, from 1.
+    /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
     pub attempt: u32,
     /// Its outcome.
     pub verdict: TracedVerdict,
@@ -113,7 +115,7 @@ pub struct TracedAttempt {
     pub deployment: DeploymentName,
     /// Its version.
     pub version: u32,
-    /// Number of the attempt, from 1.
+    /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
     pub attempt: u32,
     /// Its outcome.
     pub verdict: TracedVerdict,
@@ -124,6 +126,17 @@ pub struct TracedAttempt {
     pub ts: Timestamp,
     /// Its outputs, or the dead letter.
     pub outputs: Vec<TracedOutput>,
+}
+
+impl TracedAttempt {
+    /// The number of an ack that arrived after its lease had ended, and so is not another attempt.
+    pub const LATE_ACK: u32 = 0;
+
+    /// Whether it is an ack that arrived after its lease had ended.
+    #[must_use]
+    pub fn is_late_ack(&self) -> bool {
+        self.attempt == Self::LATE_ACK
+    }
 }
 
 named_enum! {
@@ -177,6 +190,9 @@ pub struct Waiting {
     /// When the next attempt is due; None if no time is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at: Option<Timestamp>,
+    /// When its lease expires, if it is leased.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leased_until: Option<Timestamp>,
 }
 
 impl From<Decision> for TracedVerdict {
