@@ -59,6 +59,7 @@ async fn a_policy_can_be_created_altered_and_shown() {
         ("topic create u --compact --retention-bytes 1MiB --on-full reject", 2, "tombstones"),
         ("topic alter t --retention-bytes 0", 1, "retention limits must be greater than 0"),
         ("topic alter t --on-full reject", 1, "reject requires retention-bytes"),
+        ("topic alter t --on-full reject", 1, "`--on-full drop-oldest`"),
         ("topic alter t --partitions 0", 1, "cannot remove partitions"),
         ("topic alter t", 2, "nothing to change"),
         ("topic alter none --compact", 1, "topic none does not exist"),
@@ -155,6 +156,7 @@ async fn a_full_topic_rejects_records_until_it_has_room() {
     loop {
         let result = broker.run("produce t 0123456789").await;
         if result.code != Some(0) {
+            assert!(result.stderr.contains("no retention time, so it stays full"), "{result}");
             result.rejected(1, "topic full: partition 0 of t has");
             break;
         }

@@ -32,7 +32,7 @@ const TABLE: &str = "broker/cli/src/cli.rs";
 /// These run other programs, or this one, with arbitrary flags.
 const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
-const SUBJECTS: [(&str, &str); 21] = [
+const SUBJECTS: [(&str, &str); 22] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/engine/src/deployments/cleanup.rs", "module deploy"),
     ("broker/engine/src/deployments/queues.rs", "queue release"),
@@ -53,6 +53,7 @@ const SUBJECTS: [(&str, &str); 21] = [
     ("broker/server/src/http_client/address.rs", "module deploy"),
     ("broker/service/src/caller.rs", "serve"),
     ("broker/model/src/deployment/patch.rs", "module deploy"),
+    ("broker/model/src/topic.rs", "topic alter"),
     ("broker/wasm/src/budget.rs", "module deploy"),
 ];
 

@@ -101,7 +101,8 @@ impl TopicPolicy {
                 "retention limits must be greater than 0, or `unlimited`"
             }
             Self { on_full: OnFull::Reject, retention_bytes: None, .. } => {
-                "on-full reject requires retention-bytes"
+                "on-full reject requires retention-bytes: set a limit with `--retention-bytes`, or add \
+                 `--on-full drop-oldest` for a topic without one"
             }
             Self { on_full: OnFull::Reject, compact: true, .. } => {
                 "compact cannot be combined with on-full reject: a full topic would also reject the \

@@ -37,7 +37,7 @@ impl Context {
     pub(crate) fn redacted_text(&self, error: &Error) -> Option<String> {
         match error {
             Error::TopicFull { topic, .. } => (!self.principal().sees(topic)).then(|| {
-                "topic full: the records are routed to a topic that is full; produce again later, or ask an administrator to raise its limit".to_owned()
+                "topic full: the records are routed to a topic that is full; ask an administrator to raise its limit".to_owned()
             }),
             Error::TopicInUse { topic, deployment } => self.hides(deployment).then(|| {
                 format!("topic {topic} is in use by a deployment that this token cannot access; ask an administrator to delete or redeploy it first")

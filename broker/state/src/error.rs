@@ -305,7 +305,8 @@ pub enum Error {
     },
     /// The partition is full and rejects new records. Nothing was written.
     #[error(
-        "topic full: partition {partition} of {topic} has {bytes} bytes, and its limit is {max}; produce again after retention has removed records, or raise the limit with `logmill topic alter {topic} --retention-bytes`"
+        "topic full: partition {partition} of {topic} has {bytes} bytes, and its limit is {max}; {wait}raise the limit with `logmill topic alter {topic} --retention-bytes SIZE`, or remove the oldest records with `logmill topic alter {topic} --on-full drop-oldest`",
+        wait = .retention_time_ms.map_or("it has no retention time, so it stays full: ", |_| "produce again after retention has removed records, ")
     )]
     TopicFull {
         /// The topic.
@@ -316,6 +317,8 @@ pub enum Error {
         bytes: u64,
         /// Its limit.
         max: u64,
+        /// The topic's retention time. Without one, waiting frees no space.
+        retention_time_ms: Option<u64>,
     },
     /// The commit was rejected. Nothing was written.
     #[error(transparent)]

@@ -106,10 +106,13 @@ impl Views {
     /// Converts a rejection to an error that names the topic.
     pub fn to_error(&self, rejection: Rejection) -> Error {
         let Rejection::Full { partition, bytes, max } = rejection else { return rejection.into() };
-        match self.catalog().topic_name(partition.topic).cloned() {
-            Some(topic) => Error::TopicFull { topic, partition: partition.index, bytes, max },
-            None => Rejection::NoSuchPartition(partition).into(),
-        }
+        let catalog = self.catalog();
+        let Some(topic) = catalog.topic_name(partition.topic).cloned() else {
+            return Rejection::NoSuchPartition(partition).into();
+        };
+        let retention_time_ms =
+            catalog.topic(&topic).and_then(|record| record.policy.retention_time_ms);
+        Error::TopicFull { topic, partition: partition.index, bytes, max, retention_time_ms }
     }
 
     /// The newest entry whose information about producers is also in `_producers`. The files of
