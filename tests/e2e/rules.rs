@@ -1,9 +1,14 @@
 //! The bindings, dedupe window and TTL of a topic apply to every write, whatever its source.
 
+use std::process::Stdio;
+use std::time::Duration;
+
 use logmill_client::{ProducerOptions, ReplayId, ReplayState, World};
 use logmill_tests::{Broker, guest, record, scrape, until};
 use logmill_wire::ReplayDescription;
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::time::timeout;
 
 use crate::PROGRAM;
 
@@ -245,6 +250,29 @@ async fn a_live_replay_waits_for_its_destinations_and_names_the_cause() {
 }
 
 #[tokio::test]
+async fn without_a_terminal_a_replay_notes_its_wait_once() {
+    let broker = with_module().await;
+    broker.run("binding create b --on out --to copies").await.ok();
+    broker.produce("in", &["1 done"]).await;
+    broker.settled("m").await;
+    broker.run("module pause b").await.ok();
+    let mut command = PROGRAM.command();
+    command.env("LOGMILL_CONNECT", &broker.connection().path);
+    command.args("replay m --from earliest --mode live --again --yes".split(' '));
+    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
+    let deadline = Duration::from_secs(60);
+    let note = timeout(deadline, notes.next_line()).await.unwrap().unwrap().unwrap();
+    assert!(note.contains("is waiting: binding b is paused"), "{note}");
+    broker.run("module resume b").await.ok();
+    assert!(timeout(deadline, child.wait()).await.unwrap().unwrap().success());
+    // A binding that starts again may briefly be another cause.
+    while let Some(later) = notes.next_line().await.unwrap() {
+        assert_ne!(later, note);
+    }
+}
+
+#[tokio::test]
 async fn an_unrouted_output_fails_only_its_own_record() {
     let broker = with_module().await;
     let bind = r#"binding create b --on out --to copies --where key=="good" --unrouted refuse"#;
@@ -318,7 +346,7 @@ async fn creating_bindings_never_rejects_a_producer() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let client = broker.client().await;
-    let options = ProducerOptions { retry_for: std::time::Duration::ZERO, ..Default::default() };
+    let options = ProducerOptions { retry_for: Duration::ZERO, ..Default::default() };
     let producer = client.producer_with("t".parse().unwrap(), options).await.unwrap();
     let producing = async {
         for _ in 0..1_000_000 {
