@@ -191,10 +191,48 @@ async fn only_the_signed_id_can_be_the_idempotency_key() {
             deliver_with(&broker, scheme, time, body, query, &[]).await.rejected(400, expected);
         }
     }
-    let event = [("ce-specversion", "1.0"), ("ce-id", "1"), ("ce-source", "s"), ("ce-type", "t")];
-    deliver_with(&broker, "stripe", time, "{}", "", &event).await.rejected(400, expected);
     let same = [("idempotency-key", "id-1")];
     assert_eq!(deliver_with(&broker, "svix", time, "{}", "", &same).await.status, 200);
+}
+
+#[tokio::test]
+async fn the_url_cannot_set_a_header_of_the_provider() {
+    let broker = Broker::start(PROGRAM).await;
+    let (time, body) = (now_seconds(), r#"{"id":"id-1","type":"paid"}"#);
+    for (scheme, name) in [
+        ("stripe", "event"),
+        ("svix", "Event"),
+        ("slack", "ce_type"),
+        // These deliveries have no value for the header.
+        ("shopify", "shop-domain"),
+        ("gitlab", "instance"),
+    ] {
+        create_topic(&broker, scheme).await;
+        let query = format!("&header={name}=refunded");
+        let response = deliver_with(&broker, scheme, time, body, &query, &[]).await;
+        response.rejected(400, &format!("must not set {name}"));
+    }
+    let response = deliver_with(&broker, "stripe", time, body, "&header=source=x", &[]).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    let headers = json!([["event", "paid"], ["source", "x"], ["idempotency-key", "id-1"]]);
+    assert_eq!(stored(&broker, "stripe").await[0]["headers"], headers);
+}
+
+#[tokio::test]
+async fn a_delivery_cannot_become_a_list_a_tombstone_or_an_unsigned_event() {
+    let broker = Broker::start(PROGRAM).await;
+    create_topic(&broker, "stripe").await;
+    let time = now_seconds();
+    let event = [("ce-specversion", "1.0"), ("ce-id", "1"), ("ce-source", "s"), ("ce-type", "t")];
+    for (body, query, headers, expected) in [
+        ("{}", "", &event[..], "CloudEvents attributes"),
+        (r#"{"id":"id-1"}"#, "", &event[..], "CloudEvents attributes"),
+        (r#"{"value":"1"}"#, "", &[("content-type", "application/x-ndjson")][..], "type of a list"),
+        ("", "&tombstone", &[][..], "must not set tombstone"),
+    ] {
+        deliver_with(&broker, "stripe", time, body, query, headers).await.rejected(400, expected);
+    }
+    assert!(stored(&broker, "stripe").await.is_empty());
 }
 
 #[tokio::test]

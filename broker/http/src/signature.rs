@@ -261,6 +261,11 @@ impl Provider {
         }
     }
 
+    /// Whether a delivery can give its record a header with this name, in any letter case.
+    pub(super) fn defines_header(&self, name: &str) -> bool {
+        self.headers.iter().any(|(defined, _)| defined.eq_ignore_ascii_case(name))
+    }
+
     /// Extracts the record of a request that [`verify`] has accepted. It may parse the whole body.
     pub(super) fn read(
         &self,

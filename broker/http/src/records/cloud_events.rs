@@ -26,6 +26,11 @@ const PARTITION_KEY: &str = "partitionkey";
 /// The attributes of an event, as text.
 type Attributes<'a> = BTreeMap<Cow<'a, str>, String>;
 
+/// Whether a record header with this name, in any letter case, holds an attribute.
+pub(super) fn is_attribute_header(name: &str) -> bool {
+    name.get(..3).is_some_and(|prefix| prefix.eq_ignore_ascii_case("ce_"))
+}
+
 /// Parses a binary-mode event: attributes are headers, and the data is the body.
 pub(super) fn binary(headers: &HeaderMap, body: &Bytes) -> Result<Record, Failure> {
     let mut attributes = Attributes::new();

@@ -72,19 +72,19 @@ impl Form {
     }
 
     /// Whether there may be several records.
-    fn is_list(self) -> bool {
+    pub(super) fn is_list(self) -> bool {
         matches!(self, Self::Lines | Self::Events)
     }
 }
 
 /// The parameters of a query.
 #[derive(Debug, Default)]
-struct Parameters {
+pub(super) struct Parameters {
     partition: Option<u32>,
     key: Option<Bytes>,
     key_from: Option<Pointer>,
-    headers: Vec<Header>,
-    is_tombstone: bool,
+    pub(super) headers: Vec<Header>,
+    pub(super) is_tombstone: bool,
 }
 
 impl Parameters {
@@ -154,12 +154,11 @@ impl Parameters {
     }
 }
 
-/// The control headers that a request sets in its query or its own headers.
-pub(super) fn controls(headers: &HeaderMap, query: Option<&str>) -> Result<Vec<Header>, Failure> {
-    let mut found = Parameters::read(query)?.with_headers(headers)?.headers;
-    found.retain(|header| Header::CONTROLS.contains(&header.name.as_str()));
+/// The parameters of a request, with all control headers that it sets in its query or its own headers.
+pub(super) fn options(headers: &HeaderMap, query: Option<&str>) -> Result<Parameters, Failure> {
+    let mut found = Parameters::read(query)?.with_headers(headers)?;
     let key = headers.get(IDEMPOTENCY_KEY);
-    found.extend(key.map(|key| Header::new(IDEMPOTENCY_KEY, key.as_bytes().to_vec())));
+    found.headers.extend(key.map(|key| Header::new(IDEMPOTENCY_KEY, key.as_bytes().to_vec())));
     Ok(found)
 }
 

@@ -13,8 +13,8 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use super::parse_topic;
 use super::posted::{self, Form};
+use super::{cloud_events, parse_topic};
 use crate::Failure;
 use crate::body::{receive, receive_signed};
 use crate::client::Visitor;
@@ -140,7 +140,7 @@ impl Decoded {
     ) -> Result<(Self, Option<String>), Failure> {
         let delivery =
             provider.read(&head.headers, body).map_err(|error| Failure::bad(error.to_string()))?;
-        reject_unsigned_controls(provider, &head, delivery.id.as_ref())?;
+        reject_unsigned_input(provider, &head, delivery.id.as_ref())?;
         if let Some(id) = delivery.id {
             head.headers.insert(posted::IDEMPOTENCY_KEY, id);
         }
@@ -175,31 +175,51 @@ impl Decoded {
     }
 }
 
-/// Rejects the controls of a webhook delivery, whose ID is `id`. No signature covers them, and one that
-/// hides the record would also make the provider's retry a duplicate.
-fn reject_unsigned_controls(
+/// Rejects unsigned input that would hide the record of a webhook delivery, replace its value, or pass
+/// for the provider's metadata. The provider's retry would then be a duplicate. `id` is the delivery's ID.
+fn reject_unsigned_input(
     provider: &Provider,
     head: &Parts,
     id: Option<&HeaderValue>,
 ) -> Result<(), Failure> {
-    let controls = posted::controls(&head.headers, head.uri.query())?;
-    if let Some(Header { name, .. }) =
-        controls.iter().find(|control| control.name != posted::IDEMPOTENCY_KEY)
-    {
-        return Err(Failure::bad(format!(
-            "a webhook delivery must not set {name}, which its signature does not cover; remove it, or use a token. To expire records, use `logmill topic alter TOPIC --ttl DURATION`"
-        )));
-    }
-    let has_other_key = match id {
-        // GitLab repeats the ID as `Idempotency-Key`.
-        Some(id) => controls.iter().any(|key| key.value != id.as_bytes()),
-        // The `ce-…` headers of a binary-mode event also give a key.
-        None => !controls.is_empty() || Form::from_headers(&head.headers) == Form::Event,
+    let unsigned = |what: &str, advice: &str| {
+        Failure::bad(format!(
+            "a webhook delivery must not set {what}, which its signature does not cover; {advice}"
+        ))
     };
-    if has_other_key && provider.signs_id() {
-        return Err(Failure::bad(
-            "a webhook delivery must not set an idempotency key other than the provider's signed ID; remove it, or use a token",
-        ));
+    let remove = "remove it, or use a token";
+    let form = Form::from_headers(&head.headers);
+    if form.is_list() {
+        return Err(unsigned("the content type of a list", "send one record, or use a token"));
+    }
+    if form == Form::Event {
+        let advice = "send a structured CloudEvent, or use a token";
+        return Err(unsigned("CloudEvents attributes as headers", advice));
+    }
+    let options = posted::options(&head.headers, head.uri.query())?;
+    if options.is_tombstone {
+        return Err(unsigned("tombstone", remove));
+    }
+    for header in &options.headers {
+        let name = header.name.as_str();
+        if name == posted::IDEMPOTENCY_KEY {
+            // GitLab repeats the ID as `Idempotency-Key`.
+            if provider.signs_id() && id.is_none_or(|id| header.value != id.as_bytes()) {
+                return Err(Failure::bad(format!(
+                    "a webhook delivery must not set an idempotency key other than the provider's signed ID; {remove}"
+                )));
+            }
+        } else if Header::CONTROLS.contains(&name) {
+            let advice = format!(
+                "{remove}. To expire records, use `logmill topic alter TOPIC --ttl DURATION`"
+            );
+            return Err(unsigned(name, &advice));
+        } else if provider.defines_header(name) || cloud_events::is_attribute_header(name) {
+            return Err(unsigned(
+                name,
+                "this header is reserved for the provider, so choose another name",
+            ));
+        }
     }
     Ok(())
 }
