@@ -9,7 +9,8 @@
 //! While a backup is in progress, the target either contains the file [`INCOMPLETE`], which
 //! prevents opening a log there, or the previous backup. **A target is always a complete backup or
 //! marked as incomplete.** Identical files that already exist are not copied again, so an
-//! interrupted backup resumes and a later one is incremental.
+//! interrupted backup resumes and a later one is incremental. **A backup replaces only an earlier
+//! state of the same log** (`previous.rs`).
 //!
 //! A backup contains the log and the objects that its entries reference. It omits what a broker
 //! regenerates: its certificate, tokens, compiled code and snapshots.
@@ -17,6 +18,7 @@
 mod copy;
 mod directory;
 mod manifest;
+mod previous;
 mod source;
 mod target;
 
@@ -143,6 +145,7 @@ impl PinnedLog {
     /// Copies the log. `on_progress` receives the number of copied bytes, and returns `false` to cancel.
     ///
     /// # Errors
+    /// [`Error::BackupRejected`] if the target holds a backup that this log does not continue.
     /// [`Error::NotAccepted`] for corruption whose loss was not accepted; accepted corruption is
     /// copied verbatim. [`Error::Interrupted`], or [`Error::Io`] and [`Error::Sync`] from the
     /// target, after which the backup can be retried.
@@ -154,6 +157,7 @@ impl PinnedLog {
         if let Some(corruption) = self.visible.unaccepted_corruptions().into_iter().next() {
             return Err(corruption.not_accepted());
         }
+        previous::require_prefix(self, target)?;
         let mut copied = Copied::default();
         let storage = self.visible.files.storage();
         for path in &self.files.headerless {

@@ -28,7 +28,9 @@ use logmill_model::{ClusterId, Epoch};
 
 use crate::error::IoContext as _;
 use crate::files::Files;
-use crate::format::{FOLDER, INCOMPLETE, MANIFEST, PART_SUFFIX, SEGMENT_FOLDER, StartIdentity};
+use crate::format::{
+    FOLDER, INCOMPLETE, MANIFEST, Newest, PART_SUFFIX, SEGMENT_FOLDER, StartIdentity,
+};
 use crate::journal::preallocate::FilePool;
 use crate::journal::{Journal, Preallocator, Start, Writer, preallocate};
 use crate::read::VisibleLog;
@@ -172,17 +174,17 @@ pub(crate) fn open_as(
     Ok(Opened { log, journal, cleaner, recovered, repairs, pool })
 }
 
-/// The log as [`open_as`] would find it. Changes nothing.
+/// The log as [`open_as`] would find it, and its newest commit. Changes nothing.
 pub(crate) fn open_read_only(
     storage: &Arc<dyn Storage>,
     expected: &ExpectedState,
     missing: MissingFiles,
-) -> Result<JournalLog, Error> {
+) -> Result<(JournalLog, Newest), Error> {
     reject_incomplete_backup(&**storage)?;
     let FoundLog { visible, history, gaps, .. } = FoundLog::read(storage, 0, expected, missing)?;
     history.losses.move_ends(&visible);
     visible.accept(gaps.accepted);
-    Ok(JournalLog::new(visible))
+    Ok((JournalLog::new(visible), history.newest))
 }
 
 /// The contents of a directory before recovery modifies it.

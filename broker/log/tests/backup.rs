@@ -338,6 +338,35 @@ fn only_a_backup_is_overwritten() {
     assert!(matches!(own, Err(Error::Foreign { .. })));
 }
 
+/// Asserts that a backup is rejected for this reason, and changes nothing.
+fn assert_rejected(running: &Running, backup: &FaultyStorage, reason: &str) {
+    let before = snapshot(backup);
+    match back_up(&running.log, backup, &mut all) {
+        Err(Error::BackupRejected(why)) => assert!(why.contains(reason), "{why}"),
+        other => unreachable!("{other:?}"),
+    }
+    assert!(snapshot(backup) == before, "the backup was changed");
+}
+
+#[test]
+fn a_backup_is_replaced_only_by_a_log_that_continues_it() {
+    let (_storage, mut original) = running(60);
+    let backup = FaultyStorage::new();
+    back_up(&original.log, &backup, &mut all).unwrap();
+    let mut copy = Running::open(&restored(&snapshot(&backup)), settings()).unwrap();
+    copy.run(5, 1);
+    back_up(&copy.log, &backup, &mut all).unwrap();
+
+    assert_rejected(&original, &backup, "is newer than this log");
+    for commits in [5, 100] {
+        original.run(commits, 3);
+        assert_rejected(&original, &backup, "has diverged from this log");
+    }
+    copy.run(5, 1);
+    back_up(&copy.log, &backup, &mut all).unwrap();
+    check_backup(&backup, 70).unwrap();
+}
+
 #[test]
 fn a_finished_backup_survives_a_power_cut() {
     cut_a_backup(&|_| {}).unwrap();

@@ -10,6 +10,7 @@ use logmill_log::{Error, ExpectedState, Log as _, Throttle, accept_losses, verif
 use logmill_model::Offset;
 
 use crate::cleaning::{Broker, History, bytes_on, files_in, partition, settings};
+use crate::harness::backups::back_up;
 
 fn opened(storage: &FaultyStorage) -> Broker {
     Broker::open(storage, settings(), History::default()).unwrap()
@@ -363,6 +364,30 @@ fn backed_up(broker: &Broker) -> Broker {
     let files: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
     target.finish(&files, &[], b"{}").unwrap();
     Broker::open(&backup, settings(), broker.history.clone()).unwrap()
+}
+
+#[test]
+fn a_diverged_backup_is_recognized_after_its_last_commit_was_cleaned() {
+    // The backup's own commit is in a partition that the original also writes to, or in another.
+    for index in [1, 2] {
+        let mut original = opened(&FaultyStorage::new());
+        mixed(&mut original, 100);
+        let prefix = FaultyStorage::new();
+        let diverged = FaultyStorage::new();
+        back_up(&original.log, &prefix, &mut |_| true).unwrap();
+        let mut copy = backed_up(&original);
+        copy.history.now += 5000;
+        copy.append_value(partition(index), 400).unwrap();
+        back_up(&copy.log, &diverged, &mut |_| true).unwrap();
+
+        original.append_value(partition(1), 400).unwrap();
+        mixed(&mut original, 300);
+        original.trim_all(partition(0));
+        assert!(original.clean().unwrap() > 0);
+        let rejected = back_up(&original.log, &diverged, &mut |_| true);
+        assert!(matches!(rejected, Err(Error::BackupRejected(_))), "{index}: {rejected:?}");
+        back_up(&original.log, &prefix, &mut |_| true).unwrap();
+    }
 }
 
 #[test]

@@ -52,6 +52,11 @@ impl Manifest {
             .ok()
     }
 
+    /// The CSN that a backup ends with; `None` without an intact manifest.
+    pub(super) fn read_csn(storage: &dyn Storage) -> Option<Csn> {
+        Self::read(storage).map(|manifest| Csn(manifest.csn))
+    }
+
     /// The last entry of the backup.
     fn newest(&self) -> Option<ExpectedEntry> {
         let evidence = format!("{MANIFEST} says that it ends with entry {}", self.csn);

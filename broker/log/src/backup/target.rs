@@ -78,6 +78,11 @@ impl Target {
         &*self.storage
     }
 
+    /// The storage, if it holds a complete backup.
+    pub(super) fn previous(&self) -> Option<&Arc<dyn Storage>> {
+        self.has_older.then_some(&self.storage)
+    }
+
     /// Rejects a target whose log is not a backup or belongs to another cluster.
     fn check_is_backup(&self, cluster: ClusterId) -> Result<(), Error> {
         let is_part = self.storage.exists(INCOMPLETE)?;

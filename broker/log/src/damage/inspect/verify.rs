@@ -110,7 +110,7 @@ pub fn verify(
 
 /// Opens the log as a broker would, treating the loss of missing files as accepted if necessary.
 fn open_log(storage: &Arc<dyn Storage>, known: &ExpectedState) -> Result<JournalLog, Error> {
-    let log = match open_read_only(storage, known, MissingFiles::Rejected) {
+    let (log, _) = match open_read_only(storage, known, MissingFiles::Rejected) {
         Err(error) if error.is_missing() => open_read_only(storage, known, MissingFiles::Accepted)?,
         opened => opened?,
     };
