@@ -285,6 +285,18 @@ async fn poisoned(mock_clock: &MockClock) -> Bench {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_webhook_reports_its_limit_of_parked_records() {
+    let mock_clock = MockClock::new();
+    let bench = poisoned(&mock_clock).await;
+    let limit = bench.described(|found| Some(found.settings.delivery()?.max_parked)).await;
+    bench.produce(&vec![("a", "blocked"); limit as usize]).await;
+    mock_clock.advance(1000);
+    let is_at_limit = |why: &String| why.starts_with("parked records are at their limit");
+    bench.described(|found| found.lanes[0].waiting.clone().filter(is_at_limit)).await;
+    bench.described(|found| (found.lanes[0].parked == u64::from(limit)).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_untried_poison_record_delays_a_healthy_key_only_briefly() {
     let mock_clock = MockClock::new();
     let mut bench = poisoned(&mock_clock).await;

@@ -310,7 +310,7 @@ impl Delivery {
     /// Describes why new records are blocked. `None` if they are not, or if blocking is expected,
     /// as with partition order.
     pub fn describe_limit(&self) -> Option<String> {
-        let is_full = self.policy.order == Order::Key && !self.has_room();
+        let is_full = self.policy.order != Order::Partition && !self.has_room();
         is_full.then(|| format!("{}; new records wait", self.parked.describe_limit()))
     }
 

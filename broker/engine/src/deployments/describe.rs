@@ -116,23 +116,8 @@ impl Deployments {
                 running.as_ref().and_then(|running| running.lane_status(lane)).unwrap_or_default();
             let lag = self.db.lag(lane, &cursor);
             let in_flight = status.in_flight + cursor.leased().count() as u64;
-            let waiting = status.waiting.as_ref().map(format);
-            lanes.push(LaneDescription {
-                topic: topic.clone(),
-                partition: lane.source.index,
-                cursor: cursor.low_watermark(),
-                lag,
-                parked: cursor.parked(),
-                in_flight,
-                state: match lost {
-                    _ if status.is_corrupt => LaneState::Corrupt,
-                    Some(_) => LaneState::Lost,
-                    None if status.is_halted => LaneState::Halted,
-                    None => LaneState::Running,
-                },
-                lost: status.lost.or(lost),
-                removed_ts: cursor.record.removed_ts.filter(is_recent),
-                waiting: waiting.or_else(|| match (lost, cursor.first_failed()) {
+            let waiting = status.waiting.as_ref().map(format).or_else(|| {
+                match (lost, cursor.first_failed()) {
                     (Some(lost), _) => Some(lost_reason(name, lost)),
                     _ if let Some(filter) = filter.as_ref().filter(|_| lag > 0)
                         && let Err(error) = self.supervisor.filter_of(filter, topic) =>
@@ -146,7 +131,25 @@ impl Deployments {
                     }
                     _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
                     _ => None,
-                }),
+                }
+            });
+            let open = status.limit.as_ref().map_or(0, |limit| limit.records);
+            lanes.push(LaneDescription {
+                topic: topic.clone(),
+                partition: lane.source.index,
+                cursor: cursor.low_watermark(),
+                lag,
+                parked: cursor.parked().max(open.saturating_sub(in_flight)),
+                in_flight,
+                state: match lost {
+                    _ if status.is_corrupt => LaneState::Corrupt,
+                    Some(_) => LaneState::Lost,
+                    None if status.is_halted => LaneState::Halted,
+                    None => LaneState::Running,
+                },
+                lost: status.lost.or(lost),
+                removed_ts: cursor.record.removed_ts.filter(is_recent),
+                waiting: with_limit(waiting, status.limit.map(|limit| limit.reason)),
             });
         }
         Some(DeploymentDescription {
@@ -235,6 +238,14 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let Some(version) = catalog.active_version(name) else { return Vec::new() };
         version.settings.sources_and_outputs().cloned().collect()
+    }
+}
+
+/// Adds the limit that a lane has reached to its wait reason. A missing worker is the cause of both.
+fn with_limit(waiting: Option<String>, limit: Option<String>) -> Option<String> {
+    match (limit, waiting) {
+        (Some(limit), Some(why)) if why != NO_WORKER => Some(format!("{limit}; {why}")),
+        (limit, waiting) => waiting.or(limit),
     }
 }
 

@@ -20,6 +20,16 @@ pub(crate) struct LaneStatus {
     pub(crate) is_halted: bool,
     /// The unreadable offsets.
     pub(crate) lost: Option<LostOffsets>,
+    /// See [`SharedStatus::set_limit`].
+    pub(crate) limit: Option<ReachedLimit>,
+}
+
+/// The limit of parked records, when it keeps a leased lane from reading new ones.
+#[derive(Debug, Clone)]
+pub(crate) struct ReachedLimit {
+    /// Parked and leased records, including those that no commit has stored yet.
+    pub(crate) records: u64,
+    pub(crate) reason: String,
 }
 
 /// A status, and what has been logged about it.
@@ -28,6 +38,8 @@ struct Tracked {
     status: LaneStatus,
     /// The wait reason that was logged last, and the last time at which it was known to apply.
     logged: Option<(WaitReason, Instant)>,
+    /// Why a leased lane reads no new records. Unlike the status, retries do not reset it.
+    limit: Option<ReachedLimit>,
 }
 
 impl Tracked {
@@ -61,7 +73,13 @@ pub(crate) struct SharedStatus(Arc<Mutex<Tracked>>);
 
 impl SharedStatus {
     pub(crate) fn get(&self) -> LaneStatus {
-        self.0.lock().status.clone()
+        let tracked = self.0.lock();
+        LaneStatus { limit: tracked.limit.clone(), ..tracked.status.clone() }
+    }
+
+    /// Sets or clears the limit that keeps a leased lane from reading new records.
+    pub(crate) fn set_limit(&self, limit: Option<ReachedLimit>) {
+        self.0.lock().limit = limit;
     }
 
     pub(super) fn set_in_flight(&self, in_flight: u64) {

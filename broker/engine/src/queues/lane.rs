@@ -28,6 +28,7 @@ use crate::Error;
 use crate::lanes::driver::{Event, LaneDriver, Redriven};
 use crate::lanes::run::record_info;
 use crate::lanes::source::corruption;
+use crate::lanes::status::ReachedLimit;
 use crate::lanes::traced::TracedAttempt;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX};
 use crate::modules::outputs::BatchAccumulator;
@@ -127,6 +128,9 @@ impl QueueLane {
         self.commit().await?;
         self.sweep().await?;
         self.announce();
+        let LaneDriver { delivery, status, .. } = &self.driver;
+        let records = delivery.open_records();
+        status.set_limit(delivery.describe_limit().map(|reason| ReachedLimit { records, reason }));
         let event = self.next_event().await;
         self.expire().await?;
         match event {
