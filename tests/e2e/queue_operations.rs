@@ -109,6 +109,29 @@ async fn seeking_to_a_time_redelivers_later_records_once_it_is_confirmed() {
     assert_eq!(column(&again, "/value"), json!(["new"]));
 }
 
+/// Starts a broker whose queue `mails` has one dead letter, of a record that has expired.
+async fn start_with_expired_record() -> Broker {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create jobs --partitions 1 --ttl 1s --on-expired dead-letter").await.ok();
+    broker.run("queue create mails --on jobs").await.ok();
+    broker.produce("jobs", &["a"]).await;
+    broker.described("mails", |queue| queue.open_dead_letters == 1).await;
+    broker
+}
+
+#[tokio::test]
+async fn a_seek_warns_of_expired_records_and_reopened_dead_letters() {
+    let broker = start_with_expired_record().await;
+    broker.run("dlq redrive mails").await.ok();
+    for text in [
+        "expire instead of being delivered and are dead-lettered",
+        "back into open dead letters (1)",
+        "leave its dead letters open (1)",
+    ] {
+        broker.run("queue seek mails --to earliest").await.rejected(2, text);
+    }
+}
+
 #[tokio::test]
 async fn unselected_records_are_dropped_and_traced_without_a_worker() {
     let broker = Broker::start(PROGRAM).await;

@@ -1,6 +1,6 @@
 //! Resets the cursors of a deployment.
 
-use logmill_model::{CommitClass, DeploymentName, LaneId, PartitionId, StartPosition};
+use logmill_model::{CommitClass, DeploymentName, LaneId, OnExpired, PartitionId, StartPosition};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::{Delivery, DeliveryChanges};
 use logmill_state::internal::{SegmentsRecord, StartRecord};
@@ -64,21 +64,44 @@ impl Deployments {
         let moves = self.plan_moves(&request).await?;
         let sum = |count: fn(&Move) -> u64| moves.iter().map(count).sum::<u64>();
         let repeated = sum(|lane| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0));
-        let open = self.report(&request.name, &WaitReason::to_string).await?.open_dead_letters;
-        let dead_letters = if repeated > 0 && open > 0 {
-            format!(
-                ", but leave its dead letters open ({open}), so redriving those whose records are delivered again would process them twice"
-            )
-        } else {
-            String::new()
-        };
-        let consequence = format!(
-            "move queue {} to {to}, skip unsettled records (up to {}), deliver records again (up to {repeated}) and revoke leases ({}){dead_letters}",
+        let mut consequence = format!(
+            "move queue {} to {to}, skip unsettled records (up to {}), deliver records again (up to {repeated}) and revoke leases ({})",
             request.name,
             sum(|lane| lane.moved.to.0.saturating_sub(lane.moved.from.0)),
             sum(|lane| lane.cursor.leased().count() as u64),
         );
+        if repeated > 0 {
+            consequence += ", except that records past their TTL expire instead of being delivered";
+            if self.dead_letters_expired_records(&moves) {
+                consequence += " and are dead-lettered, even if they were before";
+            }
+        }
+        let reopened = sum(|lane| lane.cursor.dead_letters().count() as u64);
+        let open = self.report(&request.name, &WaitReason::to_string).await?.open_dead_letters;
+        let open = open + reopened;
+        let mut effects = vec![consequence];
+        if reopened > 0 {
+            effects.push(format!(
+                "turn redriven, unsettled records back into open dead letters ({reopened})"
+            ));
+        }
+        if repeated > 0 && open > 0 {
+            effects.push(format!(
+                "leave its dead letters open ({open}), so redriving those whose records are delivered again would process them twice"
+            ));
+        }
+        let consequence = effects.join(", and ");
         Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+    }
+
+    /// Whether a lane that moves back reads a topic whose expired records become dead letters.
+    fn dead_letters_expired_records(&self, moves: &[Move]) -> bool {
+        let catalog = self.db.views.catalog();
+        moves
+            .iter()
+            .filter(|lane| lane.moved.to < lane.cursor.record.next)
+            .filter_map(|lane| catalog.topic(&lane.moved.topic))
+            .any(|topic| topic.policy.on_expired == OnExpired::DeadLetter)
     }
 
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {

@@ -14,6 +14,8 @@ use crate::{Output, Result};
 /// Records that were appended before the time count as settled. All later ones that their topic still
 /// has are delivered, even if they were acknowledged, starting with attempt 1. Leases are revoked,
 /// and pending retries are discarded. Dead letters stay open, even if their records are delivered again.
+/// Redriven records that are not settled become open dead letters again. Records past their TTL
+/// expire instead of being delivered, and are dead-lettered again if their topic is configured so.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  logmill queue seek mails --time 2026-07-01T12:00:00Z --yes\n  \
