@@ -133,6 +133,19 @@ async fn a_seek_warns_of_expired_records_and_reopened_dead_letters() {
 }
 
 #[tokio::test]
+async fn a_redrive_skips_a_dead_letter_whose_record_is_already_pending() {
+    let broker = start_with_expired_record().await;
+    broker.run("queue seek mails --to earliest --yes").await.ok();
+    broker.described("mails", |queue| queue.open_dead_letters == 2).await;
+    for command in ["dlq redrive mails --dry-run", "dlq redrive mails"] {
+        let report = lines(&broker, command).await.remove(0);
+        assert_eq!((&report["redriven"], &report["skipped"]), (&json!(1), &json!(1)), "{report}");
+    }
+    broker.run("dlq redrive mails --offset 1").await.rejected(1, "already pending in its lane");
+    assert_eq!(lines(&broker, "queue receive mails --max 10").await.len(), 1);
+}
+
+#[tokio::test]
 async fn unselected_records_are_dropped_and_traced_without_a_worker() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("queue create mails --on jobs --where value.n>1").await.ok();

@@ -65,13 +65,13 @@ impl DeadLetters {
             }
         }
         for (lane, mut candidates) in by_lane {
-            if dry_run {
-                marked.marked += candidates.len() as u64;
-                continue;
-            }
             // If not all fit, the first ones are accepted.
             candidates.sort_by_key(|candidate| (candidate.source, candidate.position.offset));
-            let outcomes = match self.redrive_lane(&dlq, lane, &candidates).await {
+            let result = match dry_run {
+                true => Ok(self.preview_lane(&dlq, lane, &candidates)),
+                false => self.redrive_lane(&dlq, lane, &candidates).await,
+            };
+            let outcomes = match result {
                 // A rejection would claim that nothing has changed, although earlier lanes have
                 // committed. The client retries these, and then gets the error if it persists.
                 Err(error) if marked.marked > 0 && !matches!(error, Error::Unknown) => {
@@ -175,8 +175,34 @@ impl DeadLetters {
                 Err(error) => return Err(error),
             }
         }
-        let busy = RedriveOutcome::Busy("its lane is not responding");
-        Ok(vec![busy; candidates.len()])
+        let retry = RedriveOutcome::NoRoom("its lane is not responding".to_owned());
+        Ok(vec![retry; candidates.len()])
+    }
+
+    /// The outcomes of a dry run. A full lane counts as accepting, because clients wait for it.
+    fn preview_lane(
+        &self,
+        dlq: &Dlq,
+        lane: LaneId,
+        candidates: &[RedriveCandidate],
+    ) -> Vec<RedriveOutcome> {
+        let Some(mut delivery) = self.load_delivery(dlq, lane) else {
+            return vec![RedriveOutcome::Accepted; candidates.len()];
+        };
+        let outcomes = delivery.redrive(candidates, |_| true).into_iter();
+        outcomes
+            .map(|outcome| match outcome {
+                RedriveOutcome::NoRoom(_) => RedriveOutcome::Accepted,
+                outcome => outcome,
+            })
+            .collect()
+    }
+
+    /// The durable delivery state of a lane; None if the lane no longer exists.
+    fn load_delivery(&self, dlq: &Dlq, lane: LaneId) -> Option<Delivery> {
+        let cursor = self.db.views.cursor(lane)?;
+        let policy = DeliveryPolicy::new(&dlq.delivery, 0);
+        Some(Delivery::load(policy, &cursor, self.db.clock.now()))
     }
 
     async fn try_redrive_lane(
@@ -198,9 +224,7 @@ impl DeadLetters {
             }
             return reply.await.ok().transpose();
         }
-        let Some(cursor) = self.db.views.cursor(lane) else { return Ok(None) };
-        let policy = DeliveryPolicy::new(&dlq.delivery, 0);
-        let mut delivery = Delivery::load(policy, &cursor, self.db.clock.now());
+        let Some(mut delivery) = self.load_delivery(dlq, lane) else { return Ok(None) };
         redrive(&self.db, lane, &mut delivery, candidates).await.map(Some)
     }
 }

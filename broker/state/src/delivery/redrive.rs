@@ -46,7 +46,7 @@ impl Delivery {
                 return RedriveOutcome::Busy("its lane has not reached its record yet");
             }
             if self.parked.get(source).is_some() {
-                return RedriveOutcome::Busy("its lane is handling its record");
+                return RedriveOutcome::Busy("its record is already pending in its lane");
             }
             if self.leases.records().any(|(_, leased)| leased.offset == source) {
                 return RedriveOutcome::Busy("its record is leased to a worker");

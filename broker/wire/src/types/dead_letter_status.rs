@@ -54,7 +54,7 @@ pub struct DeadLettersMarked {
     /// Dead letters whose lanes are full: retry them before any others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub no_room: Vec<SkippedDeadLetters>,
-    /// Dead letters whose lanes are still processing the record: retry them later.
+    /// Dead letters whose record is already pending in its lane. A later redrive delivers it again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub busy: Vec<SkippedDeadLetters>,
 }

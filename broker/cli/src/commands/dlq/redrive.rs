@@ -14,7 +14,7 @@ use logmill_client::{
     Admin, DeadLetterSummary, DeadLettersMarked, DeploymentStatus, Offset, SkippedDeadLetters,
 };
 use logmill_model::limits::DEAD_LETTERS_MAX;
-use logmill_model::{DeploymentName, TopicName};
+use logmill_model::{DeploymentName, TopicName, World};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -26,14 +26,15 @@ use crate::{Output, Result, Session, terminal};
 
 /// Delay before retrying lanes that are full.
 const ROOM_WAIT: Duration = Duration::from_millis(100);
-/// Delay before retrying records that are in flight.
-const BUSY_WAIT: Duration = Duration::from_millis(500);
 
 /// Send dead letters back to their deployment
 ///
 /// The module receives the original record as a first attempt, before later unprocessed records
 /// with the same key. Each dead letter that exists when the command starts is redriven once. A
 /// paused deployment processes them once it is resumed.
+///
+/// A dead letter is skipped and stays open if its record is already pending in the deployment, for
+/// example after a seek or reset.
 ///
 /// The command is not atomic. If it is interrupted, it reports how many were redriven; run it again
 /// for the rest.
@@ -76,8 +77,8 @@ struct Work {
     rate: Rate,
     report: Report,
     progress: ProgressBar,
-    /// Dead letters whose records are in flight, by partition.
-    busy: BTreeMap<u32, Vec<DeadLetterSummary>>,
+    /// Why a lane most recently accepted no more dead letters.
+    wait_reason: String,
     /// Whether the waiting notice has been printed.
     has_noted: bool,
 }
@@ -95,7 +96,7 @@ impl Args {
             rate: Rate::new(rate.filter(|_| !dry_run)),
             report,
             progress: terminal::counter("dead letters redriven"),
-            busy: BTreeMap::new(),
+            wait_reason: String::new(),
             has_noted: false,
         };
         let result = until_interrupted(Box::pin(work.redrive_all(&mut selection))).await;
@@ -117,7 +118,7 @@ impl Work {
         {
             self.redrive(partition, dead_letters).await?;
         }
-        self.wait_for_busy().await
+        Ok(())
     }
 
     /// Redrives a batch. Stops if the deployment is halted and full.
@@ -163,13 +164,13 @@ impl Work {
             }
             let marked = self.request(partition, &chunk).await?;
             let no_room = offsets(&marked.no_room);
-            let busy = offsets(&marked.busy);
+            if let Some(group) = marked.no_room.first() {
+                self.wait_reason.clone_from(&group.why);
+            }
             for dead_letter in chunk {
                 if no_room.contains(&dead_letter.offset) {
                     full.insert(lane(&dead_letter));
                     waiting.push(dead_letter);
-                } else if busy.contains(&dead_letter.offset) {
-                    self.busy.entry(partition).or_default().push(dead_letter);
                 }
             }
         }
@@ -199,7 +200,8 @@ impl Work {
     /// Whether the deployment is halted, so that waiting doesn't help.
     async fn is_halted(&mut self) -> Result<bool> {
         let name = &self.name;
-        let state = self.admin.deployment(name.clone()).await?.state;
+        let deployment = self.admin.deployment(name.clone()).await?;
+        let state = deployment.state;
         if matches!(state, DeploymentStatus::Paused | DeploymentStatus::Failed) {
             let why = format!("{name} is {state}, and its lanes are full until it is resumed");
             self.report.reasons.insert(why, 0);
@@ -207,32 +209,13 @@ impl Work {
         }
         if !self.has_noted {
             self.has_noted = true;
-            terminal::note("waiting for lanes that are full or busy");
+            let actor = if deployment.world == World::Queue { "a worker" } else { name.as_str() };
+            terminal::note(&format!(
+                "waiting until {actor} settles pending records, because a lane accepts no more: {}; you can interrupt this and run it again later",
+                self.wait_reason
+            ));
         }
         Ok(false)
-    }
-
-    /// Retries the dead letters whose records were in flight.
-    async fn wait_for_busy(&mut self) -> Result<()> {
-        while let Some((partition, dead_letters)) = self.busy.pop_first() {
-            let before = dead_letters.len();
-            let waiting = self.send_once(partition, dead_letters).await?;
-            let busy = self.busy.entry(partition).or_default();
-            busy.extend(waiting);
-            busy.sort_by_key(|summary| (summary.source.offset, summary.offset));
-            let left = busy.len();
-            if left == 0 {
-                self.busy.remove(&partition);
-            } else if left == before {
-                if self.is_halted().await? {
-                    let left: usize = self.busy.values().map(Vec::len).sum();
-                    self.report.left += left as u64;
-                    return Ok(());
-                }
-                sleep(BUSY_WAIT).await;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -245,9 +228,20 @@ impl Report {
         self.redriven += marked.marked;
         self.not_open += marked.not_open;
         for SkippedDeadLetters { why, offsets } in &marked.skipped {
-            self.skipped += offsets.len() as u64;
-            *self.reasons.entry(why.clone()).or_default() += offsets.len() as u64;
+            self.skip(why.clone(), offsets);
         }
+        // Waiting for these could take forever, and would only deliver the same record twice.
+        for SkippedDeadLetters { why, offsets } in &marked.busy {
+            let why = format!(
+                "{why}, so a redrive would deliver it twice; purge the dead letter, or redrive it after the record is settled"
+            );
+            self.skip(why, offsets);
+        }
+    }
+
+    fn skip(&mut self, why: String, offsets: &[Offset]) {
+        self.skipped += offsets.len() as u64;
+        *self.reasons.entry(why).or_default() += offsets.len() as u64;
     }
 
     /// Fails if dead letters remain, or if explicitly selected ones were skipped.

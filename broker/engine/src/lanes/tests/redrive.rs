@@ -237,7 +237,7 @@ async fn a_dead_letter_is_rejected_while_its_record_is_to_be_handled() {
         outcomes,
         [
             RedriveOutcome::NotOpen,
-            RedriveOutcome::Busy("its lane is handling its record"),
+            RedriveOutcome::Busy("its record is already pending in its lane"),
             RedriveOutcome::Busy("its lane has not reached its record yet"),
         ]
     );
