@@ -475,6 +475,22 @@ async fn only_an_admin_gives_a_host_a_secret_header() {
 }
 
 #[tokio::test]
+async fn the_rollback_of_a_webhook_names_the_secrets_that_change() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("webhook create w --on in --url https://example.com/").await.ok();
+    let alter = format!("webhook alter w {}", secret_header(&broker, "hunter2"));
+    for effect in [
+        "would remove secret headers of w (x-key);",
+        "would set secret headers of w (x-key) to their values in version 2;",
+    ] {
+        broker.run(&alter).await.ok();
+        broker.run("module rollback w").await.rejected(2, effect);
+    }
+    broker.run("webhook alter w --header x-tenant=eu").await.ok();
+    broker.run("module rollback w").await.ok();
+}
+
+#[tokio::test]
 async fn one_rotation_restores_the_secret_headers_after_the_secrets_key_is_lost() {
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let broker = Broker::start(PROGRAM).await;

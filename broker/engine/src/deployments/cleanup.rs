@@ -45,9 +45,26 @@ impl Deployments {
         confirmed: bool,
     ) -> Result<(), Error> {
         self.clear_state(name).await?;
+        if confirmed {
+            return Ok(());
+        }
+        let losses = self.version_losses(name, settings, max_state_bytes).await?;
+        if losses.is_empty() {
+            return Ok(());
+        }
+        Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
+    }
+
+    /// Describes what is lost by activating a version with these settings.
+    pub(super) async fn version_losses(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+        max_state_bytes: Option<u64>,
+    ) -> Result<Vec<String>, Error> {
         let catalog = self.db.views.catalog();
         let active = catalog.deployment(name).zip(catalog.active_version(name));
-        let Some((record, active)) = active.filter(|_| !confirmed) else { return Ok(()) };
+        let Some((record, active)) = active else { return Ok(Vec::new()) };
         let mut losses = Vec::from_iter(self.source_loss(name, record.id, &settings.on).await?);
         losses.extend(self.state_excess(name, max_state_bytes).await?);
         let window = |settings: &DeploymentSpec| Some(settings.consumer()?.idempotency_window_ms);
@@ -72,10 +89,7 @@ impl Deployments {
                 "replace the selection of {name}, and drop the waiting records that the new one does not match"
             ));
         }
-        if losses.is_empty() {
-            return Ok(());
-        }
-        Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
+        Ok(losses)
     }
 
     /// Describes the effect of lowering the state limit below the state of a lane.

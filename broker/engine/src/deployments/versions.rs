@@ -2,7 +2,7 @@
 
 use logmill_model::{
     Counts, DeploymentId, DeploymentName, DeploymentPatch, DesiredState, LimitsChange,
-    ModuleLimits, StartPosition, Timestamp, TopicId, TopicName, World,
+    ModuleLimits, StartPosition, Timestamp, TopicId, TopicName,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
@@ -11,7 +11,7 @@ use logmill_wire::{Deployed, SettingChange, VersionDescription};
 
 use super::run_to_completion;
 use crate::deployments::Deployments;
-use crate::deployments::webhooks::check_filter_users;
+use crate::deployments::webhooks::{check_filter_users, rollback_effects};
 use crate::rules::routers;
 use crate::settings::previous::{by_name, changes};
 use crate::settings::{check_limits, rejected, unknown_version};
@@ -112,10 +112,11 @@ impl Deployments {
         let target = &version(&catalog, name, to)?.settings;
         let active = catalog.active_version(name).map(|version| &version.settings);
         principal.authorize_version(target, active)?;
-        if target.world() == World::Webhook && !confirmed {
-            let consequence = format!(
-                "sign the requests of {name} with the secret of version {to}, and discard newer secrets"
-            );
+        let mut effects = rollback_effects(name, to, active, target);
+        if !effects.is_empty() && !confirmed {
+            // One confirmation covers everything, so it must name the other losses too.
+            effects.extend(self.version_losses(name, target, None).await?);
+            let consequence = effects.join(", and ");
             return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
         }
         self.supervisor.stop_lanes(name).await;

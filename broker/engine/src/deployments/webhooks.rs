@@ -2,7 +2,8 @@
 
 use http::header::{AUTHORIZATION, COOKIE};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, SecretHeader, TopicName, WebhookKey, WebhookSettings, World,
+    DeploymentName, DeploymentPatch, DeploymentSpec, SecretHeader, TopicName, WebhookKey,
+    WebhookSettings, World,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{CreateWebhook, DeployRequest, Deployed, WebhookHeader, WebhookSecret};
@@ -42,6 +43,51 @@ pub(super) fn check_filter_users(
         ))),
         None => Ok(()),
     }
+}
+
+/// Describes how a rollback to version `to` changes the URL and the secrets of a webhook. Empty for
+/// other deployments.
+pub(super) fn rollback_effects(
+    name: &DeploymentName,
+    to: u32,
+    active: Option<&DeploymentSpec>,
+    target: &DeploymentSpec,
+) -> Vec<String> {
+    let mut effects = Vec::new();
+    let Some((active, target)) = active.and_then(DeploymentSpec::webhook).zip(target.webhook())
+    else {
+        return effects;
+    };
+    if active.url != target.url {
+        effects.push(format!("send the requests of {name} to the URL of version {to}"));
+    }
+    if active.keys != target.keys {
+        effects.push(format!(
+            "sign the requests of {name} with the secret of version {to}, and discard newer secrets"
+        ));
+    }
+    let restored = secret_header_names(target, |header| !active.secret_headers.contains(header));
+    if !restored.is_empty() {
+        effects.push(format!(
+            "set secret headers of {name} ({restored}) to their values in version {to}"
+        ));
+    }
+    let removed = secret_header_names(active, |header| {
+        target.secret_headers.iter().all(|kept| kept.name != header.name)
+    });
+    if !removed.is_empty() {
+        effects.push(format!("remove secret headers of {name} ({removed})"));
+    }
+    effects
+}
+
+/// The names of the selected secret headers, separated by commas.
+fn secret_header_names(
+    settings: &WebhookSettings,
+    is_selected: impl Fn(&SecretHeader) -> bool,
+) -> String {
+    let selected = settings.secret_headers.iter().filter(|header| is_selected(header));
+    selected.map(|header| header.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 impl Deployments {
