@@ -491,6 +491,62 @@ async fn the_rollback_of_a_webhook_names_the_secrets_that_change() {
 }
 
 #[tokio::test]
+async fn a_waiting_record_is_sent_to_the_new_url_of_a_webhook() {
+    let old = Receiver::start(|_, _| Reply::status(500)).await;
+    let new = Receiver::start(|_, _| Reply::status(200)).await;
+    let broker = Broker::start(PROGRAM).await;
+    let flags = "--allow-private --backoff fixed:100ms --max-attempts 10000";
+    broker.run(&format!("webhook create w --on in --url {} {flags}", old.url("/"))).await.ok();
+    broker.produce("in", &["a"]).await;
+    old.received(1).await;
+    let alter = format!("webhook alter w --url {}", new.url("/"));
+    broker.run(&alter).await.rejected(1, "not a public address");
+    broker.run(&format!("{alter} --allow-private")).await.ok();
+    assert_eq!(new.received(1).await[0].body, "a");
+}
+
+#[tokio::test]
+async fn a_new_host_inherits_neither_secret_headers_nor_private_access() {
+    let broker = Broker::start(PROGRAM).await;
+    let header = secret_header(&broker, "hunter2");
+    let flags = format!("--url https://example.com/ --allow-private {header}");
+    broker.run(&format!("webhook create w --on in {flags}")).await.ok();
+    let deployer = broker.with_token("deployer", "--allow deploy").await;
+    let alter = "webhook alter w --url https://other.example/";
+    broker.run(alter).await.rejected(1, "(x-key) are bound to");
+    for line in [
+        format!("{alter} {header}"),
+        format!("{alter} --remove-header x-key --allow-private"),
+        "webhook alter w --url https://example.com/other".to_owned(),
+    ] {
+        deployer.run(&line).await.rejected(1, "lacks the admin right");
+    }
+    deployer.run(&format!("{alter} --remove-header x-key")).await.ok();
+    let described = broker.admin().await.deployment("w".parse().unwrap()).await.unwrap();
+    let settings = described.settings.webhook().unwrap();
+    assert_eq!(settings.url, "https://other.example/");
+    assert!(!settings.allow_private && settings.secret_headers.is_empty(), "{settings:?}");
+    broker.run("module rollback w").await.rejected(2, "to the URL of version 1");
+}
+
+#[tokio::test]
+async fn the_selection_and_retries_of_a_webhook_can_be_changed() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("webhook create w --on in --url https://example.com/").await.ok();
+    let alter = "webhook alter w --where value.n>1 --max-attempts 3 --backoff fixed:1s";
+    broker.run(alter).await.rejected(2, "drop the waiting records");
+    let altered = broker.run(&format!("{alter} --yes -o json")).await.ok();
+    for setting in ["where", "max_attempts", "backoff"] {
+        assert!(altered.stdout.contains(setting), "{altered}");
+    }
+    broker
+        .run("webhook alter w --all-records --header x-key=1 --url https://example.com/v2")
+        .await
+        .ok();
+    broker.run("module rollback w").await.rejected(2, "version 2, and replace the selection");
+}
+
+#[tokio::test]
 async fn one_rotation_restores_the_secret_headers_after_the_secrets_key_is_lost() {
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let broker = Broker::start(PROGRAM).await;

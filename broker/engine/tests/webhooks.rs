@@ -15,7 +15,9 @@ use logmill_model::{
     StartPosition, TopicName, TopicPolicy,
 };
 use logmill_state::testing::MockClock;
-use logmill_wire::{CreateWebhook, DeploymentDescription, DeploymentStatus, WebhookHeader};
+use logmill_wire::{
+    AlterWebhook, CreateWebhook, DeploymentDescription, DeploymentStatus, WebhookHeader,
+};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -368,12 +370,16 @@ fn set_tenant(value: &'static str) -> Vec<WebhookHeader> {
     vec![WebhookHeader { name: "x-tenant".to_owned(), value, is_secret: false }]
 }
 
+fn alter_tenant(value: &'static str) -> AlterWebhook {
+    AlterWebhook { headers: set_tenant(value), ..AlterWebhook::new(hook()) }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn changing_a_header_keeps_the_signing_secret() {
     let request = CreateWebhook { headers: set_tenant("us"), ..request() };
     let mut bench = Bench::with(request, |_, _| Some(200)).await;
     let deployments = bench.engine.deployments();
-    let altered = deployments.alter_webhook(&Principal::Operator, hook(), set_tenant("eu")).await;
+    let altered = deployments.alter_webhook(&Principal::Operator, alter_tenant("eu")).await;
     let changed = altered.unwrap().changed;
     let changed: Vec<_> = changed.iter().map(|change| change.setting.as_str()).collect();
     assert_eq!(changed, ["header.x-tenant"], "a new signing secret is listed as `secret`");
@@ -389,7 +395,7 @@ async fn a_header_change_and_a_concurrent_rotation_both_take_effect() {
     let operator = Principal::Operator;
     let (rotated, altered) = tokio::join!(
         Box::pin(deployments.rotate_webhook(&operator, hook(), Vec::new())),
-        Box::pin(deployments.alter_webhook(&operator, hook(), set_tenant("eu"))),
+        Box::pin(deployments.alter_webhook(&operator, alter_tenant("eu"))),
     );
     assert_ne!(rotated.unwrap().version, altered.unwrap().version);
     bench.produce(&[("a", "1")]).await;

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::operation::{Effect, Operation, Sharded, operations, parameters, responses};
 use crate::{
-    AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, CreateWebhook, CronDescription,
-    CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage, DelayedRecord,
-    DeployRequest, Deployed, DeploymentDescription, GroupAssignment, GroupDescription,
-    ModuleLogLine, MoveStep, MovedLane, MovedOffset, QueueReply, ReplayDescription, ReplayId,
-    ReplayMode, ReplayRequest, ReplayState, ResetRequest, ScheduleDescription, ScheduleRequest,
-    SchedulesPage, SettingChange, SkippedLane, StateEntry, StateQuery, TopicDescription,
-    TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
+    AlterWebhook, AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, CreateWebhook,
+    CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage,
+    DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
+    GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, QueueReply,
+    ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest,
+    ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane, StateEntry,
+    StateQuery, TopicDescription, TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
 };
 
 operations! {
@@ -351,13 +351,8 @@ operations! {
     } -> (), Admin;
     /// Creates a webhook.
     "webhook.create" WebhookCreate(pub Box<CreateWebhook>) -> WebhookSecret, Admin;
-    /// Changes the headers of a webhook, and keeps its secret.
-    "webhook.alter" WebhookAlter {
-        /// The webhook name.
-        pub name: DeploymentName,
-        /// Headers to set or remove. The others stay.
-        pub headers: Vec<WebhookHeader>,
-    } -> Deployed, Admin;
+    /// Changes the settings of a webhook, and keeps its secret.
+    "webhook.alter" WebhookAlter(pub Box<AlterWebhook>) -> Deployed, Admin;
     /// Replaces the secret of a webhook.
     "webhook.rotate" WebhookRotate {
         /// The webhook name.

@@ -36,7 +36,7 @@ pub use group::{
     GroupState, MovedOffset, TopicPartition,
 };
 pub use module_state::{StateEntry, StateKey, StateQuery};
-pub use outgoing_webhook::{CreateWebhook, WebhookHeader, WebhookSecret};
+pub use outgoing_webhook::{AlterWebhook, CreateWebhook, WebhookHeader, WebhookSecret};
 pub use problem::{Problem, ProblemKind};
 pub use queue::{
     Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,

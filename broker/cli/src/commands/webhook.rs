@@ -4,8 +4,12 @@ mod header;
 
 use clap::{Args, Subcommand};
 use itertools::Itertools as _;
-use logmill_model::{Backoff, DeploymentName, Order, StartPosition, TopicName, World};
-use logmill_wire::{CreateWebhook, DeploymentDescription, WebhookHeader, WebhookSecret};
+use logmill_model::{
+    Backoff, DeploymentName, Order, RecordSelection, StartPosition, TopicName, World,
+};
+use logmill_wire::{
+    AlterWebhook, CreateWebhook, DeploymentDescription, WebhookHeader, WebhookSecret,
+};
 
 use crate::commands::module::deploy::format_changes;
 use crate::confirm::ConfirmFlag;
@@ -26,18 +30,11 @@ pub(crate) enum Commands {
     /// List webhooks
     #[command(after_help = "Example:\n  logmill webhook ls")]
     Ls,
-    /// Change the headers of a webhook, and keep its secret
-    #[command(after_help = "Example:\n  logmill webhook alter billing --header x-tenant=eu")]
-    Alter {
-        /// The webhook
-        name: DeploymentName,
-        #[command(flatten)]
-        changes: HeaderChanges,
-    },
+    Alter(AlterArgs),
     /// Replace the secret of a webhook, and print the new one once
     ///
     /// For one day, requests are signed with both secrets. If the broker has lost its secrets key, this
-    /// repairs the webhook; pass each secret header again. `logmill webhook alter` changes only headers.
+    /// repairs the webhook; pass each secret header again. `logmill webhook alter` keeps the secret.
     #[command(after_help = "Example:\n  logmill webhook rotate billing")]
     Rotate {
         /// The webhook
@@ -114,6 +111,73 @@ pub(crate) struct CreateArgs {
     allow_private: bool,
 }
 
+/// Change the URL, headers, selection or retries of a webhook, and keep its secret
+///
+/// The changes also apply to records that are waiting or awaiting a retry.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  logmill webhook alter billing --header x-tenant=eu\n  \
+    logmill webhook alter billing --url https://example.com/hooks/v2")]
+pub(crate) struct AlterArgs {
+    /// The webhook
+    name: DeploymentName,
+    /// Destination URL. Another scheme, host or port inherits neither --allow-private nor secret
+    /// headers; set or remove each of those headers
+    #[arg(long)]
+    url: Option<String>,
+    /// Allow a URL that resolves to a private, loopback or link-local address
+    #[arg(long)]
+    allow_private: bool,
+    #[command(flatten)]
+    changes: HeaderChanges,
+    /// Send only the records that this filter selects; replaces the current filter and expression
+    #[arg(long, value_name = "DEPLOYMENT")]
+    filter: Option<DeploymentName>,
+    /// Send only the records for which this expression is true; replaces the current filter and expression
+    #[arg(long = "where", value_name = "CEL")]
+    expression: Option<String>,
+    /// Remove the filter and the expression
+    #[arg(long, conflicts_with_all = ["filter", "expression"])]
+    all_records: bool,
+    /// Failed attempts before a record is dead-lettered
+    #[arg(long, value_name = "N")]
+    max_attempts: Option<u32>,
+    /// Delay before a retry
+    #[arg(long)]
+    backoff: Option<Backoff>,
+    #[command(flatten)]
+    confirm: ConfirmFlag,
+}
+
+impl AlterArgs {
+    async fn run(self, session: &mut Session) -> Result<()> {
+        let selection = RecordSelection { expression: self.expression, filter: self.filter };
+        let request = AlterWebhook {
+            name: self.name,
+            url: self.url,
+            allow_private: self.allow_private,
+            selection: (self.all_records || !selection.selects_all()).then_some(selection),
+            max_attempts: self.max_attempts,
+            backoff: self.backoff,
+            headers: self.changes.read()?,
+            confirmed: false,
+        };
+        if request == AlterWebhook::new(request.name.clone()) {
+            return Err(usage(
+                "nothing to change; use --url, --allow-private, --where, --filter, --all-records, \
+                 --max-attempts, --backoff, --header or --remove-header",
+            ));
+        }
+        let admin = session.admin().await?;
+        let alter = async |confirmed| {
+            admin.alter_webhook(AlterWebhook { confirmed, ..request.clone() }).await
+        };
+        let altered = self.confirm.send(alter).await?;
+        let changes = format_changes(&altered.changed);
+        let text = format!("webhook {}, version {}{changes}", altered.name, altered.version);
+        session.output.show_lines(&altered, text)
+    }
+}
+
 fn parse_order(text: &str) -> Result<Order> {
     match text.parse::<Order>()? {
         Order::None => Err(usage("webhook order must be partition or key")),
@@ -144,17 +208,7 @@ impl Commands {
                 let created = session.admin().await?.create_webhook(request).await?;
                 show_secret(session, &created)
             }
-            Self::Alter { name, changes } => {
-                let headers = changes.read()?;
-                if headers.is_empty() {
-                    return Err(usage("nothing to change; use --header or --remove-header"));
-                }
-                let altered = session.admin().await?.alter_webhook(name, headers).await?;
-                let changes = format_changes(&altered.changed);
-                let text =
-                    format!("webhook {}, version {}{changes}", altered.name, altered.version);
-                session.output.show_lines(&altered, text)
-            }
+            Self::Alter(args) => args.run(session).await,
             Self::Rotate { name, changes } => {
                 let headers = changes.read()?;
                 let rotated =

@@ -1,4 +1,4 @@
-//! Creates webhooks, and replaces their secrets and headers.
+//! Creates webhooks, and changes their settings and secrets.
 
 use http::header::{AUTHORIZATION, COOKIE};
 use logmill_model::{
@@ -6,7 +6,9 @@ use logmill_model::{
     WebhookSettings, World,
 };
 use logmill_state::views::catalog::Catalog;
-use logmill_wire::{CreateWebhook, DeployRequest, Deployed, WebhookHeader, WebhookSecret};
+use logmill_wire::{
+    AlterWebhook, CreateWebhook, DeployRequest, Deployed, WebhookHeader, WebhookSecret,
+};
 
 use crate::deployments::Deployments;
 use crate::egress::url::parse as parse_url;
@@ -81,6 +83,30 @@ pub(super) fn rollback_effects(
     effects
 }
 
+/// Sets the URL. Private-network access and secret headers were granted for one origin, so another one
+/// inherits neither: `headers` must set or remove each secret header.
+fn change_url(
+    name: &DeploymentName,
+    settings: &mut WebhookSettings,
+    url: &str,
+    headers: &[WebhookHeader],
+) -> Result<(), Error> {
+    let origin = |text: &str| parse_url(text).map(|parsed| parsed.origin()).map_err(rejected);
+    if origin(url)? != origin(&settings.url)? {
+        let bound = secret_header_names(settings, |header| {
+            headers.iter().all(|change| !change.name.eq_ignore_ascii_case(&header.name))
+        });
+        if !bound.is_empty() {
+            return Err(rejected(format!(
+                "the secret headers of {name} ({bound}) are bound to the scheme, host and port of its current URL; set or remove each in the same command, as in `logmill webhook alter {name} --url URL --remove-header NAME`"
+            )));
+        }
+        settings.allow_private = false;
+    }
+    url.clone_into(&mut settings.url);
+    Ok(())
+}
+
 /// The names of the selected secret headers, separated by commas.
 fn secret_header_names(
     settings: &WebhookSettings,
@@ -126,17 +152,27 @@ impl Deployments {
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until: None })
     }
 
-    /// Sets or removes `headers` of a webhook, and keeps its signing secrets.
+    /// Changes the settings of a webhook, and keeps its signing secrets.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is not a webhook, if a header is
-    /// invalid, or if a secret cannot be decrypted; [`Error::Secret`].
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is not a webhook, if a setting is
+    /// invalid, or if a secret cannot be decrypted; [`Error::ConfirmationRequired`] for a new selection;
+    /// [`Error::Forbidden`]; [`Error::Secret`].
     pub async fn alter_webhook(
         &self,
         principal: &Principal,
-        name: DeploymentName,
-        headers: Vec<WebhookHeader>,
+        request: AlterWebhook,
     ) -> Result<Deployed, Error> {
+        let AlterWebhook {
+            name,
+            url,
+            allow_private,
+            selection,
+            max_attempts,
+            backoff,
+            headers,
+            confirmed,
+        } = request;
         let _changing = self.webhook_changes.lock().await;
         let mut settings = self.webhook_settings(&name)?;
         if !settings.keys.iter().all(|key| self.is_readable(&name, key)) {
@@ -144,8 +180,21 @@ impl Deployments {
                 "cannot decrypt the signing secret of {name}; `logmill webhook rotate {name}` replaces it, and can set headers too"
             )));
         }
+        if let Some(url) = &url {
+            change_url(&name, &mut settings, url, &headers)?;
+        }
+        settings.allow_private |= allow_private;
+        if url.is_some() {
+            let outbox = &self.supervisor.lane_services().outbox;
+            outbox.check_url(&settings.url, settings.allow_private).map_err(rejected)?;
+        }
+        if let Some(selection) = selection {
+            settings.filter = selection.filter;
+            settings.expression = selection.expression;
+        }
         self.change_headers(&name, &mut settings, &headers)?;
-        let request = DeployRequest::webhook(name, settings, DeploymentPatch::default());
+        let patch = DeploymentPatch { max_attempts, backoff, ..DeploymentPatch::default() };
+        let request = DeployRequest { confirmed, ..DeployRequest::webhook(name, settings, patch) };
         self.deploy(principal, request).await
     }
 

@@ -5,10 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use logmill_engine::{Error, WaitReason};
 use logmill_model::{
-    BuiltIn, DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, Right,
+    BuiltIn, DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, RecordSelection,
+    Right,
 };
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
-use logmill_wire::{CreateWebhook, DeployRequest, WebhookHeader, ops};
+use logmill_wire::{AlterWebhook, CreateWebhook, DeployRequest, WebhookHeader, ops};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -51,9 +52,7 @@ impl Handler for ops::ModuleDeploy {
         let mut patch = DeploymentPatch { config: None, built_in: None, ..patch.clone() };
         let secrets =
             patch.secrets.take().map(|all| Vec::from_iter(all.into_iter().map(|(name, _)| name)));
-        let selection = patch.selection.take().map_or(Value::Null, |selection| {
-            json!({"filter": selection.filter, "where": selection.expression.is_some()})
-        });
+        let selection = patch.selection.take().as_ref().map_or(Value::Null, selection_parameters);
         let grants = json!({"allow_http": patch.allow_http.take(), "allow_private": patch.allow_private.take(), "secrets": secrets});
         let flags =
             json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true)});
@@ -70,6 +69,10 @@ impl Handler for ops::ModuleDeploy {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().deployments().deploy(cx.principal(), *self.0).await
     }
+}
+
+fn selection_parameters(selection: &RecordSelection) -> Value {
+    json!({"filter": selection.filter, "where": selection.expression.is_some()})
 }
 
 /// Conditions are logged without their values, which are parts of the records that they select.
@@ -284,11 +287,19 @@ impl Handler for ops::WebhookCreate {
 
 impl Handler for ops::WebhookAlter {
     fn permission(&self) -> Permission<'_> {
-        Permission::Deployment(&self.name)
+        Permission::Deployment(&self.0.name)
     }
 
     fn detail(&self) -> String {
-        parameters([header_parameters(&self.headers)])
+        let AlterWebhook { url, allow_private, selection, max_attempts, backoff, .. } = &*self.0;
+        parameters([
+            // The URL may hold credentials.
+            json!({"url": url.is_some().then_some(true), "allow_private": allow_private.then_some(true)}),
+            json!({"confirmed": self.0.confirmed.then_some(true)}),
+            selection.as_ref().map_or(Value::Null, selection_parameters),
+            json!({"max_attempts": max_attempts, "backoff": backoff}),
+            header_parameters(&self.0.headers),
+        ])
     }
 
     fn resolved_detail(deployed: &Self::Response) -> Option<String> {
@@ -296,7 +307,7 @@ impl Handler for ops::WebhookAlter {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().alter_webhook(cx.principal(), self.name, self.headers).await
+        cx.engine().deployments().alter_webhook(cx.principal(), *self.0).await
     }
 }
 

@@ -239,7 +239,7 @@ fn every_request_round_trips() {
 fn a_request_for_a_webhook_round_trips() {
     let deployment = || name("triage");
     for request in [
-        Request::WebhookAlter(ops::WebhookAlter { name: deployment(), headers: Vec::new() }),
+        Request::WebhookAlter(ops::WebhookAlter(Box::new(crate::AlterWebhook::new(deployment())))),
         Request::WebhookRotate(ops::WebhookRotate { name: deployment(), headers: Vec::new() }),
         Request::WebhookCreate(ops::WebhookCreate(Box::new(crate::CreateWebhook {
             name: deployment(),

@@ -1,6 +1,8 @@
 //! Requests and responses of outgoing webhooks.
 
-use logmill_model::{Backoff, DeploymentName, Order, Secret, StartPosition, Timestamp, TopicName};
+use logmill_model::{
+    Backoff, DeploymentName, Order, RecordSelection, Secret, StartPosition, Timestamp, TopicName,
+};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -34,6 +36,50 @@ pub struct CreateWebhook {
     /// Headers of each request; at most 32.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<WebhookHeader>,
+}
+
+/// A request to change a webhook. Absent settings and its signing secret stay.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AlterWebhook {
+    /// The webhook.
+    pub name: DeploymentName,
+    /// The destination URL. With another scheme, host or port, the webhook loses private-network
+    /// access, and `headers` must set or remove each secret header.
+    pub url: Option<String>,
+    /// Allows the URL to resolve to a private, loopback or link-local address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_private: bool,
+    /// The records that it sends. It replaces both the expression and the filter.
+    pub selection: Option<RecordSelection>,
+    /// Failed attempts until a record is dead-lettered.
+    pub max_attempts: Option<u32>,
+    /// How long a failed record waits for its next attempt.
+    pub backoff: Option<Backoff>,
+    /// Headers to set or remove. The others stay.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<WebhookHeader>,
+    /// Accepts that a new selection drops waiting records.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirmed: bool,
+}
+
+impl AlterWebhook {
+    /// A request that changes nothing.
+    #[must_use]
+    pub fn new(name: DeploymentName) -> Self {
+        Self {
+            name,
+            url: None,
+            allow_private: false,
+            selection: None,
+            max_attempts: None,
+            backoff: None,
+            headers: Vec::new(),
+            confirmed: false,
+        }
+    }
 }
 
 /// Sets or removes a header of a webhook's requests.

@@ -2,9 +2,9 @@
 
 use logmill_model::{DeploymentName, LimitsChange, ModuleLimits};
 use logmill_wire::{
-    CreateWebhook, DeployRequest, Deployed, DeploymentDescription, ModuleLogLine, MovedLane,
-    QueuePoll, QueueReply, ResetRequest, SettingChange, SkippedLane, StateEntry, StateQuery,
-    VersionDescription, WebhookHeader, WebhookSecret, ops,
+    AlterWebhook, CreateWebhook, DeployRequest, Deployed, DeploymentDescription, ModuleLogLine,
+    MovedLane, QueuePoll, QueueReply, ResetRequest, SettingChange, SkippedLane, StateEntry,
+    StateQuery, VersionDescription, WebhookHeader, WebhookSecret, ops,
 };
 
 use crate::clock::as_ms;
@@ -168,17 +168,13 @@ impl Admin {
         self.call(ops::WebhookCreate(Box::new(webhook))).await
     }
 
-    /// Sets or removes headers of a webhook. Its secret and its other headers stay.
+    /// Changes the URL, headers, selection or retries of a webhook. Its secret stays.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, or deployment refused if it is not a webhook, a header is
-    /// invalid, or the broker has lost its secrets key.
-    pub async fn alter_webhook(
-        &self,
-        name: DeploymentName,
-        headers: Vec<WebhookHeader>,
-    ) -> Result<Deployed, Error> {
-        self.call(ops::WebhookAlter { name, headers }).await
+    /// [`Error::Rejected`]: unknown deployment; confirmation required for a new selection; or deployment
+    /// refused if it is not a webhook, a setting is invalid, or the broker has lost its secrets key.
+    pub async fn alter_webhook(&self, change: AlterWebhook) -> Result<Deployed, Error> {
+        self.call(ops::WebhookAlter(Box::new(change))).await
     }
 
     /// Replaces the secret of a webhook. Requests are signed with both for a day.
