@@ -209,6 +209,7 @@ async fn records_are_received_and_settled_over_http() {
     assert_eq!(lines(&broker, "queue pending mails --worker curl").await.len(), 3);
     for (index, action, status) in [
         (0, "extend?lease=2h", 200),
+        (0, "extend", 200),
         (0, "ack", 200),
         (0, "ack", 409),
         (1, "retry?after=1h&reason=busy", 200),
@@ -244,7 +245,7 @@ async fn invalid_queue_requests_over_http_are_rejected() {
         ("mails/receive?group=g", 400, "unknown parameter"),
         ("missing/receive", 404, "missing"),
         (format!("{lease}/ack?after=1s").as_str(), 400, "unknown parameter"),
-        (format!("{lease}/extend").as_str(), 400, "requires a duration"),
+        (format!("{lease}/extend?lease=soon").as_str(), 400, "invalid lease"),
         (format!("{lease}/nack").as_str(), 404, "unknown action"),
     ] {
         post(&broker, path, "").await.rejected(status, text);

@@ -118,7 +118,7 @@ async fn settle(
 ) -> Result<Json<Value>, Failure> {
     let queue = open(&visitor, &headers, &name, body).await?;
     let lease = lease.parse::<LeaseId>()?;
-    let disposition = parse_disposition(&action, query.as_deref())?;
+    let disposition = parse_disposition(&action, query.as_deref(), queue.lease_ms())?;
     match queue.settle(vec![(lease, disposition)]).await?.pop() {
         Some(SettleOutcome::Done) => Ok(Json(json!({"offset": lease.offset, "done": true}))),
         Some(SettleOutcome::Failed(why)) => {
@@ -132,7 +132,11 @@ async fn settle(
     }
 }
 
-fn parse_disposition(action: &str, query: Option<&str>) -> Result<Disposition, Failure> {
+fn parse_disposition(
+    action: &str,
+    query: Option<&str>,
+    default_lease_ms: u64,
+) -> Result<Disposition, Failure> {
     let mut rest = parameters(query)?;
     let mut take = |wanted: &str| {
         let at = rest.iter().position(|(name, _)| name == wanted)?;
@@ -148,9 +152,8 @@ fn parse_disposition(action: &str, query: Option<&str>) -> Result<Disposition, F
         }
         "reject" => (Disposition::Reject { reason: take("reason").unwrap_or_default() }, "reason"),
         "extend" => {
-            let missing = || Failure::bad("extend requires a duration, as in lease=5m");
-            let lease_ms = duration("lease", &take("lease").ok_or_else(missing)?)?;
-            (Disposition::Extend { lease_ms }, "lease")
+            let lease_ms = take("lease").map(|text| duration("lease", &text)).transpose()?;
+            (Disposition::Extend { lease_ms: lease_ms.unwrap_or(default_lease_ms) }, "lease")
         }
         _ => {
             let text = format!(

@@ -1,7 +1,9 @@
 //! Queues, for protocols that address them instead of topics.
 
 use logmill_engine::{Error, Polled};
-use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName};
+use logmill_model::{
+    DeploymentKind, DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName,
+};
 use logmill_wire::{
     DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, QueuePoll, SettleOutcome,
 };
@@ -92,6 +94,15 @@ fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
 }
 
 impl Queue {
+    /// Its default lease duration, in milliseconds.
+    #[must_use]
+    pub fn lease_ms(&self) -> u64 {
+        match self.settings.kind {
+            DeploymentKind::Queue { lease_ms, .. } => lease_ms,
+            _ => unreachable!("only queues can be opened"),
+        }
+    }
+
     /// Leases up to `max` records, and waits up to `wait_ms` for the first.
     ///
     /// # Errors
