@@ -117,7 +117,8 @@ async fn replacing_a_webhook_secret_needs_confirmation() {
             .run(&format!("topic alter t --webhook-secret github:file:{} {flags}", file.display()))
             .await
     };
-    set("a", "").await.ok();
+    let altered = set("a", "-o text").await.ok();
+    assert!(altered.stdout.contains("webhook-secret   github"), "{altered}");
     set("a", "").await.ok();
     set("b", "").await.rejected(2, "discard the webhook secret");
     broker

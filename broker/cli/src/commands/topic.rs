@@ -143,7 +143,7 @@ impl Commands {
                 let partitions = counted(topic.partitions.len() as u64, "partition");
                 let text = format!("altered topic {}, which has {partitions}", topic.name);
                 session.output.show(&topic, text)?;
-                show_policy(&mut session.output, &topic.policy)
+                show_settings(&mut session.output, &topic)
             }
             Self::Move { topic, shard } => {
                 let topic = session.admin().await?.move_topic(topic, ShardId(shard)).await?;
@@ -180,14 +180,19 @@ impl Commands {
     }
 }
 
-fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
-    let created = format_time(topic.created_ts);
-    let shard = topic.shard.map(|shard| format!(", in shard {shard}")).unwrap_or_default();
-    output.show(topic, format_args!("{}, created {created}{shard}", topic.name))?;
+fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     show_policy(output, &topic.policy)?;
     if let Some(scheme) = topic.webhook {
         output.text(format_args!("  webhook-secret   {scheme}"))?;
     }
+    Ok(())
+}
+
+fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
+    let created = format_time(topic.created_ts);
+    let shard = topic.shard.map(|shard| format!(", in shard {shard}")).unwrap_or_default();
+    output.show(topic, format_args!("{}, created {created}{shard}", topic.name))?;
+    show_settings(output, topic)?;
     let rows = topic.partitions.iter().map(|partition| {
         let PartitionDescription { start, end, bytes, .. } = partition;
         row![partition.partition, start, end, partition.records(), format_bytes(*bytes)]
