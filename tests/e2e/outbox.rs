@@ -306,6 +306,10 @@ async fn rotating_repairs_a_webhook_whose_secrets_key_is_lost() {
     std::fs::remove_file(data.path().join("server/secrets.key")).unwrap();
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.run("webhook rotate w").await.ok();
+    broker
+        .run("module rollback w --yes")
+        .await
+        .rejected(1, "cannot read the secrets of that version");
     broker.produce("in", &["sent"]).await;
     broker.described("w", |webhook| webhook.counts.done == 1).await;
 }

@@ -32,7 +32,9 @@ use crate::dead_letters::DeadLetters;
 use crate::matching::Expression;
 use crate::modules::handler::Guest;
 use crate::modules::seed::SeedKey;
+use crate::outbox::SetupError;
 use crate::outbox::module_requests::ModuleRequests;
+use crate::outbox::webhook::Webhook;
 use crate::replay::Replays;
 use crate::settings::{MANUAL_PAUSE_REASON, rejected};
 use crate::supervisor::Supervisor;
@@ -108,11 +110,7 @@ impl Deployments {
         };
         for _ in 0..CATALOG_TRIES_MAX {
             let plan = resolve()?;
-            self.check_selection(name, &plan.settings)?;
-            if !plan.settings.http().is_empty() {
-                let outbox = &self.supervisor.lane_services().outbox;
-                ModuleRequests::new(plan.settings.http(), outbox).map_err(rejected)?;
-            }
+            self.check_dependencies(name, &plan.settings)?;
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
                 self.try_init(&plan.settings, plan.limits, module).await?;
             }
@@ -122,6 +120,28 @@ impl Deployments {
             }
         }
         Err(Error::DeploymentRejected(format!("{name} is being modified concurrently; try again")))
+    }
+
+    /// Checks what a version needs besides its module: its filter, its secrets and access to its hosts.
+    fn check_dependencies(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+    ) -> Result<(), Error> {
+        self.check_selection(name, settings)?;
+        let outbox = &self.supervisor.lane_services().outbox;
+        if !settings.http().is_empty() {
+            ModuleRequests::new(settings.http(), outbox).map_err(rejected)?;
+        }
+        if let Some(webhook) = settings.webhook() {
+            Webhook::new(name, webhook, outbox).map_err(|error| match error {
+                SetupError::Decrypt(_, why) => {
+                    rejected(format!("cannot read the secrets of that version of {name}: {why}"))
+                }
+                error => rejected(error),
+            })?;
+        }
+        Ok(())
     }
 
     /// Checks the expression and the filter of a queue or webhook, unless its active version has the same

@@ -112,6 +112,7 @@ impl Deployments {
         let target = &version(&catalog, name, to)?.settings;
         let active = catalog.active_version(name).map(|version| &version.settings);
         principal.authorize_version(target, active)?;
+        self.check_dependencies(name, target)?;
         let mut effects = rollback_effects(name, to, active, target);
         if !effects.is_empty() && !confirmed {
             // One confirmation covers everything, so it must name the other losses too.
