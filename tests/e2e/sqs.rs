@@ -307,6 +307,41 @@ async fn a_move_task_does_not_count_dead_letters_that_were_already_redriven() {
     assert_eq!(task["ApproximateNumberOfMessagesMoved"], 1);
 }
 
+/// Sends a message and fails its only receive. Returns its ID once `dead` has `lag` messages.
+async fn dead_letter(broker: &Broker, queue: &str, body: &str, lag: u64) -> Value {
+    let send = json!({"QueueUrl": queue, "MessageBody": body});
+    let id = call(broker, "SendMessage", send).await["MessageId"].take();
+    assert_eq!(receive_and_fail(broker, queue).await["Body"], body);
+    broker.described("dead", |dead| dead.lanes[0].lag == lag).await;
+    id
+}
+
+#[tokio::test]
+async fn a_move_task_moves_what_it_can_and_leaves_only_the_rest() {
+    // At a rate of 1, each message is in a receive of its own.
+    for rate in [500, 1] {
+        let broker = Broker::start(PROGRAM).await;
+        for source in ["a", "b"] {
+            create_with_dead_letter_queue(&broker, source, "dead").await;
+        }
+        for (lag, (queue, body)) in (1..).zip([("a", "a1"), ("b", "b1"), ("a", "a2")]) {
+            dead_letter(&broker, queue, body, lag).await;
+        }
+        call(&broker, "DeleteQueue", json!({"QueueUrl": "a"})).await;
+        let start = json!({"SourceArn": "dead", "MaxNumberOfMessagesPerSecond": rate});
+        call(&broker, "StartMessageMoveTask", start).await;
+        let task = ended_task(&broker, "dead").await;
+        assert_eq!(task["Status"], "FAILED", "{task}");
+        assert_eq!(task["ApproximateNumberOfMessagesMoved"], 1);
+        let reason = task["FailureReason"].as_str().unwrap();
+        for part in ["2 messages could not be moved", "does not exist", "DestinationArn"] {
+            assert!(reason.contains(part), "{reason}");
+        }
+        assert_eq!(receive_ten(&broker, "b", 10).await.0, ["b1"]);
+        assert_eq!(receive_ten(&broker, "dead", 10).await.0, ["a1", "a2"]);
+    }
+}
+
 #[tokio::test]
 async fn the_time_of_the_first_receive_precedes_the_expiry_of_its_lease() {
     let broker = Broker::start(PROGRAM).await;

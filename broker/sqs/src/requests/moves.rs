@@ -1,29 +1,42 @@
 //! Message move tasks, which send dead letters back to their source queues or to another queue.
 //!
 //! A task leases messages from the dead-letter queue like any client, redrives each one (which is
-//! idempotent), and deletes it. Tasks are held in memory, so a client must start them again after a
-//! broker restart.
+//! idempotent), and deletes it. Messages that it cannot move stay in the queue, and make it fail once it
+//! has moved the others. Tasks are held in memory, so a client must start them again after a broker restart.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use logmill_model::{DeadLetter, DeploymentName, Idempotency, Right, Timestamp, TopicName};
+use logmill_model::{
+    DeadLetter, DeploymentName, Idempotency, LaneId, Offset, Right, Timestamp, TopicName,
+};
 use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
-use logmill_wire::{DeadLettersMarked, Disposition, QueuePoll};
+use logmill_wire::{
+    DeadLettersMarked, Disposition, LeaseId, QueuePoll, SettleOutcome, SkippedDeadLetters,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
+use tokio::time::Instant;
 
 use crate::api::Client;
 use crate::messages::as_uuid;
-use crate::settings::{Queue, parse_queue_name};
+use crate::settings::{Queue, is_fifo, parse_queue_name};
 use crate::{Error, Kind};
 
 /// The number of finished tasks to retain.
 const TASKS_MAX: usize = 100;
 const LISTED_MAX: usize = 10;
 const RATE_MAX: u64 = 500;
+/// The duration of a task's leases, whatever the queue's visibility timeout is.
+const LEASE_MS: u64 = 30_000;
+/// How often a task extends the leases of the messages that it could not move.
+const EXTEND_INTERVAL: Duration = Duration::from_millis(LEASE_MS / 3);
+/// The number of distinct reasons that a failed task lists.
+const REASONS_MAX: usize = 3;
 
 /// The tasks, oldest first.
 #[derive(Default)]
@@ -240,27 +253,55 @@ impl Task {
         }
     }
 
-    /// Moves messages until the queue is empty.
+    /// Moves what can be moved, and leaves the rest visible in the queue.
     async fn run(&self, source: &Handle, target: Option<TopicWriter>) -> Result<(), Error> {
+        let mut unmoved = Unmoved::default();
+        let ended = self.move_all(source, target.as_ref(), &mut unmoved).await;
+        let released = settle(source, &unmoved.leases(), Disposition::Release).await;
+        ended.and(released)?;
+        if unmoved.0.is_empty() || self.is_canceled.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let reasons = unmoved.0.values().map(|(_, reason)| reason.as_str());
+        Err(Error::new(Kind::Internal, failure_reason(reasons, is_fifo(&self.source))))
+    }
+
+    /// Receives messages until the queue has no more.
+    async fn move_all(
+        &self,
+        source: &Handle,
+        target: Option<&TopicWriter>,
+        unmoved: &mut Unmoved,
+    ) -> Result<(), Error> {
         let max = self.per_second.unwrap_or(RATE_MAX).min(u64::from(QueuePoll::RECORDS_MAX));
+        let max = u32::try_from(max).unwrap_or(1);
+        let mut extended = Instant::now();
         while !self.is_canceled.load(Ordering::Relaxed) {
-            let max = u32::try_from(max).unwrap_or(1);
-            let polled = source.receive(max, 0, None).await?;
-            let count = polled.records.len() as u64;
-            if count == 0 {
-                return Ok(());
+            if extended.elapsed() >= EXTEND_INTERVAL {
+                extended = Instant::now();
+                let extend = Disposition::Extend { lease_ms: LEASE_MS };
+                settle(source, &unmoved.leases(), extend).await?;
             }
-            let moved = match &target {
-                Some(writer) => send(writer, &polled, &self.moved).await,
+            let polled = source.receive(max, 0, Some(LEASE_MS)).await?;
+            if polled.records.is_empty() {
+                break;
+            }
+            let failures = match target {
+                Some(writer) => {
+                    if let Err(error) = send(writer, &polled, &self.moved).await {
+                        let leases: Vec<_> = polled.records.iter().map(|(id, _)| *id).collect();
+                        settle(source, &leases, Disposition::Release).await?;
+                        return Err(error);
+                    }
+                    Failures::new()
+                }
                 None => redrive(source, &polled, &self.moved).await,
             };
-            let answer = if moved.is_ok() { Disposition::Ack } else { Disposition::Release };
-            let answers = polled.records.iter().map(|(id, _)| (*id, answer.clone()));
-            source.settle(answers.collect()).await?;
-            moved?;
+            let done = unmoved.update(&polled, failures);
+            settle(source, &done, Disposition::Ack).await?;
             if let Some(rate) = self.per_second {
                 tokio::time::sleep(
-                    Duration::from_secs(1) * u32::try_from(count).unwrap_or(1)
+                    Duration::from_secs(1) * u32::try_from(done.len()).unwrap_or(1)
                         / u32::try_from(rate).unwrap_or(1),
                 )
                 .await;
@@ -270,31 +311,98 @@ impl Task {
     }
 }
 
-/// Sends dead letters back to the deployments that they came from. Those that were already redriven or
-/// purged do not count as moved.
-async fn redrive(source: &Handle, polled: &Polled, moved: &AtomicU64) -> Result<(), Error> {
-    let mut left: Vec<_> = polled.records.iter().map(|(_, queued)| queued).collect();
-    while let Some(first) = left.first() {
-        let failed = |reason: &str| {
-            Error::new(Kind::Internal, format!("cannot move offset {}: {reason}", first.offset))
-        };
-        let origin = |record| DeadLetter::from_record(record).map(|letter| letter.deployment);
-        let deployment = origin(&first.record)
-            .ok_or_else(|| failed("not a dead letter; specify a DestinationArn"))?;
-        let (same, others): (Vec<_>, Vec<_>) = left
-            .into_iter()
-            .partition(|queued| origin(&queued.record).as_ref() == Some(&deployment));
-        let offsets: Vec<_> = same.iter().map(|queued| queued.offset).collect();
-        let name: DeploymentName = deployment.parse()?;
-        let DeadLettersMarked { marked, skipped, no_room, busy, .. } =
-            source.redrive(name, polled.partition, offsets).await?;
-        moved.fetch_add(marked, Ordering::Relaxed);
-        if let Some(left) = skipped.into_iter().chain(no_room).chain(busy).next() {
-            return Err(Error::new(Kind::Internal, left.why));
+/// The reasons why messages of one receive were not moved, by offset.
+type Failures = BTreeMap<Offset, String>;
+
+/// The messages that a task could not move, with their reasons. They stay leased until it ends, so that it
+/// receives each only once. The queue's limit on leases bounds their number.
+#[derive(Default)]
+struct Unmoved(BTreeMap<(LaneId, Offset), (LeaseId, String)>);
+
+impl Unmoved {
+    /// Adds the failures of a receive, and returns the leases of its other messages.
+    fn update(&mut self, polled: &Polled, mut failures: Failures) -> Vec<LeaseId> {
+        let mut done = Vec::new();
+        for (id, queued) in &polled.records {
+            let position = (id.lane, id.offset);
+            if let Some(reason) = failures.remove(&queued.offset) {
+                self.0.insert(position, (*id, reason));
+            } else {
+                self.0.remove(&position);
+                done.push(*id);
+            }
         }
-        left = others;
+        done
+    }
+
+    fn leases(&self) -> Vec<LeaseId> {
+        self.0.values().map(|(id, _)| *id).collect()
+    }
+}
+
+/// Summarizes the reasons of the messages that were not moved, the most frequent first.
+fn failure_reason<'a>(reasons: impl Iterator<Item = &'a str>, is_fifo: bool) -> String {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for reason in reasons {
+        *counts.entry(reason).or_default() += 1;
+    }
+    let total: usize = counts.values().sum();
+    let mut counts: Vec<_> = counts.into_iter().collect();
+    counts.sort_by_key(|(_, count)| Reverse(*count));
+    let mut listed: Vec<_> = counts
+        .iter()
+        .take(REASONS_MAX)
+        .map(|(reason, count)| format!("{count} ({reason})"))
+        .collect();
+    let others: usize = counts.iter().skip(REASONS_MAX).map(|(_, count)| count).sum();
+    listed.extend((others > 0).then(|| format!("{others} (other reasons)")));
+    let listed = listed.join(", ");
+    let noun = if total == 1 { "message" } else { "messages" };
+    let blocked = if is_fifo { " Later messages of the same groups were not tried." } else { "" };
+    format!(
+        "{total} {noun} could not be moved: {listed}.{blocked} To move the remaining messages to another queue, start a task with a DestinationArn."
+    )
+}
+
+/// Settles or extends leases. A lost lease is not an error, since its message is gone or is received again.
+async fn settle(source: &Handle, leases: &[LeaseId], answer: Disposition) -> Result<(), Error> {
+    for chunk in leases.chunks(QueuePoll::ANSWERS_MAX) {
+        let answers = chunk.iter().map(|id| (*id, answer.clone())).collect();
+        for outcome in source.settle(answers).await? {
+            if let SettleOutcome::Failed(reason) = outcome {
+                return Err(Error::new(Kind::Internal, reason));
+            }
+        }
     }
     Ok(())
+}
+
+/// Sends dead letters back to the deployments that they came from. Those that were already redriven or
+/// purged neither fail nor count as moved.
+async fn redrive(source: &Handle, polled: &Polled, moved: &AtomicU64) -> Failures {
+    let mut failures = Failures::new();
+    let mut by_deployment = BTreeMap::<DeploymentName, Vec<Offset>>::new();
+    for (_, queued) in &polled.records {
+        let letter = DeadLetter::from_record(&queued.record);
+        if let Some(name) = letter.and_then(|letter| letter.deployment.parse().ok()) {
+            by_deployment.entry(name).or_default().push(queued.offset);
+        } else {
+            failures.insert(queued.offset, "not a dead letter".to_owned());
+        }
+    }
+    for (name, offsets) in by_deployment {
+        let groups: Vec<_> = match source.redrive(name, polled.partition, offsets.clone()).await {
+            Ok(DeadLettersMarked { marked, skipped, no_room, busy, .. }) => {
+                moved.fetch_add(marked, Ordering::Relaxed);
+                skipped.into_iter().chain(no_room).chain(busy).collect()
+            }
+            Err(fault) => vec![SkippedDeadLetters { why: Error::from(fault).text, offsets }],
+        };
+        for SkippedDeadLetters { why, offsets } in groups {
+            failures.extend(offsets.into_iter().map(|offset| (offset, why.clone())));
+        }
+    }
+    failures
 }
 
 /// Sends messages to another queue, as they were before they failed.
@@ -313,4 +421,17 @@ async fn send(writer: &TopicWriter, polled: &Polled, moved: &AtomicU64) -> Resul
     writer.publish(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
     moved.fetch_add(records.len() as u64, Ordering::Relaxed);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_reason_counts_every_message_and_lists_the_most_frequent_reasons() {
+        let text = failure_reason(["a", "b", "c", "d", "e", "e"].into_iter(), true);
+        let expected =
+            "6 messages could not be moved: 2 (e), 1 (a), 1 (b), 2 (other reasons). Later messages";
+        assert!(text.starts_with(expected), "{text}");
+    }
 }
