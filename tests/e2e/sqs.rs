@@ -343,6 +343,27 @@ async fn a_move_task_moves_what_it_can_and_leaves_only_the_rest() {
 }
 
 #[tokio::test]
+async fn a_dead_letter_of_a_deleted_queue_keeps_its_id_and_needs_a_destination() {
+    let broker = Broker::start(PROGRAM).await;
+    create_with_dead_letter_queue(&broker, "a", "dead").await;
+    let id = dead_letter(&broker, "a", "old", 1).await;
+    call(&broker, "DeleteQueue", json!({"QueueUrl": "a"})).await;
+    assert_eq!(receive_and_fail(&broker, "dead").await["MessageId"], id, "deleted");
+    create_with_dead_letter_queue(&broker, "a", "dead").await;
+    assert_eq!(receive_and_fail(&broker, "dead").await["MessageId"], id, "recreated");
+
+    call(&broker, "SendMessage", json!({"QueueUrl": "a", "MessageBody": "new"})).await;
+    assert_eq!(receive_ten(&broker, "a", 10).await.0, ["new"]);
+    call(&broker, "StartMessageMoveTask", json!({"SourceArn": "dead"})).await;
+    let task = ended_task(&broker, "dead").await;
+    assert!(task["FailureReason"].as_str().unwrap().contains("topic a, was deleted"), "{task}");
+    call(&broker, "StartMessageMoveTask", json!({"SourceArn": "dead", "DestinationArn": "a"}))
+        .await;
+    assert_eq!(ended_task(&broker, "dead").await["Status"], "COMPLETED");
+    assert_eq!(receive_ten(&broker, "a", 10).await.0, ["old"]);
+}
+
+#[tokio::test]
 async fn the_time_of_the_first_receive_precedes_the_expiry_of_its_lease() {
     let broker = Broker::start(PROGRAM).await;
     create_queue(&broker, "q", false).await;

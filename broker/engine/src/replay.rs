@@ -359,7 +359,9 @@ impl Job {
         let guest = Guest { module, seed_key, world, limits, config, log, cancel };
         let partition = source.partition.index;
         let name = &self.record.name;
-        let spec = LaneSpec::new(name, *number, version, &source.topic, partition, &guest.log);
+        let topic_id = self.db.views.catalog().topic(&source.topic).map(|record| record.identity());
+        let spec =
+            LaneSpec::new(name, *number, version, &source.topic, topic_id, partition, &guest.log);
         Ok(Consumer::new(spec.expect("a consumer has lanes"), version, settings, &guest))
     }
 

@@ -16,6 +16,7 @@ const PREFIX: &str = "dlq-";
 const REASON: &str = "dlq-reason";
 const DETAIL: &str = "dlq-detail";
 const SOURCE_TOPIC: &str = "dlq-source-topic";
+const SOURCE_TOPIC_ID: &str = "dlq-source-topic-id";
 const SOURCE_PARTITION: &str = "dlq-source-partition";
 const SOURCE_OFFSET: &str = "dlq-source-offset";
 const SOURCE_APPEND_TS: &str = "dlq-source-append-ts";
@@ -29,10 +30,11 @@ const HISTORY: &str = "dlq-history";
 const HISTORY_MAX: usize = 16;
 const EDITED_FROM: &str = "dlq-edited-from";
 const EDITED_TS: &str = "dlq-edited-ts";
-/// A [`RecordOrigin`] as `TOPIC/PARTITION@OFFSET`, then a space and the append time if it is known.
+/// A [`RecordOrigin`] as `TOPIC/PARTITION@OFFSET APPEND_TS#TOPIC_ID`. The last two are omitted, with their
+/// separators, if they are unknown.
 const ORIGIN: &str = "dlq-origin";
 /// Headers added by the first failure and by an edit.
-const OTHER_HEADERS: usize = 15;
+const OTHER_HEADERS: usize = 16;
 
 const _: () = assert!(OTHER_HEADERS + HISTORY_MAX <= limits::BROKER_HEADERS_MAX);
 
@@ -54,27 +56,37 @@ pub struct RecordOrigin {
     pub source: RecordSource,
     /// When it was appended there. None in dead letters from older brokers.
     pub append_ts: Option<Timestamp>,
+    /// As [`DeadLetter::source_topic_id`].
+    pub topic_id: Option<u64>,
 }
 
 impl RecordOrigin {
     /// Reads the origin from a record's headers; None if it is not a dead letter.
     pub fn from_record(record: &Record) -> Option<Self> {
-        let DeadLetter { source, source_append_ts, .. } = DeadLetter::from_record(record)?;
+        let DeadLetter { source, source_append_ts, source_topic_id, .. } =
+            DeadLetter::from_record(record)?;
         let earlier = record.control(ORIGIN).and_then(|value| Self::decode(value));
-        Some(earlier.unwrap_or(Self { source, append_ts: source_append_ts }))
+        Some(earlier.unwrap_or(Self {
+            source,
+            append_ts: source_append_ts,
+            topic_id: source_topic_id,
+        }))
     }
 
     fn encode(&self) -> String {
         let RecordSource { topic, partition, offset } = &self.source;
-        match self.append_ts {
-            Some(time) => format!("{topic}/{partition}@{offset} {time}"),
-            None => format!("{topic}/{partition}@{offset}"),
-        }
+        let time = self.append_ts.map(|time| format!(" {time}")).unwrap_or_default();
+        let id = self.topic_id.map(|id| format!("#{id}")).unwrap_or_default();
+        format!("{topic}/{partition}@{offset}{time}{id}")
     }
 
     fn decode(value: &[u8]) -> Option<Self> {
         let (place, rest) = std::str::from_utf8(value).ok()?.rsplit_once('@')?;
         let (topic, partition) = place.rsplit_once('/')?;
+        let (rest, topic_id) = match rest.split_once('#') {
+            Some((rest, id)) => (rest, Some(id.parse().ok()?)),
+            None => (rest, None),
+        };
         let (offset, append_ts) = match rest.split_once(' ') {
             Some((offset, time)) => (offset, Some(Timestamp(time.parse().ok()?))),
             None => (rest, None),
@@ -84,7 +96,7 @@ impl RecordOrigin {
             partition: partition.parse().ok()?,
             offset: Offset(offset.parse().ok()?),
         };
-        Some(Self { source, append_ts })
+        Some(Self { source, append_ts, topic_id })
     }
 }
 
@@ -111,6 +123,9 @@ pub struct DeadLetter {
     pub last_failed_ts: Timestamp,
     /// When the record was appended to its source. None in dead letters from older brokers.
     pub source_append_ts: Option<Timestamp>,
+    /// The identity of the source topic, which a later topic of the same name does not have. None for
+    /// HTTP requests, and in dead letters from older brokers.
+    pub source_topic_id: Option<u64>,
     /// Later failures as text, oldest first: each a [`LaterFailure`].
     pub history: Vec<String>,
     /// The offset of the dead letter that this edited one replaces.
@@ -141,6 +156,7 @@ impl DeadLetter {
             first_failed_ts: Timestamp::ZERO,
             last_failed_ts: Timestamp::ZERO,
             source_append_ts: None,
+            source_topic_id: None,
             history: Vec::new(),
             edited_from: None,
         }
@@ -165,6 +181,9 @@ impl DeadLetter {
         add(REASON, self.reason.clone());
         add(DETAIL, self.detail.clone());
         add(SOURCE_TOPIC, self.source.topic.clone());
+        if let Some(id) = self.source_topic_id {
+            add(SOURCE_TOPIC_ID, id.to_string());
+        }
         add(SOURCE_PARTITION, self.source.partition.to_string());
         add(SOURCE_OFFSET, self.source.offset.to_string());
         if let Some(ts) = self.source_append_ts {
@@ -185,6 +204,17 @@ impl DeadLetter {
         let origin = RecordOrigin::from_record(record);
         encoded.headers.extend(origin.map(|origin| Header::new(ORIGIN, origin.encode())));
         encoded
+    }
+
+    /// Whether the record came from the topic with this identity and creation time, and not from a
+    /// deleted one of the same name.
+    pub fn is_from(&self, topic_id: u64, created_ts: Timestamp) -> bool {
+        self.source_topic_id.map_or_else(|| !self.predates(created_ts), |id| id == topic_id)
+    }
+
+    /// Whether the record is known to have failed before this time.
+    pub fn predates(&self, time: Timestamp) -> bool {
+        self.last_failed_ts != Timestamp::ZERO && self.last_failed_ts < time
     }
 
     /// Restores the original record.
@@ -249,6 +279,7 @@ impl DeadLetter {
             first_failed_ts: Timestamp(number(FIRST_FAILED)?),
             last_failed_ts: Timestamp(number(LAST_FAILED)?),
             source_append_ts: number(SOURCE_APPEND_TS).map(Timestamp),
+            source_topic_id: number(SOURCE_TOPIC_ID),
             edited_from: number(EDITED_FROM).map(Offset),
             history: record
                 .headers
@@ -274,6 +305,7 @@ mod tests {
             DeadLetter::new(reason, "why", source, "triage", 2, ModuleDigest([0xab; 32]));
         (dead_letter.first_failed_ts, dead_letter.last_failed_ts) = (Timestamp(5), Timestamp(9));
         dead_letter.source_append_ts = Some(Timestamp(3));
+        dead_letter.source_topic_id = Some(41);
         dead_letter.attempts = 4;
         dead_letter
     }
@@ -306,11 +338,26 @@ mod tests {
     }
 
     #[test]
+    fn the_source_topic_is_recognized_by_its_identity_or_else_by_its_age() {
+        let current = dead_letter(FailureReason::Trap);
+        assert!(current.is_from(41, Timestamp(10)));
+        assert!(!current.is_from(42, Timestamp(1)));
+        let older = DeadLetter { source_topic_id: None, source_append_ts: None, ..current };
+        assert!(older.is_from(42, Timestamp(9)));
+        assert!(!older.is_from(42, Timestamp(10)));
+    }
+
+    #[test]
     fn a_replaced_provenance_keeps_the_origin() {
-        for append_ts in [Some(Timestamp(3)), None] {
-            let first =
-                DeadLetter { source_append_ts: append_ts, ..dead_letter(FailureReason::Trap) };
-            let origin = Some(RecordOrigin { source: first.source.clone(), append_ts });
+        let time = Some(Timestamp(3));
+        for (append_ts, topic_id) in [(time, Some(7)), (time, None), (None, Some(7)), (None, None)]
+        {
+            let first = DeadLetter {
+                source_append_ts: append_ts,
+                source_topic_id: topic_id,
+                ..dead_letter(FailureReason::Trap)
+            };
+            let origin = Some(RecordOrigin { source: first.source.clone(), append_ts, topic_id });
             let mut encoded = first.replace_in(&Record::default());
             assert_eq!(encoded, first.attach_to(&Record::default()));
             assert_eq!(RecordOrigin::from_record(&encoded), origin);
@@ -395,6 +442,7 @@ mod tests {
             first_failed_ts: Timestamp(u64::MAX),
             last_failed_ts: Timestamp(u64::MAX),
             source_append_ts: Some(Timestamp(u64::MAX)),
+            source_topic_id: Some(u64::MAX),
             ..DeadLetter::new(FailureReason::InvalidOutput, &detail, source, &name, 1, digest)
         };
         let record = Record::default();

@@ -281,8 +281,10 @@ impl Received<'_> {
         let id =
             record.control(MESSAGE_ID).map(|bytes| String::from_utf8_lossy(bytes).into_owned());
         let id = id.unwrap_or_else(|| match origin {
-            Some(RecordOrigin { source, append_ts }) => {
-                self.ids.id(identity(&source.topic), source.partition, source.offset, append_ts)
+            Some(RecordOrigin { source, append_ts, topic_id }) => {
+                // Dead letters from older brokers have only the topic's name.
+                let topic_id = topic_id.unwrap_or_else(|| identity(&source.topic));
+                self.ids.id(topic_id, source.partition, source.offset, append_ts)
             }
             None => self.ids.id(identity(topic), self.partition, *offset, Some(queued.append_ts)),
         });

@@ -9,8 +9,8 @@ use logmill_model::{
     DeadLetter, LaterFailure, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{
-    DeadLetterEdit, DeadLetterStatus, DeploymentDescription, DeploymentStatus, TracedAttempt,
-    TracedVerdict, ops,
+    DeadLetterEdit, DeadLetterStatus, DeploymentDescription, DeploymentStatus, TopicDescription,
+    TracedAttempt, TracedVerdict, ops,
 };
 use serde::Deserialize;
 
@@ -70,7 +70,15 @@ async fn show(
     let (read, cause) = read(&*broker, &deployment, partition, offset).await?;
     let ReadRecord { record, append_ts, .. } = read;
     let value = value::text(record.value.as_deref());
-    let good = last_good(&*broker, &deployment, &cause.source, &record).await?;
+    let topic = describe_source(&*broker, &cause.source).await;
+    // The position of a record in a deleted topic means nothing in a later one of the same name.
+    let is_recreated = topic.as_ref().is_some_and(|topic| cause.predates(topic.created_ts));
+    let good = match topic {
+        Some(topic) if !is_recreated => {
+            last_good(&*broker, &deployment, topic, &cause.source, &record).await?
+        }
+        _ => None,
+    };
     let good = good.map(|(offset, good)| Good {
         offset,
         lines: value::difference(&value::text(good.value.as_deref()), &value),
@@ -85,7 +93,7 @@ async fn show(
     let earlier = earlier_failures(&cause);
     let cause = cause.latest();
     let outcome = match status {
-        DeadLetterStatus::Redriven => {
+        DeadLetterStatus::Redriven if !is_recreated => {
             outcome(&*broker, &deployment, &cause.source, append_ts).await
         }
         _ => None,
@@ -165,17 +173,20 @@ async fn read(
     Ok((read, cause))
 }
 
+/// Returns `None` if the topic was deleted or access is denied.
+async fn describe_source(broker: &dyn Broker, source: &RecordSource) -> Option<TopicDescription> {
+    let topic = source.topic.parse::<TopicName>().ok()?;
+    broker.call(ops::TopicDescribe { topic }).await.ok()
+}
+
 /// Returns the last earlier record with the same key that the deployment processed successfully.
 async fn last_good(
     broker: &dyn Broker,
     deployment: &DeploymentDescription,
+    topic: TopicDescription,
     source: &RecordSource,
     failed: &Record,
 ) -> Result<Option<(Offset, Record)>, ErrorResponse> {
-    // If the topic was deleted or access is denied, there is nothing to compare with.
-    let Ok(topic) = source.topic.parse::<TopicName>() else { return Ok(None) };
-    let described = broker.call(ops::TopicDescribe { topic }).await;
-    let Ok(topic) = described else { return Ok(None) };
     let RecordSource { partition, offset: before, .. } = *source;
     let Some(description) = topic.partitions.get(partition as usize) else { return Ok(None) };
     let topic = topic.name;

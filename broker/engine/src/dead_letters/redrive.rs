@@ -126,12 +126,15 @@ impl DeadLetters {
         }
         let catalog = db.views.catalog();
         let topic = source.topic.parse().ok().and_then(|name| catalog.topic(&name).cloned());
-        let Some(topic) = topic else {
-            return Err(Skip::Reason(format!(
-                "its source, topic {}, no longer exists",
-                source.topic
-            )));
+        let deleted = || {
+            Skip::Reason(format!(
+                "its source, topic {}, was deleted after the record failed; read the record with `logmill dlq show {}` and produce it again",
+                source.topic, dlq.name
+            ))
         };
+        let topic = topic
+            .filter(|topic| provenance.is_from(topic.identity(), topic.created_ts))
+            .ok_or_else(deleted)?;
         let partition = PartitionId::new(topic.id, source.partition);
         let lane = LaneId { deployment: dlq.deployment.id, source: partition };
         let Some(cursor) = db.views.cursor(lane) else {
@@ -151,11 +154,7 @@ impl DeadLetters {
             )));
         }
         if source.offset >= db.log.end_offset(partition) {
-            let topic = &source.topic;
-            let partition = source.partition;
-            return Err(Skip::Reason(format!(
-                "its source was an earlier {topic}/{partition}, which was deleted"
-            )));
+            return Err(deleted());
         }
         Ok(lane)
     }

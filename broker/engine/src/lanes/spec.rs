@@ -18,6 +18,8 @@ pub(crate) struct LaneSpec {
     /// The module that dead letters name.
     pub(crate) digest: Option<ModuleDigest>,
     pub(crate) topic: TopicName,
+    /// The identity of the topic, if it is in the catalog.
+    pub(crate) topic_id: Option<u64>,
     pub(crate) partition: u32,
     pub(crate) policy: DeliveryPolicy,
     pub(crate) dlq: TopicName,
@@ -33,6 +35,7 @@ impl LaneSpec {
         number: u32,
         version: &VersionRecord,
         topic: &TopicName,
+        topic_id: Option<u64>,
         partition: u32,
         log: &Arc<ModuleLog>,
     ) -> Option<Self> {
@@ -42,6 +45,7 @@ impl LaneSpec {
             version: number,
             digest: version.digest,
             topic: topic.clone(),
+            topic_id,
             partition,
             policy: DeliveryPolicy::new(delivery, seed(name, topic, partition)),
             dlq: delivery.dlq.clone(),
@@ -56,6 +60,7 @@ impl LaneSpec {
             version: self.version,
             digest: self.digest,
             topic: &self.topic,
+            topic_id: self.topic_id,
             partition: self.partition,
             dlq: &self.dlq,
         }

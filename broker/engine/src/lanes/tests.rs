@@ -244,6 +244,7 @@ impl Bench {
             version: 1,
             digest: Some(ModuleDigest([0; 32])),
             topic: name(topic),
+            topic_id: None,
             partition: lane.source.index,
             policy: self.policy(),
             dlq: name("dead"),

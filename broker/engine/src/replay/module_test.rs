@@ -93,7 +93,7 @@ impl ModuleTest {
             let partition = PartitionId::new(TopicId(TopicId::FIRST_USER), 0);
             let source = Source { topic: topic.clone(), partition };
             let store = ReplayStore::new(Default::default(), source, None, window_ms);
-            let lane = LaneSpec::new(name, 1, &version, &topic, 0, &guest.log)
+            let lane = LaneSpec::new(name, 1, &version, &topic, None, 0, &guest.log)
                 .expect("a consumer has lanes");
             let consumer = Consumer::new(lane, &version, &spec, &guest);
             Kind::Consumer(Box::new(Runner::new(consumer, store)))

@@ -205,9 +205,19 @@ impl<'a> Launcher<'a> {
     fn plan(&mut self, id: LaneId, cursor: LaneCursor, topic: &TopicName) -> Option<PlannedLane> {
         let Deployment { name, log, .. } = self.deployment;
         let partition = id.source.index;
+        let catalog = self.supervisor.db.views.catalog();
+        let topic_id = catalog.topic(topic).map(|record| record.identity());
         let spec = LaneSpec {
             tracer: self.supervisor.lane_services.tracer.clone(),
-            ..LaneSpec::new(name, self.record.active_version, self.version, topic, partition, log)?
+            ..LaneSpec::new(
+                name,
+                self.record.active_version,
+                self.version,
+                topic,
+                topic_id,
+                partition,
+                log,
+            )?
         };
         let status = self.lanes.statuses.entry(id).or_default().clone();
         let span = tracing::info_span!("lane", deployment = %name, %topic, partition);

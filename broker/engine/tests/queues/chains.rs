@@ -1,10 +1,11 @@
-//! Queues that read dead letters.
+//! The sources of dead letters: other dead letters, and deleted topics.
 
 use logmill_engine::Principal;
-use logmill_model::{DeadLetter, DeploymentName, DeploymentPatch, Offset, Record};
+use logmill_model::{DeadLetter, DeploymentName, DeploymentPatch, Offset, Record, TopicPolicy};
 use logmill_wire::{DeployRequest, QueuePoll};
 
 use super::{Bench, LEASE_MS, queue, retry, settings};
+use crate::harness::topic;
 
 /// Receives one record and fails both of its attempts.
 async fn fail(bench: &Bench, name: &DeploymentName) -> Record {
@@ -40,4 +41,27 @@ async fn a_dead_letter_of_a_dead_letter_belongs_to_the_queue_that_failed() {
         assert_eq!(fail(&bench, &second).await, original);
     }
     bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_is_not_redriven_into_a_later_topic_of_the_same_name() {
+    let bench = Bench::new(settings()).await;
+    let engine = &bench.engine;
+    bench.produce(&["old"]).await;
+    fail(&bench, &queue()).await;
+    engine.deployments().delete(&queue()).await.unwrap();
+    engine.topics().delete(&topic()).await.unwrap();
+    engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
+    engine.deployments().deploy(&Principal::Operator, settings()).await.unwrap();
+    let redrive = async |offset| {
+        engine.dead_letters().redrive(&queue(), 0, &[Offset(offset)], false).await.unwrap()
+    };
+    let on_empty_topic = redrive(0).await;
+    assert!(on_empty_topic.skipped[0].why.contains("dlq show q"), "{on_empty_topic:?}");
+    bench.produce(&["new"]).await;
+    assert_eq!(redrive(0).await.skipped, on_empty_topic.skipped);
+    fail(&bench, &queue()).await;
+    assert_eq!(redrive(0).await.skipped, on_empty_topic.skipped);
+    assert_eq!(redrive(1).await.marked, 1);
+    engine.shutdown().await.unwrap();
 }

@@ -32,6 +32,8 @@ pub struct DeadLetterOrigin<'a> {
     pub version: u32,
     pub digest: Option<ModuleDigest>,
     pub topic: &'a TopicName,
+    /// As [`DeadLetter::source_topic_id`].
+    pub topic_id: Option<u64>,
     pub partition: u32,
     pub dlq: &'a TopicName,
 }
@@ -59,7 +61,7 @@ impl DeadLetterOrigin<'_> {
         Failure { reason, detail, .. }: &Failure,
         failed: &FailedAttempts,
     ) -> RecordWrite {
-        let Self { deployment, version, digest, topic, partition, dlq } = *self;
+        let Self { deployment, version, digest, topic, topic_id, partition, dlq } = *self;
         let FailedRecord { offset, append_ts, hops, record, is_redriven } = failed_record;
         let source = RecordSource { topic: topic.to_string(), partition, offset };
         let dead_letter = DeadLetter {
@@ -67,6 +69,7 @@ impl DeadLetterOrigin<'_> {
             first_failed_ts: failed.first_failed_ts,
             last_failed_ts: failed.last_failed_ts,
             source_append_ts: append_ts,
+            source_topic_id: topic_id,
             ..DeadLetter::new(*reason, detail, source, deployment.as_str(), version, digest)
         };
         let record = match is_redriven {
