@@ -364,6 +364,20 @@ async fn a_dead_letter_of_a_deleted_queue_keeps_its_id_and_needs_a_destination()
 }
 
 #[tokio::test]
+async fn a_recreated_dead_letter_queue_has_the_dead_letters_since_its_last_deletion() {
+    let broker = Broker::start(PROGRAM).await;
+    create_with_dead_letter_queue(&broker, "q", "dead").await;
+    dead_letter(&broker, "q", "before", 1).await;
+    for body in ["first", "second"] {
+        call(&broker, "DeleteQueue", json!({"QueueUrl": "dead"})).await;
+        call(&broker, "SendMessage", json!({"QueueUrl": "q", "MessageBody": body})).await;
+        assert_eq!(receive_and_fail(&broker, "q").await["Body"], body);
+        create_queue(&broker, "dead", false).await;
+        assert_eq!(receive_ten(&broker, "dead", 10).await.0, [body]);
+    }
+}
+
+#[tokio::test]
 async fn the_time_of_the_first_receive_precedes_the_expiry_of_its_lease() {
     let broker = Broker::start(PROGRAM).await;
     create_queue(&broker, "q", false).await;

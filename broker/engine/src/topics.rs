@@ -105,7 +105,7 @@ impl Topics {
         self.describe(name)
     }
 
-    /// Durably sets [`TopicRecord::is_queue_deleted`].
+    /// Durably sets [`TopicRecord::queue_deleted_ts`] to the current time.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
@@ -116,10 +116,9 @@ impl Topics {
                 // Allowed on a full disk, since it precedes a deletion.
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
-                if !topic.is_queue_deleted {
-                    let topic = TopicRecord { is_queue_deleted: true, ..(**topic).clone() };
-                    change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
-                }
+                let queue_deleted_ts = Some(self.db.now());
+                let topic = TopicRecord { queue_deleted_ts, ..(**topic).clone() };
+                change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
                 Ok((change, ()))
             })
             .await

@@ -214,7 +214,7 @@ impl Bench {
             moving: None,
             identity: None,
             webhook: None,
-            is_queue_deleted: false,
+            queue_deleted_ts: None,
         };
         let record = CatalogRecord::Topic(name.parse().unwrap(), Some(topic));
         self.append(PartitionId::CATALOG, &[record.encode()]).await;

@@ -468,7 +468,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
-            is_queue_deleted: false,
+            queue_deleted_ts: None,
         };
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
@@ -502,7 +502,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
-            is_queue_deleted: false,
+            queue_deleted_ts: None,
         };
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));

@@ -36,9 +36,9 @@ pub struct TopicRecord {
     pub identity: Option<u64>,
     /// Allows producing with signed webhook requests over HTTP.
     pub webhook: Option<WebhookRecord>,
-    /// Whether the SQS queue that created it was deleted. A new one then skips the existing records.
-    #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub is_queue_deleted: bool,
+    /// When the SQS queue that created it, or a later one of that name, was last deleted. A new one skips
+    /// the records up to this time.
+    pub queue_deleted_ts: Option<Timestamp>,
 }
 
 /// The signature settings of a webhook sender.
@@ -225,7 +225,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
-            is_queue_deleted: false,
+            queue_deleted_ts: None,
         };
         let record = CatalogRecord::Topic("a.b".parse().unwrap(), Some(topic.clone()));
         let record = round_trip(&record);

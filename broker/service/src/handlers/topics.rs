@@ -189,8 +189,8 @@ impl Handler for TopicCopy {
     }
 }
 
-/// Marks the topic of an SQS queue that is being deleted, so that a new queue skips its records. It is a
-/// step of that deletion, which has the audit entry.
+/// Marks the topic of an SQS queue that is being deleted, so that a new queue skips its current records.
+/// It is a step of that deletion, which has the audit entry.
 #[derive(Debug, Clone)]
 pub struct TopicMarkQueueDeleted {
     /// The topic.

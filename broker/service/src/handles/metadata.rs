@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use logmill_engine::{Contents, Error};
 use logmill_model::internal::TopicRecord;
-use logmill_model::{Right, ShardId, TopicName, TopicPolicy};
+use logmill_model::{Right, ShardId, Timestamp, TopicName, TopicPolicy};
 use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
 
@@ -26,8 +26,8 @@ pub struct TopicPlacement {
     pub partitions: u32,
     /// Its policy.
     pub policy: TopicPolicy,
-    /// Whether the SQS queue that created it was deleted.
-    pub is_queue_deleted: bool,
+    /// When its SQS queue was last deleted.
+    pub queue_deleted_ts: Option<Timestamp>,
 }
 
 impl TopicPlacement {
@@ -37,7 +37,7 @@ impl TopicPlacement {
             shard,
             partitions: topic.partitions,
             policy: topic.policy,
-            is_queue_deleted: topic.is_queue_deleted,
+            queue_deleted_ts: topic.queue_deleted_ts,
         }
     }
 }

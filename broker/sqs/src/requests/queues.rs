@@ -90,9 +90,9 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     match created {
         Ok(_) => attributes.set_own_topic(caller.topic(&topic)?.id),
         Err(fault) if fault.code == ErrorCode::TopicExists => {
-            let TopicPlacement { policy, is_queue_deleted, .. } = caller.topic(&topic)?;
-            // The topic's records become the first messages, unless they belong to a deleted queue.
-            from = is_queue_deleted.then_some(StartPosition::Latest);
+            let TopicPlacement { policy, queue_deleted_ts, .. } = caller.topic(&topic)?;
+            // The topic's records become the first messages, except those of a deleted queue.
+            from = queue_deleted_ts.map(|time| StartPosition::Time(time.plus_ms(1)));
             if requested.contains_key(RETENTION) {
                 check_retention(&topic, &policy, &attributes.policy(&name))?;
             }
@@ -264,7 +264,11 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
     let caller = &client.caller;
     let may_delete = |topic: &TopicName| caller.principal().allows(Right::Admin, topic);
     let own = queue.own_topic(&handle).filter(may_delete);
-    if let Some(topic) = own.clone() {
+    // A queue on the kept topic of a deleted one does not own it, but its messages end with it too.
+    let named = queue.settings.on.iter().find(|topic| topic.as_str() == queue.name.as_str());
+    if let Some(topic) = own.clone().or_else(|| named.cloned().filter(may_delete))
+        && (own.is_some() || caller.topic(&topic)?.queue_deleted_ts.is_some())
+    {
         // First, since the topic also outlives the queue if this request is interrupted.
         caller.call(ops::TopicMarkQueueDeleted { topic }).await?;
     }

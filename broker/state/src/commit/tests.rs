@@ -22,7 +22,7 @@ fn first_topic(id: u64) -> Commit {
         moving: None,
         identity: None,
         webhook: None,
-        is_queue_deleted: false,
+        queue_deleted_ts: None,
     };
     let record = CatalogRecord::Topic(format!("t{id}").parse().unwrap(), Some(topic)).encode();
     let partition = PartitionId::CATALOG;

@@ -102,7 +102,7 @@ impl CatalogChange {
             moving: None,
             identity: None,
             webhook: None,
-            is_queue_deleted: false,
+            queue_deleted_ts: None,
         };
         self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
     }

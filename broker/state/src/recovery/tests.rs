@@ -55,7 +55,7 @@ fn topic(id: u64, there: bool) -> Commit {
         moving: None,
         identity: None,
         webhook: None,
-        is_queue_deleted: false,
+        queue_deleted_ts: None,
     };
     let name = format!("t{id}").parse().unwrap();
     to(PartitionId::CATALOG, &[CatalogRecord::Topic(name, there.then_some(record)).encode()])

@@ -111,7 +111,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
-            is_queue_deleted: false,
+            queue_deleted_ts: None,
         };
         CatalogRecord::Topic("t".parse().unwrap(), Some(topic))
     }

@@ -28,7 +28,7 @@ fn topic(name: &str, id: u64, partitions: u32) -> CatalogRecord {
         moving: None,
         identity: None,
         webhook: None,
-        is_queue_deleted: false,
+        queue_deleted_ts: None,
     };
     CatalogRecord::Topic(name.parse().unwrap(), Some(record))
 }

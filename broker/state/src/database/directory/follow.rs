@@ -226,7 +226,7 @@ mod tests {
             moving: None,
             identity: None,
             webhook: None,
-            is_queue_deleted: false,
+            queue_deleted_ts: None,
         };
         let claim =
             |(name, claim): &(&str, u64)| (topic(name), NameClaim { claim: *claim, partitions: 2 });

@@ -48,7 +48,7 @@ impl Bench {
             moving: None,
             identity: None,
             webhook: None,
-            is_queue_deleted: false,
+            queue_deleted_ts: None,
         };
         let record = CatalogRecord::Topic("t".parse().unwrap(), Some(topic));
         self.append(PartitionId::CATALOG, &[record.encode()]).await;
