@@ -20,6 +20,7 @@ const SOURCE_TOPIC_ID: &str = "dlq-source-topic-id";
 const SOURCE_PARTITION: &str = "dlq-source-partition";
 const SOURCE_OFFSET: &str = "dlq-source-offset";
 const SOURCE_APPEND_TS: &str = "dlq-source-append-ts";
+const RESET_TS: &str = "dlq-reset-ts";
 const DEPLOYMENT: &str = "dlq-deployment";
 const VERSION: &str = "dlq-version";
 const DIGEST: &str = "dlq-digest";
@@ -27,14 +28,14 @@ const ATTEMPTS: &str = "dlq-attempts";
 const FIRST_FAILED: &str = "dlq-first-failed-ts";
 const LAST_FAILED: &str = "dlq-last-failed-ts";
 const HISTORY: &str = "dlq-history";
-const HISTORY_MAX: usize = 16;
+const HISTORY_MAX: usize = 15;
 const EDITED_FROM: &str = "dlq-edited-from";
 const EDITED_TS: &str = "dlq-edited-ts";
 /// A [`RecordOrigin`] as `TOPIC/PARTITION@OFFSET APPEND_TS#TOPIC_ID`. The last two are omitted, with their
 /// separators, if they are unknown.
 const ORIGIN: &str = "dlq-origin";
 /// Headers added by the first failure and by an edit.
-const OTHER_HEADERS: usize = 16;
+const OTHER_HEADERS: usize = 17;
 
 const _: () = assert!(OTHER_HEADERS + HISTORY_MAX <= limits::BROKER_HEADERS_MAX);
 
@@ -126,6 +127,9 @@ pub struct DeadLetter {
     /// The identity of the source topic, which a later topic of the same name does not have. None for
     /// HTTP requests, and in dead letters from older brokers.
     pub source_topic_id: Option<u64>,
+    /// When a webhook was last reset before the record failed, which is part of its request's idempotency key.
+    /// Known if `source_topic_id` is.
+    pub reset_ts: Option<Timestamp>,
     /// Later failures as text, oldest first: each a [`LaterFailure`].
     pub history: Vec<String>,
     /// The offset of the dead letter that this edited one replaces.
@@ -157,13 +161,14 @@ impl DeadLetter {
             last_failed_ts: Timestamp::ZERO,
             source_append_ts: None,
             source_topic_id: None,
+            reset_ts: None,
             history: Vec::new(),
             edited_from: None,
         }
     }
 
     /// Returns `record` with this provenance in its headers. If it is already a dead letter, its
-    /// first provenance stays and this one is added to its history, which keeps the last 16. That is
+    /// first provenance stays and this one is added to its history, which keeps the last 15. That is
     /// meant for a redriven record; for any other, use [`replace_in`](Self::replace_in).
     pub fn attach_to(&self, record: &Record) -> Record {
         let mut encoded = record.clone();
@@ -188,6 +193,9 @@ impl DeadLetter {
         add(SOURCE_OFFSET, self.source.offset.to_string());
         if let Some(ts) = self.source_append_ts {
             add(SOURCE_APPEND_TS, ts.to_string());
+        }
+        if let Some(ts) = self.reset_ts {
+            add(RESET_TS, ts.to_string());
         }
         add(DEPLOYMENT, self.deployment.clone());
         add(VERSION, self.version.to_string());
@@ -280,6 +288,7 @@ impl DeadLetter {
             last_failed_ts: Timestamp(number(LAST_FAILED)?),
             source_append_ts: number(SOURCE_APPEND_TS).map(Timestamp),
             source_topic_id: number(SOURCE_TOPIC_ID),
+            reset_ts: number(RESET_TS).map(Timestamp),
             edited_from: number(EDITED_FROM).map(Offset),
             history: record
                 .headers
@@ -394,13 +403,13 @@ mod tests {
             encoded = later.attach_to(&encoded);
             let read = DeadLetter::from_record(&encoded).unwrap();
             assert_eq!((read.reason.as_str(), read.last_failed_ts), ("trap", Timestamp(9)));
-            assert_eq!(read.history.len() as u64, failure.min(16));
+            assert_eq!(read.history.len() as u64, failure.min(15));
             let last = format!("{failure} error of triage v2 at t/3@77 after 4: why");
             assert_eq!(read.history.last(), Some(&last));
         }
         let read = DeadLetter::from_record(&encoded).unwrap();
         assert!(
-            read.history[0].starts_with("5 error"),
+            read.history[0].starts_with("6 error"),
             "the oldest is removed: {:?}",
             read.history
         );
@@ -443,6 +452,7 @@ mod tests {
             last_failed_ts: Timestamp(u64::MAX),
             source_append_ts: Some(Timestamp(u64::MAX)),
             source_topic_id: Some(u64::MAX),
+            reset_ts: Some(Timestamp(u64::MAX)),
             ..DeadLetter::new(FailureReason::InvalidOutput, &detail, source, &name, 1, digest)
         };
         let record = Record::default();

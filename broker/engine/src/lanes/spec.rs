@@ -61,6 +61,7 @@ impl LaneSpec {
             digest: self.digest,
             topic: &self.topic,
             topic_id: self.topic_id,
+            reset_ts: None,
             partition: self.partition,
             dlq: &self.dlq,
         }

@@ -44,6 +44,7 @@ impl DecodedBatch {
             tried_ts: None,
             edited_ts: None,
             redriven_origin: None,
+            redriven_from: None,
             hops,
             record: record.clone(),
         }
@@ -108,6 +109,7 @@ impl QueueLane {
         let StoredRecord { record, append_ts, hops, is_redriven } = stored;
         let edited_ts = place.and_then(|_| DeadLetter::edited_ts(&record));
         let redriven_origin = place.and_then(|_| RecordOrigin::from_record(&record)).map(Box::new);
+        let redriven_from = place.and_then(|_| DeadLetter::from_record(&record)).map(Box::new);
         let record = if is_redriven { DeadLetter::original(&record) } else { record };
         let append_ts = append_ts.unwrap_or(record.create_ts);
         Ok(Some(QueuedRecord {
@@ -118,6 +120,7 @@ impl QueueLane {
             tried_ts,
             edited_ts,
             redriven_origin,
+            redriven_from,
             hops,
             record,
         }))

@@ -34,6 +34,8 @@ pub struct DeadLetterOrigin<'a> {
     pub topic: &'a TopicName,
     /// As [`DeadLetter::source_topic_id`].
     pub topic_id: Option<u64>,
+    /// As [`DeadLetter::reset_ts`].
+    pub reset_ts: Option<Timestamp>,
     pub partition: u32,
     pub dlq: &'a TopicName,
 }
@@ -61,7 +63,7 @@ impl DeadLetterOrigin<'_> {
         Failure { reason, detail, .. }: &Failure,
         failed: &FailedAttempts,
     ) -> RecordWrite {
-        let Self { deployment, version, digest, topic, topic_id, partition, dlq } = *self;
+        let Self { deployment, version, digest, topic, topic_id, reset_ts, partition, dlq } = *self;
         let FailedRecord { offset, append_ts, hops, record, is_redriven } = failed_record;
         let source = RecordSource { topic: topic.to_string(), partition, offset };
         let dead_letter = DeadLetter {
@@ -70,6 +72,7 @@ impl DeadLetterOrigin<'_> {
             last_failed_ts: failed.last_failed_ts,
             source_append_ts: append_ts,
             source_topic_id: topic_id,
+            reset_ts,
             ..DeadLetter::new(*reason, detail, source, deployment.as_str(), version, digest)
         };
         let record = match is_redriven {
