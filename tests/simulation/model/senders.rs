@@ -157,8 +157,12 @@ impl Model {
                 );
             }
             let mut entries = lanes().flat_map(|lane| lane.pending.values());
-            let starved = entries
-                .find(|entry| entry.failures == 0 && entry.overtaken_ms.len() > OVERTAKEN_MAX);
+            // A request that was sent has no outcome while its reply or dead letter cannot be stored.
+            let was_sent =
+                |entry: &Entry| host.responses.iter().any(|sent| sent.body == entry.content.value);
+            let starved = entries.find(|entry| {
+                entry.failures == 0 && entry.overtaken_ms.len() > OVERTAKEN_MAX && !was_sent(entry)
+            });
             ensure!(
                 starved.is_none(),
                 "failing records do not starve an untried one",
