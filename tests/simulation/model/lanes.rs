@@ -179,14 +179,21 @@ impl Model {
     pub(super) fn check_turn(&self, name: &str, lane: LaneId, offset: u64) -> Checked {
         let deployment = &self.deployments[name];
         let entry = &deployment.lanes[&lane].pending[&offset];
-        let record = format_args!("{name} {lane:?}@{offset}: {entry:?}");
-        ensure!(!deployment.is_paused, "a paused deployment attempts nothing", "{record}");
-        ensure!(entry.not_before_ms <= self.now_ms, "a retry waits for its backoff", "{record}");
         ensure!(
             !self.is_expired(deployment.spec, entry),
             "an expired record is not delivered",
-            "{record}"
+            "{name} {lane:?}@{offset}: {entry:?}"
         );
+        self.check_order(name, lane, offset)
+    }
+
+    /// Like [`check_turn`](Self::check_turn), for a record that may have expired since its attempt.
+    pub(super) fn check_order(&self, name: &str, lane: LaneId, offset: u64) -> Checked {
+        let deployment = &self.deployments[name];
+        let entry = &deployment.lanes[&lane].pending[&offset];
+        let record = format_args!("{name} {lane:?}@{offset}: {entry:?}");
+        ensure!(!deployment.is_paused, "a paused deployment attempts nothing", "{record}");
+        ensure!(entry.not_before_ms <= self.now_ms, "a retry waits for its backoff", "{record}");
         let overtaken = self.overtaken(name, lane, offset).next();
         ensure!(
             overtaken.is_none(),

@@ -25,6 +25,8 @@ pub(super) struct Host {
     keys: BTreeMap<String, BTreeSet<String>>,
     /// The idempotency keys of the requests that the receiver has accepted or rejected.
     answered: BTreeSet<String>,
+    /// The keys of requests that were sent in time, while no dead letter could be stored for them.
+    blocked: BTreeSet<String>,
     /// At least the number of failures in a row.
     failures: usize,
     /// Requests may be held back until then, even if the breaker has closed.
@@ -44,7 +46,15 @@ impl Model {
             }
         }
         for exchange in exchanges {
+            let is_blocked = self.deployments.get(&exchange.deployment).is_some_and(|sender| {
+                let mut entries = sender.lanes.values().flat_map(|lane| lane.pending.values());
+                self.may_block(sender.spec.dlq)
+                    && entries.any(|entry| {
+                        entry.content.value == exchange.body && !self.is_expired(sender.spec, entry)
+                    })
+            });
             let host = self.hosts.entry(exchange.deployment.clone()).or_default();
+            host.blocked.extend(is_blocked.then(|| exchange.idempotency_key.clone()));
             host.keys
                 .entry(exchange.body.clone())
                 .or_default()
@@ -74,6 +84,7 @@ impl Model {
         if let Some(host) = self.hosts.get_mut(name) {
             host.keys.clear();
             host.responses.clear();
+            host.blocked.clear();
         }
     }
 
@@ -83,20 +94,27 @@ impl Model {
 
     pub(super) fn send(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
         let Attempt { name, spec, lane, offset, entry, decision } = attempt;
-        self.check_turn(name, *lane, *offset)?;
-        // After a crash, a request may have several responses.
-        let responses = self.responses(name);
+        let Host { responses, answered, blocked, .. } =
+            self.hosts.entry(name.to_string()).or_default();
         let fits = |exchange: &Exchange| match decision.verdict {
             TracedVerdict::Done => exchange.status == 200,
             TracedVerdict::Retry => exchange.status >= 500,
             _ => exchange.status != 200,
         };
-        let found = responses
-            .iter()
-            .rposition(|exchange| exchange.body == entry.content.value && fits(exchange));
-        let found = found
+        // After a crash, a request may have several responses, and records may have the same body.
+        let found = (0..)
+            .zip(responses.iter())
+            .filter(|(_, exchange)| exchange.body == entry.content.value && fits(exchange))
+            .max_by_key(|(_, exchange)| {
+                answered.contains(&exchange.idempotency_key) == entry.is_repeated
+            });
+        let (found, _) = found
             .ok_or_else(|| Violation::new("the receiver's response decides", attempt.describe()))?;
         let exchange = responses.remove(found);
+        match blocked.remove(&exchange.idempotency_key) {
+            true => self.check_order(name, *lane, *offset)?,
+            false => self.check_turn(name, *lane, *offset)?,
+        }
         self.check_key_is_new(entry, &exchange)?;
         let status = exchange.status;
         self.exercised.mark(spec.on, Feature::Webhooks);
