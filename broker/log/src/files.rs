@@ -44,19 +44,33 @@ pub(crate) struct Files {
     uses: AtomicU64,
     open: Mutex<Vec<Weak<LogFile>>>,
     points: IndexCache,
-    /// Held while an index is rebuilt, so that this is not done twice.
-    rebuilding: Mutex<()>,
+    access: Access,
+    /// Held while an index is rebuilt, so that this is not done twice. If it cannot be stored, this keeps
+    /// the last one, with the ID of its file.
+    rebuilt: Mutex<Option<(u64, IndexBuilder)>>,
+}
+
+/// Whether reading a log may repair its indexes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    ReadOnly,
+    ReadWrite,
 }
 
 impl Files {
-    pub(crate) fn new(storage: Arc<dyn Storage>, points_cache_bytes: usize) -> Self {
+    pub(crate) fn new(
+        storage: Arc<dyn Storage>,
+        access: Access,
+        points_cache_bytes: usize,
+    ) -> Self {
         Self {
             storage,
             next_id: AtomicU64::new(0),
             uses: AtomicU64::new(0),
             open: Mutex::default(),
             points: IndexCache::new(points_cache_bytes),
-            rebuilding: Mutex::default(),
+            access,
+            rebuilt: Mutex::default(),
         }
     }
 
@@ -112,10 +126,10 @@ impl Files {
         if let Some(points) = index_file::read_points(&*self.storage, &file.path, range) {
             return Ok(self.points.put(file.id, partition, points));
         }
-        let _rebuilding = self.rebuilding.lock();
+        let mut rebuilt = self.rebuilt.lock();
         let points = match index_file::read_points(&*self.storage, &file.path, range) {
             Some(points) => points,
-            None => self.rebuild_index(file, partition)?,
+            None => self.rebuild_index(file, partition, &mut rebuilt)?,
         };
         Ok(self.points.put(file.id, partition, points))
     }
@@ -125,10 +139,18 @@ impl Files {
         &self,
         file: &Arc<LogFile>,
         partition: PartitionId,
+        kept: &mut Option<(u64, IndexBuilder)>,
     ) -> Result<Vec<IndexEntry>, Error> {
         let Some(seal) = file.seal() else { return Ok(Vec::new()) };
-        let index = self.scan(file, seal)?;
+        let index = match kept.take() {
+            Some((id, index)) if id == file.id => index,
+            _ => self.scan(file, seal)?,
+        };
         let points = index.partition(partition).map(|index| index.points.clone());
+        if self.access == Access::ReadOnly {
+            *kept = Some((file.id, index));
+            return Ok(points.unwrap_or_default());
+        }
         let (_, bytes) = index.finish(file.header.salt, file.header.first, *seal);
         if index_file::write(&*self.storage, &file.path, &bytes) {
             tracing::warn!(path = file.path, "rebuilt a missing or corrupt index");

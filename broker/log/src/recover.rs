@@ -27,7 +27,7 @@ use std::sync::Arc;
 use logmill_model::{ClusterId, Epoch};
 
 use crate::error::IoContext as _;
-use crate::files::Files;
+use crate::files::{Access, Files};
 use crate::format::{
     FOLDER, INCOMPLETE, MANIFEST, Newest, PART_SUFFIX, SEGMENT_FOLDER, StartIdentity,
 };
@@ -134,7 +134,8 @@ pub(crate) fn open_as(
     if missing == MissingFiles::Rejected {
         expected.reject_changed_files(&*storage)?;
     }
-    let found = FoundLog::read(&storage, settings.points_cache_bytes, expected, missing)?;
+    let files = Files::new(Arc::clone(&storage), Access::ReadWrite, settings.points_cache_bytes);
+    let found = FoundLog::read(files, expected, missing)?;
     let FoundLog { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch } = found;
 
     // Validation is complete: from here on, the directory is modified.
@@ -181,7 +182,8 @@ pub(crate) fn open_read_only(
     missing: MissingFiles,
 ) -> Result<(JournalLog, Newest), Error> {
     reject_incomplete_backup(&**storage)?;
-    let FoundLog { visible, history, gaps, .. } = FoundLog::read(storage, 0, expected, missing)?;
+    let files = Files::new(Arc::clone(storage), Access::ReadOnly, 0);
+    let FoundLog { visible, history, gaps, .. } = FoundLog::read(files, expected, missing)?;
     history.losses.move_ends(&visible);
     visible.accept(gaps.accepted);
     Ok((JournalLog::new(visible), history.newest))
@@ -204,18 +206,18 @@ struct FoundLog {
 
 impl FoundLog {
     fn read(
-        storage: &Arc<dyn Storage>,
-        cache_bytes: usize,
+        log_files: Files,
         expected: &ExpectedState,
         missing: MissingFiles,
     ) -> Result<Self, Error> {
+        let storage = &log_files.shared_storage();
         let directory = Directory::read(storage)?;
         let last_expected = directory.last_expected(&**storage, expected);
         let cluster = directory.cluster();
         let Directory { files, headerless, segments, blank, stray_indexes, epoch } = directory;
         let LiveFiles { live, headerless, dead } =
             LiveFiles::select(files, headerless, blank.clone())?;
-        let visible = VisibleLog::new(Files::new(Arc::clone(storage), cache_bytes));
+        let visible = VisibleLog::new(log_files);
         let candidates = Candidates {
             journal: &live,
             segments: &segments,

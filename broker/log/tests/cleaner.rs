@@ -384,7 +384,9 @@ fn a_diverged_backup_is_recognized_after_its_last_commit_was_cleaned() {
         mixed(&mut original, 300);
         original.trim_all(partition(0));
         assert!(original.clean().unwrap() > 0);
+        let paths = diverged.paths();
         let rejected = back_up(&original.log, &diverged, &mut |_| true);
+        assert_eq!(diverged.paths(), paths, "the check has written to the backup");
         assert!(matches!(rejected, Err(Error::BackupRejected(_))), "{index}: {rejected:?}");
         back_up(&original.log, &prefix, &mut |_| true).unwrap();
     }
