@@ -304,6 +304,14 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
     assert!(followed == all, "the subscriber read {} of {sent} records", followed.len());
     assert!(read_by_group == all, "the group read {} of {sent} records", read_by_group.len());
     broker.run("topic move moving --shard 0").await.rejected(1, "it is already in shard 0");
+
+    broker.run("queue create q --on moving").await.ok();
+    let leased: Value = broker.json("queue receive q --wait 20s").await;
+    let reject = format!("queue reject q {} why", leased["lease"]["id"].as_str().unwrap());
+    for line in [&reject, "dlq purge q --yes", "queue delete q --yes"] {
+        broker.run(line).await.ok();
+    }
+    broker.run("topic move q.dlq --shard 1").await.rejected(1, "would be open again in shard 1");
 }
 
 #[tokio::test]

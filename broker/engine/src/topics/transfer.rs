@@ -76,6 +76,19 @@ impl Topics {
                 );
                 return Err(rejected(name, what));
             }
+            // Their statuses are in this shard's log, and are not copied.
+            let closed = topic.partition_ids().map(|partition| {
+                let log = &self.db.log;
+                let (start, end) = (log.start_offset(partition), log.end_offset(partition));
+                self.db.views.dead_letters().marked(partition, start, end)
+            });
+            let closed: u64 = closed.sum();
+            if closed > 0 && topic.moving.is_none() {
+                let what = format!(
+                    "it has redriven or purged dead letters ({closed}), which would be open again in shard {shard}; use a new dead-letter topic there, or move this one once retention has removed them"
+                );
+                return Err(rejected(name, what));
+            }
             let mut change = CatalogChange::default();
             match topic.moving {
                 Some(Moving::To(before) | Moving::Sealed(before)) if before != shard => {
