@@ -86,7 +86,7 @@ impl Deployments {
         let selection = settings.selection();
         if !selection.selects_all() && selection != active.settings.selection() {
             losses.push(format!(
-                "replace the selection of {name}, and drop the waiting records that the new one does not match"
+                "replace the selection of {name}, and drop the waiting records that the new one does not match, as they become due"
             ));
         }
         Ok(losses)
