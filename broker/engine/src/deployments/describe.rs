@@ -1,9 +1,10 @@
 //! Describes deployments and their lanes, and reads their logs.
 
 use logmill_model::{
-    Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName,
+    Counts, DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Offset, Order, Timestamp,
+    TopicName,
 };
-use logmill_state::internal::FailedAttempts;
+use logmill_state::internal::{DeploymentRecord, FailedAttempts};
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, LostOffsets,
@@ -81,24 +82,7 @@ impl Deployments {
         let record = catalog.deployment(name)?;
         let version = catalog.active_version(name)?;
         let running = self.supervisor.get(name);
-        let condition =
-            running.as_ref().map_or(ModuleStatus::Compiling, |running| running.module_status());
-        let halted = self.db.quarantine.everything();
-        let (state, reason) = match (&record.state, condition) {
-            _ if let Some(why) = halted => (DeploymentStatus::Paused, Some(why.to_owned())),
-            (_, ModuleStatus::Failed(reason)) => (DeploymentStatus::Failed, Some(reason)),
-            (DesiredState::Paused { reason }, _) => {
-                (DeploymentStatus::Paused, Some(reason.clone()))
-            }
-            (DesiredState::Running, ModuleStatus::Compiling) => (DeploymentStatus::Compiling, None),
-            (DesiredState::Running, _) => {
-                let is_replayed_to = |topic: &TopicName| self.replays.writes_to(topic);
-                (
-                    DeploymentStatus::Running,
-                    describe_bypass(catalog, &version.settings, is_replayed_to),
-                )
-            }
-        };
+        let (state, reason) = self.state(catalog, record, &version.settings, running.as_deref());
         let is_running = state == DeploymentStatus::Running;
         let now = self.db.now();
         let is_abandoned =
@@ -173,6 +157,30 @@ impl Deployments {
                 .and_then(|running| running.expression_failures.get())
                 .or_else(|| self.supervisor.rules.table().expression_failures(name)),
         })
+    }
+
+    /// The state of a deployment, and the reason for it or a warning.
+    fn state(
+        &self,
+        catalog: &Catalog,
+        record: &DeploymentRecord,
+        settings: &DeploymentSpec,
+        running: Option<&Deployment>,
+    ) -> (DeploymentStatus, Option<String>) {
+        let condition = running.map_or(ModuleStatus::Compiling, Deployment::module_status);
+        let halted = self.db.quarantine.everything();
+        match (&record.state, condition) {
+            _ if let Some(why) = halted => (DeploymentStatus::Paused, Some(why.to_owned())),
+            (_, ModuleStatus::Failed(reason)) => (DeploymentStatus::Failed, Some(reason)),
+            (DesiredState::Paused { reason }, _) => {
+                (DeploymentStatus::Paused, Some(reason.clone()))
+            }
+            (DesiredState::Running, ModuleStatus::Compiling) => (DeploymentStatus::Compiling, None),
+            (DesiredState::Running, _) => {
+                let is_replayed_to = |topic: &TopicName| self.replays.writes_to(topic);
+                (DeploymentStatus::Running, describe_bypass(catalog, settings, is_replayed_to))
+            }
+        }
     }
 
     /// The HTTP requests of a consumer's module; None if it has none.
