@@ -52,10 +52,13 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_kafka(&broker).await;
     add_random_numbers(&broker).await;
     let (webhook_secret, pending_request) = add_outgoing_http(&broker, store).await;
+    add_reset_webhook(&broker, store).await;
     add_restricted_token(&broker).await;
     let credentials =
         broker.json("token create app --allow admin --topic sqs* --expires 30d --aws").await;
     let (receipt_handle, sqs_attributes) = add_sqs_queue(&broker, &credentials).await;
+    add_deleted_sqs_queue(&broker, &credentials).await;
+    add_dead_letter_chain(&broker, &credentials).await;
 
     let mut outputs = BTreeMap::new();
     for query in QUERIES {
@@ -165,6 +168,14 @@ async fn add_queue(broker: &Broker) {
     broker.run("queue create picker --on picks --lease 12h --where value.n>1").await.ok();
     produce(broker, "picks", "k", &[r#"{"n":1}"#, r#"{"n":2}"#]).await;
     broker.run("queue receive picker --worker golden --wait 20s").await.ok();
+    // The decision of a late ack.
+    broker.run("queue create tardy --on errands").await.ok();
+    produce(broker, "errands", "k", &["late"]).await;
+    let leased: Value = broker.json("queue receive tardy --wait 20s").await;
+    for action in ["release", "ack"] {
+        let lease = leased["lease"]["id"].as_str().unwrap();
+        broker.run(&format!("queue {action} tardy {lease}")).await.ok();
+    }
 }
 
 /// A queue with a record that retention removed, and one whose lease has ended. Returns that lease.
@@ -253,8 +264,6 @@ async fn add_outgoing_http(broker: &Broker, store: Store) -> (String, String) {
         "webhook create notifier --on events --url {url} --allow-private --backoff fixed:1h --header x-tenant=eu --header authorization={SECRET}"
     );
     let created: Value = broker.json(&create).await;
-    // The time of a reset is part of the key.
-    broker.run("module reset notifier --to earliest --yes").await.ok();
     produce(broker, "events", "k", &["pending"]).await;
     let key = receiver.received(1).await[0].key().to_owned();
     broker
@@ -269,6 +278,18 @@ async fn add_outgoing_http(broker: &Broker, store: Store) -> (String, String) {
     receiver.received(2).await;
     broker.run("module pause caller").await.ok();
     (created["secret"].as_str().unwrap().to_owned(), key)
+}
+
+/// A webhook that was reset, with a dead letter from before that and one from after it.
+async fn add_reset_webhook(broker: &Broker, store: Store) {
+    let url = format!("http://{}/", store.receiver());
+    let create =
+        format!("webhook create resent --on notes --url {url} --allow-private --max-attempts 1");
+    broker.run(&create).await.ok();
+    produce(broker, "notes", "k", &["failed"]).await;
+    broker.described("resent", |webhook| webhook.counts.dead_lettered == 1).await;
+    broker.run("module reset resent --to earliest --yes").await.ok();
+    broker.described("resent", |webhook| webhook.counts.dead_lettered == 2).await;
 }
 
 /// A FIFO queue with a leased message and a waiting one. Returns the receipt handle and the queue's
@@ -295,4 +316,29 @@ async fn add_sqs_queue(broker: &Broker, credentials: &Credentials) -> (String, V
         handle,
         sqs("GetQueueAttributes", json!({"QueueUrl": "sqs.fifo", "AttributeNames": ["All"]})).await,
     )
+}
+
+/// The topic of a deleted queue, which a consumer group keeps, with a record from after the deletion.
+async fn add_deleted_sqs_queue(broker: &Broker, credentials: &Credentials) {
+    let sqs = async |operation, body| credentials.sqs(broker, clock::now(), operation, body).await;
+    sqs("CreateQueue", json!({"QueueName": "sqs-deleted"})).await;
+    sqs("SendMessage", json!({"QueueUrl": "sqs-deleted", "MessageBody": "old"})).await;
+    broker.run("consume sqs-deleted --group keepers").await.ok();
+    sqs("DeleteQueue", json!({"QueueUrl": "sqs-deleted"})).await;
+    broker.produce("sqs-deleted", &["later"]).await;
+}
+
+/// A message that is in the queue `sqs-first`, and as the dead letter of a dead letter in `sqs-last`.
+async fn add_dead_letter_chain(broker: &Broker, credentials: &Credentials) {
+    let sqs = async |operation, body| credentials.sqs(broker, clock::now(), operation, body).await;
+    for name in ["sqs-first", "sqs-last"] {
+        sqs("CreateQueue", json!({"QueueName": name})).await;
+    }
+    sqs("SendMessage", json!({"QueueUrl": "sqs-first", "MessageBody": "chained"})).await;
+    for (queue, source, dlq) in [("link1", "sqs-first", "links"), ("link2", "links", "sqs-last")] {
+        broker.run(&format!("queue create {queue} --on {source} --dlq {dlq}")).await.ok();
+        let leased: Value = broker.json(&format!("queue receive {queue} --wait 20s")).await;
+        let lease = leased["lease"]["id"].as_str().unwrap();
+        broker.run(&format!("queue reject {queue} {lease} rejected")).await.ok();
+    }
 }

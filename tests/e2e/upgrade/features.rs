@@ -137,6 +137,14 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         let trace = broker.run("trace keyed/0@1").await.ok().stdout;
         assert!(trace.contains("dropped a duplicate of keyed.out/0@0"), "{trace}");
     }
+    if version >= 6 {
+        let trace = broker.run("trace errands/0@0").await.ok().stdout;
+        assert!(trace.contains("late ack"), "{trace}");
+        let dead_letter = broker.run("consume resent.dlq -o json").await.ok().stdout;
+        assert!(dead_letter.contains("dlq-reset-ts"), "{dead_letter}");
+        a_recreated_sqs_queue_starts_at_the_deletion(&broker, &manifest).await;
+        a_chain_of_dead_letters_has_one_message_id(&broker, &manifest).await;
+    }
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
     if version >= 5 {
         let token = [("x-gitlab-token", SECRET)];
@@ -256,6 +264,30 @@ async fn queues_continue(broker: &Broker, manifest: &Manifest) {
             .await;
     let expected = json!([{"Body": "waiting", "MessageAttributes": {"n": {"DataType": "Number", "StringValue": "7"}}}]);
     assert_includes(&next["Messages"], &expected, "ReceiveMessage");
+}
+
+/// Receives the next message of an SQS queue.
+async fn receive_message(broker: &Broker, manifest: &Manifest, queue: &str) -> Value {
+    let request = json!({"QueueUrl": queue, "WaitTimeSeconds": 20});
+    let mut response =
+        manifest.credentials.sqs(broker, manifest.time, "ReceiveMessage", request).await;
+    response["Messages"][0].take()
+}
+
+async fn a_recreated_sqs_queue_starts_at_the_deletion(broker: &Broker, manifest: &Manifest) {
+    let sqs = async |operation, body| {
+        manifest.credentials.sqs(broker, manifest.time, operation, body).await
+    };
+    sqs("CreateQueue", json!({"QueueName": "sqs-deleted"})).await;
+    assert_eq!(receive_message(broker, manifest, "sqs-deleted").await["Body"], "later");
+    assert_eq!(broker.values("sqs-deleted").await, ["old", "later"]);
+}
+
+async fn a_chain_of_dead_letters_has_one_message_id(broker: &Broker, manifest: &Manifest) {
+    let first = receive_message(broker, manifest, "sqs-first").await;
+    let last = receive_message(broker, manifest, "sqs-last").await;
+    assert_eq!(last["Body"], "chained");
+    assert_eq!(last["MessageId"], first["MessageId"]);
 }
 
 async fn requests_are_retried(broker: &Broker, receiver: &Receiver, manifest: &Manifest) {
