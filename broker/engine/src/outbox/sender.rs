@@ -139,7 +139,7 @@ impl Sender {
             let Ok(mut memory) = memory else { return };
             available.mark_unchanged();
             let received = receive(&lane.requests, numbers.num_permits(), mode).await;
-            let Some(leased) = received else { return };
+            let Some(mut leased) = received else { return };
             if leased.records.is_empty() {
                 // Due retries would signal `available` at once, although they must wait.
                 if mode == ReceiveMode::UntriedProbe {
@@ -152,6 +152,8 @@ impl Sender {
                 }
                 continue;
             }
+            // Untried records start first, before failing retries can open the breaker.
+            leased.records.sort_by_key(|record| record.tried_ts.is_some());
             for record in leased.records {
                 let kib = record.record.value.as_ref().map_or(0, |value| value.len() / 1024);
                 let kib = kib.min(memory.num_permits());
