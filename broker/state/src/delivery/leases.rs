@@ -194,8 +194,11 @@ impl Delivery {
         if result.is_final() {
             return Some(Settlement::Final);
         }
-        let first = record.ended_leases.as_deref().map_or(id, |ended| ended.first);
-        record.ended_leases = Some(Box::new(EndedLeases { first, last: id }));
+        // No worker has received a postponed record, so an earlier lease is still the last one.
+        if !matches!(result, AttemptResult::Postponed { .. }) {
+            let first = record.ended_leases.as_deref().map_or(id, |ended| ended.first);
+            record.ended_leases = Some(Box::new(EndedLeases { first, last: id }));
+        }
         Some(self.settle_failed(offset, record, result))
     }
 
