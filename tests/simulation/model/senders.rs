@@ -151,8 +151,14 @@ impl Model {
         if entry.failures == 0 || status < 500 {
             return;
         }
-        let mut ready: Vec<u64> = deployment.lanes[&lane].pending.keys().copied().collect();
-        ready.retain(|offset| deployment.is_ready(lane, *offset, self.now_ms));
+        let deployment = &self.deployments[name];
+        // An expired record is never sent, even while its dead letter cannot be stored.
+        let ready = deployment.lanes[&lane].pending.iter().filter(|(offset, entry)| {
+            deployment.is_ready(lane, **offset, self.now_ms)
+                && !self.is_expired(deployment.spec, entry)
+        });
+        let ready: Vec<u64> = ready.map(|(offset, _)| *offset).collect();
+        let deployment = self.deployments.get_mut(name).unwrap();
         for offset in ready {
             let entry = deployment.lane(lane).pending.get_mut(&offset).unwrap();
             if entry.entered_ms < self.now_ms && !entry.overtaken_ms.contains(&self.now_ms) {
