@@ -184,17 +184,25 @@ impl Model {
             "an expired record is not delivered",
             "{name} {lane:?}@{offset}: {entry:?}"
         );
-        self.check_order(name, lane, offset)
+        self.check_order(name, lane, offset, false)
     }
 
-    /// Like [`check_turn`](Self::check_turn), for a record that may have expired since its attempt.
-    pub(super) fn check_order(&self, name: &str, lane: LaneId, offset: u64) -> Checked {
+    /// Like [`check_turn`](Self::check_turn), without the expiry. If the outcome of the attempt `was_delayed`,
+    /// the record may have expired and an earlier one may have been redriven in the meantime.
+    pub(super) fn check_order(
+        &self,
+        name: &str,
+        lane: LaneId,
+        offset: u64,
+        was_delayed: bool,
+    ) -> Checked {
         let deployment = &self.deployments[name];
         let entry = &deployment.lanes[&lane].pending[&offset];
         let record = format_args!("{name} {lane:?}@{offset}: {entry:?}");
         ensure!(!deployment.is_paused, "a paused deployment attempts nothing", "{record}");
         ensure!(entry.not_before_ms <= self.now_ms, "a retry waits for its backoff", "{record}");
-        let overtaken = self.overtaken(name, lane, offset).next();
+        let mut overtaken = self.overtaken(name, lane, offset);
+        let overtaken = overtaken.find(|(_, other)| !was_delayed || other.redriven.is_none());
         ensure!(
             overtaken.is_none(),
             "records are attempted in order",

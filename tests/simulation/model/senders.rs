@@ -112,7 +112,7 @@ impl Model {
             .ok_or_else(|| Violation::new("the receiver's response decides", attempt.describe()))?;
         let exchange = responses.remove(found);
         match blocked.remove(&exchange.idempotency_key) {
-            true => self.check_order(name, *lane, *offset)?,
+            true => self.check_order(name, *lane, *offset, true)?,
             false => self.check_turn(name, *lane, *offset)?,
         }
         self.check_key_is_new(entry, &exchange)?;
