@@ -202,7 +202,7 @@ impl Driver {
     }
 
     /// Tries to deploy a module without a source that has state. Later snapshots show that it stays.
-    async fn drop_source(&self, name: &str) -> Checked {
+    async fn drop_source(&mut self, name: &str) -> Checked {
         if self.model.deployments[name].lanes.values().all(|lane| lane.state.is_empty()) {
             return Ok(());
         }
@@ -215,7 +215,8 @@ impl Driver {
             "deleting module state needs confirmation",
             "{name}: {deployed:?}"
         );
-        Ok(())
+        // The lanes were stopped for the check, and a halted one makes its due attempts when it restarts.
+        self.settle().await
     }
 
     pub(super) async fn rollback(&mut self, name: &str) -> Checked {
