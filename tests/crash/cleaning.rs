@@ -20,6 +20,8 @@ const PARTITIONS: u32 = 3;
 const ROUND: u64 = 1 << 20;
 /// A few large records fill such a file.
 const SMALL_FILES: &str = "journal_file_bytes = \"1MiB\"\nretention_interval_ms = 20\n";
+/// The large records that each of their topics gets in a round, at least.
+const LARGE_MIN: u64 = 12;
 /// A topic of large records with a size limit.
 const SHORT: &str = "short";
 /// A compacted topic of large records.
@@ -139,8 +141,13 @@ async fn acked_batches_survive_kills_while_files_are_rolled_over_dropped_and_cle
         ledger.check(&broker.client().await, TOPIC).await;
         short.check(&broker, assert_no_gaps).await;
         compacted.check(&broker, assert_latest_values).await;
-        let load = Load::start(&broker, round, &mut rng).await;
         let tasks = [short.send(&broker).await, compacted.send(&broker).await];
+        // On a busy machine, the small records alone could fill the files, and leave nothing to clean.
+        for (task, topic) in tasks.iter().zip([&short, &compacted]) {
+            let is_sent = || task.acked.load(Ordering::Relaxed) >= topic.acked + LARGE_MIN;
+            until("large records are acked", async || is_sent().then_some(())).await;
+        }
+        let load = Load::start(&broker, round, &mut rng).await;
         load.until(rng.between(1, 200), rng.time_up_to(Duration::from_millis(600))).await;
         broker.kill().await;
         kills += 1;
