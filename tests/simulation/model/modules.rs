@@ -200,9 +200,21 @@ impl Model {
                 stored.content.idempotency_key.is_some()
                     && stored.append_ms + CLAIM_MS < self.now_ms
             });
+        // It follows the offsets, whereas a lane may have let a record of another key claim first.
+        let mut claimants = BTreeMap::new();
+        let has_contested_claim = deployment.spec.claims
+            && deployment.spec.by_key
+            && source.partitions.iter().flat_map(|partition| partition.records.values()).any(
+                |stored| {
+                    let Content { key, idempotency_key, .. } = &stored.content;
+                    idempotency_key.is_some()
+                        && *claimants.entry(idempotency_key).or_insert(key) != key
+                },
+            );
         ensure!(
             is_live
                 || has_old_claim
+                || has_contested_claim
                 || !deployment.is_reproducible
                 || !is_complete
                 || described.counts.differences == 0,
