@@ -89,9 +89,12 @@ pub struct HttpResponse {
 /// The reason a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HttpError {
-    /// The receiver did not respond in time.
+    /// No connection was established: name resolution, connecting or the TLS handshake failed or
+    /// timed out, or the address is denied. The request's content cannot be the cause.
+    Unreachable(String),
+    /// The receiver accepted the connection, but did not respond in time.
     TimedOut,
-    /// Any other failure.
+    /// Any other failure, such as a connection that was closed before the response.
     Failed(String),
 }
 

@@ -35,11 +35,15 @@ struct Sent {
 }
 
 /// Responds with the status that `respond` returns for a body and its earlier request count; `None`
-/// hangs.
+/// hangs. [`REFUSED`], [`RESET`] and [`TIMED_OUT`] fail without a response.
 struct Receiver {
     respond: fn(&str, usize) -> Option<u16>,
     sent: watch::Sender<Vec<Sent>>,
 }
+
+const REFUSED: u16 = 0;
+const RESET: u16 = 1;
+const TIMED_OUT: u16 = 2;
 
 impl HttpClient for Receiver {
     fn send(&self, request: HttpRequest) -> TaskFuture<'_, Result<HttpResponse, HttpError>> {
@@ -55,7 +59,9 @@ impl HttpClient for Receiver {
         self.sent.send_modify(|sent| sent.push(Sent { body, key, signatures, tenant }));
         Box::pin(async move {
             match status {
-                Some(0) => Err(HttpError::Failed("connection refused".to_owned())),
+                Some(REFUSED) => Err(HttpError::Unreachable("connection refused".to_owned())),
+                Some(RESET) => Err(HttpError::Failed("connection reset".to_owned())),
+                Some(TIMED_OUT) => Err(HttpError::TimedOut),
                 Some(status) => Ok(HttpResponse { status, ..HttpResponse::default() }),
                 None => std::future::pending().await,
             }
@@ -246,7 +252,7 @@ async fn a_restart_resends_in_flight_records_without_counting_an_attempt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_is_down_gets_a_few_requests_and_costs_the_other_records_no_attempt() {
     let request = CreateWebhook { max_attempts: Some(1000), ..request() };
-    let mut bench = Bench::with(request, |_, _| Some(0)).await;
+    let mut bench = Bench::with(request, |_, _| Some(REFUSED)).await;
     let values: Vec<String> = (0..100).map(|number| number.to_string()).collect();
     for value in &values {
         bench.produce(&[(value, value)]).await;
@@ -268,7 +274,7 @@ async fn records_that_always_fail_do_not_keep_other_keys_from_being_tried() {
     let respond = |body: &str, _: usize| Some(if body == "bad" { 500 } else { 200 });
     let bench = Bench::with(request, respond).await;
     bench.produce(&["a", "b", "c", "d", "e"].map(|key| (key, "bad"))).await;
-    let is_failing = |why: &String| why.contains("responds, but several requests");
+    let is_failing = |why: &String| why.contains("is reachable, but several requests");
     bench.described(|description| description.lanes[0].waiting.clone().filter(is_failing)).await;
     bench.produce(&[("a", "blocked"), ("f", "good"), ("g", "good")]).await;
     assert_eq!(bench.outcomes(2).await, (2, 0));
@@ -276,10 +282,12 @@ async fn records_that_always_fail_do_not_keep_other_keys_from_being_tried() {
 }
 
 /// A webhook whose breaker was opened by five records with the value `bad`, which always gets a 500.
+/// A value that is a number gets that status.
 async fn poisoned(mock_clock: &MockClock) -> Bench {
     let request = CreateWebhook { max_attempts: Some(1000), ..request() };
     let clock = Clock::new(Box::new(mock_clock.clone()));
-    let respond = |body: &str, _: usize| Some(if body == "bad" { 500 } else { 200 });
+    let respond =
+        |body: &str, _: usize| Some(if body == "bad" { 500 } else { body.parse().unwrap_or(200) });
     let bench = Bench::with_clock(request, clock, respond).await;
     bench.produce(&["a", "b", "c", "d", "e"].map(|key| (key, "bad"))).await;
     bench.described(|found| (found.counts.retried == 5).then_some(())).await;
@@ -314,6 +322,24 @@ async fn each_untried_poison_record_delays_a_healthy_key_only_briefly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn gateway_errors_resets_and_timeouts_do_not_double_the_wait_of_a_healthy_key() {
+    let mock_clock = MockClock::new();
+    let mut bench = poisoned(&mock_clock).await;
+    let values = [502, 503, 504, RESET, TIMED_OUT].map(|status| status.to_string());
+    for value in &values {
+        bench.produce(&[(value, value)]).await;
+    }
+    bench.produce(&[("l", "good")]).await;
+    mock_clock.advance(1000);
+    for failures in 6..11 {
+        bench.described(|found| (found.counts.retried == failures).then_some(())).await;
+        mock_clock.advance(250);
+    }
+    assert_eq!(bench.outcomes(1).await, (1, 0));
+    assert_eq!(bench.sent(11).await[10].body, "good");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_retries_of_poison_records_back_off_without_delaying_a_new_record() {
     let mock_clock = MockClock::new();
     let mut bench = poisoned(&mock_clock).await;
@@ -323,7 +349,7 @@ async fn the_retries_of_poison_records_back_off_without_delaying_a_new_record() 
     }
     // The next retry must wait for 4 s.
     mock_clock.advance(250);
-    let is_failing = |why: &String| why.contains("responds, but several requests");
+    let is_failing = |why: &String| why.contains("is reachable, but several requests");
     bench.described(|description| description.lanes[0].waiting.clone().filter(is_failing)).await;
     bench.produce(&[("f", "good")]).await;
     assert_eq!(bench.outcomes(1).await, (1, 0));

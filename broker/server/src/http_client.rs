@@ -38,10 +38,14 @@ enum Pool {
 }
 
 impl Pool {
-    async fn execute(&self, request: Request) -> Result<Response, HttpError> {
+    async fn execute(&self, request: Request, deadline: Instant) -> Result<Response, HttpError> {
         match self {
-            Self::Direct(client) => client.execute(request).await.map_err(to_http_error),
-            Self::Proxied(client) => client.execute(request).await,
+            Self::Direct(client) => {
+                // `CONNECT_TIME_MAX` expires first if there is no connection.
+                let sent = timeout_at(deadline, client.execute(request)).await;
+                sent.map_err(|_| HttpError::TimedOut)?.map_err(to_http_error)
+            }
+            Self::Proxied(client) => client.execute(request, deadline).await,
         }
     }
 }
@@ -62,15 +66,14 @@ impl Requests {
         let HttpRequest { method, url, headers, body, allow_private, .. } = request;
         let HttpRequest { time_max, response_bytes_max, .. } = request;
         if !allow_private && let Some(address) = address::from_url(&url) {
-            address::check(address).map_err(|error| HttpError::Failed(error.to_string()))?;
+            address::check(address).map_err(|error| HttpError::Unreachable(error.to_string()))?;
         }
         let pool = if allow_private { &self.private } else { &self.public };
         let deadline = Instant::now() + time_max;
         let mut outgoing = Request::new(method, url);
         *outgoing.headers_mut() = headers;
         *outgoing.body_mut() = Some(body.into());
-        let sent = timeout_at(deadline, pool.execute(outgoing)).await;
-        let mut upstream = sent.map_err(|_| HttpError::TimedOut)??;
+        let mut upstream = pool.execute(outgoing, deadline).await?;
         let mut response = HttpResponse {
             status: upstream.status().as_u16(),
             headers: std::mem::take(upstream.headers_mut()),
@@ -155,10 +158,18 @@ fn warn_no_certificates(error: &dyn Error) {
 
 /// Converts a request error, omitting the URL, which may be a secret.
 fn to_http_error(error: reqwest::Error) -> HttpError {
+    // A connect timeout is a timeout too.
+    if error.is_connect() {
+        return no_connection(&error.without_url());
+    }
     if error.is_timeout() {
         return HttpError::TimedOut;
     }
     no_response(&error.without_url())
+}
+
+fn no_connection(error: &dyn Error) -> HttpError {
+    HttpError::Unreachable(with_causes("no response".to_owned(), error))
 }
 
 fn no_response(error: &dyn Error) -> HttpError {

@@ -28,9 +28,9 @@ const RESERVED_MS: u64 = 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
     Up,
-    /// The host failed in a way that the record may have caused.
+    /// The host accepted the connection, then failed in a way that the record may have caused.
     Inconclusive,
-    /// The host is unreachable or overloaded.
+    /// The host is unreachable, or limits the request rate without naming a wait.
     Down,
     /// The host asked for no requests for this many milliseconds.
     Busy(u64),
@@ -271,6 +271,28 @@ mod tests {
         let waits: Vec<_> = (0..180).map(|_| outage.probe(None, Health::Inconclusive)).collect();
         assert!(waits.iter().sum::<u64>() > 3_600_000);
         assert_eq!(waits.last(), Some(BREAKER_MS.end()));
+    }
+
+    #[test]
+    fn an_outage_behind_a_gateway_costs_no_more_retries_than_an_unreachable_host() {
+        let retries_in_an_hour = |health, untried_between| {
+            let mut outage = Outage::new();
+            let end = outage.now.plus_ms(3_600_000);
+            let retries = (0..1000).take_while(|_| {
+                for _ in 0..untried_between {
+                    outage.probe(None, health);
+                }
+                outage.probe(TRIED, health);
+                outage.now < end
+            });
+            retries.count()
+        };
+        let unreachable = retries_in_an_hour(Health::Down, 0);
+        assert!(unreachable < 70, "{unreachable}");
+        for untried_between in [0, 1, 20] {
+            let retries = retries_in_an_hour(Health::Inconclusive, untried_between);
+            assert!(retries <= unreachable, "{untried_between}: {retries}");
+        }
     }
 
     #[test]

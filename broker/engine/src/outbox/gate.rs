@@ -68,7 +68,7 @@ impl Gate {
         let host = &self.host;
         match health {
             Health::Inconclusive => format!(
-                "{host} responds, but several requests in a row have failed: {failure}; their records may be the cause, so records are sent one at a time, untried ones first"
+                "{host} is reachable, but several requests in a row have failed: {failure}; their records may be the cause, so records are sent one at a time, untried ones first"
             ),
             Health::Busy(_) => {
                 format!(

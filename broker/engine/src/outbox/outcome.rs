@@ -3,9 +3,13 @@
 //! | response | record | host |
 //! |---|---|---|
 //! | 2xx | done | up |
-//! | 500, 501, 3xx | retried | inconclusive |
-//! | 429, other 5xx, none | retried, honoring `retry-after` on 429 and 503 | down |
+//! | 429 or 503 with `retry-after` | retried after that time | busy |
+//! | other 429, no connection | retried | down |
 //! | other 4xx | dead-lettered, but retried on 408 and 425 | up |
+//! | other 5xx, 3xx, none on an established connection | retried | inconclusive |
+//!
+//! A gateway responds with 502, 503 or 504 both in an outage and if one record crashes or stalls the
+//! service behind it, so these statuses do not show that the host is down.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -40,9 +44,13 @@ impl Outcome {
             Err(HttpError::TimedOut) => {
                 let result = failed(FailureReason::Deadline, None);
                 let detail = "request timed out";
-                return Self { result, detail: detail.to_owned(), health: Health::Down };
+                return Self { result, detail: detail.to_owned(), health: Health::Inconclusive };
             }
             Err(HttpError::Failed(why)) => {
+                let health = Health::Inconclusive;
+                return Self { result: retry(None), detail: why.clone(), health };
+            }
+            Err(HttpError::Unreachable(why)) => {
                 return Self { result: retry(None), detail: why.clone(), health: Health::Down };
             }
         };
@@ -51,12 +59,12 @@ impl Outcome {
             200..=299 => (AttemptResult::Done { outputs: 0 }, Health::Up),
             429 | 503 => match retry_after_ms(&response.headers, now) {
                 Some(ms) => (retry(Some(ms)), Health::Busy(ms)),
-                None => (retry(None), Health::Down),
+                None if status == 429 => (retry(None), Health::Down),
+                None => (retry(None), Health::Inconclusive),
             },
             408 | 425 => (retry(None), Health::Up),
             400..=499 => (failed(FailureReason::Rejected, None), Health::Up),
-            300..=399 | 500 | 501 => (retry(None), Health::Inconclusive),
-            _ => (retry(None), Health::Down),
+            _ => (retry(None), Health::Inconclusive),
         };
         Self { result, detail: describe(response), health }
     }
@@ -124,10 +132,10 @@ mod tests {
             (425, retry, Health::Up),
             (429, retry, Health::Down),
             (500, retry, Health::Inconclusive),
-            (502, retry, Health::Down),
-            (503, retry, Health::Down),
-            (504, retry, Health::Down),
-            (0, retry, Health::Down),
+            (502, retry, Health::Inconclusive),
+            (503, retry, Health::Inconclusive),
+            (504, retry, Health::Inconclusive),
+            (0, retry, Health::Inconclusive),
         ] {
             let outcome = outcome(status, None);
             assert_eq!((outcome.result, outcome.health), (result, health), "{status}");
@@ -135,6 +143,18 @@ mod tests {
         assert_eq!(outcome(410, None).detail, "the receiver responded with 410: why so");
         let timed_out = Outcome::from_response(&Err(HttpError::TimedOut), NOW);
         assert_eq!(timed_out.result, failed(FailureReason::Deadline, None));
+    }
+
+    #[test]
+    fn a_request_without_a_response_shows_an_outage_only_if_it_had_no_connection() {
+        for (error, health) in [
+            (HttpError::Unreachable("connection refused".to_owned()), Health::Down),
+            (HttpError::Failed("connection reset".to_owned()), Health::Inconclusive),
+            (HttpError::TimedOut, Health::Inconclusive),
+        ] {
+            let outcome = Outcome::from_response(&Err(error), NOW);
+            assert_eq!(outcome.health, health, "{}", outcome.detail);
+        }
     }
 
     #[test]
@@ -153,6 +173,7 @@ mod tests {
                     panic!("{outcome:?}")
                 };
                 assert_eq!(after_ms, ms, "{text}");
+                assert!(ms.is_none_or(|ms| outcome.health == Health::Busy(ms)), "{text}");
             }
             let AttemptResult::Failed { after_ms, .. } = outcome(500, Some(text)).result else {
                 panic!("a 500 is a failure")

@@ -14,8 +14,8 @@ use http::uri::Scheme;
 use http::{HeaderValue, Uri};
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use logmill_engine::{BoxError, HttpError};
@@ -23,10 +23,10 @@ use reqwest::{Body, Request, Response};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_platform_verifier::ConfigVerifierExt as _;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tower::Service;
 
-use super::{AGENT, no_response, resolve, warn_no_certificates, with_causes};
+use super::{AGENT, no_connection, no_response, resolve, warn_no_certificates, with_causes};
 use crate::Error;
 use crate::limits::{CONNECT_TIME_MAX, IDLE_CONNECTION_TIME, IDLE_CONNECTIONS_MAX};
 
@@ -92,12 +92,25 @@ impl ProxyClient {
         Self(client)
     }
 
-    pub(super) async fn execute(&self, request: Request) -> Result<Response, HttpError> {
+    pub(super) async fn execute(
+        &self,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<Response, HttpError> {
         let request = http::Request::<Body>::try_from(request);
         let mut request = request.map_err(|error| no_response(&error.without_url()))?;
         request.headers_mut().entry(USER_AGENT).or_insert_with(|| HeaderValue::from_static(AGENT));
-        let response = self.0.request(request).await.map_err(|error| no_response(&error))?;
-        Ok(Response::from(response.map(Body::wrap)))
+        let connection = capture_connection(&mut request);
+        match timeout_at(deadline, self.0.request(request)).await {
+            Ok(Ok(response)) => Ok(Response::from(response.map(Body::wrap))),
+            Ok(Err(error)) if error.is_connect() => Err(no_connection(&error)),
+            Ok(Err(error)) => Err(no_response(&error)),
+            Err(_) if connection.connection_metadata().is_some() => Err(HttpError::TimedOut),
+            Err(_) => {
+                let why = "connecting through the egress proxy timed out";
+                Err(HttpError::Unreachable(why.to_owned()))
+            }
+        }
     }
 }
 

@@ -52,7 +52,7 @@ async fn a_private_address_is_reached_only_with_a_grant() {
     for host in ["127.0.0.1", "localhost", "[::ffff:127.0.0.1]", "2130706433"] {
         let url = format!("http://{host}:{port}/");
         let rejected = send(url.clone(), false).await.unwrap_err();
-        let HttpError::Failed(why) = rejected else { panic!("{host}: {rejected:?}") };
+        let HttpError::Unreachable(why) = rejected else { panic!("{host}: {rejected:?}") };
         assert!(why.contains("is not a public address"), "{host}: {why}");
     }
     let response = send(format!("http://localhost:{port}/"), true).await.unwrap();
@@ -80,6 +80,40 @@ async fn responses_are_limited_in_time_and_size() {
     }
     let reset = receiver(b"", true).await;
     assert!(matches!(send(format!("http://{reset}/"), true).await, Err(HttpError::Failed(_))));
+}
+
+#[tokio::test]
+async fn a_host_is_unreachable_if_connecting_or_the_tls_handshake_fails() {
+    // It reserves a port, but does not listen.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let closed = socket.local_addr().unwrap();
+    let plain = receiver(b"HTTP/1.1 400 Bad Request\r\n\r\n", true).await;
+    for url in [format!("http://{closed}/"), format!("https://{plain}/")] {
+        let failed = send(url.clone(), true).await;
+        assert!(matches!(failed, Err(HttpError::Unreachable(_))), "{url}: {failed:?}");
+    }
+}
+
+#[tokio::test]
+async fn behind_a_proxy_a_host_is_unreachable_until_the_tunnel_and_tls_are_established() {
+    const TUNNEL: &[u8] = b"HTTP/1.1 200 OK\r\n\r\n";
+    // The proxy sends its response, and nothing after it.
+    for (response, scheme, is_connected) in [
+        (&b""[..], "http", false),
+        (b"HTTP/1.1 502 Bad Gateway\r\n\r\n", "http", false),
+        (TUNNEL, "https", false),
+        (TUNNEL, "http", true),
+    ] {
+        let address = receiver(response, false).await;
+        let client = Requests::new(Some(&Proxy::parse(&format!("http://{address}")).unwrap()));
+        let failed = send_with(&client, format!("{scheme}://1.1.1.1/"), false).await.unwrap_err();
+        if is_connected {
+            assert_eq!(failed, HttpError::TimedOut);
+        } else {
+            assert!(matches!(failed, HttpError::Unreachable(_)), "{scheme}: {failed:?}");
+        }
+    }
 }
 
 async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> String {
@@ -144,7 +178,8 @@ async fn a_proxy_gets_an_address_and_tls_verifies_the_name() {
     });
     let client = ProxyClient::with_tls(&proxy, true, &Arc::new(trust));
     let request = Request::new(reqwest::Method::GET, "https://localhost/hook".parse().unwrap());
-    assert_eq!(client.execute(request).await.unwrap().status().as_u16(), 204);
+    let deadline = Instant::now() + Duration::from_secs(30);
+    assert_eq!(client.execute(request, deadline).await.unwrap().status().as_u16(), 204);
     let (tunnel, request, _stream) = serving.await.unwrap();
     assert!(tunnel.contains(":443 HTTP/1.1") && !tunnel.contains("localhost"), "{tunnel}");
     assert!(request.starts_with("GET /hook ") && request.contains("host: localhost"), "{request}");
