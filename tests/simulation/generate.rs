@@ -290,7 +290,9 @@ impl Generator {
 
     fn receiver(&mut self) -> Option<Vec<Operation>> {
         self.postponed.push(Operation::Receiver(Health::Scripted));
-        Some(vec![Operation::Receiver(Health::Down)])
+        // It draws no random number, which would change the later operations of every seed.
+        let outage = if self.records.is_multiple_of(2) { Health::Down } else { Health::BadGateway };
+        Some(vec![Operation::Receiver(outage)])
     }
 
     /// Opens a breaker with records that always fail, and leaves time for probes after a healthy one.

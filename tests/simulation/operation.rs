@@ -241,7 +241,10 @@ pub(crate) enum Health {
     /// As the first verb of the body demands.
     #[default]
     Scripted,
+    /// It refuses connections.
     Down,
+    /// Always with 502.
+    BadGateway,
     /// Always with 200.
     Healed,
 }

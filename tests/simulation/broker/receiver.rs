@@ -9,6 +9,9 @@ use logmill_model::Secret;
 
 use crate::operation::Health;
 
+/// The status of an exchange whose connection was refused. To the model, it is a failure like any 5xx.
+const REFUSED: u16 = 599;
+
 /// A request, and the status of its response.
 #[derive(Debug, Clone)]
 pub(crate) struct Exchange {
@@ -54,9 +57,13 @@ impl HttpClient for Receiver {
         let body = String::from_utf8_lossy(&request.body).into_owned();
         let idempotency_key = request.headers["idempotency-key"].to_str().unwrap().to_owned();
         let is_first = state.keys.insert(idempotency_key.clone());
-        let status = match (state.health, body.split(' ').nth(1)) {
-            (Health::Down, _) => 502,
+        let mut words = body.split(' ');
+        let is_odd = words.next().is_some_and(|id| id.ends_with(['1', '3', '5', '7', '9']));
+        let status = match (state.health, words.next()) {
+            (Health::Down, _) => REFUSED,
+            (Health::BadGateway, _) => 502,
             (Health::Scripted, Some("reject")) => 400,
+            (Health::Scripted, Some("fail")) if is_odd => 502,
             (Health::Scripted, Some("fail")) => 500,
             (Health::Scripted, Some("flaky")) if is_first => 500,
             _ => 200,
@@ -64,7 +71,10 @@ impl HttpClient for Receiver {
         let response = HttpResponse { status, body: response(&body).into(), ..Default::default() };
         let deployment = request.url.host_str().unwrap().split('.').next().unwrap().to_owned();
         state.exchanges.push(Exchange { deployment, idempotency_key, body, status });
-        Box::pin(std::future::ready(Ok(response)))
+        Box::pin(std::future::ready(match status {
+            REFUSED => Err(HttpError::Unreachable("connection refused".to_owned())),
+            _ => Ok(response),
+        }))
     }
 
     fn check(&self, _: &url::Url, _: bool) -> Result<(), BoxError> {
