@@ -232,6 +232,38 @@ async fn a_queue_that_is_created_again_on_its_kept_topic_is_empty() {
 }
 
 #[tokio::test]
+async fn the_delayed_messages_of_a_deleted_queue_reach_only_the_other_readers() {
+    let broker = Broker::start(PROGRAM).await;
+    create_queue(&broker, "q", false).await;
+    broker.run("queue create other --on q").await.ok();
+    let delayed = |body: &str| json!({"QueueUrl": "q", "MessageBody": body, "DelaySeconds": 2});
+    call(&broker, "SendMessage", delayed("old")).await;
+    call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
+    create_queue(&broker, "q", false).await;
+    // A new version of the queue still drops them.
+    call(&broker, "TagQueue", json!({"QueueUrl": "q", "Tags": {"team": "a"}})).await;
+    call(&broker, "SendMessage", delayed("new")).await;
+    assert_eq!(receive_ten(&broker, "q", 20).await.0, ["new"]);
+    assert_eq!(receive_ten(&broker, "other", 20).await.0, ["old", "new"]);
+}
+
+#[tokio::test]
+async fn a_dead_letter_that_was_delayed_can_be_moved_to_a_queue_that_was_created_again() {
+    let broker = Broker::start(PROGRAM).await;
+    create_with_dead_letter_queue(&broker, "q", "dead").await;
+    broker.run("queue create other --on q").await.ok();
+    let send = json!({"QueueUrl": "q", "MessageBody": "m", "DelaySeconds": 1});
+    call(&broker, "SendMessage", send).await;
+    assert_eq!(receive_and_fail(&broker, "q").await["Body"], "m");
+    broker.described("dead", |dead| dead.lanes[0].lag == 1).await;
+    call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
+    create_queue(&broker, "q", false).await;
+    call(&broker, "StartMessageMoveTask", json!({"SourceArn": "dead", "DestinationArn": "q"}))
+        .await;
+    assert_eq!(receive_ten(&broker, "q", 20).await.0, ["m"]);
+}
+
+#[tokio::test]
 async fn a_queue_on_any_other_existing_topic_begins_with_its_records() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("q", 1).await;

@@ -291,8 +291,9 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
         check_delivery(delivery, settings)?;
     }
     check_kind(settings)?;
-    let delay = config.iter().find(|(name, _)| name == DeploymentSpec::QUEUE_DELAY);
-    if let Some((name, value)) = delay.filter(|(_, value)| value.parse::<u64>().is_err()) {
+    let numeric = [DeploymentSpec::QUEUE_DELAY, DeploymentSpec::QUEUE_PREDECESSOR_DELETED];
+    let mut numbers = config.iter().filter(|(name, _)| numeric.contains(&name.as_str()));
+    if let Some((name, value)) = numbers.find(|(_, value)| value.parse::<u64>().is_err()) {
         return Err(rejected(format!("{name} must be a number of milliseconds, got {value:?}")));
     }
     let config_bytes: usize = config.iter().map(|(key, value)| key.len() + value.len()).sum();

@@ -18,6 +18,7 @@ use crate::harness::{options, topic};
 mod chains;
 mod key_runs;
 mod late;
+mod recreated;
 mod sweep;
 
 const LEASE_MS: u64 = 30_000;

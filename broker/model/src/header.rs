@@ -53,6 +53,8 @@ impl Header {
     pub const CONTROLS: [&str; 3] = [TTL_HEADER, DeliverAt::HEADER, Idempotency::HEADER];
     /// The prefix of the headers in which the SQS API keeps the metadata of messages.
     pub const SQS_PREFIX: &str = "sqs-";
+    /// The header of a delayed SQS message that names the topic it was sent to.
+    pub const SQS_DELAYED_FOR: &str = "sqs-delayed-for";
 
     /// Creates a header, which is a control if its name is one of [`CONTROLS`](Self::CONTROLS).
     pub fn new(name: impl Into<String>, value: impl Into<Bytes>) -> Self {

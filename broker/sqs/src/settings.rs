@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentSpec, Order, TopicName, TopicPolicy,
+    DeploymentKind, DeploymentName, DeploymentSpec, Order, Timestamp, TopicName, TopicPolicy,
 };
 use logmill_service::Queue as Handle;
 use serde::Deserialize;
@@ -25,6 +25,7 @@ const ATTEMPTS_MAX: u32 = 10_000;
 const PREFIX: &str = "sqs.";
 const TAG: &str = "tag.";
 const OWN_TOPIC: &str = "own-topic";
+const PREDECESSOR_DELETED: &str = "predecessor-deleted-ts";
 const TAGS_MAX: usize = 50;
 const VISIBILITY: &str = "VisibilityTimeout";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
@@ -149,6 +150,16 @@ impl Attributes {
         self.0.insert(OWN_TOPIC.to_owned(), id.to_string());
     }
 
+    /// Records when the previous queue on the same topic was deleted.
+    pub(crate) fn set_predecessor_deleted_ts(&mut self, time: Timestamp) {
+        self.0.insert(PREDECESSOR_DELETED.to_owned(), time.0.to_string());
+    }
+
+    /// When the previous queue on the same topic was deleted, in milliseconds since 1970.
+    pub(crate) fn predecessor_deleted_ts(&self) -> Option<&str> {
+        self.text(PREDECESSOR_DELETED)
+    }
+
     /// Sets the retention period to the nearest one that SQS can express.
     pub(crate) fn set_retention_ms(&mut self, ms: u64) {
         let seconds = (ms / 1000).clamp(*RETENTION_RANGE.start(), *RETENTION_RANGE.end());
@@ -161,7 +172,11 @@ impl Attributes {
         let delay_ms =
             Some(self.number("DelaySeconds") * 1000).filter(|ms| *ms > 0 && is_fifo(queue));
         let delay = delay_ms.map(|ms| (DeploymentSpec::QUEUE_DELAY.to_owned(), ms.to_string()));
-        own.chain(delay).collect()
+        // The messages of a FIFO queue are appended at once, so none arrive after its deletion.
+        let deleted = self.predecessor_deleted_ts().filter(|_| !is_fifo(queue));
+        let deleted = deleted
+            .map(|time| (DeploymentSpec::QUEUE_PREDECESSOR_DELETED.to_owned(), time.to_owned()));
+        own.chain(delay).chain(deleted).collect()
     }
 
     /// Returns the lease duration. The engine's minimum is one second.
@@ -273,7 +288,9 @@ impl Attributes {
             shown.insert("FifoQueue".to_owned(), "true".to_owned());
             shown.extend(CHOICES.map(|(name, choices)| (name.to_owned(), choices[0].to_owned())));
         }
-        let set = self.0.iter().filter(|(name, _)| !name.starts_with(TAG) && *name != OWN_TOPIC);
+        let set = self.0.iter().filter(|(name, _)| {
+            !name.starts_with(TAG) && *name != OWN_TOPIC && *name != PREDECESSOR_DELETED
+        });
         shown.extend(set.map(|(name, value)| (name.clone(), value.clone())));
         shown
     }

@@ -1,12 +1,13 @@
 //! Selects the records that a queue or webhook delivers: with an expression, then with a filter module.
+//! A queue that replaces a deleted SQS queue first drops the delayed messages of that one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use logmill_model::{
-    DeploymentName, FailureReason, Message, Offset, RecordBatch, RecordSelection, Timestamp,
-    TopicName,
+    DeadLetter, DeploymentName, FailureReason, Header, Message, Offset, RecordBatch,
+    RecordSelection, Timestamp, TopicName,
 };
 use logmill_state::clock::Clock;
 use logmill_state::delivery::AttemptResult;
@@ -40,6 +41,8 @@ type FindFilter =
 /// Selects a deployment's records on one partition.
 pub(crate) struct Selection {
     host: FilterHost,
+    /// When an earlier SQS queue on the topic was deleted.
+    predecessor_deleted_ts: Option<Timestamp>,
     expression: Option<Arc<Expression>>,
     /// The filter, if it has one.
     name: Option<DeploymentName>,
@@ -63,12 +66,15 @@ impl Selection {
     pub(crate) fn new(
         host: FilterHost,
         RecordSelection { expression, filter }: &RecordSelection,
+        predecessor_deleted_ts: Option<Timestamp>,
         LaneSpec { topic, partition, .. }: &LaneSpec,
         failures: &Arc<FailureCounter>,
     ) -> Result<Option<Self>, InvalidExpression> {
         let expression = expression.as_deref().map(Expression::new).transpose()?;
-        Ok((filter.is_some() || expression.is_some()).then(|| Self {
+        let may_drop = filter.is_some() || expression.is_some() || predecessor_deleted_ts.is_some();
+        Ok(may_drop.then(|| Self {
             host,
+            predecessor_deleted_ts,
             expression: expression.map(|parsed| Arc::new(parsed.with_failure_counter(failures))),
             name: filter.clone(),
             topic: topic.clone(),
@@ -107,7 +113,13 @@ impl Selection {
             self.results.pop_first();
         }
         records.retain(|record| !self.results.contains_key(&record.offset));
+        let (left_over, records): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| {
+            self.predecessor_deleted_ts.is_some_and(|time| is_left_over(record, &self.topic, time))
+        });
         let selected = self.select(records).await;
+        for record in left_over {
+            self.results.insert(record.offset, Some((AttemptResult::Dropped, String::new())));
+        }
         self.results.extend(selected.into_iter().map(|(record, skipped)| (record.offset, skipped)));
     }
 
@@ -181,6 +193,19 @@ impl Selection {
         // Fails only during shutdown.
         self.host.pool.run(payer, job).await.unwrap_or_default()
     }
+}
+
+/// Whether a record is an SQS message that was still delayed when the queue on `topic` was deleted.
+fn is_left_over(queued: &QueuedRecord, topic: &TopicName, deleted_ts: Timestamp) -> bool {
+    let QueuedRecord { record, append_ts, hops, redriven_from, .. } = queued;
+    let target = record.control(Header::SQS_DELAYED_FOR);
+    target.is_some_and(|name| name == topic.as_str().as_bytes())
+        && record.create_ts <= deleted_ts
+        && *append_ts > deleted_ts
+        // Outputs, redriven records and dead letters keep the header, but were sent to the new queue.
+        && *hops == 0
+        && redriven_from.is_none()
+        && DeadLetter::from_record(record).is_none()
 }
 
 fn compare(

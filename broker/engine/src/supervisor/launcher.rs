@@ -263,7 +263,8 @@ impl<'a> Launcher<'a> {
     fn selection(&self, lane: &PlannedLane) -> Result<Option<Selection>, SetupError> {
         let settings = self.version.settings.selection();
         let failures = &self.deployment.expression_failures;
-        Ok(Selection::new(self.filter_host(), &settings, &lane.spec, failures)?)
+        let deleted_ts = self.version.settings.queue_predecessor_deleted_ts();
+        Ok(Selection::new(self.filter_host(), &settings, deleted_ts, &lane.spec, failures)?)
     }
 
     fn filter_host(&self) -> FilterHost {

@@ -6,7 +6,7 @@ use super::stored::StoredSpec;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
     Backoff, DeploymentName, HttpGrants, Idempotency, Order, OutputGrant, RecordConditions,
-    RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
+    RecordSelection, StartPosition, Timestamp, TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -112,6 +112,9 @@ impl DeliverySpec {
 impl DeploymentSpec {
     /// The [`config`](Self::config) entry with a queue's delay, in milliseconds.
     pub const QUEUE_DELAY: &str = "queue.delay-ms";
+    /// The [`config`](Self::config) entry with the time at which an earlier SQS queue on the same topic
+    /// was deleted, in milliseconds since 1970. The queue drops the delayed messages of that one.
+    pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
 
     /// The defaults of a deployment. It has no sources yet, and a webhook no URL.
     pub fn new(name: &DeploymentName, world: World) -> Self {
@@ -183,9 +186,18 @@ impl DeploymentSpec {
 
     /// How long after its append a queue first delivers a record, in milliseconds; 0 for other kinds.
     pub fn queue_delay_ms(&self) -> u64 {
-        let entry = self.config.iter().find(|(name, _)| name == Self::QUEUE_DELAY);
+        self.queue_number(Self::QUEUE_DELAY).unwrap_or(0)
+    }
+
+    /// The value of [`QUEUE_PREDECESSOR_DELETED`](Self::QUEUE_PREDECESSOR_DELETED); `None` for other kinds.
+    pub fn queue_predecessor_deleted_ts(&self) -> Option<Timestamp> {
+        self.queue_number(Self::QUEUE_PREDECESSOR_DELETED).map(Timestamp)
+    }
+
+    fn queue_number(&self, key: &str) -> Option<u64> {
+        let entry = self.config.iter().find(|(name, _)| name == key);
         let entry = entry.filter(|_| self.world() == World::Queue);
-        entry.and_then(|(_, ms)| ms.parse().ok()).unwrap_or(0)
+        entry.and_then(|(_, ms)| ms.parse().ok())
     }
 
     /// The records that a queue or webhook delivers. The other kinds select all.

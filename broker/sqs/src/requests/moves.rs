@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use logmill_model::{
-    DeadLetter, DeploymentName, Idempotency, LaneId, Offset, Right, Timestamp, TopicName,
+    DeadLetter, DeploymentName, Header, Idempotency, LaneId, Offset, Right, Timestamp, TopicName,
 };
 use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
 use logmill_wire::{
@@ -410,9 +410,11 @@ async fn send(writer: &TopicWriter, polled: &Polled, moved: &AtomicU64) -> Resul
     let original = |record| {
         let mut record = DeadLetter::original(record);
         // The target may have seen the message before it failed, and must not drop it as a
-        // duplicate.
+        // duplicate, or as a delayed message of a deleted queue.
         record.headers.retain(|header| {
-            !header.is_control(Idempotency::HEADER) && header.check_produced().is_ok()
+            !header.is_control(Idempotency::HEADER)
+                && !header.is_control(Header::SQS_DELAYED_FOR)
+                && header.check_produced().is_ok()
         });
         record
     };

@@ -93,6 +93,9 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
             let TopicPlacement { policy, queue_deleted_ts, .. } = caller.topic(&topic)?;
             // The topic's records become the first messages, except those of a deleted queue.
             from = queue_deleted_ts.map(|time| StartPosition::Time(time.plus_ms(1)));
+            if let Some(time) = queue_deleted_ts {
+                attributes.set_predecessor_deleted_ts(time);
+            }
             if requested.contains_key(RETENTION) {
                 check_retention(&topic, &policy, &attributes.policy(&name))?;
             }
