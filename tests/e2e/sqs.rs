@@ -264,6 +264,27 @@ async fn a_dead_letter_that_was_delayed_can_be_moved_to_a_queue_that_was_created
 }
 
 #[tokio::test]
+async fn a_fifo_queue_that_is_created_again_deduplicates_only_its_own_messages() {
+    let broker = Broker::start(PROGRAM).await;
+    let create = json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}});
+    let bodies = ["m1", "m2", "m3"];
+    for body in bodies {
+        call(&broker, "CreateQueue", create.clone()).await;
+        for body in [body, "duplicate"] {
+            let send = json!({"QueueUrl": "q.fifo", "MessageBody": body,
+                "MessageGroupId": "g", "MessageDeduplicationId": "id"});
+            call(&broker, "SendMessage", send).await;
+        }
+        let received = receive_and_fail(&broker, "q.fifo").await;
+        assert_eq!(received["Body"], body);
+        assert_eq!(received["Attributes"]["MessageDeduplicationId"], "id");
+        broker.run("consume q.fifo --group g --max 1").await.ok();
+        call(&broker, "DeleteQueue", json!({"QueueUrl": "q.fifo"})).await;
+    }
+    assert_eq!(broker.values("q.fifo").await, bodies);
+}
+
+#[tokio::test]
 async fn a_queue_on_any_other_existing_topic_begins_with_its_records() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("q", 1).await;

@@ -24,6 +24,9 @@ use crate::{Error, Kind};
 
 /// Maximum length of a group ID or deduplication ID.
 const ID_BYTES_MAX: usize = 128;
+/// In an idempotency key, precedes the time at which the previous queue on the topic was deleted. A key
+/// without this suffix has at most one space.
+const AFTER: &str = " after ";
 
 /// A message to send, alone or in a batch.
 #[derive(Debug, Default, Deserialize)]
@@ -130,8 +133,21 @@ impl NewMessage {
             Some("messageGroup") => format!("{group}/{id}"),
             _ => id,
         };
+        // The topic may still remember the keys of a deleted queue.
+        let id = match queue.attributes.predecessor_deleted_ts() {
+            Some(time) => format!("{id}{AFTER}{time}"),
+            None => id,
+        };
         Ok((Some(group), Some(id)))
     }
+}
+
+/// Returns the deduplication ID in an idempotency key.
+fn deduplication_id<'a>(key: &'a str, group: Option<&str>) -> &'a str {
+    let split = key.rsplit_once(AFTER).filter(|(_, time)| time.parse::<u64>().is_ok());
+    let key = split.map_or(key, |(key, _)| key);
+    // With the scope `messageGroup`, the key begins with the group.
+    group.and_then(|group| key.strip_prefix(group)?.strip_prefix(['/', ' '])).unwrap_or(key)
 }
 
 fn system_attributes(
@@ -313,12 +329,8 @@ impl Received<'_> {
         let QueuedRecord { offset, append_ts, attempt, first_failed_ts, record, .. } = queued;
         let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
         let group = record.key.as_ref().map(text);
-        let duplicate_id = record.control(Idempotency::HEADER).map(text).map(|id| {
-            // With the scope `messageGroup`, the key begins with the group.
-            let inner =
-                group.as_ref().and_then(|group| id.strip_prefix(group)?.strip_prefix(['/', ' ']));
-            inner.map(str::to_owned).unwrap_or(id)
-        });
+        let key = record.control(Idempotency::HEADER).map(text);
+        let duplicate_id = key.map(|key| deduplication_id(&key, group.as_deref()).to_owned());
         let is_fifo = self.queue.is_fifo();
         // The time of a receive is not stored, but most attempts fail when their lease expires.
         let first_receive = first_failed_ts.map_or(self.now, |failed| {
