@@ -250,6 +250,23 @@ async fn a_live_replay_waits_for_its_destinations_and_names_the_cause() {
 }
 
 #[tokio::test]
+async fn a_live_replay_waits_for_a_deleted_output_topic() {
+    let broker = with_module().await;
+    broker.produce("in", &["1 done"]).await;
+    broker.settled("m").await;
+    broker.deploy("m", World::Consumer, &guest("scripted").await, "--on in --out other").await;
+    broker.run("topic delete out --yes").await.ok();
+
+    let replay = start_live_replay(&broker).await;
+    wait_for_reason(&broker, replay, "topic out does not exist").await;
+    wait_for_status(&broker, &format!("replay {replay} of m: topic out does not exist")).await;
+    broker.run("topic create out").await.ok();
+    let ended = wait_for_end(&broker, replay).await;
+    assert_eq!((ended.state, ended.reason, ended.counts.records), (ReplayState::Done, None, 1));
+    assert_eq!(broker.values("out").await, ["1 done"]);
+}
+
+#[tokio::test]
 async fn without_a_terminal_a_replay_notes_its_wait_once() {
     let broker = with_module().await;
     broker.run("binding create b --on out --to copies").await.ok();

@@ -227,7 +227,7 @@ pub enum Rejection {
         /// Its state.
         state: String,
     },
-    /// The rules of a topic could not be applied to a lane's records. Has the cause.
+    /// A destination or its rules cannot accept the records of a lane or a replay now. Has the cause.
     #[error("{0}")]
     Blocked(String),
     /// The bindings of a topic reject an output of a module. Has the reason, such as `unrouted`.

@@ -323,6 +323,8 @@ impl Driver {
     }
 
     /// A live replay waits for retries and for its destinations, so it runs only where it needs neither.
+    /// No destination can be missing: it replays the active version, whose topics cannot be deleted, and
+    /// it ends before the next operation.
     pub(super) async fn replay(&mut self, name: &str, live: bool) -> Checked {
         let Some(spec) = self.spec(name).filter(|spec| spec.kind == Kind::Consumer) else {
             return Ok(());

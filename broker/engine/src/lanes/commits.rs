@@ -26,6 +26,7 @@ use super::store::{StateAhead, WriteSet};
 use super::{Flow, Interrupt, Lane};
 use crate::lanes::claims::HeldKeys;
 use crate::lanes::pipeline::Completion;
+use crate::rules::wait::is_permanent;
 
 pub(crate) struct InFlightCommit {
     class: CommitClass,
@@ -173,9 +174,7 @@ impl Lane {
     fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Interrupt {
         match rejection {
             Rejection::DiskFull => Interrupt::WaitForSpace(commit.class),
-            Rejection::TooLarge { .. }
-            | Rejection::TooManyAppends { .. }
-            | Rejection::Unroutable(_) => {
+            _ if is_permanent(&rejection) => {
                 if commit.result.records > 1 {
                     // Halve the run until the record with these outputs is isolated.
                     self.records_max = commit.result.records / 2;

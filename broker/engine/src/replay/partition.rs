@@ -33,6 +33,7 @@ use crate::lanes::run::Blocker;
 use crate::lanes::store::{ClaimCheck, ClaimWait};
 use crate::limits::{READ_BYTES_MAX, REPLAY_CHUNK};
 use crate::modules::outputs::BatchAccumulator;
+use crate::rules::wait::is_permanent;
 
 /// Poll interval while a replay waits.
 const WAIT: Duration = Duration::from_millis(20);
@@ -101,7 +102,7 @@ pub(super) fn replay(job: &Job, range: ReplayRange) -> Result<(), End> {
             // A dead letter was redriven or a key was claimed, so resume from the durable state.
             Err(error) if error.is_conflict() => {}
             // The commit is not accepted now. Wait as a lane does, holding no claims.
-            Err(error) if error.is_retryable() => {
+            Err(error) if must_wait(&error) => {
                 job.report(range.source, Some(error.into()));
                 job.wait_to_retry()?;
             }
@@ -110,6 +111,14 @@ pub(super) fn replay(job: &Job, range: ReplayRange) -> Result<(), End> {
     };
     job.report(range.source, None);
     result
+}
+
+/// Whether a replay retries after this error.
+fn must_wait(error: &Error) -> bool {
+    match error {
+        Error::Rejected(rejection) => !is_permanent(rejection),
+        error => error.is_retryable(),
+    }
 }
 
 impl Drop for PartitionReplay<'_> {

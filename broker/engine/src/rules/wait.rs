@@ -23,6 +23,15 @@ pub enum BlockedBy {
     Topic(TopicName),
 }
 
+/// Whether the outputs themselves caused a rejection, so that a retry cannot succeed. After any other
+/// rejection, a lane or a replay waits.
+pub(crate) fn is_permanent(rejection: &Rejection) -> bool {
+    matches!(
+        rejection,
+        Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } | Rejection::Unroutable(_)
+    )
+}
+
 /// Formats a wait reason for a caller.
 pub type FormatReason<'a> = &'a (dyn Fn(&WaitReason) -> String + Sync);
 

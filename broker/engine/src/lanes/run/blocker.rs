@@ -1,7 +1,8 @@
-//! Conditions that block a lane from handling a record or writing its outcome.
+//! Conditions that block a lane or a replay from handling a record or writing its outcome.
 
 use logmill_model::{CommitClass, DeploymentName, Offset, TopicName};
-use logmill_state::delivery::AttemptResult;
+use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Failure;
 
 use super::Run;
@@ -19,11 +20,11 @@ pub(crate) enum Blocker {
     Claim(ClaimWait),
     #[error("disk full")]
     DiskFull,
-    #[error("topic {0} does not exist; create it, and the lane continues")]
+    #[error("topic {0} does not exist; create it to continue")]
     NoTopic(TopicName),
     #[error("dlq unavailable: topic {0} does not exist; create it, and the lane continues")]
     NoDeadLetterTopic(TopicName),
-    #[error("delayed record limit reached; the lane resumes when some are delivered")]
+    #[error("delayed record limit reached; waiting until some are delivered")]
     DelayFull,
     #[error(
         "the lane has reached its state limit of {bytes_max} bytes; raise it with `logmill module limits {deployment} --max-state BYTES`"
@@ -31,6 +32,23 @@ pub(crate) enum Blocker {
     StateFull { deployment: DeploymentName, bytes_max: u64 },
     #[error("the lane is stopped")]
     Canceled,
+}
+
+impl Blocker {
+    /// Returns the reason why the destination of an output cannot accept it now, if that is known
+    /// before the commit. For the reasons that only a commit finds, see
+    /// [`is_permanent`](crate::rules::wait::is_permanent).
+    pub(crate) fn for_output(
+        output: &RecordWrite,
+        catalog: &Catalog,
+        is_delay_full: bool,
+    ) -> Option<Self> {
+        if is_delay_full && output.deliver_at.is_some() {
+            return Some(Self::DelayFull);
+        }
+        let is_missing = !output.is_request() && catalog.topic(&output.topic).is_none();
+        is_missing.then(|| Self::NoTopic(output.topic.clone()))
+    }
 }
 
 impl Run {
@@ -46,14 +64,13 @@ impl Run {
             return None;
         }
         let is_missing = |topic: &&TopicName| self.missing_topics.contains(topic);
-        let (is_written, missing) = match outcome {
+        let (is_written, blocker) = match outcome {
             CallOutcome::Done(outputs) => {
-                if self.is_delay_full && outputs.iter().any(|output| output.deliver_at.is_some()) {
-                    return Some(Blocker::DelayFull);
-                }
-                let missing = outputs.iter().map(|output| &output.topic).find(is_missing);
+                let blocker = outputs.iter().find_map(|output| {
+                    Blocker::for_output(output, &self.catalog, self.is_delay_full)
+                });
                 let is_written = !outputs.is_empty() || self.store.has_changed_state();
-                (is_written, missing.cloned().map(Blocker::NoTopic))
+                (is_written, blocker)
             }
             _ if self.delivery.is_last(offset, result) => {
                 let missing = Some(&self.context.spec.dlq).filter(is_missing);
@@ -61,6 +78,25 @@ impl Run {
             }
             _ => (false, None),
         };
-        if is_written && !has_room { Some(Blocker::DiskFull) } else { missing }
+        if is_written && !has_room { Some(Blocker::DiskFull) } else { blocker }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Record, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn an_output_waits_for_its_topic_and_for_the_delayed_record_limit() {
+        let blocker = |deliver_at, is_delay_full| {
+            let topic = "out".parse().unwrap();
+            let output = RecordWrite { topic, record: Record::default(), hops: 1, deliver_at };
+            Blocker::for_output(&output, &Catalog::default(), is_delay_full)
+        };
+        assert!(matches!(blocker(None, true), Some(Blocker::NoTopic(_))));
+        assert!(matches!(blocker(Some(Timestamp(1)), false), Some(Blocker::NoTopic(_))));
+        assert!(matches!(blocker(Some(Timestamp(1)), true), Some(Blocker::DelayFull)));
     }
 }

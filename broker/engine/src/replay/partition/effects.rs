@@ -14,8 +14,9 @@ use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
 
 use super::PartitionReplay;
 use crate::Error;
+use crate::lanes::run::Blocker;
 use crate::limits::{REPLAY_COMMIT_EVERY, RUN_BYTES_MAX, RUN_RECORDS_MAX};
-use crate::modules::outputs::{OutputsHash, TopicMissing};
+use crate::modules::outputs::OutputsHash;
 use crate::replay::runner::Handled;
 use crate::replay::shadow_topic;
 use crate::rules::{OnFailure, count_duplicates, to_rejection};
@@ -38,6 +39,7 @@ impl PartitionReplay<'_> {
             _ => {}
         }
         let catalog = job.db.views.catalog();
+        let is_delay_full = job.db.views.schedules().is_full();
         let mut partitions = Vec::new();
         let mut hash = OutputsHash::default();
         for write in outputs.into_iter().chain(dead_letter) {
@@ -56,10 +58,13 @@ impl PartitionReplay<'_> {
                     ..write
                 },
             };
+            if let Some(blocker) = Blocker::for_output(&write, &catalog, is_delay_full) {
+                return Err(Rejection::Blocked(blocker.to_string()).into());
+            }
             let deployment = job.record.deployment;
             let outputs = &mut self.unsent.outputs;
             let added = outputs.add_output(deployment, &catalog, &write, offset.0);
-            partitions.push(added.map_err(|TopicMissing(topic)| Error::UnknownTopic(topic))?);
+            partitions.push(added.expect("the topic is in this catalog"));
         }
         if is_live {
             let source = self.range.source;
