@@ -18,7 +18,7 @@ mod sweep;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{DeadLetter, LaneId, Offset, Record, RecordOrigin, Timestamp};
+use logmill_model::{LaneId, Offset, Record, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_wire::{Disposition, LeaseId};
 use ring::hmac;
@@ -135,10 +135,8 @@ pub struct QueuedRecord {
     pub tried_ts: Option<Timestamp>,
     /// When it was edited as a dead letter, if it was.
     pub edited_ts: Option<Timestamp>,
-    /// The origin of its dead letter if it was redriven, since `record` has no provenance then.
-    pub redriven_origin: Option<Box<RecordOrigin>>,
-    /// The provenance of that dead letter.
-    pub redriven_from: Option<Box<DeadLetter>>,
+    /// Its dead letter if it was redriven, since `record` has no provenance then.
+    pub redriven_from: Option<Box<Record>>,
     /// Number of modules it has passed through.
     pub hops: u8,
     /// The record.

@@ -288,12 +288,11 @@ impl Received<'_> {
         wanted: &AttributeFilter,
         identity: impl Fn(&str) -> u64,
     ) -> Message {
-        let QueuedRecord { offset, record, redriven_origin, .. } = queued;
+        let QueuedRecord { offset, record, redriven_from, .. } = queued;
         let body = body_text(record.value.as_deref().unwrap_or_default());
         let dead_letter = DeadLetter::from_record(record);
         // A message keeps its id through all dead-letter queues and redrives.
-        let origin =
-            redriven_origin.as_deref().cloned().or_else(|| RecordOrigin::from_record(record));
+        let origin = RecordOrigin::from_record(redriven_from.as_deref().unwrap_or(record));
         let id =
             record.control(MESSAGE_ID).map(|bytes| String::from_utf8_lossy(bytes).into_owned());
         let id = id.unwrap_or_else(|| match origin {

@@ -1,6 +1,6 @@
 //! Derives the idempotency key of an HTTP request from its [`Origin`]. Pure.
 
-use logmill_model::{LaneId, Timestamp};
+use logmill_model::{DeadLetter, LaneId, Timestamp};
 use ring::hmac;
 
 use crate::egress::request_key::{ORIGIN_HEADER, Origin};
@@ -21,7 +21,8 @@ impl KeyScope {
         let Self { lane: LaneId { deployment, source }, reset_ts, upgrade_ts } = self;
         let QueuedRecord { offset, append_ts, edited_ts, ref record, .. } = *queued;
         // A redriven record keeps the key of its first delivery, unless an older broker did not store that.
-        let first = queued.redriven_from.as_ref().filter(|first| first.source_topic_id.is_some());
+        let first = queued.redriven_from.as_deref().and_then(DeadLetter::from_record);
+        let first = first.filter(|first| first.source_topic_id.is_some());
         let reset_ts = first.map_or(reset_ts, |first| first.reset_ts);
         // A webhook on a dead-letter topic also sees this header, on records of other deployments.
         let attached = record.control(ORIGIN_HEADER).filter(|_| source.topic.is_internal());

@@ -1,7 +1,7 @@
 //! Reads the records that a queue delivers, both new and redelivered.
 
 use logmill_log::StoredBatch;
-use logmill_model::{DeadLetter, Envelope, Offset, PartitionId, Record, RecordOrigin, Timestamp};
+use logmill_model::{DeadLetter, Envelope, Offset, PartitionId, Record, Timestamp};
 use logmill_state::internal::RecordPosition;
 
 use super::QueuedRecord;
@@ -43,7 +43,6 @@ impl DecodedBatch {
             first_failed_ts: None,
             tried_ts: None,
             edited_ts: None,
-            redriven_origin: None,
             redriven_from: None,
             hops,
             record: record.clone(),
@@ -107,9 +106,8 @@ impl QueueLane {
             return Ok(None);
         };
         let StoredRecord { record, append_ts, hops, is_redriven } = stored;
-        let edited_ts = place.and_then(|_| DeadLetter::edited_ts(&record));
-        let redriven_origin = place.and_then(|_| RecordOrigin::from_record(&record)).map(Box::new);
-        let redriven_from = place.and_then(|_| DeadLetter::from_record(&record)).map(Box::new);
+        let redriven_from = is_redriven.then(|| Box::new(record.clone()));
+        let edited_ts = redriven_from.as_deref().and_then(DeadLetter::edited_ts);
         let record = if is_redriven { DeadLetter::original(&record) } else { record };
         let append_ts = append_ts.unwrap_or(record.create_ts);
         Ok(Some(QueuedRecord {
@@ -119,7 +117,6 @@ impl QueueLane {
             first_failed_ts,
             tried_ts,
             edited_ts,
-            redriven_origin,
             redriven_from,
             hops,
             record,
