@@ -1,7 +1,7 @@
 //! Tests that a queue gives each record to one worker at a time, and counts attempts exactly.
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Engine, Error, Options, Polled, Principal, Token};
+use logmill_engine::{Engine, Error, Options, Polled, Principal, Token, WaitReason};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, Offset, OnExpired, OnFull, Order, PolicyChange,
@@ -76,9 +76,13 @@ impl Bench {
         self.engine.topics().produce(&topic(), 0, batch).await.unwrap().await.unwrap();
     }
 
+    async fn send(&self, poll: QueuePoll) -> Result<Polled, Error> {
+        self.engine.queues().poll(&Principal::Operator, poll, &WaitReason::to_string).await
+    }
+
     async fn poll(&self, max: u32, answers: Vec<(LeaseId, Disposition)>) -> Polled {
         let poll = QueuePoll { max, answers, ..QueuePoll::new(queue()) };
-        self.engine.queues().poll(&Principal::Operator, poll).await.unwrap()
+        self.send(poll).await.unwrap()
     }
 
     async fn receive(&self, max: u32) -> Vec<(LeaseId, u64, u32)> {
@@ -244,8 +248,7 @@ async fn a_forged_lease_settles_nothing() {
 async fn a_waiting_worker_gets_the_next_record() {
     let bench = Bench::new(settings()).await;
     let poll = QueuePoll { wait_ms: 30_000, ..QueuePoll::new(queue()) };
-    let queues = bench.engine.queues();
-    let (polled, ()) = tokio::join!(queues.poll(&Principal::Operator, poll), async {
+    let (polled, ()) = tokio::join!(bench.send(poll), async {
         tokio::task::yield_now().await;
         bench.produce(&[""]).await;
     });
@@ -297,7 +300,8 @@ async fn a_poll_is_authorized_for_the_topic_that_it_leases_from() {
     bench.produce(&[""]).await;
     let rights = Rights::new([Right::Consume], "other.*".parse().unwrap());
     let tenant = Principal::Token(Token::transient("other".parse().unwrap(), rights));
-    let denied = bench.engine.queues().poll(&tenant, QueuePoll::new(queue())).await;
+    let poll = QueuePoll::new(queue());
+    let denied = bench.engine.queues().poll(&tenant, poll, &WaitReason::to_string).await;
     assert!(matches!(denied, Err(Error::Forbidden { .. })), "{denied:?}");
     assert_eq!(bench.receive(1).await[0].2, 1, "no attempt was used");
     bench.engine.shutdown().await.unwrap();
@@ -309,12 +313,11 @@ async fn a_lease_that_expires_before_it_is_durable_costs_no_attempt() {
     bench.produce(&[""]).await;
     bench.storage.hold_syncs();
     let poll = QueuePoll { wait_ms: 30_000, ..QueuePoll::new(queue()) };
-    let (polled, ()) =
-        tokio::join!(bench.engine.queues().poll(&Principal::Operator, poll), async {
-            bench.storage.wait_for_held_sync();
-            bench.mock_clock.advance(LEASE_MS);
-            bench.storage.release_syncs();
-        });
+    let (polled, ()) = tokio::join!(bench.send(poll), async {
+        bench.storage.wait_for_held_sync();
+        bench.mock_clock.advance(LEASE_MS);
+        bench.storage.release_syncs();
+    });
     assert_eq!(polled.unwrap().records[0].1.attempt, 1);
     bench.engine.shutdown().await.unwrap();
 }
@@ -327,7 +330,7 @@ async fn a_retry_delay_above_the_limit_is_rejected_and_keeps_the_lease() {
     let after = |ms| Disposition::Retry { after_ms: Some(ms), reason: String::new() };
     let answers = vec![(id, after(Backoff::MS_MAX + 1))];
     let poll = QueuePoll { max: 0, answers, ..QueuePoll::new(queue()) };
-    let error = bench.engine.queues().poll(&Principal::Operator, poll).await.unwrap_err();
+    let error = bench.send(poll).await.unwrap_err();
     assert!(error.to_string().contains("retry delay must be at most"), "{error}");
     assert_eq!(bench.answer(id, after(Backoff::MS_MAX)).await, SettleOutcome::Done);
     bench.engine.shutdown().await.unwrap();

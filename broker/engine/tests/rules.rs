@@ -7,7 +7,7 @@ use bytes::Bytes;
 use logmill_engine::clock::Clock;
 use logmill_engine::{
     Ack, BoxError, Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Polled,
-    Principal,
+    Principal, WaitReason,
 };
 use logmill_log::TaskFuture;
 use logmill_log::faulty::FaultyStorage;
@@ -141,7 +141,7 @@ impl Bench {
     }
 
     async fn poll(&self, poll: QueuePoll) -> Polled {
-        self.engine.queues().poll(&Principal::Operator, poll).await.unwrap()
+        self.engine.queues().poll(&Principal::Operator, poll, &WaitReason::to_string).await.unwrap()
     }
 
     async fn next_request(&mut self) -> Exchange {

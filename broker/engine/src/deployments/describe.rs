@@ -21,11 +21,10 @@ use crate::supervisor::deployment::{Deployment, ModuleStatus};
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
 impl Deployments {
-    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters, and formats
-    /// the wait reasons of lanes with `format`.
+    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters.
     pub async fn report_all(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         self.dead_letters.index_shared().await;
-        self.list_with(format)
+        self.list(format)
     }
 
     /// One deployment, as in [`report_all`](Self::report_all).
@@ -42,12 +41,9 @@ impl Deployments {
     }
 
     /// All deployments, by name. In a shared dead-letter topic, `open_dead_letters` is an upper bound.
+    /// `format` formats the wait reasons of lanes.
     #[must_use]
-    pub fn list(&self) -> Vec<DeploymentDescription> {
-        self.list_with(&WaitReason::to_string)
-    }
-
-    fn list_with(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
+    pub fn list(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         let catalog = self.db.views.catalog();
         catalog
             .deployments()
@@ -55,7 +51,7 @@ impl Deployments {
             .collect()
     }
 
-    /// One deployment, as in [`list`](Self::list).
+    /// One deployment, as in [`list`](Self::list), with unredacted wait reasons.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`].

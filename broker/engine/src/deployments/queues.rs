@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
 use crate::queues::{Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome};
-use crate::rules::wait::{FormatReason, WaitReason};
+use crate::rules::wait::FormatReason;
 use crate::supervisor::Supervisor;
 use crate::{Error, Principal, QueuedRecord};
 
@@ -46,19 +46,12 @@ pub struct Queues {
 
 impl Queues {
     /// Settles a worker's leases, and leases new records to it. Returns when both are durable.
+    /// `format` formats the reasons of failed outcomes.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::QueueRejected`]; nothing has changed then.
     /// [`Error::Forbidden`] if the queue reads other topics by the time it leases records.
-    pub async fn poll(&self, principal: &Principal, poll: QueuePoll) -> Result<Polled, Error> {
-        self.poll_with(principal, poll, &WaitReason::to_string).await
-    }
-
-    /// Like [`poll`](Self::poll), and formats the reasons of failed outcomes with `format`.
-    ///
-    /// # Errors
-    /// As [`poll`](Self::poll).
-    pub async fn poll_with(
+    pub async fn poll(
         &self,
         principal: &Principal,
         poll: QueuePoll,

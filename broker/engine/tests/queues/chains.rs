@@ -11,7 +11,7 @@ use crate::harness::topic;
 async fn fail(bench: &Bench, name: &DeploymentName) -> Record {
     let poll = async |max, answers| {
         let poll = QueuePoll { max, answers, ..QueuePoll::new(name.clone()) };
-        bench.engine.queues().poll(&Principal::Operator, poll).await.unwrap()
+        bench.send(poll).await.unwrap()
     };
     let (id, first) = poll(1, Vec::new()).await.records.remove(0);
     poll(0, vec![(id, retry())]).await;

@@ -1,6 +1,5 @@
 //! Leasing several records of a key together, and a queue's delay.
 
-use logmill_engine::Principal;
 use logmill_model::DeploymentSpec;
 use logmill_wire::SettleOutcome::Done;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
@@ -9,7 +8,7 @@ use super::{Bench, LEASE_MS, ordered, queue, retry};
 
 async fn receive(bench: &Bench, max: u32) -> Vec<LeaseId> {
     let poll = QueuePoll { max, key_runs: true, ..QueuePoll::new(queue()) };
-    let polled = bench.engine.queues().poll(&Principal::Operator, poll).await.unwrap();
+    let polled = bench.send(poll).await.unwrap();
     polled.records.into_iter().map(|(id, _)| id).collect()
 }
 

@@ -26,7 +26,7 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
     let peer = cx.caller.peer();
     poll.worker.get_or_insert_with(|| format!("{}://{}", peer.protocol, peer.address));
     let format = |reason: &WaitReason| cx.format_wait_reason(reason);
-    let polled = cx.engine().queues().poll_with(cx.principal(), poll, &format).await?;
+    let polled = cx.engine().queues().poll(cx.principal(), poll, &format).await?;
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
     cx.caller.record_sent(polled.records.len(), bytes);
@@ -107,7 +107,7 @@ pub(crate) fn may_have_other_readers(
     queue: &DeploymentName,
     topic: &TopicName,
 ) -> bool {
-    let deployments = cx.engine().deployments().list();
+    let deployments = cx.engine().deployments().list(&WaitReason::to_string);
     if deployments.iter().any(|other| other.name != *queue && other.sources.contains(topic)) {
         return true;
     }
