@@ -20,7 +20,7 @@ pub(crate) struct LaneStatus {
     pub(crate) is_halted: bool,
     /// The unreadable offsets.
     pub(crate) lost: Option<LostOffsets>,
-    /// See [`SharedStatus::set_limit`].
+    /// Only [`SharedStatus::set_limit`] changes it, so retries do not reset it.
     pub(crate) limit: Option<ReachedLimit>,
 }
 
@@ -38,8 +38,6 @@ struct Tracked {
     status: LaneStatus,
     /// The wait reason that was logged last, and the last time at which it was known to apply.
     logged: Option<(WaitReason, Instant)>,
-    /// Why a leased lane reads no new records. Unlike the status, retries do not reset it.
-    limit: Option<ReachedLimit>,
 }
 
 impl Tracked {
@@ -49,7 +47,7 @@ impl Tracked {
         {
             *applied = now;
         }
-        self.status = status;
+        self.status = LaneStatus { limit: self.status.limit.take(), ..status };
     }
 
     /// Resets the status to a wait reason. Returns the reason if it begins a new wait.
@@ -73,13 +71,12 @@ pub(crate) struct SharedStatus(Arc<Mutex<Tracked>>);
 
 impl SharedStatus {
     pub(crate) fn get(&self) -> LaneStatus {
-        let tracked = self.0.lock();
-        LaneStatus { limit: tracked.limit.clone(), ..tracked.status.clone() }
+        self.0.lock().status.clone()
     }
 
     /// Sets or clears the limit that keeps a leased lane from reading new records.
     pub(crate) fn set_limit(&self, limit: Option<ReachedLimit>) {
-        self.0.lock().limit = limit;
+        self.0.lock().status.limit = limit;
     }
 
     pub(super) fn set_in_flight(&self, in_flight: u64) {
