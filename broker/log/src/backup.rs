@@ -17,6 +17,7 @@
 
 mod copy;
 mod directory;
+mod history;
 mod manifest;
 mod previous;
 mod source;
@@ -34,6 +35,7 @@ use crate::read::VisibleLog;
 use crate::{Error, JournalLog};
 
 pub use crate::format::{INCOMPLETE, MANIFEST};
+use history::BackupHistory;
 use manifest::Manifest;
 pub use target::Target;
 
@@ -145,7 +147,8 @@ impl PinnedLog {
     /// Copies the log. `on_progress` receives the number of copied bytes, and returns `false` to cancel.
     ///
     /// # Errors
-    /// [`Error::BackupRejected`] if the target holds a backup that this log does not continue.
+    /// [`Error::BackupRejected`] if the target holds a backup that this log is not proven to
+    /// continue.
     /// [`Error::NotAccepted`] for corruption whose loss was not accepted; accepted corruption is
     /// copied verbatim. [`Error::Interrupted`], or [`Error::Io`] and [`Error::Sync`] from the
     /// target, after which the backup can be retried.
@@ -175,7 +178,9 @@ impl PinnedLog {
         }
         let before = self.files.sealed.last().and_then(|file| file.seal());
         let newest = before.map(|seal| seal.newest).unwrap_or_default();
-        copy::active(&self.visible, &self.files.active, newest, self.csn, target, &mut copied)?;
+        let last =
+            copy::active(&self.visible, &self.files.active, newest, self.csn, target, &mut copied)?;
+        BackupHistory::record(storage, target, last)?;
         Ok(copied)
     }
 

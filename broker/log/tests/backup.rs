@@ -368,6 +368,37 @@ fn a_backup_is_replaced_only_by_a_log_that_continues_it() {
 }
 
 #[test]
+fn a_backup_that_cannot_be_opened_is_not_replaced() {
+    let (_storage, running) = running(200);
+    let backup = FaultyStorage::new();
+    back_up(&running.log, &backup, &mut all).unwrap();
+    let mut files = snapshot(&backup);
+    let path = files.keys().filter(|path| is_journal(path)).nth(1).unwrap().clone();
+    files.remove(&path);
+    assert_rejected(&running, &restored(&files), "cannot be opened");
+}
+
+#[test]
+fn corruption_in_the_log_does_not_hide_a_divergence() {
+    let (storage, mut original) = running(60);
+    let backup = FaultyStorage::new();
+    back_up(&original.log, &backup, &mut all).unwrap();
+    let mut copy = Running::open(&restored(&snapshot(&backup)), settings()).unwrap();
+    copy.run(5, 1);
+    back_up(&copy.log, &backup, &mut all).unwrap();
+
+    original.run(100, 3);
+    let mut files = snapshot(&storage);
+    let paths: Vec<String> = files.keys().filter(|path| is_journal(path)).cloned().collect();
+    for path in paths {
+        // The header of the first entry.
+        flip(&mut files, &path, 4096 + 10);
+        storage.set_contents(&path, &files[&path]);
+    }
+    assert_rejected(&original, &backup, "is corrupt at or before commit 65");
+}
+
+#[test]
 fn a_finished_backup_survives_a_power_cut() {
     cut_a_backup(&|_| {}).unwrap();
 }

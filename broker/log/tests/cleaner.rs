@@ -11,6 +11,7 @@ use logmill_model::Offset;
 
 use crate::cleaning::{Broker, History, bytes_on, files_in, partition, settings};
 use crate::harness::backups::back_up;
+use crate::harness::{restored, snapshot};
 
 fn opened(storage: &FaultyStorage) -> Broker {
     Broker::open(storage, settings(), History::default()).unwrap()
@@ -390,6 +391,38 @@ fn a_diverged_backup_is_recognized_after_its_last_commit_was_cleaned() {
         assert!(matches!(rejected, Err(Error::BackupRejected(_))), "{index}: {rejected:?}");
         back_up(&original.log, &prefix, &mut |_| true).unwrap();
     }
+}
+
+#[test]
+fn a_restored_log_replaces_only_the_backups_that_it_continues_after_all_records_expired() {
+    let mut original = opened(&FaultyStorage::new());
+    let [older, own, newer] = [(); 3].map(|()| FaultyStorage::new());
+    mixed(&mut original, 100);
+    back_up(&original.log, &older, &mut |_| true).unwrap();
+    mixed(&mut original, 20);
+    back_up(&original.log, &own, &mut |_| true).unwrap();
+    let storage = restored(&snapshot(&own));
+    let mut copy = Broker::open(&storage, settings(), original.history.clone()).unwrap();
+    mixed(&mut original, 20);
+    back_up(&original.log, &newer, &mut |_| true).unwrap();
+
+    copy.history.now += 5000;
+    mixed(&mut copy, 300);
+    copy.trim_all(partition(0));
+    copy.trim_all(partition(1));
+    assert!(copy.clean().unwrap() > 0);
+    let rejection = |backup: &FaultyStorage| match back_up(&copy.log, backup, &mut |_| true) {
+        Err(Error::BackupRejected(why)) => why,
+        other => unreachable!("{other:?}"),
+    };
+    assert!(rejection(&newer).contains("may have diverged"));
+    back_up(&copy.log, &own, &mut |_| true).unwrap();
+
+    let history = storage.contents("backup-history.json").unwrap();
+    storage.set_contents("backup-history.json", b"{");
+    assert!(rejection(&older).contains("backup-history.json"));
+    storage.set_contents("backup-history.json", &history);
+    back_up(&copy.log, &older, &mut |_| true).unwrap();
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub(super) fn sealed(
 }
 
 /// Copies the active file up to the commit `until`, and seals the copy there. `newest` is the last
-/// commit of the earlier files.
+/// commit of the earlier files. Returns the last commit of the copy.
 pub(super) fn active(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
@@ -50,7 +50,7 @@ pub(super) fn active(
     until: Csn,
     target: &Target,
     copied: &mut Copied,
-) -> Result<(), Error> {
+) -> Result<Newest, Error> {
     let mut source = EntryReader::open(visible, file)?;
     let mut part = Part::create(target, &file.path)?;
     part.write(&source.header()?)?;
@@ -69,7 +69,7 @@ pub(super) fn active(
     let length = part.finish(target)?;
     copied.copied_bytes += length;
     copied.files.push((file.path.clone(), length));
-    Ok(())
+    Ok(newest)
 }
 
 /// Copies an unreadable file verbatim.

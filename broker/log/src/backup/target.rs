@@ -140,11 +140,9 @@ impl Target {
         self.sync_dir("")
     }
 
-    /// Writes and syncs a small file, but not its directory entry.
+    /// See [`put`].
     pub(super) fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        let file = self.storage.replace(path).context("create", path)?;
-        file.write_at(&[IoSlice::new(bytes)], 0).context("write", path)?;
-        file.sync_as(path, SyncSite::BACKUP)
+        put(&*self.storage, path, bytes)
     }
 
     fn remove(&self, path: &str) -> Result<(), Error> {
@@ -155,4 +153,11 @@ impl Target {
         let site = SyncSite::BACKUP_FOLDER;
         self.storage.sync_names(dir, site)
     }
+}
+
+/// Writes and syncs a small file, but not its directory entry.
+pub(super) fn put(storage: &dyn Storage, path: &str, bytes: &[u8]) -> Result<(), Error> {
+    let file = storage.replace(path).context("create", path)?;
+    file.write_at(&[IoSlice::new(bytes)], 0).context("write", path)?;
+    file.sync_as(path, SyncSite::BACKUP)
 }
