@@ -26,6 +26,8 @@ const HOSTILE: &str = "<script>alert('x')</script>";
 struct FakeBroker {
     visitor: Visitor,
     requests: Mutex<Vec<Request>>,
+    /// The status with which describing a topic fails.
+    describe_failure: Mutex<Option<StatusCode>>,
 }
 
 fn topic(name: &str) -> Value {
@@ -143,6 +145,10 @@ impl Broker for FakeBroker {
     }
 
     async fn dispatch(&self, request: Request) -> Result<Response, ErrorResponse> {
+        let failure = *self.describe_failure.lock().unwrap();
+        if let (Request::TopicDescribe(_), Some(status)) = (&request, failure) {
+            return Err(ErrorResponse { status, text: "failed to describe".to_owned() });
+        }
         let response = respond(&request);
         self.requests.lock().unwrap().push(request);
         Ok(serde_json::from_value(response).unwrap())
@@ -216,7 +222,11 @@ fn console(is_read_only: bool) -> (Router, Arc<FakeBroker>) {
     let name = HOSTILE.to_owned();
     let notice = Some(HOSTILE.to_owned());
     let visitor = Visitor { name, is_read_only, has_session: true, is_administrator: true, notice };
-    let broker = Arc::new(FakeBroker { visitor, requests: Mutex::default() });
+    let broker = Arc::new(FakeBroker {
+        visitor,
+        requests: Mutex::default(),
+        describe_failure: Mutex::default(),
+    });
     (pages().layer(Extension(Arc::clone(&broker) as Arc<dyn Broker>)), broker)
 }
 
@@ -375,5 +385,18 @@ async fn invalid_name_or_field_is_rejected_with_reason() {
         let (status, page) = get(&console, path).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{path}");
         assert!(page.contains(says), "{path}: {page}");
+    }
+}
+
+#[tokio::test]
+async fn a_dead_letter_omits_its_source_only_if_that_is_deleted_or_denied() {
+    let (console, broker) = console(false);
+    for (failure, expected) in [
+        (StatusCode::NOT_FOUND, StatusCode::OK),
+        (StatusCode::FORBIDDEN, StatusCode::OK),
+        (StatusCode::SERVICE_UNAVAILABLE, StatusCode::SERVICE_UNAVAILABLE),
+    ] {
+        *broker.describe_failure.lock().unwrap() = Some(failure);
+        assert_eq!(get(&console, "/dead-letters/triage/0/0").await.0, expected, "{failure}");
     }
 }

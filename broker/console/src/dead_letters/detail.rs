@@ -3,6 +3,7 @@
 
 use askama::Template;
 use axum::extract::Path;
+use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{
@@ -70,7 +71,7 @@ async fn show(
     let (read, cause) = read(&*broker, &deployment, partition, offset).await?;
     let ReadRecord { record, append_ts, .. } = read;
     let value = value::text(record.value.as_deref());
-    let topic = describe_source(&*broker, &cause.source).await;
+    let topic = describe_source(&*broker, &cause.source).await?;
     // The position of a record in a deleted topic means nothing in a later one of the same name.
     let is_recreated = topic.as_ref().is_some_and(|topic| cause.predates(topic.created_ts));
     let good = match topic {
@@ -174,9 +175,18 @@ async fn read(
 }
 
 /// Returns `None` if the topic was deleted or access is denied.
-async fn describe_source(broker: &dyn Broker, source: &RecordSource) -> Option<TopicDescription> {
-    let topic = source.topic.parse::<TopicName>().ok()?;
-    broker.call(ops::TopicDescribe { topic }).await.ok()
+async fn describe_source(
+    broker: &dyn Broker,
+    source: &RecordSource,
+) -> Result<Option<TopicDescription>, ErrorResponse> {
+    // No topic has an invalid name.
+    let Ok(topic) = source.topic.parse::<TopicName>() else { return Ok(None) };
+    match broker.call(ops::TopicDescribe { topic }).await {
+        Err(error) if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::FORBIDDEN) => {
+            Ok(None)
+        }
+        described => described.map(Some),
+    }
 }
 
 /// Returns the last earlier record with the same key that the deployment processed successfully.
