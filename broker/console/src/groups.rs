@@ -4,7 +4,7 @@ use askama::Template;
 use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Form, Router};
-use logmill_model::{GroupName, StartPosition, World};
+use logmill_model::{GroupName, StartPosition};
 use logmill_wire::{GroupDescription, GroupReset, ops};
 use serde::Deserialize;
 
@@ -29,8 +29,7 @@ struct List {
 
 async fn list(Extension(broker): BrokerExt) -> Page {
     let groups = broker.call(ops::GroupLs).await?;
-    let mut queues = broker.call_all(ops::ModuleLs).await?;
-    queues.retain(|queue| queue.world == World::Queue);
+    let queues = broker.call_all(ops::QueueLs).await?;
     let deployments = deployments::rows(&queues, &broker.history());
     let frame = Frame::new(&*broker, "/groups", "Groups and queues");
     render(&List { frame, groups, deployments })

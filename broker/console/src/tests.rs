@@ -79,6 +79,7 @@ fn respond(request: &Request) -> Value {
         R::TopicLs(ops::TopicLs) => ("topics", json!([topic("in")])),
         R::TopicDescribe(ops::TopicDescribe { topic: name }) => ("topic", topic(name.as_str())),
         R::ModuleLs(ops::ModuleLs) => ("deployments", json!([deployment()])),
+        R::QueueLs(ops::QueueLs) => ("deployments", json!([])),
         R::ModuleDescribe(_) => ("deployment", deployment()),
         R::ModuleVersions(_) => (
             "versions",

@@ -246,6 +246,8 @@ operations! {
     } -> (), Admin;
     /// Settles a worker's leases, and leases new records to it.
     "queue.poll" QueuePoll(pub Box<crate::QueuePoll>) -> QueueReply, Idempotent;
+    /// Lists the queues that the client may manage or receive from.
+    "queue.ls" QueueLs -> Vec<DeploymentDescription>, Read;
     /// Lists the leased records of a queue by topic, partition and offset, a page at a time.
     "queue.pending" QueuePending {
         /// The queue.
@@ -565,6 +567,12 @@ impl Sharded for ModuleLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.extend(more);
         all.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+}
+
+impl Sharded for QueueLs {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        ModuleLs.merge(all, more);
     }
 }
 

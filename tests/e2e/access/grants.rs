@@ -61,6 +61,24 @@ async fn a_deployment_grant_restricts_the_names_of_deployments_and_queues() {
 }
 
 #[tokio::test]
+async fn a_worker_lists_only_the_queues_that_it_may_receive_from() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create app.q --on t --dlq secret.dead --where value.secret==1").await.ok();
+    broker.run("queue create app.other --on secret").await.ok();
+    broker.run("queue create secret --on t").await.ok();
+    let flags = "--allow consume --topic t --grant consume:deployment:app.*";
+    let worker = broker.with_token("worker", flags).await;
+    let listed: Value = worker.json("queue ls").await;
+    assert_eq!(listed["name"], "app.q");
+    assert!(!listed.to_string().contains("secret.dead"), "{listed}");
+    assert!(!listed.to_string().contains("value.secret"), "{listed}");
+    assert!(worker.admin().await.deployments().await.unwrap().is_empty());
+    let producer = broker.with_token("producer", "--allow produce").await;
+    assert!(!producer.run("queue ls").await.ok().stdout.contains("app.q"));
+    assert!(broker.run("queue ls -o json").await.ok().stdout.contains("secret.dead"));
+}
+
+#[tokio::test]
 async fn a_denial_does_not_reveal_whether_a_queue_exists() {
     let broker = Broker::start(PROGRAM).await;
     let app = broker.with_token("app", "--allow admin --topic app.*").await;

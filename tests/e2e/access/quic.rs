@@ -134,6 +134,7 @@ fn queue_rows() -> Vec<Row> {
     vec![
         typed(ops::QueuePoll(QueuePoll::new("acme.jobs".parse().unwrap()).into()))
             .shows("acme-payload"),
+        control("queue.ls", json!({})).access(Authenticated).shows("acme.jobs"),
         control("queue.pending", json!({"queue": "acme.jobs", "max": 10})).shows("quic://"),
         control("queue.release", json!({"queue": "acme.jobs", "confirmed": true})).audited(),
         control("queue.seek", json!({"queue": "acme.jobs", "to": "earliest", "confirmed": true}))

@@ -232,11 +232,7 @@ impl Commands {
                 let verb = if deployed.previous_version.is_some() { "updated" } else { "created" };
                 output.show_lines(&deployed, format_args!("{verb} queue {queue}{changes}"))
             }
-            Self::Ls => {
-                let mut queues = admin.deployments().await?;
-                queues.retain(|deployment| deployment.world == World::Queue);
-                describe::list_queues(output, &queues)
-            }
+            Self::Ls => describe::list_queues(output, &admin.call_all(ops::QueueLs).await?),
             Self::Describe { queue } => {
                 describe::show(output, &describe_queue(&admin, queue).await?)
             }

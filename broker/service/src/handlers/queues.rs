@@ -1,13 +1,18 @@
 //! Workers of queues.
 
 use logmill_engine::{Error, Polled, QueuedRecord, WaitReason};
-use logmill_model::{BatchBuilder, DeploymentName, Right, ShardId, StartPosition, TopicName};
+use logmill_model::{
+    BatchBuilder, DeploymentKind, DeploymentName, RecordSelection, Right, ShardId, StartPosition,
+    TopicName, World,
+};
 use logmill_wire::{
-    DeadLettersMarked, LeaseDescription, LeasedRecords, QueuePoll, QueueReply, ResetRequest, ops,
+    DeadLettersMarked, DeploymentDescription, LeaseDescription, LeasedRecords, QueuePoll,
+    QueueReply, ResetRequest, ops,
 };
 use serde_json::json;
+use tokio::runtime::Handle;
 
-use super::{Result, parameters};
+use super::{Result, list, parameters};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
@@ -54,6 +59,55 @@ impl Handler for ops::QueuePoll {
         });
         Ok(QueueReply { outcomes, records })
     }
+}
+
+impl Handler for ops::QueueLs {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Authenticated
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        list(cx, |cx| {
+            let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+            let all = Handle::current().block_on(cx.engine().deployments().report_all(&format));
+            all.into_iter()
+                .filter_map(|deployment| visible_queue(cx, deployment))
+                .collect::<Vec<_>>()
+        })
+        .await
+    }
+}
+
+/// Returns what the caller may see of a queue. A worker sees its progress, but not the settings and
+/// messages that may name other resources.
+fn visible_queue(cx: &Context, mut queue: DeploymentDescription) -> Option<DeploymentDescription> {
+    if queue.world != World::Queue {
+        return None;
+    }
+    if cx.allows(Permission::Deployment(&queue.name)) {
+        return Some(queue);
+    }
+    let may_receive = cx.allows(Permission::LocalQueue(Right::Consume, &queue.name));
+    // The name may belong to another queue by now.
+    if !may_receive || cx.principal().require(Right::Consume, &queue.sources).is_err() {
+        return None;
+    }
+    if let DeploymentKind::Queue { delivery, selection, .. } = &mut queue.settings.kind {
+        *selection = RecordSelection { expression: None, filter: None };
+        if !cx.principal().sees(&delivery.dlq) {
+            delivery.dlq = queue.name.dead_letter_topic();
+        }
+    }
+    queue.reason = None;
+    for lane in &mut queue.lanes {
+        lane.waiting = None;
+    }
+    if let Some(failures) = &mut queue.expression_failures {
+        "hidden".clone_into(&mut failures.last_error);
+    }
+    Some(queue)
 }
 
 impl Handler for ops::QueuePending {

@@ -195,6 +195,7 @@ fn every_request_round_trips() {
         Request::Backup(ops::Backup { to: "/var/backups/logmill".into() }),
         Request::ModuleDeploy(ops::ModuleDeploy(deploy_request().into())),
         Request::ModuleLs(ops::ModuleLs),
+        Request::QueueLs(ops::QueueLs),
         Request::ModuleDescribe(ops::ModuleDescribe { name: deployment() }),
         Request::ModulePause(ops::ModulePause { name: deployment() }),
         Request::ModuleResume(ops::ModuleResume { name: deployment(), skip_lost: false }),
