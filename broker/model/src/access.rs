@@ -48,6 +48,13 @@ pub struct Grant {
     pattern: TopicPattern,
 }
 
+impl Grant {
+    /// A right on the topics that match a pattern.
+    pub fn on_topics(right: Right, pattern: TopicPattern) -> Self {
+        Self { right, kind: ResourceKind::Topic, pattern }
+    }
+}
+
 impl FromStr for Grant {
     type Err = Error;
 

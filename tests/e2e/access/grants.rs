@@ -26,6 +26,18 @@ async fn each_topic_grant_gives_only_its_right_on_its_pattern() {
 }
 
 #[tokio::test]
+async fn a_repeated_topic_flag_grants_each_right_on_each_pattern() {
+    let broker = Broker::start(PROGRAM).await;
+    let flags = "--allow produce --allow consume --topic a.* --topic b.*";
+    let app = broker.with_token("app", flags).await;
+    for (topic, expected) in [("a.1", "ok"), ("b.1", "ok"), ("c.1", "forbidden")] {
+        broker.create_topic(topic, 1).await;
+        assert_eq!(Request::produce(topic).send(&broker, app.token()).await.status, expected);
+        assert_eq!(Request::subscribe(topic).send(&broker, app.token()).await.status, expected);
+    }
+}
+
+#[tokio::test]
 async fn a_group_grant_restricts_the_names_of_groups() {
     const GROUP_AUTHORIZATION_FAILED: i16 = 30;
     let broker = Broker::start(PROGRAM).await;

@@ -77,9 +77,9 @@ pub(crate) struct RightsFlags {
     /// Right on the topics of --topic: produce, consume, deploy or admin (all of them); may be repeated
     #[arg(long, value_name = "RIGHT")]
     allow: Vec<Right>,
-    /// Topic pattern for --allow; * matches any text [default: *]
+    /// Topic pattern for --allow; * matches any text; may be repeated [default: *]
     #[arg(long, value_name = "PATTERN", requires = "allow")]
-    topic: Option<TopicPattern>,
+    topic: Vec<TopicPattern>,
     /// Right on a topic, group, deployment or producer, e.g. 'consume:group:billing.*'; may be repeated
     ///
     /// A grant for groups, deployments or producers restricts the token to the granted names of that
@@ -109,11 +109,15 @@ impl From<RightsFlags> for Rights {
             deployments: flags.max_deployments,
             module_memory_bytes: flags.max_module_memory,
         };
-        Self {
-            grants: flags.grant,
-            quotas,
-            ..Self::new(flags.allow, flags.topic.unwrap_or_else(TopicPattern::all))
+        let mut topics = flags.topic.into_iter();
+        let first = topics.next().unwrap_or_else(TopicPattern::all);
+        let mut rights = Self { quotas, ..Self::new(flags.allow, first) };
+        for pattern in topics {
+            let grants = rights.allow.iter().map(|right| Grant::on_topics(*right, pattern.clone()));
+            rights.grants.extend(grants);
         }
+        rights.grants.extend(flags.grant);
+        rights
     }
 }
 
