@@ -86,6 +86,15 @@ impl ErrorResponse {
     }
 }
 
+/// Omits an optional part of a page if the broker rejects its request (4xx): the subject is deleted,
+/// hidden from the visitor or does not apply to this broker. A failure of the broker remains an error.
+pub(crate) fn optional<T>(response: Result<T, ErrorResponse>) -> Result<Option<T>, ErrorResponse> {
+    match response {
+        Err(error) if error.status.is_client_error() => Ok(None),
+        response => response.map(Some),
+    }
+}
+
 impl From<logmill_model::Error> for ErrorResponse {
     fn from(error: logmill_model::Error) -> Self {
         Self::bad(error.to_string())

@@ -5,7 +5,7 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use logmill_wire::{BrokerStatus, ClusterDescription, ops};
 
-use crate::broker::BrokerExt;
+use crate::broker::{BrokerExt, optional};
 use crate::layout::{Frame, Page, render};
 
 pub(crate) fn routes() -> Router {
@@ -23,6 +23,6 @@ struct Show {
 
 async fn show(Extension(broker): BrokerExt) -> Page {
     let status = broker.call_all(ops::Status).await?;
-    let cluster = broker.call(ops::ClusterStatus).await.ok();
+    let cluster = optional(broker.call(ops::ClusterStatus).await)?;
     render(&Show { frame: Frame::new(&*broker, "/cluster", "Cluster"), status, cluster })
 }

@@ -14,7 +14,7 @@ use logmill_wire::{
 };
 use serde::Deserialize;
 
-use crate::broker::{BrokerExt, ErrorResponse};
+use crate::broker::{BrokerExt, ErrorResponse, optional};
 use crate::layout::{Frame, Page, done, render};
 use crate::{History, chart, form, text};
 
@@ -109,7 +109,7 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
     let logs = ops::ModuleLogs { name: name.clone(), after: None, max: LOG_LINES, wait_ms: 0 };
     // A deployment that never ran has no log.
-    let log = broker.call(logs).await.unwrap_or_default();
+    let log = optional(broker.call(logs).await)?.unwrap_or_default();
     let log = log.into_iter().rev().take(LOG_LINES_SHOWN).collect();
     let history = broker.history();
     let row = Row::new(&deployment, &history);

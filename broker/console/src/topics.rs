@@ -10,7 +10,7 @@ use logmill_model::{Record, RecordSource, TopicName};
 use logmill_wire::{DeploymentDescription, TopicDescription, ops};
 use serde::Deserialize;
 
-use crate::broker::BrokerExt;
+use crate::broker::{BrokerExt, optional};
 use crate::layout::{Frame, Page, done, render};
 pub(crate) use list::earlier_of_key;
 use list::{RecordList, RecordQuery};
@@ -55,7 +55,7 @@ async fn show(
     let topic = broker.call(ops::TopicDescribe { topic }).await?;
     let list = wanted.find(&*broker, &topic).await?;
     // Omit the readers if the user is not authorized to list them.
-    let mut readers = broker.call_all(ops::ModuleLs).await.unwrap_or_default();
+    let mut readers = optional(broker.call_all(ops::ModuleLs).await)?.unwrap_or_default();
     readers.retain(|reader| reader.sources.contains(&topic.name));
     let frame = Frame::new(&*broker, "/topics", topic.name.as_str());
     render(&Show { frame, topic, wanted, list, readers })

@@ -3,7 +3,6 @@
 
 use askama::Template;
 use axum::extract::Path;
-use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{
@@ -17,7 +16,7 @@ use serde::Deserialize;
 
 use super::describe;
 use super::search::{Entry, mark};
-use crate::broker::{Broker, BrokerExt, ErrorResponse, ReadRecord};
+use crate::broker::{Broker, BrokerExt, ErrorResponse, ReadRecord, optional};
 use crate::layout::{Frame, Page, done, render};
 use crate::record::read_one;
 use crate::topics::earlier_of_key;
@@ -95,7 +94,7 @@ async fn show(
     let cause = cause.latest();
     let outcome = match status {
         DeadLetterStatus::Redriven if !is_recreated => {
-            outcome(&*broker, &deployment, &cause.source, append_ts).await
+            outcome(&*broker, &deployment, &cause.source, append_ts).await?
         }
         _ => None,
     };
@@ -141,11 +140,12 @@ async fn outcome(
     deployment: &DeploymentDescription,
     source: &RecordSource,
     after: Timestamp,
-) -> Option<TracedAttempt> {
+) -> Result<Option<TracedAttempt>, ErrorResponse> {
     let RecordSource { partition, offset, .. } = *source;
-    let request = ops::Trace { topic: source.topic.parse().ok()?, partition, offset };
-    let attempts = broker.call(request).await.ok()?.attempts.into_iter();
-    attempts.filter(|attempt| attempt.deployment == deployment.name && attempt.ts > after).last()
+    let Ok(topic) = source.topic.parse() else { return Ok(None) };
+    let trace = optional(broker.call(ops::Trace { topic, partition, offset }).await)?;
+    let mut attempts = trace.map(|trace| trace.attempts).unwrap_or_default().into_iter();
+    Ok(attempts.rfind(|attempt| attempt.deployment == deployment.name && attempt.ts > after))
 }
 
 /// The edited dead letter that replaces one, if it is among the next ones.
@@ -181,12 +181,7 @@ async fn describe_source(
 ) -> Result<Option<TopicDescription>, ErrorResponse> {
     // No topic has an invalid name.
     let Ok(topic) = source.topic.parse::<TopicName>() else { return Ok(None) };
-    match broker.call(ops::TopicDescribe { topic }).await {
-        Err(error) if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::FORBIDDEN) => {
-            Ok(None)
-        }
-        described => described.map(Some),
-    }
+    optional(broker.call(ops::TopicDescribe { topic }).await)
 }
 
 /// Returns the last earlier record with the same key that the deployment processed successfully.
@@ -201,7 +196,7 @@ async fn last_good(
     let Some(description) = topic.partitions.get(partition as usize) else { return Ok(None) };
     let topic = topic.name;
     let found = earlier_of_key(broker, &topic, description, before, failed.key.as_ref()).await;
-    let Ok(offsets) = found else { return Ok(None) };
+    let Some(offsets) = optional(found)? else { return Ok(None) };
     for offset in offsets.into_iter().take(TRACED_MAX) {
         let request = ops::Trace { topic: topic.clone(), partition, offset };
         let mut attempts = broker.call(request).await?.attempts.into_iter();
