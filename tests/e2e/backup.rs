@@ -126,3 +126,21 @@ async fn a_fresh_volume_takes_a_backup_and_serves_as_a_data_directory() {
     let restored = Broker::start_on(PROGRAM, &to).await;
     assert_eq!(restored.values(TOPIC).await, ["a"]);
 }
+
+#[tokio::test]
+async fn a_backup_with_a_damaged_manifest_starts_only_after_a_repair() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic(TOPIC, 1).await;
+    broker.produce(TOPIC, &["a"]).await;
+    let to = DataDir::new();
+    let dir = to.path().to_str().unwrap();
+    broker.logmill(&["backup", dir]).await.ok();
+    std::fs::write(to.path().join("backup.json"), "x").unwrap();
+    PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, "restore from a backup");
+    broker.logmill(&["backup", dir]).await.rejected(1, "has a damaged manifest");
+    let exit = Broker::try_start(PROGRAM, Setup::on(&to)).await.unwrap_err();
+    assert!(exit.stderr.contains("backup.json is damaged"), "{}", exit.stderr);
+    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
+    let restored = Broker::start_on(PROGRAM, &to).await;
+    assert_eq!(restored.values(TOPIC).await, ["a"]);
+}

@@ -93,7 +93,7 @@ impl JournalLog {
         let mut copied = log.copy_to(&target, &mut |done| on_progress(done, log.bytes()))?;
         // Copied after pinning the log, so that all objects referenced by its entries exist.
         copy::objects(storage, &target, request, &mut copied)?;
-        let manifest = Manifest::new(&log, &copied, *created).encode();
+        let manifest = log.manifest(&copied, *created);
         let paths: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
         target.finish(&paths, &[objects], &manifest)?;
         Ok(BackupReport {
@@ -182,6 +182,12 @@ impl PinnedLog {
             copy::active(&self.visible, &self.files.active, newest, self.csn, target, &mut copied)?;
         BackupHistory::record(storage, target, last)?;
         Ok(copied)
+    }
+
+    /// The encoded manifest of a copy, for [`Target::finish`].
+    #[must_use]
+    pub fn manifest(&self, copied: &Copied, created: Timestamp) -> Vec<u8> {
+        Manifest::new(self, copied, created).encode()
     }
 
     /// Copies the index, which saves a scan when the copy is first opened; a corrupt index is

@@ -120,6 +120,11 @@ pub enum Error {
         bytes: u64,
         expected: u64,
     },
+    /// The directory is a backup, but its manifest is damaged. Nothing was changed on disk.
+    #[error(
+        "this copy of the backup may be incomplete: backup.json is damaged ({what}); copy it again, or use another backup; `logmill inspect repair --accept-loss` accepts that the newest records may be missing"
+    )]
+    DamagedManifest { what: String },
     /// The backup request was rejected. Nothing was changed.
     #[error("backup failed: {0}")]
     BackupRejected(String),

@@ -84,14 +84,14 @@ pub fn open(storage: Arc<dyn Storage>, settings: Settings) -> Result<Opened, Err
 ///
 /// # Errors
 /// As [`open`]; also [`Error::Missing`] when the log ends before an expected entry, and
-/// [`Error::ChangedBackup`] for a changed copy of a backup.
+/// [`Error::ChangedBackup`] or [`Error::DamagedManifest`] for a changed copy of a backup.
 pub fn open_expecting(
     storage: Arc<dyn Storage>,
     settings: Settings,
     known: &ExpectedState,
 ) -> Result<Opened, Error> {
     require_journal(&*storage, known)?;
-    let known = known.clone().with_backup(&*storage);
+    let known = known.clone().with_backup(&*storage)?;
     open_as(storage, settings, &known, MissingFiles::Rejected)
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logmill_log::backup::{INCOMPLETE, Target};
+use logmill_log::backup::{INCOMPLETE, MANIFEST, Target};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::SyncSite;
 use logmill_log::{Cost, Error, Log as _, StoredBatch};
@@ -37,7 +37,7 @@ fn a_backup_holds_the_pinned_log_without_later_entries() {
         let target = Target::begin(Arc::new(backup.clone()), cut.cluster(), &[]).unwrap();
         let copied = cut.copy_to(&target, &mut all).unwrap();
         let files: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
-        target.finish(&files, &[], b"{}").unwrap();
+        target.finish(&files, &[], &cut.manifest(&copied, logmill_model::Timestamp(0))).unwrap();
         check_backup(&backup, commits).unwrap();
     }
 }
@@ -401,4 +401,25 @@ fn corruption_in_the_log_does_not_hide_a_divergence() {
 #[test]
 fn a_finished_backup_survives_a_power_cut() {
     cut_a_backup(&|_| {}).unwrap();
+}
+
+#[test]
+fn a_backup_with_a_damaged_manifest_is_reported_and_kept_until_that_is_accepted() {
+    let (_storage, running) = running(60);
+    let good = FaultyStorage::new();
+    back_up(&running.log, &good, &mut all).unwrap();
+    for damaged in ["", "x", "{}"] {
+        let backup = restored(&snapshot(&good));
+        backup.set_contents(MANIFEST, damaged.as_bytes());
+        let before = snapshot(&backup);
+        let findings = reports(&backup).into_iter().flat_map(|report| report.findings);
+        let findings: Vec<_> = findings.map(|finding| (finding.path, finding.cost)).collect();
+        assert_eq!(findings, [(MANIFEST.to_owned(), Cost::Loss)]);
+        assert_rejected(&running, &backup, "has a damaged manifest");
+        let error = Running::open(&backup, settings()).err().unwrap();
+        assert!(matches!(error, Error::DamagedManifest { .. }), "{error}");
+        assert!(snapshot(&backup) == before, "the backup was changed");
+        assert_eq!(accept(&backup).len(), 1);
+        Running::open(&backup, settings()).unwrap().check().unwrap();
+    }
 }

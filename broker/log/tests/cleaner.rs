@@ -363,7 +363,7 @@ fn backed_up(broker: &Broker) -> Broker {
     let target = Target::begin(Arc::new(backup.clone()), cut.cluster(), &[]).unwrap();
     let copied = cut.copy_to(&target, &mut |_| true).unwrap();
     let files: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
-    target.finish(&files, &[], b"{}").unwrap();
+    target.finish(&files, &[], &cut.manifest(&copied, logmill_model::Timestamp(0))).unwrap();
     Broker::open(&backup, settings(), broker.history.clone()).unwrap()
 }
 

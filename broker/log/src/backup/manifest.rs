@@ -1,11 +1,19 @@
 //! The manifest: the list of files in a complete backup.
+//!
+//! It is synced before it gets its name, and durably removed before a broker writes to the
+//! directory. So neither a crash nor a restored broker leaves a damaged one, and **a damaged
+//! manifest is an error**: nothing else proves where the backup ends.
+
+use std::fmt::Display;
+use std::io::ErrorKind;
 
 use logmill_model::{Csn, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{Copied, MANIFEST, PinnedLog};
+use crate::error::IoContext as _;
 use crate::storage::Storage;
-use crate::{ExpectedEntry, ExpectedState};
+use crate::{Error, ExpectedEntry, ExpectedState};
 
 /// A larger manifest is considered damaged and is not read.
 const BYTES_MAX: usize = 256 << 20;
@@ -41,36 +49,42 @@ impl Manifest {
         serde_json::to_vec_pretty(self).expect("numbers and strings are JSON")
     }
 
-    /// Returns `None` if the directory is not a backup or its manifest is damaged.
-    fn read(storage: &dyn Storage) -> Option<Self> {
-        let bytes = storage
-            .read_whole(MANIFEST, BYTES_MAX)
-            .inspect_err(|error| tracing::warn!(%error, "failed to read the backup manifest"))
-            .ok()??;
-        serde_json::from_slice(&bytes)
-            .inspect_err(|error| tracing::warn!(%error, "the backup manifest is damaged"))
-            .ok()
+    /// Returns `None` if the directory has no manifest.
+    fn read(storage: &dyn Storage) -> Result<Option<Self>, Error> {
+        let bytes = match storage.read_whole(MANIFEST, BYTES_MAX) {
+            Err(error) if error.kind() == ErrorKind::FileTooLarge => return Err(damaged(error)),
+            bytes => bytes.context("read", MANIFEST)?,
+        };
+        bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(damaged)).transpose()
     }
 
-    /// The CSN that a backup ends with; `None` without an intact manifest.
-    pub(super) fn read_csn(storage: &dyn Storage) -> Option<Csn> {
-        Self::read(storage).map(|manifest| Csn(manifest.csn))
+    /// The CSN that a backup ends with; `None` without a manifest.
+    pub(super) fn read_csn(storage: &dyn Storage) -> Result<Option<Csn>, Error> {
+        Ok(Self::read(storage)?.map(|manifest| Csn(manifest.csn)))
     }
 
     /// The last entry of the backup.
-    fn newest(&self) -> Option<ExpectedEntry> {
+    fn newest(&self) -> Result<ExpectedEntry, Error> {
         let evidence = format!("{MANIFEST} says that it ends with entry {}", self.csn);
-        Some(ExpectedEntry { cluster: self.cluster.parse().ok()?, csn: Csn(self.csn), evidence })
+        let cluster = self.cluster.parse().map_err(|_| damaged("the cluster ID is invalid"))?;
+        Ok(ExpectedEntry { cluster, csn: Csn(self.csn), evidence })
     }
+}
+
+fn damaged(what: impl Display) -> Error {
+    Error::DamagedManifest { what: what.to_string() }
 }
 
 impl ExpectedState {
     /// Adds the expectations from the manifest, if the directory is a backup.
-    pub(crate) fn with_backup(mut self, storage: &dyn Storage) -> Self {
-        let Some(manifest) = Manifest::read(storage) else { return self };
-        let entries = [self.entry.take(), manifest.newest()];
+    ///
+    /// # Errors
+    /// [`Error::DamagedManifest`], [`Error::Io`].
+    pub(crate) fn with_backup(mut self, storage: &dyn Storage) -> Result<Self, Error> {
+        let Some(manifest) = Manifest::read(storage)? else { return Ok(self) };
+        let entries = [self.entry.take(), Some(manifest.newest()?)];
         self.entry = entries.into_iter().flatten().max_by_key(|entry| entry.csn);
         self.files = manifest.files.into_iter().map(|file| (file.path, file.bytes)).collect();
-        self
+        Ok(self)
     }
 }

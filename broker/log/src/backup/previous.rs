@@ -4,7 +4,7 @@
 //! entries distinguish the two. An entry CRC covers all earlier commits, so the log continues a
 //! backup if it has had the backup's last commit. **Without proof of that, the backup is kept:**
 //!
-//! 1. The backup must be readable up to its end, and must not end after the log.
+//! 1. The backup and its manifest must be readable to the end, and it must not end after the log.
 //! 2. If the journal still has a commit with that CSN, its entry CRC decides.
 //! 3. Otherwise, the commit must be in the log's backup history (`history.rs`).
 //!
@@ -33,6 +33,8 @@ enum Objection {
     Unproven { last: Csn },
     #[display("is damaged (its last commit, {last}, is unreadable)")]
     DamagedEnd { last: Csn },
+    #[display("has a damaged manifest ({what}) that cannot prove where it ends")]
+    DamagedManifest { what: String },
     #[display("cannot be opened ({error})")]
     Unreadable { error: Error },
     #[display("cannot be compared with this log ({error})")]
@@ -60,7 +62,12 @@ pub(super) fn require_prefix(log: &PinnedLog, target: &Target) -> Result<(), Err
 }
 
 fn find_objection(log: &PinnedLog, target: &Target) -> Result<Option<Objection>, Error> {
-    let listed = Manifest::read_csn(target.storage());
+    let listed = match Manifest::read_csn(target.storage()) {
+        Err(Error::DamagedManifest { what }) => {
+            return Ok(Some(Objection::DamagedManifest { what }));
+        }
+        listed => listed?,
+    };
     let newer =
         |backup: Csn| (backup > log.csn).then_some(Objection::Newer { backup, log: log.csn });
     if let Some(objection) = listed.and_then(newer) {

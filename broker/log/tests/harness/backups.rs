@@ -18,7 +18,7 @@ pub(crate) fn back_up(
     let target = Target::begin(Arc::new(to.clone()), cut.cluster(), &[])?;
     let copied = cut.copy_to(&target, on_progress)?;
     let files: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
-    target.finish(&files, &[], b"{}")?;
+    target.finish(&files, &[], &cut.manifest(&copied, logmill_model::Timestamp(0)))?;
     Ok(copied)
 }
 

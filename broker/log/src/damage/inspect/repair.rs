@@ -11,7 +11,7 @@ use super::expect::expect_all;
 use super::{own, verify};
 use crate::error::IoContext as _;
 use crate::files::{ReadBuffer, index_file};
-use crate::format::index_path;
+use crate::format::{MANIFEST, index_path};
 use crate::recover::{MissingFiles, open_as};
 use crate::storage::Storage;
 use crate::{Corruption, Error, ExpectedState, Log as _, NewEntry, Opened, Settings, StoredBatch};
@@ -26,7 +26,14 @@ pub fn accept_losses(
     storage: &Arc<dyn Storage>,
     known: &ExpectedState,
 ) -> Result<Vec<Corruption>, Error> {
-    let known = &known.clone().with_backup(&**storage);
+    let (known, manifest) = match known.clone().with_backup(&**storage) {
+        // Opening the log removes the manifest, so its loss needs no record.
+        Err(Error::DamagedManifest { what }) => {
+            (known.clone(), Some(Corruption::at(MANIFEST, 0, 0, what)))
+        }
+        known => (known?, None),
+    };
+    let known = &known;
     let mut damaged = BTreeSet::new();
     verify(storage, known, &mut |report| {
         let corruptions = report.findings.into_iter().filter_map(|finding| finding.corruption);
@@ -37,7 +44,7 @@ pub fn accept_losses(
     expect_all(&opened.log, &known.catalog)?;
     let corruptions = opened.log.corruptions();
     record(opened, &corruptions)?;
-    Ok(corruptions)
+    Ok(corruptions.into_iter().chain(manifest).collect())
 }
 
 /// Removes the indexes of these files, so that recovery scans the files themselves. The index of a

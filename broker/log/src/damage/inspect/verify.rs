@@ -9,11 +9,11 @@ use super::{is_log_file, own, paths};
 use crate::damage::file_check::FileCheck;
 use crate::error::IoContext as _;
 use crate::files::{ReadBuffer, index_file};
-use crate::format::INCOMPLETE;
 use crate::format::{
     ENTRY_HEADER_BYTES, FILE_HEADER_BYTES, FOLDER, FileHeader, INDEX_SUFFIX, SEGMENT_FOLDER,
     SUFFIX, index_path,
 };
+use crate::format::{INCOMPLETE, MANIFEST};
 use crate::recover::{MissingFiles, open_read_only};
 use crate::storage::Storage;
 use crate::{Corruption, Error, ExpectedState, JournalLog};
@@ -72,7 +72,13 @@ pub fn verify(
     report_file: &mut dyn FnMut(FileReport),
 ) -> Result<u64, Error> {
     let _lock = own(&**storage)?;
-    let known = &known.clone().with_backup(&**storage);
+    let (known, manifest) = match known.clone().with_backup(&**storage) {
+        Err(Error::DamagedManifest { what }) => {
+            (known.clone(), Some(damaged_manifest(&**storage, &what)?))
+        }
+        known => (known?, None),
+    };
+    let known = &known;
     let paths = paths(&**storage)?;
     let last = paths.iter().rfind(|path| path.ends_with(SUFFIX)).cloned();
     let opened = open_log(storage, known);
@@ -102,6 +108,9 @@ pub fn verify(
         report.add_changed(path, bytes, expected);
         report_file(report);
     }
+    if let Some(report) = manifest {
+        report_file(report);
+    }
     if let Err(error) = opened {
         report_file(rejected(error)?);
     }
@@ -116,6 +125,16 @@ fn open_log(storage: &Arc<dyn Storage>, known: &ExpectedState) -> Result<Journal
     };
     expect_all(&log, &known.catalog)?;
     Ok(log)
+}
+
+fn damaged_manifest(storage: &dyn Storage, what: &str) -> Result<FileReport, Error> {
+    let bytes = storage.open(MANIFEST).and_then(|file| file.bytes()).context("stat", MANIFEST)?;
+    let mut report =
+        FileReport { path: MANIFEST.to_owned(), entries: 0, bytes, findings: Vec::new() };
+    let what =
+        format!("the manifest is damaged ({what}), so this copy of the backup may be incomplete");
+    report.push(Corruption::at(MANIFEST, 0, bytes, what), Cost::Loss);
+    Ok(report)
 }
 
 /// Reports an error that would prevent a broker from starting.
