@@ -426,6 +426,23 @@ fn a_restored_log_replaces_only_the_backups_that_it_continues_after_all_records_
 }
 
 #[test]
+fn a_backup_without_its_journal_is_named_and_not_replaced() {
+    let mut broker = opened(&FaultyStorage::new());
+    mixed(&mut broker, 300);
+    broker.trim_all(partition(0));
+    assert!(broker.clean().unwrap() > 0);
+    let backup = FaultyStorage::new();
+    back_up(&broker.log, &backup, &mut |_| true).unwrap();
+    let mut files = snapshot(&backup);
+    files.retain(|path, _| !path.starts_with("journal/"));
+    let backup = restored(&files);
+    let error = back_up(&broker.log, &backup, &mut |_| true).unwrap_err().to_string();
+    assert!(error.starts_with("backup failed: the backup in "), "{error}");
+    assert!(error.contains("but no journal file") && !error.contains("data directory"), "{error}");
+    assert!(snapshot(&backup) == files, "the backup was changed");
+}
+
+#[test]
 fn a_backup_at_any_point_during_cleaning_is_complete() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);

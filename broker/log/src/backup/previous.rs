@@ -22,7 +22,7 @@ use crate::{Error, ExpectedState};
 
 /// Why a backup must not be replaced.
 #[derive(Debug, derive_more::Display)]
-enum Objection {
+pub(super) enum Objection {
     #[display("is newer than this log (it ends with commit {backup}, the log with commit {log})")]
     Newer { backup: Csn, log: Csn },
     #[display("has diverged from this log (its last commit, {last}, is not in the log's history)")]
@@ -35,6 +35,8 @@ enum Objection {
     DamagedEnd { last: Csn },
     #[display("has a damaged manifest ({what}) that cannot prove where it ends")]
     DamagedManifest { what: String },
+    #[display("is damaged (it has {found}, but no journal file)")]
+    JournalMissing { found: String },
     #[display("cannot be opened ({error})")]
     Unreadable { error: Error },
     #[display("cannot be compared with this log ({error})")]
@@ -54,11 +56,15 @@ enum Lookup {
 pub(super) fn require_prefix(log: &PinnedLog, target: &Target) -> Result<(), Error> {
     let objection =
         find_objection(log, target).unwrap_or_else(|error| Some(Objection::Incomparable { error }));
-    let Some(objection) = objection else { return Ok(()) };
-    Err(rejected(format!(
+    objection.map_or(Ok(()), |objection| Err(reject(target, &objection)))
+}
+
+/// The error for a target whose backup must not be replaced.
+pub(super) fn reject(target: &Target, objection: &Objection) -> Error {
+    rejected(format!(
         "the backup in {} {objection}, so replacing it could lose data. Choose another directory, or empty this one if its backup is no longer needed",
         target.storage().place()
-    )))
+    ))
 }
 
 fn find_objection(log: &PinnedLog, target: &Target) -> Result<Option<Objection>, Error> {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use logmill_model::ClusterId;
 use parking_lot::Mutex;
 
+use super::previous::{Objection, reject};
 use crate::Error;
 use crate::error::IoContext as _;
 use crate::format::{FOLDER, INCOMPLETE, MANIFEST, PART_SUFFIX, SEGMENT_FOLDER, index_path};
@@ -35,7 +36,8 @@ impl Target {
     ///
     /// # Errors
     /// [`Error::Locked`] when a broker or another backup uses it; [`Error::Foreign`] when it holds
-    /// something else; [`Error::Io`], [`Error::Sync`].
+    /// something else; [`Error::BackupRejected`] when its files are unreadable or its journal is
+    /// missing; [`Error::Io`], [`Error::Sync`].
     pub fn begin(
         storage: Arc<dyn Storage>,
         cluster: ClusterId,
@@ -89,7 +91,11 @@ impl Target {
         let found = match cluster_of(&self.storage) {
             // An earlier backup was interrupted after the first segment or index.
             Err(Error::JournalMissing { .. }) if is_part => None,
-            found => found?,
+            Err(Error::JournalMissing { found }) => {
+                return Err(reject(self, &Objection::JournalMissing { found }));
+            }
+            Err(error) => return Err(reject(self, &Objection::Unreadable { error })),
+            Ok(found) => found,
         };
         let Some((path, found)) = found else { return Ok(()) };
         if found != cluster {
