@@ -326,3 +326,15 @@ async fn an_invalid_replay_is_rejected_with_the_reason_and_changes_nothing() {
     broker.run("replay m").await.rejected(2, "--from");
     assert_eq!(broker.run("replay ls -o json").await.ok().stdout, "");
 }
+
+#[tokio::test]
+async fn a_live_replay_compares_a_delayed_output_by_its_delay() {
+    let broker = handled("scripted", &["0 later 3600000"]).await;
+    let flags = "--from earliest --mode live --again --yes";
+    let (_, summary) = replay(&broker, flags).await;
+    assert_eq!((&summary["records"], &summary["differences"]), (&json!(1), &json!(0)), "{summary}");
+    let component = guest("scripted").await;
+    broker.deploy("m", World::Consumer, &component, "--config tag=x").await;
+    let (_, summary) = replay(&broker, flags).await;
+    assert_eq!(summary["differences"], json!(1), "{summary}");
+}

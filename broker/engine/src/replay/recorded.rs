@@ -44,7 +44,7 @@ pub(super) struct RecordedOutcome {
     /// Their hash; None if it is not known.
     pub(super) hash: Option<u32>,
     /// The time that the module was given.
-    time: Option<Timestamp>,
+    pub(super) time: Option<Timestamp>,
     /// The offset of the decision in `_decisions`.
     pub(super) at: Offset,
     /// The commit of the decision.

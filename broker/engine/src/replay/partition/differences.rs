@@ -2,7 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use logmill_model::{Offset, PartitionId, RecordSource, TopicId, TopicName};
+use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicId, TopicName};
+use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{ReplaysRecord, StoredOutput};
 use logmill_wire::{Decision, ReplayDifference, ReplayOutcome, ReplayOutput};
 
@@ -39,6 +40,16 @@ impl PartitionReplay<'_> {
             }
         };
         let Some(outputs) = compare(&before, &after) else { return Ok(()) };
+        // A live replay runs at the current time, so an equal delay ends later than it did.
+        let before_ts = match &baseline {
+            Some(baseline) => baseline.outputs.first().map(|write| write.record.create_ts),
+            None => first.and_then(|first| first.time),
+        };
+        let is_same_at =
+            |time| compare(&before, &Outcome { hash: hash_at(handled, time), ..after }).is_none();
+        if self.is_live() && before_ts.is_some_and(is_same_at) {
+            return Ok(());
+        }
         let topic = &self.source.topic;
         let partition = self.range.source.index;
         let record = RecordSource { topic: topic.to_string(), partition, offset };
@@ -131,6 +142,17 @@ fn outcome(handled: &Handled) -> Outcome {
     handled.outputs.iter().for_each(|write| hash.add(write));
     let outputs = u32::try_from(handled.outputs.len()).unwrap_or(u32::MAX);
     Outcome { decision: handled.decision, outputs, hash: hash.take() }
+}
+
+/// The hash that the outputs would have if they were created at `time`, with the same delays.
+fn hash_at(handled: &Handled, time: Timestamp) -> Option<u32> {
+    let mut hash = OutputsHash::default();
+    for write in &handled.outputs {
+        let delay_ms = write.deliver_at.map(|due| due.0.saturating_sub(write.record.create_ts.0));
+        let deliver_at = delay_ms.map(|delay_ms| Timestamp(time.0.saturating_add(delay_ms)));
+        hash.add(&RecordWrite { deliver_at, ..write.clone() });
+    }
+    hash.take()
 }
 
 fn shown(handled: &Handled) -> ReplayOutcome {
