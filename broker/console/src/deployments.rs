@@ -41,6 +41,8 @@ pub(crate) struct Row {
     pub(crate) dead_letters: u64,
     pub(crate) state: String,
     pub(crate) class: &'static str,
+    /// Whether the visitor may open the deployment's pages.
+    pub(crate) is_linked: bool,
 }
 
 /// Returns a row for each deployment.
@@ -70,6 +72,7 @@ impl Row {
             dead_letters: deployment.open_dead_letters,
             state: deployment.display_state(),
             class,
+            is_linked: true,
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Pages for consumer groups and queues: members, assignments and lag.
 
+use std::collections::HashSet;
+
 use askama::Template;
 use axum::extract::Path;
 use axum::routing::get;
@@ -30,7 +32,13 @@ struct List {
 async fn list(Extension(broker): BrokerExt) -> Page {
     let groups = broker.call(ops::GroupLs).await?;
     let queues = broker.call_all(ops::QueueLs).await?;
-    let deployments = deployments::rows(&queues, &broker.history());
+    let mut deployments = deployments::rows(&queues, &broker.history());
+    // A worker sees its queues, but their pages require the right to manage them.
+    let managed = broker.call_all(ops::ModuleLs).await?;
+    let managed: HashSet<_> = managed.iter().map(|deployment| deployment.name.as_str()).collect();
+    for row in &mut deployments {
+        row.is_linked = managed.contains(row.name.as_str());
+    }
     let frame = Frame::new(&*broker, "/groups", "Groups and queues");
     render(&List { frame, groups, deployments })
 }

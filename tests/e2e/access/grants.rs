@@ -1,7 +1,7 @@
 //! Grants for topics, groups, deployments and producer names.
 
 use logmill_tests::kafka::Connection;
-use logmill_tests::{Broker, sqs};
+use logmill_tests::{Broker, http, sqs};
 use serde_json::{Value, json};
 
 use super::fixture::add_group;
@@ -88,6 +88,23 @@ async fn a_worker_lists_only_the_queues_that_it_may_receive_from() {
     let producer = broker.with_token("producer", "--allow produce").await;
     assert!(!producer.run("queue ls").await.ok().stdout.contains("app.q"));
     assert!(broker.run("queue ls -o json").await.ok().stdout.contains("secret.dead"));
+}
+
+#[tokio::test]
+async fn the_console_links_to_a_queue_only_for_a_token_that_may_manage_it() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create jobs --on t").await.ok();
+    let worker = broker.with_token("worker", "--allow consume --topic t").await;
+    for (token, may_manage) in [(broker.token(), true), (worker.token(), false)] {
+        let cookie = super::console::sign_in(&broker, token).await;
+        let headers = [("cookie", cookie.as_str())];
+        let page = http(&broker, "GET /groups", &headers, b"").await.body;
+        assert!(page.contains(">jobs<"), "{page}");
+        assert_eq!(page.contains("/jobs\""), may_manage, "{page}");
+        let page = http(&broker, "GET /dead-letters", &headers, b"").await.body;
+        assert_eq!(page.contains("No open dead letters."), may_manage, "{page}");
+        assert_eq!(page.contains("that this token may manage"), !may_manage, "{page}");
+    }
 }
 
 #[tokio::test]
