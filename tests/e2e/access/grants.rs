@@ -38,6 +38,17 @@ async fn a_repeated_topic_flag_grants_each_right_on_each_pattern() {
 }
 
 #[tokio::test]
+async fn a_repeated_grant_is_stored_once() {
+    let broker = Broker::start(PROGRAM).await;
+    let topics = "--topic aa --topic bb --topic bb --topic aa";
+    broker.with_token("app", &format!("--allow produce {topics} --grant produce:topic:bb")).await;
+    let listed = broker.run("token ls").await.ok().stdout;
+    for grant in ["produce:topic:aa", "produce:topic:bb"] {
+        assert_eq!(listed.matches(grant).count(), 1, "{listed}");
+    }
+}
+
+#[tokio::test]
 async fn a_group_grant_restricts_the_names_of_groups() {
     const GROUP_AUTHORIZATION_FAILED: i16 = 30;
     let broker = Broker::start(PROGRAM).await;

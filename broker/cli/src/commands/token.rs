@@ -112,11 +112,16 @@ impl From<RightsFlags> for Rights {
         let mut topics = flags.topic.into_iter();
         let first = topics.next().unwrap_or_else(TopicPattern::all);
         let mut rights = Self { quotas, ..Self::new(flags.allow, first) };
-        for pattern in topics {
-            let grants = rights.allow.iter().map(|right| Grant::on_topics(*right, pattern.clone()));
-            rights.grants.extend(grants);
+        let on_topic = |pattern: TopicPattern| {
+            rights.allow.iter().map(move |right| Grant::on_topics(*right, pattern.clone()))
+        };
+        let allowed: Vec<_> = on_topic(rights.topic.clone()).collect();
+        let further: Vec<_> = topics.flat_map(on_topic).chain(flags.grant).collect();
+        for grant in further {
+            if !allowed.contains(&grant) && !rights.grants.contains(&grant) {
+                rights.grants.push(grant);
+            }
         }
-        rights.grants.extend(flags.grant);
         rights
     }
 }
