@@ -29,7 +29,7 @@ pub(crate) enum LaneId {
 pub(crate) struct Lane {
     /// The records without an outcome, by offset.
     pub(crate) pending: BTreeMap<u64, Entry>,
-    /// The records whose last outcome is a dead letter.
+    /// The records whose last outcome, apart from being dropped as expired, is a dead letter.
     pub(crate) failed: BTreeSet<u64>,
     /// The module's count for each key.
     pub(crate) state: BTreeMap<String, u64>,
@@ -354,14 +354,16 @@ impl Model {
             return Ok(());
         }
         pending.remove(offset);
+        let is_expired = decision.reason == Some(FailureReason::Expired);
         match expected {
             TracedVerdict::DeadLetter => failed.insert(*offset),
+            // It was not handled, so a dead letter from before a seek stays open for a live replay.
+            _ if is_expired => false,
             _ => failed.remove(offset),
         };
         deployment.counts.done += u64::from(expected == TracedVerdict::Done);
         deployment.counts.dead_lettered += u64::from(expected == TracedVerdict::DeadLetter);
         if expected == TracedVerdict::DeadLetter {
-            let is_expired = decision.reason == Some(FailureReason::Expired);
             self.writes.push(dead_letter(name, *spec, *lane, *offset, entry, is_expired));
         }
         Ok(())
