@@ -18,7 +18,7 @@ FROM debian:trixie-slim
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /usr/local/bin/logmill /usr/local/bin/
 COPY broker/operate/broker.toml /etc/logmill/
-# The same number as on a machine that broker/docs/operate.md has set up, so both can use the same files.
+# The same number as on a machine that broker/docs/operations/production.md has set up, so both can use the same files.
 RUN useradd --system --uid 746 logmill && \
     install -d -m 700 -o logmill /var/lib/logmill
 USER 746

@@ -9,14 +9,14 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} is not in service"
-          runbook_url: broker/docs/troubleshooting.md#logmilldown
+          runbook_url: broker/docs/operations/troubleshooting.md#logmilldown
 
       - alert: LogmillDiskFull
         expr: logmill_disk_level > 0
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} refuses records, because its disk is full"
-          runbook_url: broker/docs/troubleshooting.md#logmilldiskfull
+          runbook_url: broker/docs/operations/troubleshooting.md#logmilldiskfull
 
       - alert: LogmillDiskFilling
         expr: predict_linear(logmill_disk_free_bytes[6h], 3 * 86400) < 0
@@ -24,14 +24,14 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within 3 days"
-          runbook_url: broker/docs/troubleshooting.md#logmilldiskfilling
+          runbook_url: broker/docs/operations/troubleshooting.md#logmilldiskfilling
 
       - alert: LogmillCorruption
         expr: logmill_corruptions > 0
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} has damaged records"
-          runbook_url: broker/docs/troubleshooting.md#logmillcorruption
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillcorruption
 
       - alert: LogmillConsumerBehind
         expr: logmill_deployment_lag_seconds > 900
@@ -39,14 +39,14 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.deployment }} has not handled a record for {{ $value | humanizeDuration }}"
-          runbook_url: broker/docs/troubleshooting.md#logmillconsumerbehind
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillconsumerbehind
 
       - alert: LogmillDeadLetters
         expr: logmill_open_dead_letters > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value }} dead letters on {{ $labels.instance }} wait for a decision"
-          runbook_url: broker/docs/troubleshooting.md#logmilldeadletters
+          runbook_url: broker/docs/operations/troubleshooting.md#logmilldeadletters
 
       - alert: LogmillSlowAcks
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(logmill_ack_seconds_bucket[10m]))) > 1
@@ -54,4 +54,4 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Producers wait {{ $value | humanizeDuration }} for {{ $labels.instance }}"
-          runbook_url: broker/docs/troubleshooting.md#logmillslowacks
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillslowacks

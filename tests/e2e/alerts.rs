@@ -137,12 +137,12 @@ async fn alerts_and_panels_name_only_metrics_and_labels_that_exist() {
 #[test]
 fn each_alert_has_a_runbook_section() {
     let rules = read(ALERTS);
-    let page = read("broker/docs/troubleshooting.md");
+    let page = read("broker/docs/operations/troubleshooting.md");
     let names = alerts(&rules).map(|alert| alert.lines().next().unwrap());
     assert_eq!(between(&page, "\n### ", "\n"), names.collect::<Vec<_>>());
     for alert in alerts(&rules) {
         let section = alert.lines().next().unwrap().to_lowercase();
-        let link = format!("broker/docs/troubleshooting.md#{section}");
+        let link = format!("broker/docs/operations/troubleshooting.md#{section}");
         assert_eq!(value(alert, "runbook_url"), link);
     }
 }

@@ -62,7 +62,8 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
         fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
     }
-    let page = fs::read_to_string(repository().join("broker/docs/operate.md")).unwrap();
+    let page =
+        fs::read_to_string(repository().join("broker/docs/operations/production.md")).unwrap();
     let data_path = data.path().to_str().unwrap();
     let root_path = root.to_str().unwrap();
     let page = page

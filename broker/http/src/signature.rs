@@ -9,7 +9,7 @@
 //! # Add a provider
 //!
 //! Add a [`WebhookScheme`], a row in `signature/providers.rs`, the provider's example in
-//! `signature/tests.rs`, and its setup in `broker/docs/http.md`.
+//! `signature/tests.rs`, and its setup in `broker/docs/guides/http.md`.
 
 mod providers;
 mod slack;
