@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use logmill_client::ConsumedRecord;
 use logmill_model::{
-    CronName, DeadLetter, Header, Offset, Record, RecordSource, ScheduleId, Timestamp, TopicName,
+    CronName, DeadLetter, Header, Offset, Owner, Record, RecordSource, ScheduleId, Timestamp,
+    TopicName,
 };
 use logmill_wire::{
     BytesJson, CronDescription, CronEntry, DeadLetterStatus, DelayedRecord, RecordJson,
@@ -151,13 +152,15 @@ pub(crate) struct CronJson<'a> {
     record: OutputJson<'a>,
     last_ts: Option<Timestamp>,
     next: &'a [Timestamp],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owner: Option<&'a Owner>,
 }
 
 impl<'a> From<&'a CronDescription> for CronJson<'a> {
     fn from(CronDescription { entry, last_ts, next }: &'a CronDescription) -> Self {
-        let CronEntry { name, topic, expression, timezone, record } = entry;
+        let CronEntry { name, topic, expression, timezone, record, owner } = entry;
         let record = OutputJson::new(topic, record);
-        Self { name, expression, timezone, record, last_ts: *last_ts, next }
+        Self { name, expression, timezone, record, last_ts: *last_ts, next, owner: owner.as_ref() }
     }
 }
 

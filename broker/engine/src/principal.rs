@@ -218,6 +218,7 @@ impl Token {
             created_ts: Timestamp::ZERO,
             expires_ts: None,
             access_key: None,
+            owner: None,
         };
         Self { name, token: Arc::new(token) }
     }

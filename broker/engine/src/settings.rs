@@ -8,8 +8,8 @@ use std::fmt::Display;
 
 use logmill_model::{
     DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, DesiredState,
-    HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, TopicName, World,
-    format_duration,
+    HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, Owner, TopicName,
+    World, format_duration,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Module;
@@ -48,6 +48,20 @@ pub(crate) fn rejected(why: impl Display) -> Error {
     Error::DeploymentRejected(why.to_string())
 }
 
+/// Rejects a project's change of a resource that another project or environment owns.
+pub(crate) fn check_owner(
+    resource: impl Display,
+    owner: Option<&Owner>,
+    requested: Option<&Owner>,
+) -> Result<(), Error> {
+    match owner.zip(requested).filter(|(owner, requested)| owner != requested) {
+        None => Ok(()),
+        Some((Owner { project, environment }, _)) => Err(Error::InvalidParameter(format!(
+            "{resource} belongs to environment {environment} of project {project}; change it there, or use another name"
+        ))),
+    }
+}
+
 impl ResolvedSettings {
     /// Resolves a request, and authorizes the result.
     pub(crate) fn resolve(
@@ -84,6 +98,8 @@ impl ResolvedSettings {
         change_config(&mut settings.config, request)?;
         check(&settings)?;
         principal.authorize_version(&settings, active)?;
+        let owner = existing.and_then(|record| record.owner.as_ref());
+        check_owner(format_args!("{world} {name}"), owner, request.owner.as_ref())?;
         if let Some(consumer) = settings.consumer_mut() {
             approve_hosts(principal, request, &mut consumer.http, active)?;
         }

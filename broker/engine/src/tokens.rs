@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_model::{
-    CommitClass, PartitionId, RecordBatch, Right, Rights, Secret, TokenDescription, TokenName,
+    CommitClass, Owner, PartitionId, RecordBatch, Right, Rights, Secret, TokenDescription,
+    TokenName,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{AccessKeyRecord, TokenRecord, TokensRecord};
@@ -35,6 +36,8 @@ pub struct NewToken {
     pub access_key: Option<AccessKey>,
     /// Whether it may replace a valid token of this name.
     pub replace: bool,
+    /// The project and environment that create it, if any.
+    pub owner: Option<Owner>,
 }
 
 /// A key that signs requests.
@@ -66,7 +69,7 @@ impl Tokens {
     /// [`Error::TokenRejected`] if there are too many; [`Error::Quarantined`]; [`Error::Secret`] if its access key cannot be
     /// stored; [`Error::ConfirmationRequired`].
     pub async fn create(&self, new: NewToken) -> Result<TokenDescription, Error> {
-        let NewToken { name, hash, rights, ttl_ms, access_key, replace } = new;
+        let NewToken { name, hash, rights, ttl_ms, access_key, replace, owner } = new;
         let seal = |AccessKey { id, secret }: AccessKey| {
             let secret = self.secrets.seal(&purpose(&id), &secret)?;
             Ok::<_, Error>(AccessKeyRecord { id, secret })
@@ -74,7 +77,7 @@ impl Tokens {
         let access_key = access_key.map(seal).transpose()?;
         let created_ts = self.db.clock.now();
         let expires_ts = ttl_ms.map(|ms| created_ts.plus_ms(ms));
-        let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key };
+        let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key, owner };
         self.change_token(&name, |tokens| {
             let existing = tokens.by_name.get(&name);
             if !replace
@@ -255,6 +258,7 @@ fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
         rights: token.rights.clone(),
         created_ts: token.created_ts,
         expires_ts: token.expires_ts,
+        owner: token.owner.clone(),
     }
 }
 

@@ -10,7 +10,8 @@ pub(crate) mod webhooks;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, OnExpired, PolicyChange, ShardId, TopicName, TopicPolicy, limits,
+    CommitClass, DeploymentName, OnExpired, Owner, PolicyChange, ShardId, TopicName, TopicPolicy,
+    limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
@@ -45,17 +46,24 @@ impl Topics {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        let policy = policy.check()?;
-        if !(1..=limits::PARTITIONS_MAX).contains(&partitions) {
-            return Err(Error::PartitionCount { asked: partitions });
-        }
+        self.create_owned(name, partitions, policy, None).await
+    }
+
+    async fn create_owned(
+        &self,
+        name: &TopicName,
+        partitions: u32,
+        policy: TopicPolicy,
+        owner: Option<Owner>,
+    ) -> Result<TopicDescription, Error> {
+        check_settings(partitions, policy)?;
         self.db
             .change_catalog(|catalog| {
                 if catalog.topic(name).is_some() {
                     return Err(Error::TopicExists(name.clone()));
                 }
                 let mut change = CatalogChange::default();
-                change.create_topic(catalog, name, partitions, policy);
+                change.create_topic(catalog, name, partitions, policy, owner.clone());
                 Ok((change, ()))
             })
             .await?;
@@ -73,9 +81,10 @@ impl Topics {
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
+        owner: Option<Owner>,
     ) -> Result<TopicDescription, Error> {
         self.require_shard(name, shard)?;
-        self.create(name, partitions, policy).await
+        self.create_owned(name, partitions, policy, owner).await
     }
 
     /// Durably changes the policy of a topic. Settings absent from `requested` are kept.
@@ -287,4 +296,12 @@ impl Topics {
         };
         Err(Error::OtherShard { name: name.to_string(), shard })
     }
+}
+
+fn check_settings(partitions: u32, policy: TopicPolicy) -> Result<(), Error> {
+    policy.check()?;
+    if !(1..=limits::PARTITIONS_MAX).contains(&partitions) {
+        return Err(Error::PartitionCount { asked: partitions });
+    }
+    Ok(())
 }

@@ -207,6 +207,7 @@ async fn the_rules_of_a_topic_apply_to_cron_records() {
         expression: "* * * * *".to_owned(),
         timezone: "UTC".to_owned(),
         record: record("tick", "same"),
+        owner: None,
     };
     let schedules = bench.engine.schedules();
     schedules.create_cron(entry).await.unwrap();

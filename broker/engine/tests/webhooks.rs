@@ -101,6 +101,7 @@ fn request() -> CreateWebhook {
         backoff: Some(Backoff::Fixed(10)),
         order: None,
         headers: Vec::new(),
+        owner: None,
     }
 }
 

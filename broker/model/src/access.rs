@@ -9,7 +9,7 @@ use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
 
-use crate::{Error, Timestamp, TokenName, TopicName, TopicPattern, named_enum};
+use crate::{Error, Owner, Timestamp, TokenName, TopicName, TopicPattern, named_enum};
 
 named_enum! {
     /// An action that a token allows on its topics.
@@ -192,6 +192,9 @@ pub struct TokenDescription {
     /// When the token expires, if ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ts: Option<Timestamp>,
+    /// The project and environment that created it, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
 }
 
 #[cfg(test)]

@@ -33,6 +33,12 @@ pub enum Error {
     /// The name of a cron entry is not 1 to 100 bytes of `A-Z a-z 0-9 . _ -`.
     #[error("invalid cron name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::CRON_NAME_BYTES_MAX)]
     CronName(String),
+    /// The name of a project is not 1 to 100 bytes of `A-Z a-z 0-9 . _ -`.
+    #[error("invalid project name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::OWNER_NAME_BYTES_MAX)]
+    ProjectName(String),
+    /// The name of an environment is not 1 to 100 bytes of `A-Z a-z 0-9 . _ -`.
+    #[error("invalid environment name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::OWNER_NAME_BYTES_MAX)]
+    EnvironmentName(String),
     /// The id of a delayed record is not two hexadecimal numbers.
     #[error("invalid schedule id {0:?}; use one that `logmill schedule ls` shows, such as 7-41")]
     ScheduleId(String),

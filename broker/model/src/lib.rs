@@ -28,6 +28,7 @@ pub mod limits;
 mod module;
 mod names;
 mod outgoing_webhook;
+mod owner;
 mod partitioner;
 mod pointer;
 mod position;
@@ -72,9 +73,11 @@ pub use module::{
     World,
 };
 pub use names::{
-    CronName, DeploymentName, GroupName, ProducerName, TokenName, TopicName, TopicPattern,
+    CronName, DeploymentName, EnvironmentName, GroupName, ProducerName, ProjectName, TokenName,
+    TopicName, TopicPattern,
 };
 pub use outgoing_webhook::{SecretHeader, WebhookKey, WebhookSettings};
+pub use owner::Owner;
 pub use partitioner::{murmur2, partition_of_key};
 pub use pointer::Pointer;
 pub use position::StartPosition;

@@ -34,6 +34,8 @@ pub const GROUP_NAME_BYTES_MAX: usize = 249;
 pub const TOKEN_NAME_BYTES_MAX: usize = 100;
 /// Maximum length of a cron entry's name, in bytes.
 pub const CRON_NAME_BYTES_MAX: usize = 100;
+/// Maximum length of the name of a project or environment, in bytes.
+pub const OWNER_NAME_BYTES_MAX: usize = 100;
 /// The longest delay of a record, in milliseconds: 365 days.
 pub const DELAY_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 /// How many recent batches the broker tracks per producer and partition: the maximum in flight.

@@ -83,6 +83,18 @@ name! {
 }
 
 name! {
+    /// The name of a project: 1 to 100 of `A-Z a-z 0-9 . _ -`.
+    ProjectName, ProjectName,
+    |text| is_name(text, limits::OWNER_NAME_BYTES_MAX)
+}
+
+name! {
+    /// The name of a project's environment: 1 to 100 of `A-Z a-z 0-9 . _ -`.
+    EnvironmentName, EnvironmentName,
+    |text| is_name(text, limits::OWNER_NAME_BYTES_MAX)
+}
+
+name! {
     /// Selects topics by name: `*` matches any text.
     TopicPattern, TopicPattern,
     |text| is_name(&text.replace('*', "-"), limits::TOPIC_NAME_BYTES_MAX)

@@ -119,6 +119,7 @@ fn openings() -> Vec<(&'static str, Frame)> {
         partitions: 3,
         policy,
         shard: None,
+        owner: None,
     });
     let produce = ProduceOpen { topic: topic(), partition: None, producer: None };
     let identity = ProducerIdentity { id: 7, epoch: 1 };

@@ -90,6 +90,8 @@ impl From<ModelError> for Fault {
             | ModelError::RequestHeader(_)
             | ModelError::WebhookSecret(_)
             | ModelError::CronName(_)
+            | ModelError::ProjectName(_)
+            | ModelError::EnvironmentName(_)
             | ModelError::ScheduleId(_)
             | ModelError::Grant(_)
             | ModelError::DelayTooLong

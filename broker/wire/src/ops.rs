@@ -3,8 +3,8 @@
 
 use logmill_model::{
     BackupReport, CronName, DeploymentName, GroupName, Idempotency, ModuleDescription, Offset,
-    PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId, Timestamp,
-    TokenDescription, TokenName, TopicName, TopicPolicy, WebhookScheme,
+    Owner, PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId,
+    Timestamp, TokenDescription, TokenName, TopicName, TopicPolicy, WebhookScheme,
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +31,8 @@ operations! {
         pub policy: TopicPolicy,
         /// The shard of a cluster to create it in; defaults to the connection's shard.
         pub shard: Option<ShardId>,
+        /// The project and environment that create it, if any.
+        pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
     /// Changes a topic's policy.
     "topic.alter" TopicAlter {
@@ -302,6 +304,8 @@ operations! {
         /// Whether it may replace a valid token of this name.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub replace: bool,
+        /// The project and environment that create it, if any.
+        pub owner: Option<Owner>,
     } -> CreatedToken, Admin;
     /// Shows the brokers that share a log.
     "cluster.status" ClusterStatus -> ClusterDescription, Read;

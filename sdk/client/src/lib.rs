@@ -59,12 +59,12 @@ pub use fingerprint::Fingerprint;
 pub use logmill_model::{
     Backoff, BatchBuilder, Compression, ConsumerSpec, Counts, CronName, Csn, DeadLetter, DeliverAt,
     DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, DiskUsage,
-    Envelope, Epoch, FailureReason, Grant, GroupName, Header, HeaderRole, LimitsChange, LogLevel,
-    ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired, OnFull, OutputGrant,
-    PlainBatch, PolicyChange, ProducerName, Quotas, Record, RecordBatch, RecordConditions,
-    RecordSource, ResourceKind, RetentionLimit, Right, Rights, ScheduleId, Secret, ShardId,
-    StartPosition, Timestamp, TokenDescription, TokenName, TopicName, TopicPattern, TopicPolicy,
-    Unrouted, WebhookScheme, World,
+    Envelope, EnvironmentName, Epoch, FailureReason, Grant, GroupName, Header, HeaderRole,
+    LimitsChange, LogLevel, ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired,
+    OnFull, OutputGrant, Owner, PlainBatch, PolicyChange, ProducerName, ProjectName, Quotas,
+    Record, RecordBatch, RecordConditions, RecordSource, ResourceKind, RetentionLimit, Right,
+    Rights, ScheduleId, Secret, ShardId, StartPosition, Timestamp, TokenDescription, TokenName,
+    TopicName, TopicPattern, TopicPolicy, Unrouted, WebhookScheme, World,
 };
 pub use logmill_wire::{
     AuditEntry, AuditQuery, BrokerStatus, Control, CronDescription, CronEntry, DeadLetterEdit,

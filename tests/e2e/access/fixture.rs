@@ -47,6 +47,7 @@ impl Principal {
             ttl_ms: None,
             aws: true,
             replace: false,
+            owner: None,
         };
         let created = admin.call(create).await.unwrap();
         Self {
@@ -149,5 +150,6 @@ pub(super) fn cron(name: &str, topic: &str, value: &str) -> ops::CronCreate {
         expression: "0 0 1 1 *".to_owned(),
         timezone: "UTC".to_owned(),
         record: record("k", value),
+        owner: None,
     }))
 }

@@ -65,8 +65,13 @@ impl Driver {
     }
 
     pub(super) async fn create_topic(&self, topic: TopicName) -> Result<(), Fault> {
-        let create =
-            ops::TopicCreate { topic, partitions: 1, policy: TopicPolicy::default(), shard: None };
+        let create = ops::TopicCreate {
+            topic,
+            partitions: 1,
+            policy: TopicPolicy::default(),
+            shard: None,
+            owner: None,
+        };
         self.broker.call(create).await?;
         Ok(())
     }
@@ -163,6 +168,7 @@ impl Driver {
                 expression: format!("*/{} * * * * *", CRON_MS / 1000),
                 timezone: "UTC".to_owned(),
                 record: record(input),
+                owner: None,
             };
             self.broker.call(ops::CronCreate(Box::new(entry))).await?;
             self.model

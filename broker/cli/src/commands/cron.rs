@@ -71,7 +71,8 @@ impl Commands {
                     headers: headers.collect(),
                     ..Record::default()
                 };
-                let entry = CronEntry { name, topic: on, expression, timezone, record };
+                let entry =
+                    CronEntry { name, topic: on, expression, timezone, record, owner: None };
                 let cron = session.admin().await?.create_cron(entry).await?;
                 let text = format!("created {}; next: {}", cron.entry.name, next(&cron));
                 session.output.show(&CronJson::from(&cron), text)

@@ -151,8 +151,14 @@ impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
             Self::Create { name, rights, expires, replace, aws } => {
-                let create =
-                    ops::TokenCreate { name, rights: rights.into(), ttl_ms: expires, aws, replace };
+                let create = ops::TokenCreate {
+                    name,
+                    rights: rights.into(),
+                    ttl_ms: expires,
+                    aws,
+                    replace,
+                    owner: None,
+                };
                 let created = session.admin().await?.call(create).await?;
                 let ops::CreatedToken { name, token, access_key, secret_key } = created.clone();
                 let text = match access_key.zip(secret_key) {

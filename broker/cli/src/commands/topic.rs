@@ -100,8 +100,13 @@ impl Commands {
         match self {
             Self::Create { topic, partitions, policy, shard } => {
                 let policy = TopicPolicy::default().changed(&policy.change()).map_err(usage)?;
-                let create =
-                    ops::TopicCreate { topic, partitions, policy, shard: shard.map(ShardId) };
+                let create = ops::TopicCreate {
+                    topic,
+                    partitions,
+                    policy,
+                    shard: shard.map(ShardId),
+                    owner: None,
+                };
                 let topic = session.admin().await?.call(create).await?;
                 let partitions = counted(topic.partitions.len() as u64, "partition");
                 let text = format!("created topic {} with {partitions}", topic.name);
@@ -193,6 +198,9 @@ fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     let shard = topic.shard.map(|shard| format!(", in shard {shard}")).unwrap_or_default();
     output.show(topic, format_args!("{}, created {created}{shard}", topic.name))?;
     show_settings(output, topic)?;
+    if let Some(owner) = &topic.owner {
+        output.text(format_args!("  owner            {owner}"))?;
+    }
     let rows = topic.partitions.iter().map(|partition| {
         let PartitionDescription { start, end, bytes, .. } = partition;
         row![partition.partition, start, end, partition.records(), format_bytes(*bytes)]

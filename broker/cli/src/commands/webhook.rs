@@ -204,6 +204,7 @@ impl Commands {
                     backoff,
                     order,
                     headers,
+                    owner: None,
                 };
                 let created = session.admin().await?.create_webhook(request).await?;
                 show_secret(session, &created)

@@ -170,6 +170,7 @@ mod tests {
             created_ts: Timestamp(1),
             expires_ts: None,
             access_key: None,
+            owner: None,
         };
         let tokens =
             ["changed", "kept", "revoked"].map(|name| (name.parse().unwrap(), token.clone()));

@@ -96,6 +96,7 @@ impl Deployments {
                     .map_or_else(|| new_secret().map(Some), |record| Ok(record.secret.clone()))?,
                 upgrade: existing.and_then(|record| record.upgrade),
                 declared: plan.declared.clone(),
+                owner: existing.map_or(&request.owner, |record| &record.owner).clone(),
             }),
         ));
         change.catalog.push(CatalogRecord::Version(
@@ -169,7 +170,7 @@ impl Deployments {
                 None => {
                     let is_output = spec.outputs().any(|output| output == topic);
                     let partitions = if is_output { output_partitions } else { 1 };
-                    change.create_topic(catalog, topic, partitions, TopicPolicy::default());
+                    change.create_topic(catalog, topic, partitions, TopicPolicy::default(), None);
                     created.push(topic.clone());
                 }
             }

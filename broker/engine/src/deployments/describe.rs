@@ -152,6 +152,7 @@ impl Deployments {
             expression_failures: running
                 .and_then(|running| running.expression_failures.get())
                 .or_else(|| self.supervisor.rules.table().expression_failures(name)),
+            owner: record.owner.clone(),
         })
     }
 

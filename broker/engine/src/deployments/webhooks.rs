@@ -147,7 +147,9 @@ impl Deployments {
         let on = Some(on);
         let patch =
             DeploymentPatch { on, from, max_attempts, backoff, order, ..Default::default() };
-        let request = DeployRequest::webhook(name.clone(), settings, patch);
+        let owner = request.owner;
+        let request =
+            DeployRequest { owner, ..DeployRequest::webhook(name.clone(), settings, patch) };
         let deployed = self.deploy(principal, request).await?;
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until: None })
     }

@@ -190,6 +190,7 @@ impl Bench {
             secret: None,
             upgrade: None,
             declared: Default::default(),
+            owner: None,
         };
         let deployment = CatalogRecord::Deployment("scripted".parse().unwrap(), Some(deployment));
         self.append(PartitionId::CATALOG, &[deployment.encode()]).await;
@@ -215,6 +216,7 @@ impl Bench {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            owner: None,
         };
         let record = CatalogRecord::Topic(name.parse().unwrap(), Some(topic));
         self.append(PartitionId::CATALOG, &[record.encode()]).await;

@@ -469,6 +469,7 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            owner: None,
         };
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
@@ -503,6 +504,7 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            owner: None,
         };
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));

@@ -243,7 +243,7 @@ impl Replays {
                     )));
                 }
                 let partitions = catalog.topic(topic).map_or(1, |topic| topic.partitions);
-                change.create_topic(catalog, &shadow, partitions, TopicPolicy::default());
+                change.create_topic(catalog, &shadow, partitions, TopicPolicy::default(), None);
             }
             Ok((change, ()))
         };

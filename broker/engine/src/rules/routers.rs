@@ -137,6 +137,7 @@ mod tests {
             secret: None,
             upgrade: None,
             declared: BTreeSet::new(),
+            owner: None,
         };
         let version = VersionRecord {
             digest: None,

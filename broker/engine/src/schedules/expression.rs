@@ -80,6 +80,7 @@ mod tests {
             expression: expression.to_owned(),
             timezone: timezone.to_owned(),
             record: Record::default(),
+            owner: None,
         })
     }
 

@@ -216,6 +216,7 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
         expression: "* * * * *".to_owned(),
         timezone: "UTC".to_owned(),
         record: Record { value: Some("tick".into()), ..Record::default() },
+        owner: None,
     };
     let created = engine.schedules().create_cron(entry.clone()).await.unwrap();
     assert!(engine.schedules().create_cron(entry.clone()).await.is_err());

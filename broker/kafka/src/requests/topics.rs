@@ -63,7 +63,10 @@ async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Res
     // Any broker can create a topic, in a shard that it owns.
     let shard =
         Some(session.home.id()).filter(|_| session.peer.service.shard(ShardId::FIRST).is_none());
-    match caller.call(ops::TopicCreate { topic: name, partitions, policy, shard }).await {
+    match caller
+        .call(ops::TopicCreate { topic: name, partitions, policy, shard, owner: None })
+        .await
+    {
         Err(fault) if fault.code == ErrorCode::OtherShard => Err(exists),
         created => created.map(drop).map_err(reject(INVALID_PARTITIONS)),
     }

@@ -9,7 +9,7 @@ use super::placement::PLACE;
 use super::{Kind, PlacedName, PlacementRecord, key_parts};
 use crate::{
     Csn, DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, ModuleDigest,
-    ModuleLimits, PartitionId, Record, SealedSecret, Secret, ShardId, Timestamp, TopicId,
+    ModuleLimits, Owner, PartitionId, Record, SealedSecret, Secret, ShardId, Timestamp, TopicId,
     TopicName, TopicPolicy, WebhookScheme, World,
 };
 
@@ -39,6 +39,8 @@ pub struct TopicRecord {
     /// When the SQS queue that created it, or a later one of that name, was last deleted. A new one skips
     /// the records up to this time.
     pub queue_deleted_ts: Option<Timestamp>,
+    /// The project and environment that created it, if any.
+    pub owner: Option<Owner>,
 }
 
 /// The signature settings of a webhook sender.
@@ -108,6 +110,8 @@ pub struct DeploymentRecord {
     /// The settings that a project file set last; see [`DeploymentPatch::names`](crate::DeploymentPatch::names).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<String>,
+    /// The project and environment that created it, if any.
+    pub owner: Option<Owner>,
 }
 
 /// The last commit of a broker that derived random numbers and ids from positions alone. Records up to
@@ -226,6 +230,7 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            owner: None,
         };
         let record = CatalogRecord::Topic("a.b".parse().unwrap(), Some(topic.clone()));
         let record = round_trip(&record);
@@ -271,6 +276,7 @@ mod tests {
             secret: None,
             upgrade: None,
             declared: Default::default(),
+            owner: None,
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment)));
         let mut settings = DeploymentSpec::new(&name, World::Consumer);

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
 use super::{Kind, key_parts};
-use crate::{Error, Record, Rights, SealedSecret, Timestamp, TokenName};
+use crate::{Error, Owner, Record, Rights, SealedSecret, Timestamp, TokenName};
 
 const TOKEN: Kind = Kind(28, "token");
 
@@ -22,6 +22,8 @@ pub struct TokenRecord {
     pub expires_ts: Option<Timestamp>,
     /// The access key for AWS-style request signing.
     pub access_key: Option<AccessKeyRecord>,
+    /// The project and environment that created it, if any.
+    pub owner: Option<Owner>,
 }
 
 /// A key that signs requests.
@@ -67,6 +69,7 @@ mod tests {
             created_ts: Timestamp(5),
             expires_ts: None,
             access_key: None,
+            owner: None,
         };
         let record = TokensRecord("anonymous".parse().unwrap(), Some(token.clone()));
         let Record { key, value, .. } = record.encode();

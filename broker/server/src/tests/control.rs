@@ -45,6 +45,7 @@ fn create(name: &str, partitions: u32) -> Request {
         partitions,
         policy: TopicPolicy::default(),
         shard: None,
+        owner: None,
     })
 }
 

@@ -43,7 +43,8 @@ impl Fixture {
 
         let operator = peer.authenticate(&shard, None, "secret").await.unwrap();
         let policy = TopicPolicy::default();
-        let create = ops::TopicCreate { topic: topic(), partitions: 1, policy, shard: None };
+        let create =
+            ops::TopicCreate { topic: topic(), partitions: 1, policy, shard: None, owner: None };
         operator.call(create).await.unwrap();
         let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
         let queue = DeployRequest::queue("q".parse().unwrap(), None, patch);
@@ -54,6 +55,7 @@ impl Fixture {
             ttl_ms: None,
             aws: false,
             replace: false,
+            owner: None,
         };
         let token = operator.call(token).await.unwrap().token;
 

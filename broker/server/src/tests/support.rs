@@ -199,8 +199,13 @@ impl Client {
     pub(crate) async fn create(&self, topic: &str, partitions: u32) -> TopicDescription {
         let topic = topic.parse().unwrap();
         let policy = TopicPolicy::default();
-        let request =
-            Request::TopicCreate(ops::TopicCreate { topic, partitions, policy, shard: None });
+        let request = Request::TopicCreate(ops::TopicCreate {
+            topic,
+            partitions,
+            policy,
+            shard: None,
+            owner: None,
+        });
         match self.call(request).await {
             Ok(Response::Topic(topic)) => topic,
             other => panic!("{other:?}"),

@@ -92,7 +92,7 @@ impl Handler for ops::TokenCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, rights, ttl_ms, aws, replace } = self;
+        let Self { name, rights, ttl_ms, aws, replace, owner } = self;
         if [Principal::Operator.name(), UNAUTHENTICATED].contains(&name.as_str()) {
             return Err(Error::InvalidParameter(format!(
                 "the token name {name} is reserved for the audit log; choose another name"
@@ -109,7 +109,7 @@ impl Handler for ops::TokenCreate {
         let access_key = key
             .clone()
             .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
-        let new = NewToken { name: name.clone(), hash, rights, ttl_ms, access_key, replace };
+        let new = NewToken { name: name.clone(), hash, rights, ttl_ms, access_key, replace, owner };
         cx.engine().tokens().create(new).await?;
         let (access_key, secret_key) = key.unzip();
         Ok(ops::CreatedToken { name, token, access_key, secret_key })

@@ -57,7 +57,7 @@ impl Handler for ops::ModuleDeploy {
         let flags =
             json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true)});
         // Long details are truncated, so the most sensitive parameters come first.
-        let module = json!({"world": world, "digest": digest});
+        let module = json!({"world": world, "digest": digest, "owner": self.0.owner});
         let config = json!({"config": config.then_some(true)});
         parameters([module, flags, grants, built_in, selection, config, json!(patch)])
     }
@@ -275,6 +275,7 @@ impl Handler for ops::WebhookCreate {
         parameters([
             json!({"allow_private": allow_private, "filter": filter, "where": expression.is_some()}),
             json!({"on": on, "from": from, "max_attempts": max_attempts, "backoff": backoff, "order": order}),
+            json!({"owner": self.0.owner}),
             header_parameters(&self.0.headers),
         ])
     }

@@ -16,13 +16,14 @@ impl Handler for ops::TopicCreate {
 
     fn detail(&self) -> String {
         parameters([
-            json!({"partitions": self.partitions, "shard": self.shard}),
+            json!({"partitions": self.partitions, "shard": self.shard, "owner": self.owner}),
             json!(self.policy),
         ])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topics().create_in(self.shard, &self.topic, self.partitions, self.policy).await
+        let Self { topic, partitions, policy, shard, owner } = self;
+        cx.engine().topics().create_in(shard, &topic, partitions, policy, owner).await
     }
 }
 

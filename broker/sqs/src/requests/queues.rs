@@ -83,7 +83,8 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     deploy_request(client, &name, &attributes, true)?;
     let caller = &client.caller;
     let policy = attributes.policy(&name);
-    let create = ops::TopicCreate { topic: topic.clone(), partitions: 1, policy, shard: None };
+    let create =
+        ops::TopicCreate { topic: topic.clone(), partitions: 1, policy, shard: None, owner: None };
     let created = caller.call(create).await;
     let is_created = created.is_ok();
     let mut from = None;

@@ -23,6 +23,7 @@ fn first_topic(id: u64) -> Commit {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        owner: None,
     };
     let record = CatalogRecord::Topic(format!("t{id}").parse().unwrap(), Some(topic)).encode();
     let partition = PartitionId::CATALOG;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logmill_model::{Offset, PartitionId, TopicId, TopicName, TopicPolicy};
+use logmill_model::{Offset, Owner, PartitionId, TopicId, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, TopicPartition};
 
 use super::{CatalogChange, Database};
@@ -79,6 +79,7 @@ impl Database {
             partitions: partitions.collect(),
             shard: self.directory.cluster_shard(),
             webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
+            owner: topic.owner.clone(),
         }
     }
 }
@@ -91,6 +92,7 @@ impl CatalogChange {
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
+        owner: Option<Owner>,
     ) {
         let id = TopicId(TopicId::FIRST_USER + self.next_offset(catalog));
         let created_ts = crate::clock::now();
@@ -103,6 +105,7 @@ impl CatalogChange {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            owner,
         };
         self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
     }

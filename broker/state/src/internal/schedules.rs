@@ -279,6 +279,7 @@ mod tests {
             expression: "0 3 * * *".to_owned(),
             timezone: "UTC".to_owned(),
             record: Record { value: Some("v".into()), ..Record::default() },
+            owner: None,
         };
         let cron = CronRecord { entry, last_ts: None, next_ts: Timestamp(7) };
         for record in [

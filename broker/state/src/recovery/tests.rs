@@ -56,6 +56,7 @@ fn topic(id: u64, there: bool) -> Commit {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        owner: None,
     };
     let name = format!("t{id}").parse().unwrap();
     to(PartitionId::CATALOG, &[CatalogRecord::Topic(name, there.then_some(record)).encode()])

@@ -62,6 +62,7 @@ fn deploy_request() -> DeployRequest {
             memory_bytes: None,
             deadline_ms: Some(u64::MAX),
         },
+        owner: None,
     }
 }
 
@@ -93,6 +94,7 @@ fn topic() -> TopicDescription {
         partitions: vec![partition; 3],
         shard: Some(ShardId(2)),
         webhook: None,
+        owner: None,
     }
 }
 
@@ -129,6 +131,7 @@ fn deployment() -> DeploymentDescription {
         counts: Counts { done: 5, ..Counts::default() },
         open_dead_letters: 6,
         requests: Some(crate::RequestsDescription { waiting: 3, ..Default::default() }),
+        owner: None,
     }
 }
 
@@ -167,12 +170,14 @@ fn every_request_round_trips() {
             partitions: 4096,
             policy: policy(),
             shard: None,
+            owner: None,
         }),
         Request::TopicCreate(ops::TopicCreate {
             topic: name("t"),
             partitions: 1,
             policy: TopicPolicy::default(),
             shard: Some(ShardId(2)),
+            owner: None,
         }),
         alter(PolicyChange::default()),
         alter(PolicyChange {
@@ -258,6 +263,7 @@ fn a_request_for_a_webhook_round_trips() {
                 value: Some(Secret::new("k")),
                 is_secret: true,
             }],
+            owner: None,
         }))),
     ] {
         round_trip(request);
@@ -439,6 +445,7 @@ fn messages_about_time_round_trip() {
         expression: "* * * * *".into(),
         timezone: "UTC".into(),
         record: record.clone(),
+        owner: None,
     };
     for request in [
         create(DeliverAt::Time(Timestamp(u64::MAX)), None),

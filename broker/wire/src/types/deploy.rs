@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use logmill_model::{
-    BuiltIn, DeploymentName, DeploymentPatch, ModuleDigest, Offset, RecordConditions, TopicName,
-    WebhookSettings, World,
+    BuiltIn, DeploymentName, DeploymentPatch, ModuleDigest, Offset, Owner, RecordConditions,
+    TopicName, WebhookSettings, World,
 };
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +40,9 @@ pub struct DeployRequest {
     /// file. A setting that the file declared before, and that is absent now, returns to its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declared: Option<BTreeSet<String>>,
+    /// The owner of a new deployment. An existing one keeps its own, or none, and rejects another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
 }
 
 impl DeployRequest {
@@ -78,6 +81,7 @@ impl DeployRequest {
             note: None,
             confirmed: false,
             declared: None,
+            owner: None,
         }
     }
 }

@@ -3,8 +3,8 @@
 use derive_more::Display;
 use logmill_model::{
     CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel, DiskUsage, LogLevel,
-    ModuleDigest, ModuleLimits, Offset, ShardId, Timestamp, TokenName, TopicName, TopicPolicy,
-    WebhookScheme, World, named_enum,
+    ModuleDigest, ModuleLimits, Offset, Owner, ShardId, Timestamp, TokenName, TopicName,
+    TopicPolicy, WebhookScheme, World, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -28,6 +28,8 @@ pub struct TopicDescription {
     pub shard: Option<ShardId>,
     /// The signature scheme of incoming webhooks, if the topic has a webhook secret.
     pub webhook: Option<WebhookScheme>,
+    /// The project and environment that created it, if any.
+    pub owner: Option<Owner>,
 }
 
 /// A partition of a topic.
@@ -113,6 +115,9 @@ pub struct DeploymentDescription {
     /// Absent unless the expression of a binding, queue or webhook has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expression_failures: Option<ExpressionFailures>,
+    /// The project and environment that created it, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
 }
 
 /// Evaluations of an expression that failed, so that their records did not match. The count starts

@@ -1,7 +1,8 @@
 //! Requests and responses of outgoing webhooks.
 
 use logmill_model::{
-    Backoff, DeploymentName, Order, RecordSelection, Secret, StartPosition, Timestamp, TopicName,
+    Backoff, DeploymentName, Order, Owner, RecordSelection, Secret, StartPosition, Timestamp,
+    TopicName,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -36,6 +37,8 @@ pub struct CreateWebhook {
     /// Headers of each request; at most 32.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<WebhookHeader>,
+    /// As [`DeployRequest::owner`](crate::DeployRequest::owner).
+    pub owner: Option<Owner>,
 }
 
 /// A request to change a webhook. Absent settings and its signing secret stay.

@@ -1,6 +1,8 @@
 //! Requests and descriptions of delayed records and cron entries.
 
-use logmill_model::{CronName, DeliverAt, Record, ScheduleId, Timestamp, TopicName, record_form};
+use logmill_model::{
+    CronName, DeliverAt, Owner, Record, ScheduleId, Timestamp, TopicName, record_form,
+};
 use serde::{Deserialize, Serialize};
 
 /// A record to deliver later.
@@ -69,6 +71,9 @@ pub struct CronEntry {
     /// The record.
     #[serde(with = "record_form")]
     pub record: Record,
+    /// The project and environment that created it, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
 }
 
 /// A cron entry and its times.

@@ -40,6 +40,7 @@ fn topic() -> TopicDescription {
         }],
         shard: None,
         webhook: None,
+        owner: None,
     }
 }
 
@@ -61,7 +62,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
             topic: name(),
             partitions: 3,
             policy,
-            shard: None
+            shard: None,
+            owner: None
         })
     );
 

@@ -33,8 +33,14 @@ impl Admin {
         ttl: Option<Duration>,
         replace: bool,
     ) -> Result<String, Error> {
-        let request =
-            ops::TokenCreate { name, rights, ttl_ms: ttl.map(as_ms), aws: false, replace };
+        let request = ops::TokenCreate {
+            name,
+            rights,
+            ttl_ms: ttl.map(as_ms),
+            aws: false,
+            replace,
+            owner: None,
+        };
         Ok(self.call(request).await?.token)
     }
 
@@ -49,7 +55,14 @@ impl Admin {
         ttl: Option<Duration>,
         replace: bool,
     ) -> Result<AwsToken, Error> {
-        let request = ops::TokenCreate { name, rights, ttl_ms: ttl.map(as_ms), aws: true, replace };
+        let request = ops::TokenCreate {
+            name,
+            rights,
+            ttl_ms: ttl.map(as_ms),
+            aws: true,
+            replace,
+            owner: None,
+        };
         let ops::CreatedToken { token, access_key, secret_key, .. } = self.call(request).await?;
         Ok(AwsToken {
             token,

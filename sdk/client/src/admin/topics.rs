@@ -42,7 +42,7 @@ impl Admin {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        self.call(ops::TopicCreate { topic, partitions, policy, shard: None }).await
+        self.call(ops::TopicCreate { topic, partitions, policy, shard: None, owner: None }).await
     }
 
     /// Creates a topic in the given shard of a cluster. A module reads and writes topics of one
@@ -57,7 +57,8 @@ impl Admin {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        self.call(ops::TopicCreate { topic, partitions, policy, shard: Some(shard) }).await
+        self.call(ops::TopicCreate { topic, partitions, policy, shard: Some(shard), owner: None })
+            .await
     }
 
     /// Changes a topic's policy, its partition count, or both.

@@ -272,6 +272,7 @@ async fn describe(peer: &Peer, partitions: u32) {
         partitions: (0..partitions).map(describe).collect(),
         shard: None,
         webhook: None,
+        owner: None,
     };
     stream.reply(&Response::Topic(topic)).await;
     stream.writer.finish();

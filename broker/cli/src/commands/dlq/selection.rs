@@ -167,6 +167,7 @@ mod tests {
             partitions: (0..partitions).map(describe).collect(),
             shard: None,
             webhook: None,
+            owner: None,
         }
     }
 

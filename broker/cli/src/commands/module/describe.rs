@@ -73,6 +73,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         ("out", joined(settings.out.iter().map(grant))),
         ("config", joined(config)),
     ];
+    all.extend(deployment.owner.as_ref().map(|owner| ("owner", owner.to_string())));
     if let Some(delivery) = settings.delivery() {
         let order = match delivery.order {
             Order::Partition | Order::None => delivery.order.to_string(),

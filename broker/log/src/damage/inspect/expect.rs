@@ -112,6 +112,7 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            owner: None,
         };
         CatalogRecord::Topic("t".parse().unwrap(), Some(topic))
     }

@@ -29,6 +29,7 @@ fn topic(name: &str, id: u64, partitions: u32) -> CatalogRecord {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        owner: None,
     };
     CatalogRecord::Topic(name.parse().unwrap(), Some(record))
 }
@@ -229,6 +230,7 @@ fn deployment(name: &str, id: u64, world: World, exists: bool) -> Commit {
         secret: None,
         upgrade: None,
         declared: Default::default(),
+        owner: None,
     };
     catalog(&[CatalogRecord::Deployment(name.parse().unwrap(), exists.then_some(record))])
 }

@@ -175,7 +175,7 @@ impl Database {
                 others().flat_map(|(_, contents)| &contents.missing).collect::<BTreeSet<_>>()
             {
                 if catalog.group_topic(topic).is_none() {
-                    change.create_topic(catalog, topic, 1, TopicPolicy::default());
+                    change.create_topic(catalog, topic, 1, TopicPolicy::default(), None);
                 }
             }
             Ok((change, ()))
@@ -227,6 +227,7 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            owner: None,
         };
         let claim =
             |(name, claim): &(&str, u64)| (topic(name), NameClaim { claim: *claim, partitions: 2 });

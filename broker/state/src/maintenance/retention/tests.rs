@@ -49,6 +49,7 @@ impl Bench {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            owner: None,
         };
         let record = CatalogRecord::Topic("t".parse().unwrap(), Some(topic));
         self.append(PartitionId::CATALOG, &[record.encode()]).await;
@@ -309,6 +310,7 @@ fn consumer(window_ms: u64) -> [Record; 2] {
         secret: None,
         upgrade: None,
         declared: Default::default(),
+        owner: None,
     };
     let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
     [
