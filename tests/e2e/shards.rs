@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_client::{
     Client, ConnectOptions, ConnectionFile, ErrorCode, StartPosition, SubscribeOptions, Trust,
-    World,
+    World, ops,
 };
 use logmill_tests::{
     Broker, Cluster, CommandResult, DataDir, ObjectStore, guest, http, metric, read_all, record,
@@ -256,7 +256,11 @@ async fn kafka_clients_find_the_owner_of_each_topic() {
 async fn a_topic_moves_between_shards_while_it_is_used() {
     let cluster = start_three_shards().await;
     let broker = &cluster.brokers[&0];
-    broker.run("topic create moving --partitions 4").await.ok();
+    let owner = json!({"project": "shop", "environment": "prod"});
+    let create = json!({"topic": "moving", "partitions": 4, "owner": owner});
+    let specification: ops::TopicPlan = serde_json::from_value(create.clone()).unwrap();
+    let admin = broker.admin().await;
+    admin.call(serde_json::from_value::<ops::TopicCreate>(create).unwrap()).await.unwrap();
     let client = broker.client().await;
     let producer = client.producer("moving".parse().unwrap()).await.unwrap();
     let is_done = Arc::new(AtomicBool::new(false));
@@ -286,6 +290,8 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
         }
         member.close().await;
         broker.run(&format!("topic move moving --shard {shard}")).await.ok();
+        assert_eq!(broker.json::<Value>("topic describe moving").await["owner"], owner);
+        assert!(admin.call(specification.clone()).await.unwrap().is_unchanged());
     }
     is_done.store(true, Ordering::Relaxed);
     let sent: u32 = producing.await.unwrap();

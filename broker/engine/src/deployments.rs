@@ -7,6 +7,7 @@ mod describe;
 mod lag;
 pub(crate) mod lost;
 pub(crate) mod modules;
+mod plan;
 pub(crate) mod queues;
 mod reset;
 mod state;
@@ -128,7 +129,6 @@ impl Deployments {
         name: &DeploymentName,
         settings: &DeploymentSpec,
     ) -> Result<(), Error> {
-        self.check_selection(name, settings)?;
         let outbox = &self.supervisor.lane_services().outbox;
         if !settings.http().is_empty() {
             ModuleRequests::new(settings.http(), outbox).map_err(rejected)?;
@@ -141,7 +141,8 @@ impl Deployments {
                 error => rejected(error),
             })?;
         }
-        Ok(())
+        // Last, because a plan tolerates the errors of the filter.
+        self.check_selection(name, settings)
     }
 
     /// Checks the expression and the filter of a queue or webhook, unless its active version has the same
@@ -158,13 +159,13 @@ impl Deployments {
         {
             return Ok(());
         }
+        if let Some(expression) = &selection.expression {
+            Expression::new(expression)?;
+        }
         if let Some(filter) = &selection.filter {
             for topic in &settings.on {
                 self.supervisor.filter_of(filter, topic)?;
             }
-        }
-        if let Some(expression) = &selection.expression {
-            Expression::new(expression)?;
         }
         Ok(())
     }

@@ -73,13 +73,18 @@ impl Modules {
         if let Some(module) = self.compiled(digest) {
             return Ok(module);
         }
-        let bytes = self.objects.get(&path(digest)).await?.ok_or(Error::UnknownModule(digest))?;
+        let bytes = self.read(digest).await?;
         let modules = Arc::clone(self);
         let compile = move || match digest_of_bytes(&bytes) == digest {
             true => modules.compile(&bytes),
             false => Err(Error::damaged_module(&path(digest))),
         };
         tokio::task::spawn_blocking(compile).await.map_err(|_| Error::ShuttingDown)?
+    }
+
+    /// Returns the stored bytes of a module, without verifying them.
+    pub(crate) async fn read(&self, digest: ModuleDigest) -> Result<Bytes, Error> {
+        self.objects.get(&path(digest)).await?.ok_or(Error::UnknownModule(digest))
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Compiled>> {

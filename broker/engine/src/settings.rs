@@ -70,14 +70,27 @@ impl ResolvedSettings {
         module: Option<&Module>,
         catalog: &Catalog,
     ) -> Result<Self, Error> {
+        let worlds = module.map(|module| module.description().worlds.as_slice());
+        Self::resolve_for_worlds(principal, request, worlds, catalog)
+    }
+
+    /// Like [`resolve`](Self::resolve), for a module that exports these worlds; None without a module.
+    pub(crate) fn resolve_for_worlds(
+        principal: &Principal,
+        request: &DeployRequest,
+        worlds: Option<&[World]>,
+        catalog: &Catalog,
+    ) -> Result<Self, Error> {
         let existing = catalog.deployment(&request.name);
         let before = catalog.active_version(&request.name);
-        let worlds = module.map(|module| module.description().worlds.as_slice());
         let world = world(request, worlds, existing.map(|record| record.world))?;
         let name = &request.name;
         let active = before.map(|version| &version.settings);
-        let mut settings = active.cloned().unwrap_or_else(|| DeploymentSpec::new(name, world));
-        let mut limits = existing.map(|record| record.limits).unwrap_or_default();
+        let inherited = active.zip(existing).filter(|_| !request.complete);
+        let (mut settings, mut limits) = match inherited {
+            Some((active, record)) => (active.clone(), record.limits),
+            None => (DeploymentSpec::new(name, world), ModuleLimits::default()),
+        };
         let declared = existing.map(|record| record.declared.clone()).unwrap_or_default();
         if request.declared.is_some() {
             DeploymentPatch::reset(&declared, name, &mut settings, &mut limits);
@@ -88,6 +101,7 @@ impl ResolvedSettings {
             .apply(&mut settings, &mut limits)
             .map_err(|error| rejected(error.to_string()))?;
         if existing.is_some()
+            && !request.complete
             && let Some(from) = request.patch.from
         {
             return Err(rejected(format!(
@@ -96,6 +110,9 @@ impl ResolvedSettings {
             )));
         }
         change_config(&mut settings.config, request)?;
+        if let Some(active) = active.filter(|_| request.complete) {
+            settings.inherit_history(active);
+        }
         check(&settings)?;
         principal.authorize_version(&settings, active)?;
         let owner = existing.and_then(|record| record.owner.as_ref());
@@ -117,6 +134,8 @@ impl ResolvedSettings {
         let Some((record, version)) = existing.zip(before) else {
             return Ok(Self { settings, limits, declared, state: requested, previous: None });
         };
+        let keeps_pause = request.complete && record.state != DesiredState::Running;
+        let requested = if keeps_pause { record.state.clone() } else { requested };
         let now = (request.digest, &settings, limits);
         let (previous, state) = Previous::compare(record, version, now, requested);
         Ok(Self { settings, limits, declared, state, previous: Some(previous) })

@@ -1,10 +1,11 @@
 //! Creates, lists and revokes tokens, and authenticates clients.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_model::{
-    CommitClass, Owner, PartitionId, RecordBatch, Right, Rights, Secret, TokenDescription,
+    CommitClass, Owner, PartitionId, Quotas, RecordBatch, Right, Rights, Secret, TokenDescription,
     TokenName,
 };
 use logmill_state::database::Database;
@@ -13,9 +14,13 @@ use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::tokens::Tokens as TokensView;
 use logmill_state::{Append, Commit, Precondition};
+use logmill_wire::Plan;
+use logmill_wire::ops::TokenPlan;
 use tokio::time::{Duration, sleep};
 
 use crate::limits::TOKENS_MAX;
+use crate::settings::check_owner;
+use crate::settings::previous::{changes, join_sorted, present};
 use crate::{Error, Token};
 
 /// How often a token that will expire is checked.
@@ -106,15 +111,56 @@ impl Tokens {
         self.change_token(name, |tokens| existing(tokens, name).map(|_| None)).await
     }
 
-    /// Replaces the grants and quotas of a token, and keeps its secret. Its clients are disconnected.
+    /// Replaces the grants and quotas of a token, and keeps its secret. Its clients are disconnected. With
+    /// `remove_aws`, its access key is revoked.
     ///
     /// # Errors
     /// [`Error::TokenRejected`] if there is none of this name.
-    pub async fn alter(&self, name: &TokenName, rights: &Rights) -> Result<(), Error> {
+    pub async fn alter(
+        &self,
+        name: &TokenName,
+        rights: &Rights,
+        remove_aws: bool,
+    ) -> Result<(), Error> {
         self.change_token(name, |tokens| {
-            Ok(Some(TokenRecord { rights: rights.clone(), ..existing(tokens, name)?.clone() }))
+            let token = existing(tokens, name)?.clone();
+            let access_key = token.access_key.filter(|_| !remove_aws);
+            Ok(Some(TokenRecord { rights: rights.clone(), access_key, ..token }))
         })
         .await
+    }
+
+    /// Reports what it takes to bring a token to a specification. An expired token still exists.
+    ///
+    /// # Errors
+    /// [`Error::TokenRejected`] if the rights are invalid, or an existing token would need an access key;
+    /// [`Error::InvalidParameter`] if it has another owner; [`Error::Secret`]; [`Error::Quarantined`].
+    pub fn plan(&self, request: &TokenPlan) -> Result<Plan, Error> {
+        let TokenPlan { name, rights, aws, owner } = request;
+        if let Some(why) = self.db.quarantine.tokens() {
+            return Err(Error::Quarantined(why.to_owned()));
+        }
+        check(rights)?;
+        let tokens = self.db.views.tokens();
+        let Some(token) = tokens.by_name.get(name) else {
+            if *aws {
+                self.secrets.key()?;
+            }
+            return Ok(Plan::default());
+        };
+        check_owner(format_args!("token {name}"), token.owner.as_ref(), owner.as_ref())?;
+        let has_key = token.access_key.is_some();
+        if *aws && !has_key {
+            return Err(Error::TokenRejected(format!(
+                "token {name} has no AWS access key, and only a new token can get one; revoke it first, or use another name"
+            )));
+        }
+        let changed = changes(&by_name(&token.rights, has_key), &by_name(rights, *aws));
+        let key = if has_key && !*aws { ", revoke its AWS access key," } else { "" };
+        let confirmation = (!changed.is_empty()).then(|| {
+            format!("replace the grants and quotas of token {name}{key} and disconnect its clients")
+        });
+        Ok(Plan { exists: true, changed, confirmation, ..Plan::default() })
     }
 
     /// Stores the token that `plan` returns for the current tokens; None revokes it.
@@ -258,8 +304,21 @@ fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
         rights: token.rights.clone(),
         created_ts: token.created_ts,
         expires_ts: token.expires_ts,
+        aws: token.access_key.is_some(),
         owner: token.owner.clone(),
     }
+}
+
+/// Each setting as text, by its JSON name.
+fn by_name(rights: &Rights, aws: bool) -> BTreeMap<String, String> {
+    let Quotas { bytes_per_second, deployments, module_memory_bytes } = rights.quotas;
+    present([
+        ("grants", Some(join_sorted(rights.all_grants().map(|grant| grant.to_string())))),
+        ("bytes_per_second", bytes_per_second.map(|max| max.to_string())),
+        ("deployments", deployments.map(|max| max.to_string())),
+        ("module_memory_bytes", module_memory_bytes.map(|max| max.to_string())),
+        ("aws", Some(aws.to_string())),
+    ])
 }
 
 fn existing<'a>(tokens: &'a TokensView, name: &TokenName) -> Result<&'a TokenRecord, Error> {

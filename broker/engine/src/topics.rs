@@ -1,6 +1,7 @@
 //! Creates, alters, deletes and describes topics.
 
 pub(crate) mod partitions;
+mod plan;
 pub(crate) mod produce;
 pub(crate) mod read;
 pub(crate) mod subscribe;
@@ -279,7 +280,11 @@ impl Topics {
     ///
     /// # Errors
     /// [`Error::OtherShard`]; [`Error::NoCluster`], [`Error::ShardNumber`].
-    fn require_shard(&self, topic: &TopicName, requested: Option<ShardId>) -> Result<(), Error> {
+    pub(crate) fn require_shard(
+        &self,
+        topic: &TopicName,
+        requested: Option<ShardId>,
+    ) -> Result<(), Error> {
         let directory = &self.db.directory;
         let catalog = self.db.views.catalog();
         let name = PlacedName::Topic(topic.clone());

@@ -5,6 +5,7 @@
 mod cleaning;
 mod dedupe;
 mod harness;
+mod plans;
 mod producers;
 mod queues;
 mod rules;

@@ -27,7 +27,7 @@ use crate::dedupe::values;
 use crate::harness::{options, topic};
 
 /// A stored build of `tests/guests/stateful`.
-const STATEFUL: &[u8] = include_bytes!(
+pub(crate) const STATEFUL: &[u8] = include_bytes!(
     "../../../tests/golden/v5/directory/modules/e3911ccdc5aa7c15166da7e2132e07848020eaa3db53a6288392a7d510ac4b68.wasm"
 );
 const WINDOW_MS: u64 = 90_000;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use logmill_engine::clock::Clock;
 use logmill_engine::{
     BoxError, Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Principal,
-    SecretsKey,
+    SecretsKey, Token,
 };
 use logmill_log::TaskFuture;
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Backoff, Counts, DeploymentName, PolicyChange, Record, RecordBatch, RetentionLimit, Secret,
-    StartPosition, TopicName, TopicPolicy,
+    Backoff, Counts, DeploymentName, Order, PolicyChange, Record, RecordBatch, RetentionLimit,
+    Right, Rights, Secret, StartPosition, TopicName, TopicPolicy,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{
@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::harness::{options, topic};
+use crate::plans::{changed, owner};
 
 /// A request that the receiver got.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,6 +103,7 @@ fn request() -> CreateWebhook {
         order: None,
         headers: Vec::new(),
         owner: None,
+        paused: false,
     }
 }
 
@@ -413,6 +415,41 @@ async fn changing_a_header_keeps_the_signing_secret() {
     bench.produce(&[("a", "1")]).await;
     let sent = bench.sent(1).await;
     assert_eq!((sent[0].tenant.as_deref(), sent[0].signatures), (Some("eu"), 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replacing_a_webhook_changes_only_what_differs_and_keeps_its_secret() {
+    let secret = |value: &'static str| {
+        let value = Some(Secret::new(value));
+        let headers = vec![WebhookHeader { name: "X-Tenant".to_owned(), value, is_secret: true }];
+        CreateWebhook { headers, owner: Some(owner("prod")), ..request() }
+    };
+    let bench = Bench::with(secret("us"), |_, _| Some(200)).await;
+    let deployments = bench.engine.deployments();
+    let operator = &Principal::Operator;
+    deployments.rotate_webhook(operator, hook(), Vec::new()).await.unwrap();
+    assert!(deployments.plan_webhook(operator, secret("us")).await.unwrap().is_unchanged());
+    assert_eq!(
+        deployments.replace_webhook(operator, secret("us"), false).await.unwrap().version,
+        2
+    );
+    let plan = deployments.plan_webhook(operator, secret("eu")).await.unwrap();
+    assert_eq!(changed(&plan), ["secret_header.x-tenant"]);
+
+    let rights = Rights::new([Right::Deploy], "*".parse().unwrap());
+    let guesser = Principal::Token(Token::transient("guesser".parse().unwrap(), rights));
+    for guess in ["us", "eu"] {
+        assert!(deployments.plan_webhook(&guesser, secret(guess)).await.is_err(), "{guess}");
+    }
+
+    let on = vec![topic(), "other".parse().unwrap()];
+    let desired =
+        CreateWebhook { on, order: Some(Order::Partition), max_attempts: None, ..request() };
+    let plan = deployments.plan_webhook(operator, desired.clone()).await.unwrap();
+    assert_eq!(changed(&plan), ["max_attempts", "on", "order", "secret_header.x-tenant"]);
+    let replaced = deployments.replace_webhook(operator, desired, false).await.unwrap();
+    assert_eq!(replaced.changed, plan.changed);
+    assert_eq!(deployments.describe(&hook()).unwrap().owner, Some(owner("prod")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

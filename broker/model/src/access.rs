@@ -135,6 +135,12 @@ impl Rights {
         Self::new([Right::Admin], TopicPattern::all())
     }
 
+    /// All grants, beginning with those of [`allow`](Self::allow).
+    pub fn all_grants(&self) -> impl Iterator<Item = Grant> {
+        let allowed = self.allow.iter().map(|right| Grant::on_topics(*right, self.topic.clone()));
+        allowed.chain(self.grants.iter().cloned())
+    }
+
     /// The name patterns for which this right is granted.
     pub fn patterns(
         &self,
@@ -192,6 +198,9 @@ pub struct TokenDescription {
     /// When the token expires, if ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ts: Option<Timestamp>,
+    /// Whether it has an access key for AWS-style request signing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub aws: bool,
     /// The project and environment that created it, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,

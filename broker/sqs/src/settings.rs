@@ -426,6 +426,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_history_of_a_queue_has_the_keys_that_a_complete_deploy_keeps() {
+        let mut attributes = Attributes::default();
+        attributes.set_own_topic(1);
+        attributes.set_predecessor_deleted_ts(Timestamp(2));
+        let config = attributes.to_config(&"q".parse().unwrap());
+        let keys: Vec<_> = config.iter().map(|(key, _)| key.as_str()).collect();
+        assert_eq!(keys, DeploymentSpec::QUEUE_HISTORY);
+    }
+
+    #[test]
     fn other_spellings_of_a_value_are_the_same_attribute() {
         let queue: DeploymentName = "q.fifo".parse().unwrap();
         let mut attributes = Attributes::default();

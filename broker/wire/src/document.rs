@@ -287,6 +287,7 @@ fn the_limits_in_the_text_match_the_code() {
         ("at most 1000 lines", u64::from(limits::LOG_LINES_MAX)),
         ("more than 16777216 bytes", limits::REPLY_BYTES_MAX as u64),
         ("at most 1073741824 bytes", limits::RESPONSE_BYTES_MAX as u64),
+        ("at most 4194304 bytes of the component", limits::COMPONENT_CHUNK_BYTES_MAX as u64),
         ("at most 1000 keys", u64::from(limits::STATE_ENTRIES_MAX)),
         ("at most 1000 dead letters", logmill_model::limits::DEAD_LETTERS_PAGE_MAX as u64),
         ("at most 256 dead letters", logmill_model::limits::DEAD_LETTERS_MAX as u64),

@@ -26,6 +26,8 @@ pub const CLIENT_NAME_BYTES_MAX: usize = 200;
 pub const LOG_WAIT_MS_MAX: u64 = 30_000;
 /// Maximum upload size of copied batches, in bytes.
 pub const COPY_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of a downloaded part of a component, in bytes.
+pub const COMPONENT_CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum log lines in one reply.
 pub const LOG_LINES_MAX: u32 = 1000;
 /// Maximum keys of module state in one reply.
@@ -43,6 +45,7 @@ pub(crate) const APPEND_BODY_BYTES_MAX: usize =
 pub(crate) const DATA_BODY_BYTES_MAX: usize = ENVELOPE_BYTES + BATCH_BYTES_MAX;
 
 const _: () = assert!(DATA_BODY_BYTES_MAX < REPLY_BYTES_MAX);
+const _: () = assert!(COMPONENT_CHUNK_BYTES_MAX < REPLY_BYTES_MAX);
 const _: () = assert!(APPEND_BODY_BYTES_MAX < REPLY_BYTES_MAX);
 const _: () = assert!(APPEND_BATCHES_MAX * 2 < model::APPENDS_MAX);
 const _: () =

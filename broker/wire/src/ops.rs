@@ -2,18 +2,18 @@
 //! [`Effect`]. The broker does not compile until each row has a handler.
 
 use logmill_model::{
-    BackupReport, CronName, DeploymentName, GroupName, Idempotency, ModuleDescription, Offset,
-    Owner, PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId,
-    Timestamp, TokenDescription, TokenName, TopicName, TopicPolicy, WebhookScheme,
+    BackupReport, CronName, DeploymentName, GroupName, Idempotency, ModuleDescription,
+    ModuleDigest, Offset, Owner, PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId,
+    Secret, ShardId, Timestamp, TokenDescription, TokenName, TopicName, TopicPolicy, WebhookScheme,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::operation::{Effect, Operation, Sharded, operations, parameters, responses};
 use crate::{
-    AlterWebhook, AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, CreateWebhook,
-    CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage,
-    DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
-    GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, QueueReply,
+    AlterWebhook, AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, ComponentChunk,
+    CreateWebhook, CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery,
+    DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
+    GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, Plan, QueueReply,
     ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest,
     ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane, StateEntry,
     StateQuery, TopicDescription, TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
@@ -60,6 +60,22 @@ operations! {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
     } -> TopicDescription, Admin;
+    /// Compares a topic with its whole specification, without changing it.
+    "topic.plan" TopicPlan {
+        /// The topic name.
+        pub topic: TopicName,
+        /// The partition count; fewer than the topic has are an error.
+        pub partitions: u32,
+        /// The retention policy; the default if absent. `kafka_cleanup` is not compared.
+        #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
+        pub policy: TopicPolicy,
+        /// Its shard; another than that of the topic is an error. Absent accepts any.
+        pub shard: Option<ShardId>,
+        /// The scheme and the secret of incoming webhooks; absent if it has none.
+        pub webhook: Option<(WebhookScheme, Secret)>,
+        /// The project and environment of the request; another owner is an error.
+        pub owner: Option<Owner>,
+    } -> Plan, Read;
     /// Lists the topics.
     "topic.ls" TopicLs -> Vec<TopicDescription>, Read;
     /// Describes a topic.
@@ -101,6 +117,17 @@ operations! {
     } -> BackupReport, Admin;
     /// Deploys a module, or a new version.
     "module.deploy" ModuleDeploy(pub Box<DeployRequest>) -> Deployed, Admin;
+    /// Reports the effect of `module.deploy`, without changing anything.
+    "module.plan" ModulePlan(pub Box<DeployRequest>) -> Plan, Read;
+    /// Reads a part of the component of a deployment's active version.
+    "module.download" ModuleDownload {
+        /// The deployment name.
+        pub name: DeploymentName,
+        /// The digest of the active version's module.
+        pub digest: ModuleDigest,
+        /// The first byte to return.
+        pub offset: u64,
+    } -> ComponentChunk, Read;
     /// Lists the deployments.
     "module.ls" ModuleLs -> Vec<DeploymentDescription>, Read;
     /// Describes a deployment.
@@ -318,7 +345,23 @@ operations! {
         /// Its new grants and quotas.
         #[serde(flatten)]
         pub rights: Rights,
+        /// Whether to also revoke its AWS access key, if it has one.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub remove_aws: bool,
     } -> (), Admin;
+    /// Compares a token with its whole specification, without changing it.
+    "token.plan" TokenPlan {
+        /// The token name.
+        pub name: TokenName,
+        /// Its grants and quotas. Grants are compared as a set.
+        #[serde(flatten)]
+        pub rights: Rights,
+        /// Whether it has an AWS access key; adding one to an existing token is an error.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub aws: bool,
+        /// The project and environment of the request; another owner is an error.
+        pub owner: Option<Owner>,
+    } -> Plan, Read;
     /// Reads the newest matching entries of the audit log, oldest first.
     "audit.ls" AuditLs(pub AuditQuery) -> Vec<AuditEntry>, Read;
     /// Revokes a token.
@@ -348,6 +391,10 @@ operations! {
     } -> bool, Admin;
     /// Creates a cron entry.
     "cron.create" CronCreate(pub Box<CronEntry>) -> CronDescription, Admin;
+    /// Replaces the topic, schedule and record of a cron entry, without missing or repeating an occurrence.
+    "cron.replace" CronReplace(pub Box<CronEntry>) -> CronDescription, Admin;
+    /// Reports the effect of `cron.create` or `cron.replace`, without changing anything.
+    "cron.plan" CronPlan(pub Box<CronEntry>) -> Plan, Read;
     /// Lists the cron entries.
     "cron.ls" CronLs -> Vec<CronDescription>, Read;
     /// Deletes a cron entry.
@@ -359,6 +406,16 @@ operations! {
     "webhook.create" WebhookCreate(pub Box<CreateWebhook>) -> WebhookSecret, Admin;
     /// Changes the settings of a webhook, and keeps its secret.
     "webhook.alter" WebhookAlter(pub Box<AlterWebhook>) -> Deployed, Admin;
+    /// Replaces all settings of a webhook, and keeps its secret, its position and its pause.
+    "webhook.replace" WebhookReplace {
+        /// The whole specification.
+        pub webhook: Box<CreateWebhook>,
+        /// As [`DeployRequest::confirmed`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub confirmed: bool,
+    } -> Deployed, Admin;
+    /// Reports the effect of `webhook.create` or `webhook.replace`, without changing anything.
+    "webhook.plan" WebhookPlan(pub Box<CreateWebhook>) -> Plan, Read;
     /// Replaces the secret of a webhook.
     "webhook.rotate" WebhookRotate {
         /// The webhook name.
@@ -482,6 +539,10 @@ responses! {
     Marked(DeadLettersMarked),
     /// Entries of the audit log.
     Audit(Vec<AuditEntry>),
+    /// The difference between a resource and its specification.
+    Plan(Plan),
+    /// A part of a component.
+    Component(ComponentChunk),
     /// The uploaded module: the reply to an [`Upload`](crate::Upload).
     Module(ModuleDescription),
 }

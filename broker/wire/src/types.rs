@@ -9,6 +9,7 @@ mod describe;
 mod group;
 mod module_state;
 mod outgoing_webhook;
+mod plan;
 mod problem;
 mod queue;
 mod record_json;
@@ -24,7 +25,7 @@ pub use dead_letter_status::{
     DeadLetterEdit, DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage,
     SkippedDeadLetters,
 };
-pub use deploy::{DeployRequest, Deployed, SettingChange, StartOffset};
+pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOffset};
 pub use describe::{
     BackupProgress, BrokerStatus, ClockJump, DeploymentDescription, DeploymentStatus,
     ExpressionFailures, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
@@ -37,6 +38,7 @@ pub use group::{
 };
 pub use module_state::{StateEntry, StateKey, StateQuery};
 pub use outgoing_webhook::{AlterWebhook, CreateWebhook, WebhookHeader, WebhookSecret};
+pub use plan::Plan;
 pub use problem::{Problem, ProblemKind};
 pub use queue::{
     Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,

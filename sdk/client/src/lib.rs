@@ -67,19 +67,19 @@ pub use logmill_model::{
     TopicName, TopicPattern, TopicPolicy, Unrouted, WebhookScheme, World,
 };
 pub use logmill_wire::{
-    AuditEntry, AuditQuery, BrokerStatus, Control, CronDescription, CronEntry, DeadLetterEdit,
-    DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage, DecisionQuery,
-    DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, DeploymentStatus,
-    Disposition, Effect, ErrorCode, GroupDescription, GroupMember, GroupPartition, GroupReset,
-    GroupState, LaneDescription, LaneState, LeaseId, Limits, LostOffsets, ModuleLogLine, MovedLane,
-    MovedOffset, Operation, OutputsChange, PartitionDescription, Protocol, QueuePoll, QueueReply,
-    ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference, ReplayId,
-    ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRequest, ReplayState,
-    ReplayVerdict, ReplayVerdicts, ResetRequest, ScheduleDescription, ScheduleRequest,
-    SchedulesPage, SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane,
-    StartOffset, StateEntry, StateKey, StateQuery, TopicDescription, TopicPartition, Trace,
-    TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict,
-    VersionDescription, Waiting, Welcome, ops,
+    AuditEntry, AuditQuery, BrokerStatus, ComponentChunk, Control, CronDescription, CronEntry,
+    DeadLetterEdit, DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage,
+    DecisionQuery, DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription,
+    DeploymentStatus, Disposition, Effect, ErrorCode, GroupDescription, GroupMember,
+    GroupPartition, GroupReset, GroupState, LaneDescription, LaneState, LeaseId, Limits,
+    LostOffsets, ModuleLogLine, MovedLane, MovedOffset, Operation, OutputsChange,
+    PartitionDescription, Plan, Protocol, QueuePoll, QueueReply, ReplayBaseline, ReplayChange,
+    ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
+    ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayVerdict, ReplayVerdicts,
+    ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange,
+    SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, StartOffset, StateEntry, StateKey,
+    StateQuery, TopicDescription, TopicPartition, Trace, TracedAttempt, TracedCopy, TracedDecision,
+    TracedOutput, TracedSource, TracedVerdict, VersionDescription, Waiting, Welcome, ops,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};

@@ -103,6 +103,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("module.delete", json!({"name": "acme.hook"})).audited(),
     ];
     rows.extend(queue_rows());
+    rows.extend(plan_rows(fixture));
     rows.extend([
         group("group.commit", json!({"offsets": [[partition, 1]]})),
         group("group.poll", json!({"member": "m", "client": "test", "topics": ["acme.in"]})),
@@ -127,6 +128,28 @@ async fn schedule_rows(fixture: &Fixture) -> Vec<Row> {
         control("cron.ls", json!({})).access(Authenticated).shows("acme-payload"),
         control("cron.delete", json!({"name": "acme.yearly"})).audited(),
         control("clock.accept", json!({"confirmed": true})).access(Administrator).audited(),
+    ]
+}
+
+fn plan_rows(fixture: &Fixture) -> Vec<Row> {
+    let deploy = DeployRequest::new("acme.worker".parse().unwrap(), fixture.digest);
+    let webhook =
+        || json!({"name": "acme.planned", "on": ["acme.events"], "url": "https://example.com"});
+    let entry = || cron("acme.yearly", "acme.in", "acme-payload none").0;
+    vec![
+        control("topic.plan", json!({"topic": "acme.in", "partitions": 2})).shows("partitions"),
+        typed(ops::ModulePlan(deploy.into())).shows("exists: true"),
+        control(
+            "module.download",
+            json!({"name": "acme.worker", "digest": fixture.digest, "offset": 0}),
+        ),
+        control("webhook.create", webhook()).audited(),
+        control("webhook.plan", webhook()).shows("exists: true"),
+        control("webhook.replace", json!({"webhook": webhook()})).audited(),
+        typed(ops::CronPlan(entry())).shows("acme-payload"),
+        typed(ops::CronReplace(entry())).audited(),
+        control("token.plan", json!({"name": "new", "allow": ["produce"], "topic": "*"}))
+            .access(Administrator),
     ]
 }
 

@@ -126,9 +126,8 @@ impl From<RightsFlags> for Rights {
     }
 }
 
-fn format_grants(Rights { allow, topic, grants, .. }: &Rights) -> String {
-    let allowed = allow.iter().map(|right| format!("{right}:topic:{topic}"));
-    allowed.chain(grants.iter().map(Grant::to_string)).join(" ")
+fn format_grants(rights: &Rights) -> String {
+    rights.all_grants().join(" ")
 }
 
 fn format_quotas(quotas: &Quotas) -> String {
@@ -176,7 +175,11 @@ impl Commands {
                 confirm.require(&format!(
                     "replace all grants and quotas of token {name} and disconnect its clients"
                 ))?;
-                let alter = ops::TokenAlter { name: name.clone(), rights: rights.into() };
+                let alter = ops::TokenAlter {
+                    name: name.clone(),
+                    rights: rights.into(),
+                    remove_aws: false,
+                };
                 let grants = format_grants(&alter.rights);
                 let quotas = format_quotas(&alter.rights.quotas);
                 let quotas = if quotas.is_empty() { "none" } else { &quotas };

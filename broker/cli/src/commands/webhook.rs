@@ -205,6 +205,7 @@ impl Commands {
                     order,
                     headers,
                     owner: None,
+                    paused: false,
                 };
                 let created = session.admin().await?.create_webhook(request).await?;
                 show_secret(session, &created)

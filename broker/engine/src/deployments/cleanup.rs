@@ -22,15 +22,18 @@ pub(super) fn confirm_replacement(
     request: &DeployRequest,
     plan: &ResolvedSettings,
 ) -> Result<(), Error> {
-    let is_guarded = plan.settings.world() == World::Binding && !request.confirmed;
-    let Some(previous) = plan.previous.as_ref().filter(|_| is_guarded) else { return Ok(()) };
+    match replacement(&request.name, plan).filter(|_| !request.confirmed) {
+        Some(consequence) => Err(Error::ConfirmationRequired { consequence, flag: "--yes" }),
+        None => Ok(()),
+    }
+}
+
+/// Describes the replacement of a binding. None for other changes.
+pub(super) fn replacement(name: &DeploymentName, plan: &ResolvedSettings) -> Option<String> {
+    let previous = plan.previous.as_ref().filter(|_| plan.settings.world() == World::Binding)?;
     let changed: Vec<_> = previous.changed.iter().map(|change| change.setting.as_str()).collect();
-    let consequence = format!(
-        "replace the existing binding {} and change its settings ({})",
-        request.name,
-        changed.join(", ")
-    );
-    Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+    let changed = changed.join(", ");
+    Some(format!("replace the existing binding {name} and change its settings ({changed})"))
 }
 
 impl Deployments {
@@ -112,7 +115,7 @@ impl Deployments {
     }
 
     /// Describes the module state and unprocessed records of the lanes that do not read `sources`.
-    async fn source_loss(
+    pub(super) async fn source_loss(
         &self,
         name: &DeploymentName,
         id: DeploymentId,

@@ -1,10 +1,12 @@
-//! Uploads modules, and removes those that no version uses.
+//! Uploads and downloads modules, and removes those that no version uses.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use logmill_model::{CommitClass, ModuleDescription};
+use logmill_model::{CommitClass, DeploymentName, ModuleDescription, ModuleDigest};
+use logmill_wire::ComponentChunk;
+use logmill_wire::limits::COMPONENT_CHUNK_BYTES_MAX;
 use tokio_util::sync::CancellationToken;
 
 use crate::Error;
@@ -27,6 +29,36 @@ impl Deployments {
             tokio::task::spawn_blocking(compile).await.map_err(|_| Error::ShuttingDown)??;
         modules.keep(module.description().digest, bytes).await?;
         Ok(module.description().clone())
+    }
+
+    /// Reads the component of a deployment's active version, from byte `offset`. The caller verifies the digest.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`]; [`Error::InvalidParameter`] if the active version has another module or
+    /// none, or the offset is beyond the end.
+    pub async fn download_module(
+        &self,
+        name: &DeploymentName,
+        digest: ModuleDigest,
+        offset: u64,
+    ) -> Result<ComponentChunk, Error> {
+        let active = self.db.views.catalog().active_version(name).map(|version| version.digest);
+        if active.ok_or_else(|| self.db.quarantine.no_deployment(name))? != Some(digest) {
+            return Err(Error::InvalidParameter(format!(
+                "the active version of {name} does not have module {digest}; `logmill module describe {name}` shows its module"
+            )));
+        }
+        let component = self.supervisor.modules.read(digest).await?;
+        let size = component.len() as u64;
+        let Some(rest) = usize::try_from(offset).ok().and_then(|start| component.get(start..))
+        else {
+            let text =
+                format!("offset must be at most {size}, the size of the module, got {offset}");
+            return Err(Error::InvalidParameter(text));
+        };
+        // A copy, so that a slow client does not keep the whole component in memory.
+        let bytes = Bytes::copy_from_slice(&rest[..rest.len().min(COMPONENT_CHUNK_BYTES_MAX)]);
+        Ok(ComponentChunk { size, bytes })
     }
 
     /// Removes the modules that no version uses. Does nothing while a change is in progress, which

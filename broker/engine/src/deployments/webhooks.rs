@@ -7,7 +7,7 @@ use logmill_model::{
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
-    AlterWebhook, CreateWebhook, DeployRequest, Deployed, WebhookHeader, WebhookSecret,
+    AlterWebhook, CreateWebhook, DeployRequest, Deployed, Plan, WebhookHeader, WebhookSecret,
 };
 
 use crate::deployments::Deployments;
@@ -126,32 +126,108 @@ impl Deployments {
         principal: &Principal,
         request: CreateWebhook,
     ) -> Result<WebhookSecret, Error> {
-        let CreateWebhook { name, on, url, filter, expression, allow_private, .. } = request;
+        let name = request.name.clone();
         if self.db.views.catalog().deployment(&name).is_some() {
             let what = format!("{name} already exists; delete it, or use another name");
             return Err(Error::DeploymentRejected(what));
         }
+        let (secret, request) = self.creation_request(request)?;
+        let deployed = self.deploy(principal, request).await?;
+        Ok(WebhookSecret { name, version: deployed.version, secret, previous_until: None })
+    }
+
+    /// Replaces all settings of a webhook, and keeps its signing secrets, its position and its pause.
+    ///
+    /// # Errors
+    /// As [`alter_webhook`](Self::alter_webhook); [`Error::ConfirmationRequired`] as for a deploy.
+    pub async fn replace_webhook(
+        &self,
+        principal: &Principal,
+        request: CreateWebhook,
+        confirmed: bool,
+    ) -> Result<Deployed, Error> {
+        let _changing = self.webhook_changes.lock().await;
+        let request = self.replacement_request(principal, request)?;
+        self.deploy(principal, DeployRequest { confirmed, ..request }).await
+    }
+
+    /// Reports the effect of creating or replacing a webhook.
+    ///
+    /// # Errors
+    /// As [`plan`](Self::plan).
+    pub async fn plan_webhook(
+        &self,
+        principal: &Principal,
+        request: CreateWebhook,
+    ) -> Result<Plan, Error> {
+        let exists = self.db.views.catalog().deployment(&request.name).is_some();
+        let request = match exists {
+            true => self.replacement_request(principal, request)?,
+            false => self.creation_request(request)?.1,
+        };
+        self.plan(principal, &request).await
+    }
+
+    /// The signing secret of a new webhook, and the request that deploys it.
+    fn creation_request(
+        &self,
+        request: CreateWebhook,
+    ) -> Result<(logmill_model::Secret, DeployRequest), Error> {
+        let CreateWebhook { name, url, allow_private, .. } = &request;
         let denied = |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
-        self.supervisor.lane_services().outbox.check_url(&url, allow_private).map_err(denied)?;
-        let (secret, key) = self.new_key(&name)?;
+        self.supervisor.lane_services().outbox.check_url(url, *allow_private).map_err(denied)?;
+        let (secret, key) = self.new_key(name)?;
+        Ok((secret, self.deploy_request(request, vec![key], &[])?))
+    }
+
+    /// The request that gives an existing webhook this specification.
+    fn replacement_request(
+        &self,
+        principal: &Principal,
+        request: CreateWebhook,
+    ) -> Result<DeployRequest, Error> {
+        let active = self.signing_settings(&request.name)?;
+        let outbox = &self.supervisor.lane_services().outbox;
+        outbox.check_url(&request.url, request.allow_private).map_err(rejected)?;
+        // Other tokens may not set secret headers, and must not be able to test guesses of their values.
+        let known = if principal.is_administrator() { active.secret_headers } else { Vec::new() };
+        let request = self.deploy_request(request, active.keys, &known)?;
+        Ok(DeployRequest { complete: true, ..request })
+    }
+
+    /// Converts a specification. A secret header whose value is among the `known` ones keeps its encrypted
+    /// form, so that it is no change.
+    fn deploy_request(
+        &self,
+        request: CreateWebhook,
+        keys: Vec<WebhookKey>,
+        known: &[SecretHeader],
+    ) -> Result<DeployRequest, Error> {
+        let CreateWebhook { name, url, filter, expression, allow_private, headers, .. } = request;
+        let CreateWebhook { on, from, max_attempts, backoff, order, paused, owner, .. } = request;
         let mut settings = WebhookSettings {
             url,
-            keys: vec![key],
+            keys,
             filter,
             expression,
             allow_private,
             ..WebhookSettings::default()
         };
-        self.change_headers(&name, &mut settings, &request.headers)?;
-        let CreateWebhook { from, max_attempts, backoff, order, .. } = request;
+        self.change_headers(&name, &mut settings, &headers)?;
+        let url = parse_url(&settings.url).map_err(rejected)?;
+        let value = |header: &SecretHeader| unseal_header(&self.secrets, &name, &url, header).ok();
+        for header in &mut settings.secret_headers {
+            let old = known.iter().find(|old| old.name == header.name);
+            if let Some(old) = old
+                && value(old) == value(header)
+            {
+                header.clone_from(old);
+            }
+        }
         let on = Some(on);
         let patch =
             DeploymentPatch { on, from, max_attempts, backoff, order, ..Default::default() };
-        let owner = request.owner;
-        let request =
-            DeployRequest { owner, ..DeployRequest::webhook(name.clone(), settings, patch) };
-        let deployed = self.deploy(principal, request).await?;
-        Ok(WebhookSecret { name, version: deployed.version, secret, previous_until: None })
+        Ok(DeployRequest { paused, owner, ..DeployRequest::webhook(name, settings, patch) })
     }
 
     /// Changes the settings of a webhook, and keeps its signing secrets.
@@ -176,12 +252,7 @@ impl Deployments {
             confirmed,
         } = request;
         let _changing = self.webhook_changes.lock().await;
-        let mut settings = self.webhook_settings(&name)?;
-        if !settings.keys.iter().all(|key| self.is_readable(&name, key)) {
-            return Err(rejected(format!(
-                "cannot decrypt the signing secret of {name}; `logmill webhook rotate {name}` replaces it, and can set headers too"
-            )));
-        }
+        let mut settings = self.signing_settings(&name)?;
         if let Some(url) = &url {
             change_url(&name, &mut settings, url, &headers)?;
         }
@@ -247,6 +318,17 @@ impl Deployments {
         let settings = &catalog.active_version(name).ok_or_else(unknown)?.settings;
         let other = || rejected(format!("{name} is a {}, not a webhook", settings.world()));
         settings.webhook().cloned().ok_or_else(other)
+    }
+
+    /// The settings of a webhook whose signing secrets can be decrypted.
+    fn signing_settings(&self, name: &DeploymentName) -> Result<WebhookSettings, Error> {
+        let settings = self.webhook_settings(name)?;
+        if !settings.keys.iter().all(|key| self.is_readable(name, key)) {
+            return Err(rejected(format!(
+                "cannot decrypt the signing secret of {name}; `logmill webhook rotate {name}` replaces it, and can set headers too"
+            )));
+        }
+        Ok(settings)
     }
 
     fn is_readable(&self, name: &DeploymentName, key: &WebhookKey) -> bool {

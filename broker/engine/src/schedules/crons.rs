@@ -1,13 +1,18 @@
-//! Creates, lists and deletes cron entries.
+//! Creates, replaces, lists and deletes cron entries.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{BatchBuilder, CommitClass, CronName, RecordBatch, Timestamp, TopicName};
 use logmill_state::internal::{CronRecord, SchedulesRecord};
-use logmill_wire::{CronDescription, CronEntry};
+use logmill_wire::{CronDescription, CronEntry, Plan, SettingChange};
 
 use crate::Error;
 use crate::limits::{CRON_RECORD_BYTES_MAX, CRONS_MAX};
 use crate::schedules::{Expression, Schedules};
+use crate::settings::check_owner;
+use crate::settings::previous::{changes, present};
 
 /// Number of upcoming run times in a description.
 const NEXT_TIMES: usize = 3;
@@ -22,17 +27,7 @@ impl Schedules {
         self.require_schedules()?;
         self.db.check_space(CommitClass::Produce)?;
         self.topics.open(&entry.topic).await?;
-        let batch = RecordBatch::from_records([&entry.record])?;
-        batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
-        let bytes = BatchBuilder::encoded_bytes(&entry.record);
-        if bytes > CRON_RECORD_BYTES_MAX {
-            return Err(rejected(format!(
-                "the record has {bytes} bytes, at most {CRON_RECORD_BYTES_MAX} are allowed in a cron entry"
-            )));
-        }
-        let expression = Expression::new(&entry)?;
-        let never = || rejected(format!("cron expression {:?} never matches", entry.expression));
-        let next_ts = expression.after(self.db.clock.now()).ok_or_else(never)?;
+        let next_ts = first_occurrence(&entry, self.db.clock.now())?;
         let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
         {
@@ -56,6 +51,63 @@ impl Schedules {
         Ok(describe(&cron))
     }
 
+    /// Replaces the topic, schedule and record of a cron entry, durably, and keeps its owner. An occurrence
+    /// that is due is still produced, with the new record.
+    ///
+    /// # Errors
+    /// As [`create_cron`](Self::create_cron); [`Error::ScheduleRejected`] if the topic's shard has no entry of
+    /// this name; [`Error::InvalidParameter`] if it has another owner.
+    pub async fn replace_cron(&self, entry: CronEntry) -> Result<CronDescription, Error> {
+        self.require_schedules()?;
+        self.db.check_space(CommitClass::Produce)?;
+        self.topics.open(&entry.topic).await?;
+        let ids = &self.db.schedule_ids;
+        let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
+        let old = self.existing_cron(&entry)?.ok_or_else(|| unknown(&entry.name))?;
+        if differences(&old.entry, &entry).is_empty() {
+            return Ok(describe(&old));
+        }
+        let now = self.db.clock.now();
+        // The clock may have been set back since the last record.
+        let first = first_occurrence(&entry, old.last_ts.map_or(now, |last| last.max(now)))?;
+        let keeps_schedule =
+            old.entry.expression == entry.expression && old.entry.timezone == entry.timezone;
+        let next_ts = if keeps_schedule || old.next_ts <= now { old.next_ts } else { first };
+        let entry = CronEntry { owner: old.entry.owner.clone(), ..entry };
+        let cron = CronRecord { entry, last_ts: old.last_ts, next_ts };
+        let record = SchedulesRecord::Cron(cron.entry.name.clone(), Some(Box::new(cron.clone())));
+        self.change_schedules(record.encode(), CommitClass::Produce, lock).await?;
+        Ok(describe(&cron))
+    }
+
+    /// Reports the effect of creating or replacing a cron entry in the shard of its topic.
+    ///
+    /// # Errors
+    /// As [`replace_cron`](Self::replace_cron), except for a missing entry or topic.
+    pub fn plan_cron(&self, entry: &CronEntry) -> Result<Plan, Error> {
+        self.require_schedules()?;
+        self.topics.require_shard(&entry.topic, None)?;
+        let old = self.existing_cron(entry)?;
+        let changed = old.as_ref().map(|old| differences(&old.entry, entry)).unwrap_or_default();
+        let mut plan = Plan { exists: old.is_some(), changed, ..Plan::default() };
+        if !plan.is_unchanged() {
+            first_occurrence(entry, self.db.clock.now())?;
+            if !self.topics.topics_on_demand && self.db.topic(&entry.topic).is_err() {
+                plan.required_topics.push(entry.topic.clone());
+            }
+        }
+        Ok(plan)
+    }
+
+    /// The stored entry that `entry` would replace.
+    fn existing_cron(&self, entry: &CronEntry) -> Result<Option<Arc<CronRecord>>, Error> {
+        let name = &entry.name;
+        let old = self.db.views.schedules().crons().get(name).cloned();
+        let owner = old.as_ref().and_then(|old| old.entry.owner.as_ref());
+        check_owner(format_args!("cron entry {name}"), owner, entry.owner.as_ref())?;
+        Ok(old)
+    }
+
     /// Deletes a cron entry.
     ///
     /// # Errors
@@ -65,8 +117,7 @@ impl Schedules {
         let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(name)).await;
         if !self.db.views.schedules().crons().contains_key(name) {
-            let text = format!("cron entry {name} does not exist; `logmill cron ls` lists them");
-            return Err(rejected(text));
+            return Err(unknown(name));
         }
         let record = SchedulesRecord::Cron(name.clone(), None).encode();
         self.change_schedules(record, CommitClass::Housekeeping, lock).await
@@ -84,6 +135,51 @@ impl Schedules {
         let crons: Vec<_> = self.db.views.schedules().crons().values().cloned().collect();
         crons.iter().map(|cron| describe(cron)).collect()
     }
+}
+
+/// Checks an entry, and returns its first occurrence after `now`.
+fn first_occurrence(entry: &CronEntry, now: Timestamp) -> Result<Timestamp, Error> {
+    let batch = RecordBatch::from_records([&entry.record])?;
+    batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
+    let bytes = BatchBuilder::encoded_bytes(&entry.record);
+    if bytes > CRON_RECORD_BYTES_MAX {
+        return Err(rejected(format!(
+            "the record has {bytes} bytes, at most {CRON_RECORD_BYTES_MAX} are allowed in a cron entry"
+        )));
+    }
+    let never = || rejected(format!("cron expression {:?} never matches", entry.expression));
+    Expression::new(entry)?.after(now).ok_or_else(never)
+}
+
+fn differences(before: &CronEntry, after: &CronEntry) -> Vec<SettingChange> {
+    changes(&by_name(before), &by_name(after))
+}
+
+/// Each setting as text. Only the order of headers with the same name counts.
+fn by_name(entry: &CronEntry) -> BTreeMap<String, String> {
+    let text = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+        Ok(text) => text.to_owned(),
+        Err(_) => bytes.escape_ascii().to_string(),
+    };
+    let mut named = present([
+        ("topic", Some(entry.topic.to_string())),
+        ("expression", Some(entry.expression.clone())),
+        ("timezone", Some(entry.timezone.clone())),
+        ("key", entry.record.key.as_deref().map(text)),
+        ("value", entry.record.value.as_deref().map(text)),
+    ]);
+    for header in &entry.record.headers {
+        let value = text(&header.value[..]);
+        named
+            .entry(format!("header.{}", header.name))
+            .and_modify(|values| *values = format!("{values}, {value}"))
+            .or_insert(value);
+    }
+    named
+}
+
+fn unknown(name: &CronName) -> Error {
+    rejected(format!("cron entry {name} does not exist; `logmill cron ls` lists them"))
 }
 
 fn describe(cron: &CronRecord) -> CronDescription {

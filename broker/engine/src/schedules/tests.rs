@@ -7,7 +7,9 @@ use std::time::Instant;
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::DiskStorage;
 use logmill_log::{JournalStore, Settings};
-use logmill_model::{DeliverAt, Header, OnFull, Record, RecordBatch, TopicName, TopicPolicy};
+use logmill_model::{
+    DeliverAt, Header, OnFull, Owner, Record, RecordBatch, TopicName, TopicPolicy,
+};
 use logmill_state::clock::Clock;
 use logmill_state::internal::ScheduleRecord;
 use logmill_state::testing::MockClock;
@@ -239,6 +241,52 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
     machine.mock_clock.advance(5 * MINUTE);
     delay(&engine, "t", "last", 0).await;
     assert_eq!(wait_for(&engine, "t", 5).await[4], "last");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_cron_entry_keeps_its_owner_and_misses_no_occurrence() {
+    let machine = Machine::new();
+    let engine = machine.start().await;
+    let schedules = engine.schedules();
+    let entry = |value: &'static str, expression: &str, project: Option<&str>| CronEntry {
+        name: "c".parse().unwrap(),
+        topic: topic("t"),
+        expression: expression.to_owned(),
+        timezone: "UTC".to_owned(),
+        record: Record { value: Some(value.into()), ..Record::default() },
+        owner: project.map(|project| Owner {
+            project: project.parse().unwrap(),
+            environment: "prod".parse().unwrap(),
+        }),
+    };
+    let first = entry("a", "* * * * *", Some("shop"));
+    let plan = schedules.plan_cron(&first).unwrap();
+    assert_eq!((plan.exists, plan.required_topics), (false, vec![topic("t")]));
+    assert!(schedules.plan_cron(&entry("a", "0 0 30 2 *", None)).is_err());
+    create(&engine, "t").await;
+    assert!(schedules.replace_cron(first.clone()).await.is_err());
+    let due = schedules.create_cron(first.clone()).await.unwrap().next[0];
+    assert!(schedules.plan_cron(&first).unwrap().is_unchanged());
+    let foreign = schedules.replace_cron(entry("x", "* * * * *", Some("other"))).await;
+    assert!(foreign.unwrap_err().to_string().contains("project shop"));
+
+    let second = entry("b", "* * * * *", None);
+    assert_eq!(schedules.plan_cron(&second).unwrap().changed[0].setting, "value");
+    assert_eq!(schedules.replace_cron(second).await.unwrap().next[0], due);
+    // Without its topic, the occurrence stays due until after the next replacement.
+    create(&engine, "u").await;
+    engine.topics().delete(&topic("t")).await.unwrap();
+    machine.mock_clock.advance(MINUTE);
+    let yearly = CronEntry { topic: topic("u"), ..entry("c", "0 0 1 1 *", Some("shop")) };
+    schedules.replace_cron(yearly).await.unwrap();
+    machine.mock_clock.advance(SCHEDULE_SKIP_MS);
+    assert_eq!(wait_for(&engine, "u", 1).await, ["c"]);
+    engine.shutdown().await.unwrap();
+
+    let engine = machine.start().await;
+    let cron = engine.schedules().crons().remove(0);
+    assert_eq!((cron.entry.owner, cron.last_ts), (first.owner, Some(due)));
     engine.shutdown().await.unwrap();
 }
 

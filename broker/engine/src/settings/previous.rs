@@ -68,7 +68,12 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     named.extend(digest.map(|digest| ("digest".to_owned(), digest.to_string())));
     let built_in = match &settings.kind {
         DeploymentKind::Queue { lease_ms, .. } => Ok(serde_json::json!({"lease_ms": lease_ms})),
-        DeploymentKind::Binding { conditions, .. } => serde_json::to_value(conditions),
+        DeploymentKind::Binding { conditions, .. } => {
+            // Their order has no effect.
+            let mut conditions = conditions.clone();
+            conditions.headers.sort();
+            serde_json::to_value(conditions)
+        }
         _ => Ok(Value::Null),
     };
     for part in [serde_json::to_value(settings), serde_json::to_value(limits), built_in] {
@@ -84,7 +89,7 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
         let secrets = secrets.iter().map(|(name, source)| format!("{name}={source}"));
         named.insert("allow_http".to_owned(), hosts.join(", "));
         named.insert("allow_private".to_owned(), allow_private.to_string());
-        named.insert("secrets".to_owned(), secrets.collect::<Vec<_>>().join(", "));
+        named.insert("secrets".to_owned(), join_sorted(secrets));
     }
     if let Some(webhook) = settings.webhook() {
         named.extend(webhook_by_name(webhook));
@@ -115,7 +120,19 @@ fn webhook_by_name(webhook: &WebhookSettings) -> impl Iterator<Item = (String, S
         ("where", expression.clone()),
         ("allow_private", allow_private.then(|| allow_private.to_string())),
     ];
-    named.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).chain(headers)
+    present(named).into_iter().chain(headers)
+}
+
+/// A list whose order has no effect, as text.
+pub(crate) fn join_sorted(items: impl Iterator<Item = String>) -> String {
+    Vec::from_iter(items.collect::<BTreeSet<_>>()).join(", ")
+}
+
+/// The settings that have a value, by name.
+pub(crate) fn present<const N: usize>(
+    settings: [(&str, Option<String>); N],
+) -> BTreeMap<String, String> {
+    settings.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
 }
 
 pub(crate) fn changes(

@@ -20,22 +20,12 @@ impl Topics {
         webhook: Option<(WebhookScheme, Secret)>,
         confirmed: bool,
     ) -> Result<TopicDescription, Error> {
-        let is_unchanged = |stored: &WebhookRecord| {
-            let secret = self.secrets.unseal(&purpose(name), &stored.secret);
-            secret.is_ok_and(|secret| webhook == Some((stored.scheme, secret)))
-        };
-        let sealed = webhook.as_ref().map(|(scheme, secret)| {
-            scheme.key(secret)?;
-            let secret = self.secrets.seal(&purpose(name), secret)?;
-            Ok::<_, Error>(WebhookRecord { scheme: *scheme, secret })
-        });
-        let sealed = sealed.transpose()?;
+        let sealed = self.seal_webhook(name, webhook.as_ref())?;
         let change = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
-            if !confirmed && !topic.webhook.as_ref().is_none_or(is_unchanged) {
-                let consequence = format!(
-                    "discard the webhook secret of topic {name} and reject deliveries signed with it"
-                );
+            if !confirmed
+                && let Some(consequence) = self.webhook_loss(name, topic, webhook.as_ref())
+            {
                 return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
             }
             let topic = TopicRecord { webhook: sealed.clone(), ..(**topic).clone() };
@@ -44,6 +34,35 @@ impl Topics {
         };
         self.db.change_catalog(change).await?;
         self.describe(name)
+    }
+
+    /// Checks and encrypts a webhook secret.
+    pub(super) fn seal_webhook(
+        &self,
+        name: &TopicName,
+        webhook: Option<&(WebhookScheme, Secret)>,
+    ) -> Result<Option<WebhookRecord>, Error> {
+        let Some((scheme, secret)) = webhook else { return Ok(None) };
+        scheme.key(secret)?;
+        let secret = self.secrets.seal(&purpose(name), secret)?;
+        Ok(Some(WebhookRecord { scheme: *scheme, secret }))
+    }
+
+    /// Describes the loss of a topic's webhook secret; None if it has none, or this one.
+    pub(super) fn webhook_loss(
+        &self,
+        name: &TopicName,
+        topic: &TopicRecord,
+        webhook: Option<&(WebhookScheme, Secret)>,
+    ) -> Option<String> {
+        let stored = topic.webhook.as_ref()?;
+        let secret = self.secrets.unseal(&purpose(name), &stored.secret);
+        let is_kept = secret.is_ok_and(|secret| webhook == Some(&(stored.scheme, secret)));
+        (!is_kept).then(|| {
+            format!(
+                "discard the webhook secret of topic {name} and reject deliveries signed with it"
+            )
+        })
     }
 
     /// The signature scheme and key of a topic's incoming webhooks, if configured.

@@ -115,6 +115,10 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry with the time at which an earlier SQS queue on the same topic
     /// was deleted, in milliseconds since 1970. The queue drops the delayed messages of that one.
     pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
+    /// The [`config`](Self::config) entries in which the SQS API keeps a queue's history. They are not
+    /// settings, and mean nothing to another broker.
+    pub const QUEUE_HISTORY: [&str; 3] =
+        ["sqs.own-topic", "sqs.predecessor-deleted-ts", Self::QUEUE_PREDECESSOR_DELETED];
 
     /// The defaults of a deployment. It has no sources yet, and a webhook no URL.
     pub fn new(name: &DeploymentName, world: World) -> Self {
@@ -155,6 +159,23 @@ impl DeploymentSpec {
         };
         let placeholder_dlq = name.dead_letter_topic();
         Self { on: Vec::new(), out: Vec::new(), config: Vec::new(), kind, placeholder_dlq }
+    }
+
+    /// Takes from the `active` version what a complete specification does not determine: the start
+    /// position, the approval of hosts, and the [history](Self::QUEUE_HISTORY) of a queue.
+    pub fn inherit_history(&mut self, active: &Self) {
+        self.placeholder_dlq.clone_from(&active.placeholder_dlq);
+        if let Some((delivery, active)) = self.delivery_mut().zip(active.delivery()) {
+            delivery.from = active.from;
+        }
+        if let Some(consumer) = self.consumer_mut() {
+            consumer.http.has_unapproved_hosts = active.http().has_unapproved_hosts;
+        }
+        if self.world() == World::Queue {
+            let is_history = |name: &str| Self::QUEUE_HISTORY.contains(&name);
+            self.config.retain(|(name, _)| !is_history(name));
+            self.config.extend(active.config.iter().filter(|(name, _)| is_history(name)).cloned());
+        }
     }
 
     /// The name of its kind.

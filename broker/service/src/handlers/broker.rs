@@ -93,11 +93,7 @@ impl Handler for ops::TokenCreate {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { name, rights, ttl_ms, aws, replace, owner } = self;
-        if [Principal::Operator.name(), UNAUTHENTICATED].contains(&name.as_str()) {
-            return Err(Error::InvalidParameter(format!(
-                "the token name {name} is reserved for the audit log; choose another name"
-            )));
-        }
+        check_token_name(&name)?;
         let random =
             || random_token().map_err(|_| Error::Panicked("no random numbers are available"));
         let token = if name == TokenName::anonymous() { String::new() } else { random()? };
@@ -128,7 +124,20 @@ impl Handler for ops::TokenAlter {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().tokens().alter(&self.name, &self.rights).await
+        cx.engine().tokens().alter(&self.name, &self.rights, self.remove_aws).await
+    }
+}
+
+impl Handler for ops::TokenPlan {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Token(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        check_token_name(&self.name)?;
+        cx.engine().tokens().plan(&self)
     }
 }
 
@@ -159,6 +168,15 @@ impl Handler for ops::TokenRevoke {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().tokens().revoke(&self.name).await
     }
+}
+
+fn check_token_name(name: &TokenName) -> Result<()> {
+    if [Principal::Operator.name(), UNAUTHENTICATED].contains(&name.as_str()) {
+        return Err(Error::InvalidParameter(format!(
+            "the token name {name} is reserved for the audit log; choose another name"
+        )));
+    }
+    Ok(())
 }
 
 /// Omits `topic` if it grants nothing: its default `*` would suggest an unrestricted token.

@@ -54,8 +54,7 @@ impl Handler for ops::ModuleDeploy {
             patch.secrets.take().map(|all| Vec::from_iter(all.into_iter().map(|(name, _)| name)));
         let selection = patch.selection.take().as_ref().map_or(Value::Null, selection_parameters);
         let grants = json!({"allow_http": patch.allow_http.take(), "allow_private": patch.allow_private.take(), "secrets": secrets});
-        let flags =
-            json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true)});
+        let flags = json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true), "complete": self.0.complete.then_some(true)});
         // Long details are truncated, so the most sensitive parameters come first.
         let module = json!({"world": world, "digest": digest, "owner": self.0.owner});
         let config = json!({"config": config.then_some(true)});
@@ -68,6 +67,28 @@ impl Handler for ops::ModuleDeploy {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().deployments().deploy(cx.principal(), *self.0).await
+    }
+}
+
+impl Handler for ops::ModulePlan {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.0.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deployments().plan(cx.principal(), &self.0).await
+    }
+}
+
+impl Handler for ops::ModuleDownload {
+    const COST: Cost = Cost::Slow;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deployments().download_module(&self.name, self.digest, self.offset).await
     }
 }
 
@@ -270,20 +291,58 @@ impl Handler for ops::WebhookCreate {
     }
 
     fn detail(&self) -> String {
-        let CreateWebhook { on, filter, expression, allow_private, .. } = &*self.0;
-        let CreateWebhook { from, max_attempts, backoff, order, .. } = &*self.0;
-        parameters([
-            json!({"allow_private": allow_private, "filter": filter, "where": expression.is_some()}),
-            json!({"on": on, "from": from, "max_attempts": max_attempts, "backoff": backoff, "order": order}),
-            json!({"owner": self.0.owner}),
-            header_parameters(&self.0.headers),
-        ])
+        webhook_detail(&self.0, false)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.principal().require(Right::Deploy, &self.0.on)?;
         cx.engine().deployments().create_webhook(cx.principal(), *self.0).await
     }
+}
+
+impl Handler for ops::WebhookReplace {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.webhook.name)
+    }
+
+    fn detail(&self) -> String {
+        webhook_detail(&self.webhook, self.confirmed)
+    }
+
+    fn resolved_detail(deployed: &Self::Response) -> Option<String> {
+        ops::ModuleDeploy::resolved_detail(deployed)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine()
+            .deployments()
+            .replace_webhook(cx.principal(), *self.webhook, self.confirmed)
+            .await
+    }
+}
+
+impl Handler for ops::WebhookPlan {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.0.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.principal().require(Right::Deploy, &self.0.on)?;
+        cx.engine().deployments().plan_webhook(cx.principal(), *self.0).await
+    }
+}
+
+/// The URL is omitted, since it may hold credentials.
+fn webhook_detail(webhook: &CreateWebhook, confirmed: bool) -> String {
+    let CreateWebhook { on, filter, expression, allow_private, .. } = webhook;
+    let CreateWebhook { from, max_attempts, backoff, order, .. } = webhook;
+    parameters([
+        json!({"confirmed": confirmed.then_some(true)}),
+        json!({"allow_private": allow_private, "filter": filter, "where": expression.is_some()}),
+        json!({"on": on, "from": from, "max_attempts": max_attempts, "backoff": backoff, "order": order}),
+        json!({"owner": webhook.owner, "paused": webhook.paused.then_some(true)}),
+        header_parameters(&webhook.headers),
+    ])
 }
 
 impl Handler for ops::WebhookAlter {

@@ -57,7 +57,7 @@ impl Handler for ops::CronCreate {
     }
 
     fn detail(&self) -> String {
-        format!("{} at {} {}", self.0.name, self.0.expression, self.0.timezone)
+        cron_detail(&self.0)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -70,6 +70,46 @@ impl Handler for ops::CronCreate {
     }
 }
 
+impl Handler for ops::CronReplace {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Deploy, &self.0.topic)
+    }
+
+    fn detail(&self) -> String {
+        cron_detail(&self.0)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let _lock = match cx.caller.throttle() {
+            Some(throttle) => Some(throttle.crons.lock().await),
+            None => None,
+        };
+        check_cron_replacement(cx, &self.0)?;
+        cx.engine().schedules().replace_cron(*self.0).await
+    }
+}
+
+impl Handler for ops::CronPlan {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Deploy, &self.0.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        check_cron_replacement(cx, &self.0)?;
+        cx.engine().schedules().plan_cron(&self.0)
+    }
+}
+
+fn cron_detail(entry: &CronEntry) -> String {
+    format!("{} at {} {}", entry.name, entry.expression, entry.timezone)
+}
+
+/// The entry that is replaced may be on another topic.
+fn check_cron_replacement(cx: &Context, new: &CronEntry) -> Result<()> {
+    Permission::Cron(&new.name).check(cx.principal(), cx.engine())?;
+    check_cron_quota(cx, new)
+}
+
 /// Cron entries outlive their token and cannot be throttled, so the highest rate of those that the token
 /// may manage must be within its quota.
 fn check_cron_quota(cx: &Context, new: &CronEntry) -> Result<()> {
@@ -80,7 +120,7 @@ fn check_cron_quota(cx: &Context, new: &CronEntry) -> Result<()> {
         BatchBuilder::encoded_bytes(&entry.record) as u64 * if has_seconds { 60 } else { 1 }
     };
     let crons = cx.engine().schedules().crons();
-    let entries = crons.iter().map(|cron| &cron.entry);
+    let entries = crons.iter().map(|cron| &cron.entry).filter(|entry| entry.name != new.name);
     let managed = entries.filter(|entry| principal.allows(Right::Deploy, &entry.topic));
     let needed = managed.chain([new]).map(bytes_per_minute).sum::<u64>().div_ceil(60);
     if needed <= max.get() {

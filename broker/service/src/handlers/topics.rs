@@ -77,6 +77,17 @@ impl Handler for ops::TopicWebhook {
     }
 }
 
+impl Handler for ops::TopicPlan {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Admin, &self.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let visible = |name: &DeploymentName| !cx.hides(name);
+        cx.engine().topics().plan(&self, visible).await
+    }
+}
+
 impl Handler for ops::TopicMove {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)

@@ -114,11 +114,21 @@ impl Directory {
 
     /// Ensures that the shard exists.
     pub fn add_shard(&self, shard: ShardId) -> Result<(), Error> {
-        let cluster = self.cluster.as_ref().ok_or(Error::NoCluster)?;
+        self.check_shard(shard)?;
+        if let Some(cluster) = &self.cluster {
+            cluster.add_shard(shard);
+        }
+        Ok(())
+    }
+
+    /// Checks that the shard may exist.
+    pub fn check_shard(&self, shard: ShardId) -> Result<(), Error> {
+        if self.cluster.is_none() {
+            return Err(Error::NoCluster);
+        }
         if shard.0 >= SHARDS_MAX {
             return Err(Error::ShardNumber { asked: shard });
         }
-        cluster.add_shard(shard);
         Ok(())
     }
 

@@ -63,6 +63,7 @@ fn deploy_request() -> DeployRequest {
             deadline_ms: Some(u64::MAX),
         },
         owner: None,
+        complete: false,
     }
 }
 
@@ -264,6 +265,7 @@ fn a_request_for_a_webhook_round_trips() {
                 is_secret: true,
             }],
             owner: None,
+            paused: false,
         }))),
     ] {
         round_trip(request);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use logmill_model::{
     BuiltIn, DeploymentName, DeploymentPatch, ModuleDigest, Offset, Owner, RecordConditions,
     TopicName, WebhookSettings, World,
@@ -40,6 +41,11 @@ pub struct DeployRequest {
     /// file. A setting that the file declared before, and that is absent now, returns to its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declared: Option<BTreeSet<String>>,
+    /// Whether the request is the whole specification, so that an absent setting gets its default. An existing
+    /// deployment then keeps only its position (`from` applies to a new one), its pause, and the
+    /// [history](logmill_model::DeploymentSpec::QUEUE_HISTORY) of a queue.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub complete: bool,
     /// The owner of a new deployment. An existing one keeps its own, or none, and rejects another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
@@ -81,6 +87,7 @@ impl DeployRequest {
             note: None,
             confirmed: false,
             declared: None,
+            complete: false,
             owner: None,
         }
     }
@@ -136,4 +143,14 @@ pub struct StartOffset {
     /// How many existing records a new lane skips because it starts after them.
     #[serde(default)]
     pub skipped: u64,
+}
+
+/// A part of a deployment's WebAssembly component.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComponentChunk {
+    /// The size of the whole component, in bytes.
+    pub size: u64,
+    /// At most [`COMPONENT_CHUNK_BYTES_MAX`](crate::limits::COMPONENT_CHUNK_BYTES_MAX) bytes; empty only at
+    /// the end.
+    pub bytes: Bytes,
 }

@@ -7,7 +7,7 @@ use logmill_model::{
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-/// A request to create a webhook.
+/// A request to create a webhook: its whole specification.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -37,6 +37,9 @@ pub struct CreateWebhook {
     /// Headers of each request; at most 32.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<WebhookHeader>,
+    /// Whether to pause it. False does not resume an existing webhook.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
     /// As [`DeployRequest::owner`](crate::DeployRequest::owner).
     pub owner: Option<Owner>,
 }

@@ -1,11 +1,14 @@
 //! Deployments: modules, queues and webhooks.
 
-use logmill_model::{DeploymentName, LimitsChange, ModuleLimits};
+use bytes::Bytes;
+use logmill_model::limits::MODULE_BYTES_MAX;
+use logmill_model::{DeploymentName, LimitsChange, ModuleDigest, ModuleLimits};
 use logmill_wire::{
     AlterWebhook, CreateWebhook, DeployRequest, Deployed, DeploymentDescription, ModuleLogLine,
     MovedLane, QueuePoll, QueueReply, ResetRequest, SettingChange, SkippedLane, StateEntry,
     StateQuery, VersionDescription, WebhookHeader, WebhookSecret, ops,
 };
+use sha2::{Digest as _, Sha256};
 
 use crate::clock::as_ms;
 use crate::{Admin, Error, LogQuery};
@@ -17,6 +20,35 @@ impl Admin {
     /// [`Error::Rejected`]: unknown module, deployment refused.
     pub async fn deploy(&self, request: DeployRequest) -> Result<Deployed, Error> {
         self.call(ops::ModuleDeploy(Box::new(request))).await
+    }
+
+    /// Downloads the component of a deployment's active version, and verifies it. `digest` is that of its
+    /// [description](Self::deployment).
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment; bad request if the active version has another module.
+    /// [`Error::Protocol`] if the bytes do not match the digest.
+    pub async fn download(
+        &self,
+        name: DeploymentName,
+        digest: ModuleDigest,
+    ) -> Result<Bytes, Error> {
+        let mut component = Vec::new();
+        while component.len() < MODULE_BYTES_MAX {
+            let offset = component.len() as u64;
+            let chunk =
+                self.call(ops::ModuleDownload { name: name.clone(), digest, offset }).await?;
+            component.extend_from_slice(&chunk.bytes);
+            if chunk.bytes.is_empty() || component.len() as u64 >= chunk.size {
+                break;
+            }
+        }
+        if ModuleDigest(Sha256::digest(&component).into()) != digest {
+            return Err(Error::Protocol(format!(
+                "the component of {name} does not match its digest {digest}; upload it again"
+            )));
+        }
+        Ok(component.into())
     }
 
     /// Lists all deployments, by name.

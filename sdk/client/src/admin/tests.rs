@@ -45,6 +45,29 @@ fn topic() -> TopicDescription {
 }
 
 #[tokio::test]
+async fn a_download_joins_its_chunks_and_verifies_the_digest() {
+    use sha2::{Digest as _, Sha256};
+
+    let broker = FakeBroker::start();
+    let (client, peer) = broker.connect().await;
+    let admin = client.admin();
+    let digest = ModuleDigest(Sha256::digest("abcd").into());
+    let chunk = |text: &'static str| {
+        Response::Component(logmill_wire::ComponentChunk { size: 4, bytes: text.into() })
+    };
+    for (last, is_intact) in [("cd", true), ("cx", false), ("", false)] {
+        let downloaded = admin.download("m".parse().unwrap(), digest);
+        let responded = async {
+            respond(&peer, Ok(chunk("ab"))).await;
+            respond(&peer, Ok(chunk(last))).await
+        };
+        let (downloaded, request) = soon(async { tokio::join!(downloaded, responded) }).await;
+        assert!(matches!(request, Request::ModuleDownload(ops::ModuleDownload { offset: 2, .. })));
+        assert_eq!(downloaded.ok(), is_intact.then_some(Bytes::from_static(b"abcd")));
+    }
+}
+
+#[tokio::test]
 async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;

@@ -1,0 +1,129 @@
+//! Reports the effect of a deploy without changing anything.
+
+use std::collections::BTreeSet;
+
+use logmill_model::{DeploymentName, DeploymentSpec, TopicName};
+use logmill_state::internal::PlacedName;
+use logmill_state::views::catalog::Catalog;
+use logmill_wire::{DeployRequest, Plan};
+
+use crate::deployments::Deployments;
+use crate::deployments::cleanup::replacement;
+use crate::deployments::webhooks::check_filter_users;
+use crate::rules::routers;
+use crate::settings::{ResolvedSettings, rejected};
+use crate::{Error, Principal};
+
+impl Deployments {
+    /// Reports the effect of [`deploy`](Self::deploy). A module that is not uploaded is assumed to export
+    /// the world of the request or deployment, and its `init` is not tried.
+    ///
+    /// # Errors
+    /// As `deploy`, except for those that the plan reports.
+    pub async fn plan(
+        &self,
+        principal: &Principal,
+        request: &DeployRequest,
+    ) -> Result<Plan, Error> {
+        let name = &request.name;
+        self.require_deployment(name, request.patch.topics())?;
+        let module = match request.digest {
+            Some(digest) => match self.supervisor.modules.get(digest).await {
+                Err(Error::UnknownModule(_)) => None,
+                module => Some(module?),
+            },
+            None => None,
+        };
+        let catalog = self.db.views.catalog();
+        let worlds = match (&module, request.digest) {
+            (Some(module), _) => Some(module.description().worlds.clone()),
+            (None, Some(digest)) => {
+                let world = request.world.or_else(|| Some(catalog.deployment(name)?.world));
+                let world = world.filter(|world| world.has_module());
+                Some(vec![world.ok_or(Error::UnknownModule(digest))?])
+            }
+            (None, None) => None,
+        };
+        let resolved =
+            ResolvedSettings::resolve_for_worlds(principal, request, worlds.as_deref(), &catalog)?;
+        let settings = &resolved.settings;
+        let missing = self.missing_topics(name, settings, &catalog)?;
+        let mut conflict = match self.check_dependencies(name, settings) {
+            Ok(()) => None,
+            Err(
+                error @ (Error::UnknownDeployment(_)
+                | Error::FilterUnusable { .. }
+                | Error::FilterNotReady { .. }),
+            ) => Some(error),
+            Err(error) => return Err(error),
+        };
+        let mut confirmation = None;
+        if !resolved.keeps_version() {
+            if let Some(module) = &module {
+                self.try_init(settings, resolved.limits, module).await?;
+            }
+            let checked = check_filter_users(&catalog, name, &settings.on).and_then(|()| {
+                routers::check_deploy(&catalog, name, settings, |topic| {
+                    self.replays.writes_to(topic)
+                })
+            });
+            conflict = checked.err().or(conflict);
+            confirmation = self.destructive_effects(name, &resolved, &catalog).await?;
+        }
+        Ok(Plan {
+            exists: resolved.previous.is_some(),
+            changed: resolved.previous.map(|previous| previous.changed).unwrap_or_default(),
+            confirmation,
+            required_topics: if self.create_topics { Vec::new() } else { missing },
+            conflict: conflict.map(|error| error.to_string()),
+        })
+    }
+
+    /// The topics of a version that do not exist. Fails if one is in another shard.
+    fn missing_topics(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+        catalog: &Catalog,
+    ) -> Result<Vec<TopicName>, Error> {
+        let (local, missing): (BTreeSet<&TopicName>, BTreeSet<&TopicName>) =
+            settings.topics().partition(|topic| catalog.topic(topic).is_some());
+        for &topic in &missing {
+            let placed = PlacedName::Topic(topic.clone());
+            let Some(shard) = self.db.directory.place(&placed, catalog) else { continue };
+            if local.is_empty() && catalog.deployment(name).is_none() {
+                return Err(Error::OtherShard { name: placed.to_string(), shard });
+            }
+            return Err(rejected(format!(
+                "topic {topic} is in shard {shard}, unlike other topics of {name}; move them to one shard with `logmill topic move`"
+            )));
+        }
+        Ok(missing.into_iter().cloned().collect())
+    }
+
+    /// What a new version destroys, or may destroy by the time that it is deployed.
+    async fn destructive_effects(
+        &self,
+        name: &DeploymentName,
+        resolved: &ResolvedSettings,
+        catalog: &Catalog,
+    ) -> Result<Option<String>, Error> {
+        let existing = catalog.deployment(name).zip(catalog.active_version(name));
+        let Some((record, active)) = existing else { return Ok(None) };
+        let settings = &resolved.settings;
+        let max_state_bytes = Some(resolved.limits.max_state_bytes);
+        let mut effects = Vec::from_iter(replacement(name, resolved));
+        effects.extend(self.version_losses(name, settings, max_state_bytes).await?);
+        let removed = removed_sources(&active.settings, settings);
+        if !removed.is_empty() && self.source_loss(name, record.id, &settings.on).await?.is_none() {
+            effects.push(format!("remove the source {removed} from {name}"));
+        }
+        Ok((!effects.is_empty()).then(|| effects.join(", and ")))
+    }
+}
+
+/// The names of the sources that only `before` has, separated by commas.
+fn removed_sources(before: &DeploymentSpec, after: &DeploymentSpec) -> String {
+    let removed = before.on.iter().filter(|topic| !after.on.contains(topic));
+    removed.map(TopicName::as_str).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,114 @@
+//! Compares a topic with its specification without changing it.
+
+use std::collections::BTreeMap;
+
+use logmill_model::{DeploymentName, OnExpired, OnFull, TopicPolicy};
+use logmill_wire::ops::TopicPlan;
+use logmill_wire::{Plan, SettingChange};
+
+use crate::Error;
+use crate::settings::check_owner;
+use crate::settings::previous::{changes, present};
+use crate::topics::{Topics, check_settings};
+
+impl Topics {
+    /// Reports what it takes to bring a topic to a specification. Names only the consumers that are `visible`.
+    ///
+    /// # Errors
+    /// As [`create_in`](Self::create_in) and [`set_webhook`](Self::set_webhook); [`Error::FewerPartitions`];
+    /// [`Error::InvalidParameter`] if the topic has another shard or owner.
+    pub async fn plan(
+        &self,
+        request: &TopicPlan,
+        visible: impl Fn(&DeploymentName) -> bool,
+    ) -> Result<Plan, Error> {
+        let TopicPlan { topic: name, partitions, policy, shard, webhook, owner } = request;
+        check_settings(*partitions, *policy)?;
+        self.seal_webhook(name, webhook.as_ref())?;
+        self.require_shard(name, None)?;
+        let own = self.db.shard();
+        let other_shard = shard.filter(|shard| *shard != own);
+        if let Some(shard) = other_shard {
+            self.db.directory.check_shard(shard)?;
+        }
+        // A topic that is still being moved here exists in its old shard.
+        let exists = self.db.views.catalog().topic(name).is_some();
+        let topic = match self.db.topic(name) {
+            Err(Error::UnknownTopic(_)) if !exists => return Ok(Plan::default()),
+            topic => topic?,
+        };
+        check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner.as_ref())?;
+        if let Some(shard) = other_shard {
+            return Err(Error::InvalidParameter(format!(
+                "topic {name} is in shard {own}, not in shard {shard}; move it with `logmill topic move`"
+            )));
+        }
+        if *partitions < topic.partitions {
+            return Err(Error::FewerPartitions { topic: name.clone(), has: topic.partitions });
+        }
+        let mut effects = Vec::new();
+        match self.check_policy_change(name, &policy.as_change(), false).await {
+            Ok(()) if keeps_less(policy, &topic.policy) => {
+                effects.push(format!("keep the records or keys of topic {name} for less time"));
+            }
+            Ok(()) => {}
+            Err(Error::ConfirmationRequired { consequence, .. }) => effects.push(consequence),
+            Err(error) => return Err(error),
+        }
+        effects.extend(self.remapping(name, *partitions, visible));
+        let mut changed =
+            changes(&by_name(topic.partitions, &topic.policy), &by_name(*partitions, policy));
+        let loss = self.webhook_loss(name, &topic, webhook.as_ref());
+        if loss.is_some() || (topic.webhook.is_none() && webhook.is_some()) {
+            changed.push(SettingChange {
+                setting: "webhook_secret".to_owned(),
+                before: topic.webhook.as_ref().map(|stored| stored.scheme.to_string()),
+                after: webhook.as_ref().map(|(scheme, _)| format!("{scheme} (new secret)")),
+            });
+        }
+        effects.extend(loss);
+        let confirmation = (!effects.is_empty()).then(|| effects.join(", and "));
+        Ok(Plan { exists: true, changed, confirmation, ..Plan::default() })
+    }
+}
+
+/// Each setting as text, by its JSON name.
+fn by_name(partitions: u32, policy: &TopicPolicy) -> BTreeMap<String, String> {
+    // Without `..`, so that a new setting does not compile here.
+    let TopicPolicy {
+        retention_time_ms,
+        retention_bytes,
+        compact,
+        on_full,
+        dedupe_window_ms,
+        ttl_ms,
+        on_expired,
+        kafka_cleanup: _,
+    } = *policy;
+    let text = |limit: Option<u64>| limit.map(|limit| limit.to_string());
+    present([
+        ("partitions", Some(partitions.to_string())),
+        ("retention_time_ms", text(retention_time_ms)),
+        ("retention_bytes", text(retention_bytes)),
+        ("compact", Some(compact.to_string())),
+        ("on_full", Some(on_full.as_str().to_owned())),
+        ("dedupe_window_ms", text(dedupe_window_ms)),
+        ("ttl_ms", text(ttl_ms)),
+        ("on_expired", Some(on_expired.as_str().to_owned())),
+    ])
+}
+
+/// Whether a policy discards records or idempotency keys sooner than the one `before` it.
+fn keeps_less(policy: &TopicPolicy, before: &TopicPolicy) -> bool {
+    let kept = |policy: &TopicPolicy| {
+        [
+            policy.retention_time_ms,
+            policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
+            policy.ttl_ms.filter(|_| policy.on_expired == OnExpired::Drop),
+        ]
+        .map(|limit| limit.unwrap_or(u64::MAX))
+    };
+    kept(policy).into_iter().zip(kept(before)).any(|(after, before)| after < before)
+        || policy.dedupe_window_ms < before.dedupe_window_ms
+        || (policy.compact && !before.compact)
+}

@@ -1,0 +1,258 @@
+//! Tests owners, whole specifications, and the plans that compare them with existing resources.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use logmill_engine::{AccessKey, Engine, Error, NewToken, Options, Principal, SecretsKey};
+use logmill_log::faulty::FaultyStorage;
+use logmill_model::{
+    DeploymentName, DeploymentPatch, ModuleDigest, Owner, Record, RecordBatch, RecordConditions,
+    RecordSelection, Right, Rights, Secret, ShardId, StartPosition, TopicPolicy, WebhookScheme,
+    World,
+};
+use logmill_wire::ops::{TokenPlan, TopicPlan};
+use logmill_wire::{DeployRequest, Deployed, DeploymentStatus, Plan};
+use tempfile::TempDir;
+
+use crate::harness::{options, topic};
+use crate::rules::STATEFUL;
+
+struct Bench {
+    storage: FaultyStorage,
+    modules: TempDir,
+    engine: Engine,
+}
+
+async fn open(storage: &FaultyStorage, modules: &TempDir) -> Engine {
+    let options = Options {
+        create_topics: true,
+        secrets_key: Some(Arc::new(SecretsKey::new(&[7; 32]))),
+        ..options(storage, modules.path())
+    };
+    Engine::open(options).await.unwrap()
+}
+
+impl Bench {
+    async fn new() -> Self {
+        let storage = FaultyStorage::default();
+        let modules = tempfile::tempdir().unwrap();
+        let engine = open(&storage, &modules).await;
+        Self { storage, modules, engine }
+    }
+
+    async fn restart(&mut self) {
+        self.engine.shutdown().await.unwrap();
+        self.engine = open(&self.storage, &self.modules).await;
+    }
+
+    async fn deploy(&self, request: &DeployRequest) -> Result<Deployed, Error> {
+        self.engine.deployments().deploy(&Principal::Operator, request.clone()).await
+    }
+
+    /// Also checks that planning commits nothing to the catalog.
+    async fn plan(&self, request: &DeployRequest) -> Result<Plan, Error> {
+        let deployments = self.engine.deployments();
+        let catalog = || (self.engine.topics().list().len(), deployments.versions(&name()).ok());
+        let before = catalog();
+        let plan = Box::pin(deployments.plan(&Principal::Operator, request)).await;
+        assert_eq!(catalog(), before);
+        plan
+    }
+
+    async fn plan_topic(&self, request: &TopicPlan) -> Result<Plan, Error> {
+        self.engine.topics().plan(request, |_| true).await
+    }
+
+    async fn produce(&self) {
+        let batch = RecordBatch::from_records([&Record::default()]).unwrap();
+        self.engine.topics().produce(&topic(), 0, batch).await.unwrap().await.unwrap();
+    }
+}
+
+fn name() -> DeploymentName {
+    "d".parse().unwrap()
+}
+
+pub(crate) fn owner(environment: &str) -> Owner {
+    Owner { project: "shop".parse().unwrap(), environment: environment.parse().unwrap() }
+}
+
+pub(crate) fn changed(plan: &Plan) -> Vec<&str> {
+    plan.changed.iter().map(|change| change.setting.as_str()).collect()
+}
+
+fn reading(source: &str) -> DeploymentPatch {
+    DeploymentPatch { on: Some(vec![source.parse().unwrap()]), ..DeploymentPatch::default() }
+}
+
+fn queue(patch: DeploymentPatch) -> DeployRequest {
+    let request = DeployRequest::queue(name(), None, patch);
+    DeployRequest { complete: true, owner: Some(owner("prod")), ..request }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_complete_deploy_restores_defaults_and_keeps_history_and_pause() {
+    let bench = Bench::new().await;
+    let entry = |key: &str| (key.to_owned(), "1".to_owned());
+    let config = Some(vec![entry("sqs.own-topic"), entry("sqs.tag.team")]);
+    let from = Some(StartPosition::Latest);
+    let patch = DeploymentPatch { config, from, max_attempts: Some(9), ..reading("t") };
+    bench.deploy(&DeployRequest::queue(name(), Some(5000), patch)).await.unwrap();
+    bench.engine.deployments().pause(&name()).await.unwrap();
+
+    let request = queue(DeploymentPatch { from: Some(StartPosition::Earliest), ..reading("t") });
+    let plan = bench.plan(&request).await.unwrap();
+    assert_eq!(changed(&plan), ["config.sqs.tag.team", "lease_ms", "max_attempts"]);
+    assert_eq!(plan.confirmation, None);
+    assert_eq!(bench.deploy(&request).await.unwrap().changed, plan.changed);
+    assert!(bench.plan(&request).await.unwrap().is_unchanged());
+    assert_eq!(bench.deploy(&request).await.unwrap().version, 2);
+    let found = bench.engine.deployments().describe(&name()).unwrap();
+    assert_eq!(found.settings.config, [entry("sqs.own-topic")]);
+    assert_eq!((found.state, found.owner), (DeploymentStatus::Paused, None));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deployment_keeps_its_owner_and_rejects_another() {
+    let mut bench = Bench::new().await;
+    let request = queue(reading("t"));
+    assert_eq!(bench.plan(&request).await.unwrap(), Plan::default());
+    bench.deploy(&request).await.unwrap();
+    let foreign = DeployRequest { owner: Some(owner("staging")), ..request };
+    for error in
+        [bench.plan(&foreign).await.unwrap_err(), bench.deploy(&foreign).await.unwrap_err()]
+    {
+        assert!(error.to_string().contains("environment prod of project shop"), "{error}");
+    }
+    bench.deploy(&DeployRequest::queue(name(), Some(5000), reading("t"))).await.unwrap();
+    bench.engine.deployments().rollback(&Principal::Operator, &name(), None, false).await.unwrap();
+    bench.restart().await;
+    assert_eq!(bench.engine.deployments().describe(&name()).unwrap().owner, Some(owner("prod")));
+    assert_eq!(bench.engine.topics().describe(&topic()).unwrap().owner, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_reports_confirmations_conflicts_and_rejections() {
+    let bench = Bench::new().await;
+    bench.deploy(&queue(reading("t"))).await.unwrap();
+    let moved = queue(reading("u"));
+    let idle = bench.plan(&moved).await.unwrap().confirmation;
+    assert_eq!(idle.as_deref(), Some("remove the source t from d"));
+    bench.produce().await;
+    let confirmation = bench.plan(&moved).await.unwrap().confirmation.unwrap();
+    let error = bench.deploy(&moved).await.unwrap_err();
+    assert!(
+        matches!(&error, Error::ConfirmationRequired { consequence, .. } if *consequence == confirmation),
+        "{error}"
+    );
+
+    let selecting = |expression: &str| {
+        let filter = Some("missing".parse().unwrap());
+        let selection = Some(RecordSelection { expression: Some(expression.to_owned()), filter });
+        queue(DeploymentPatch { selection, ..reading("t") })
+    };
+    let plan = bench.plan(&selecting("key == 'k'")).await.unwrap();
+    assert!(plan.conflict.unwrap().contains("missing"));
+    assert!(bench.plan(&selecting("key ==")).await.is_err());
+    let binding = DeployRequest::binding(name(), RecordConditions::default(), reading("t"));
+    assert!(bench.plan(&binding).await.unwrap_err().to_string().contains("d is a queue"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_module_is_planned_before_its_upload_and_can_be_downloaded() {
+    let bench = Bench::new().await;
+    let deployments = bench.engine.deployments();
+    let module = |digest| DeployRequest {
+        world: Some(World::Consumer),
+        patch: reading("t"),
+        complete: true,
+        ..DeployRequest::new(name(), digest)
+    };
+    let other = ModuleDigest([1; 32]);
+    assert_eq!(bench.plan(&module(other)).await.unwrap(), Plan::default());
+    let digest = deployments.upload_module(Bytes::from_static(STATEFUL)).await.unwrap().digest;
+    bench.deploy(&module(digest)).await.unwrap();
+    deployments.pause(&name()).await.unwrap();
+    assert!(bench.plan(&module(digest)).await.unwrap().is_unchanged());
+    assert_eq!(changed(&bench.plan(&module(other)).await.unwrap()), ["digest"], "it stays paused");
+
+    let size = STATEFUL.len() as u64;
+    let rest = deployments.download_module(&name(), digest, 10).await.unwrap();
+    assert!(rest.size == size && rest.bytes[..] == STATEFUL[10..]);
+    assert!(deployments.download_module(&name(), digest, size + 1).await.is_err());
+    assert!(deployments.download_module(&name(), other, 0).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_is_compared_with_its_specification() {
+    let mut bench = Bench::new().await;
+    let policy = TopicPolicy::default();
+    let secret = |text: &'static str| Some((WebhookScheme::GitHub, Secret::new(text)));
+    let desired = || TopicPlan {
+        topic: topic(),
+        partitions: 2,
+        policy,
+        shard: None,
+        webhook: secret("first"),
+        owner: Some(owner("prod")),
+    };
+    assert_eq!(bench.plan_topic(&desired()).await.unwrap(), Plan::default());
+    bench.engine.topics().create_in(None, &topic(), 2, policy, Some(owner("prod"))).await.unwrap();
+    let plan = bench.plan_topic(&desired()).await.unwrap();
+    assert!(changed(&plan) == ["webhook_secret"] && plan.confirmation.is_none(), "{plan:?}");
+    bench.engine.topics().set_webhook(&topic(), secret("first"), false).await.unwrap();
+    bench.restart().await;
+    assert!(bench.plan_topic(&desired()).await.unwrap().is_unchanged());
+
+    let shorter = TopicPolicy { retention_time_ms: Some(3_600_000), ..policy };
+    for (request, setting, is_destructive) in [
+        (TopicPlan { partitions: 3, ..desired() }, "partitions", false),
+        (TopicPlan { policy: shorter, ..desired() }, "retention_time_ms", true),
+        (TopicPlan { webhook: secret("second"), ..desired() }, "webhook_secret", true),
+        (TopicPlan { webhook: None, ..desired() }, "webhook_secret", true),
+    ] {
+        let plan = bench.plan_topic(&request).await.unwrap();
+        assert_eq!((changed(&plan), plan.confirmation.is_some()), (vec![setting], is_destructive));
+    }
+    for request in [
+        TopicPlan { partitions: 1, ..desired() },
+        TopicPlan { shard: Some(ShardId(1)), ..desired() },
+        TopicPlan { owner: Some(owner("staging")), ..desired() },
+    ] {
+        assert!(bench.plan_topic(&request).await.is_err(), "{request:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_is_compared_by_its_grants_and_changed_in_place() {
+    let bench = Bench::new().await;
+    let tokens = bench.engine.tokens();
+    let rights = Rights::new([Right::Produce], "a".parse().unwrap());
+    let desired = |grant: &str, aws| TokenPlan {
+        name: "app".parse().unwrap(),
+        rights: Rights {
+            grants: vec![grant.parse().unwrap()],
+            ..Rights::new([], "*".parse().unwrap())
+        },
+        aws,
+        owner: Some(owner("prod")),
+    };
+    let new = NewToken {
+        name: "app".parse().unwrap(),
+        hash: Some([1; 32]),
+        rights,
+        ttl_ms: None,
+        access_key: Some(AccessKey { id: "id".to_owned(), secret: Secret::new("key") }),
+        replace: false,
+        owner: Some(owner("prod")),
+    };
+    assert!(tokens.create(new).await.unwrap().aws);
+    assert!(tokens.plan(&desired("produce:topic:a", true)).unwrap().is_unchanged());
+    let other = desired("consume:topic:a", false);
+    assert_eq!(changed(&tokens.plan(&other).unwrap()), ["aws", "grants"]);
+    tokens.alter(&other.name, &other.rights, true).await.unwrap();
+    assert!(tokens.plan(&other).unwrap().is_unchanged());
+    assert!(tokens.grant(Some(&[1; 32])).is_some() && tokens.access_key("id").unwrap().is_none());
+    assert_eq!(tokens.list()[0].owner, Some(owner("prod")));
+    assert!(tokens.plan(&desired("consume:topic:a", true)).is_err());
+}

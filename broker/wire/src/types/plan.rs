@@ -1,0 +1,34 @@
+//! The result of comparing a resource with its desired specification.
+
+use logmill_model::TopicName;
+use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
+
+use crate::SettingChange;
+
+/// What it takes to bring a resource to a specification. The default describes a resource to create.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Plan {
+    /// Whether the resource exists.
+    pub exists: bool,
+    /// The settings that differ; empty if it does not exist. They contain no secrets.
+    #[serde(default)]
+    pub changed: Vec<SettingChange>,
+    /// The destructive effects of the change, as a phrase that starts with a verb. It is present if the
+    /// broker would require a confirmation now, and also if records that arrive later may be lost.
+    pub confirmation: Option<String>,
+    /// Missing topics that must be created first, because the broker does not create them implicitly.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub required_topics: Vec<TopicName>,
+    /// Why the broker would reject the change until another deployment changes, such as a missing filter.
+    pub conflict: Option<String>,
+}
+
+impl Plan {
+    /// Whether the resource exists and matches the specification.
+    #[must_use]
+    pub fn is_unchanged(&self) -> bool {
+        self.exists && self.changed.is_empty()
+    }
+}
