@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use logmill_engine::clock;
-use logmill_model::World;
+use logmill_model::{DeploymentPatch, Owner, Record, Right, Rights, TopicName, TopicPolicy, World};
 use logmill_tests::golden::{
     Credentials, Manifest, SECRET, Store, kafka_record, post_delivery, produce, settle_next,
 };
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{Broker, DataDir, Program, Receiver, Reply, listing, until};
-use logmill_wire::Disposition;
+use logmill_wire::{CronEntry, DeployRequest, Disposition, ops};
 use serde_json::{Value, json};
 
 use crate::guest;
@@ -54,6 +54,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     let (webhook_secret, pending_request) = add_outgoing_http(&broker, store).await;
     add_reset_webhook(&broker, store).await;
     add_restricted_token(&broker).await;
+    add_owned_resources(&broker).await;
     let credentials =
         broker.json("token create app --allow admin --topic sqs* --expires 30d --aws").await;
     let (receipt_handle, sqs_attributes) = add_sqs_queue(&broker, &credentials).await;
@@ -111,6 +112,45 @@ async fn add_restricted_token(broker: &Broker) {
         entries.contains("forbidden").then_some(())
     };
     until("the denial is in the audit log", is_logged).await;
+}
+
+/// A topic, a queue, a cron entry and a token, each named `owned`, that belong to a project.
+async fn add_owned_resources(broker: &Broker) {
+    let admin = broker.admin().await;
+    let owner =
+        || Some(Owner { project: "shop".parse().unwrap(), environment: "prod".parse().unwrap() });
+    let topic: TopicName = "owned".parse().unwrap();
+    let policy = TopicPolicy::default();
+    let create = ops::TopicCreate {
+        topic: topic.clone(),
+        partitions: 1,
+        policy,
+        shard: None,
+        owner: owner(),
+    };
+    admin.call(create).await.unwrap();
+    let patch = DeploymentPatch { on: Some(vec![topic.clone()]), ..DeploymentPatch::default() };
+    let queue = DeployRequest::queue("owned".parse().unwrap(), None, patch);
+    admin.deploy(DeployRequest { owner: owner(), ..queue }).await.unwrap();
+    let entry = CronEntry {
+        name: "owned".parse().unwrap(),
+        topic,
+        // On a leap day, so that it is not due during the test.
+        expression: "0 0 29 2 *".to_owned(),
+        timezone: "UTC".to_owned(),
+        record: Record::default(),
+        owner: owner(),
+    };
+    admin.create_cron(entry).await.unwrap();
+    let token = ops::TokenCreate {
+        name: "owned".parse().unwrap(),
+        rights: Rights::new([Right::Produce], "owned".parse().unwrap()),
+        ttl_ms: None,
+        aws: false,
+        replace: false,
+        owner: owner(),
+    };
+    admin.call(token).await.unwrap();
 }
 
 /// A router, a filter and a binding.

@@ -124,6 +124,7 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         let found = Value::Array(broker.run(&format!("{query} -o json")).await.ok().json());
         assert_includes(&found, expected, query);
     }
+    owners_are_kept(&broker, version).await;
     routing_continues(&broker).await;
     consumers_continue(&broker).await;
     queues_continue(&broker, &manifest).await;
@@ -205,6 +206,19 @@ async fn ends_with(broker: &Broker, topic: &str, expected: &[&str]) {
     let description = format!("{topic} ends with {expected:?}");
     until(&description, async || broker.values(topic).await.ends_with(&expected).then_some(()))
         .await;
+}
+
+/// From version 7, one resource of each kind has an owner. No other has.
+async fn owners_are_kept(broker: &Broker, version: u32) {
+    let owned = json!(["owned", {"project": "shop", "environment": "prod"}]);
+    let expected = Vec::from_iter((version >= 7).then_some(owned));
+    for kind in ["topic", "module", "cron", "token"] {
+        let all: Vec<Value> = broker.run(&format!("{kind} ls -o json")).await.ok().json();
+        let owned = all.iter().filter(|resource| !resource["owner"].is_null());
+        let found: Vec<_> =
+            owned.map(|resource| json!([resource["name"], resource["owner"]])).collect();
+        assert_eq!(found, expected, "{kind}");
+    }
 }
 
 async fn routing_continues(broker: &Broker) {
