@@ -14,6 +14,7 @@ mod data_dir;
 mod deadline;
 mod deployments;
 pub mod expected;
+pub mod generated;
 pub mod golden;
 mod guests;
 mod http;
