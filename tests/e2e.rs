@@ -14,6 +14,7 @@ mod e2e {
     mod budgets;
     mod claims;
     mod cluster;
+    mod completions;
     mod compression;
     mod confirmations;
     mod console;

@@ -9,9 +9,9 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands::{
-    audit, backup, bench, binding, clock, cluster, console, consume, cron, demo, dev, dlq, group,
-    inspect, module, produce, queue, replay, schedule, serve, status, token, top, topic, trace,
-    webhook,
+    audit, backup, bench, binding, clock, cluster, completions, console, consume, cron, demo, dev,
+    dlq, group, inspect, module, produce, queue, replay, schedule, serve, status, token, top,
+    topic, trace, webhook,
 };
 use crate::output::OutputFormat;
 use crate::{Failure, Hooks, Output, Result, Session, logging, usage};
@@ -111,6 +111,13 @@ enum Commands {
     Inspect(inspect::Commands),
     #[command(subcommand)]
     Bench(bench::Commands),
+    Completions(completions::Args),
+}
+
+/// Returns the definition of all commands and flags, for generating documentation and completions.
+#[must_use]
+pub fn command() -> Command {
+    Cli::command()
 }
 
 impl Cli {
@@ -139,7 +146,11 @@ impl Cli {
         let Global { output, connect, ca } = self.global;
         let is_local = matches!(
             self.command,
-            Commands::Demo | Commands::Dev(_) | Commands::Serve(_) | Commands::Inspect(_)
+            Commands::Demo
+                | Commands::Dev(_)
+                | Commands::Serve(_)
+                | Commands::Inspect(_)
+                | Commands::Completions(_)
         );
         if is_local && (connect.is_some() || ca.is_some()) {
             return Err(usage(
@@ -204,6 +215,7 @@ impl Commands {
             Self::Replay(args) => args.run(session).await,
             Self::Inspect(command) => command.run(session).await,
             Self::Bench(command) => command.run(session).await,
+            Self::Completions(args) => args.run(session),
         }
     }
 }

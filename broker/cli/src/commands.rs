@@ -6,6 +6,7 @@ pub(crate) mod bench;
 pub(crate) mod binding;
 pub(crate) mod clock;
 pub(crate) mod cluster;
+pub(crate) mod completions;
 pub(crate) mod console;
 pub(crate) mod consume;
 pub(crate) mod cron;

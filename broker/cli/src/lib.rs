@@ -37,6 +37,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 
+pub use cli::command;
 pub use hooks::Hooks;
 
 use error::{Failure, usage};

@@ -67,6 +67,11 @@ impl Output {
         text.to_string().lines().try_for_each(|line| self.text(line))
     }
 
+    /// Prints text that this program generated, without escaping; nothing with `-o json`.
+    pub(crate) fn verbatim(&mut self, text: &str) -> Result<()> {
+        if self.is_json() { Ok(()) } else { self.raw(text.trim_end()) }
+    }
+
     /// Prints an object with `-o json`; nothing otherwise.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<()> {
         if !self.is_json() {
