@@ -57,6 +57,11 @@ fn only_the_command_line_prints_to_stdout() {
 }
 
 #[test]
+fn every_recorded_metric_is_in_the_catalog() {
+    none(Repository::read().each_rust_file(rust::unlisted_metrics));
+}
+
+#[test]
 fn no_test_sleeps() {
     none(Repository::read().each_rust_file(rust::find_sleeps));
 }

@@ -1,8 +1,10 @@
 //! Health checks, metrics, signals and file permissions, for monitoring and supervisors.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logmill_client::{ProducerOptions, SubscribeOptions, World};
+use logmill_service::metrics::catalog;
 use logmill_tests::kafka::Connection;
 use logmill_tests::{Broker, Receiver, Reply, Setup, get, guest, metric, scrape, sqs, until};
 use serde_json::json;
@@ -40,16 +42,51 @@ async fn the_series_of_each_protocol_start_at_zero() {
 }
 
 #[tokio::test]
-async fn every_metric_has_a_help_text() {
+async fn the_exposed_metrics_are_those_of_the_catalog() {
+    let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
-    broker.run("binding create big --on in --to out --where value.price>800").await.ok();
-    broker.produce("in", &["{}"]).await;
-    let metrics = scrape(&broker).await;
-    assert!(metrics.contains("# TYPE logmill_expression_failures_total "), "{metrics}");
-    for line in metrics.lines().filter(|line| line.starts_with("# TYPE ")) {
-        let name = line.split(' ').nth(2).unwrap();
-        assert!(metrics.contains(&format!("# HELP {name} ")), "{name} has no help text");
+    broker.run("binding create big --on raw --to big --where value.price>800").await.ok();
+    broker.produce("raw", &["{}"]).await;
+    broker.run("consume raw --group g").await.ok();
+    broker.create_topic("in", 1).await;
+    let flags = "--on in --out out --from earliest --max-attempts 2 --backoff fixed:1h --order key";
+    broker.deploy("m", World::Consumer, &component, flags).await;
+    broker.produce("in", &["0 done 2", "1 fail"]).await;
+    broker.described("m", |status| status.lanes[0].parked == 1).await;
+    assert_eq!(get(&broker, "/nothing").await.0, 404);
+
+    let never_recorded = ["logmill_connections_refused_total", "logmill_skipped_copies_total"];
+    let text = until("every metric is exposed", async || {
+        let text = scrape(&broker).await;
+        let is_exposed = |name: &str| text.contains(&format!("# TYPE {name} "));
+        let mut names = catalog::all().map(|metric| metric.name);
+        let is_complete = names.all(|name| is_exposed(name) || never_recorded.contains(&name));
+        is_complete.then_some(text)
+    })
+    .await;
+    for series in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        check_against_catalog(series, &text);
     }
+}
+
+/// Checks the labels of a series, and the help and type that `text` has for its metric.
+fn check_against_catalog(series: &str, text: &str) {
+    let mut parts = series.split(['{', ',']);
+    let name = parts.next().unwrap().split(' ').next().unwrap();
+    let mut suffixes = ["", "_bucket", "_sum", "_count"].into_iter();
+    let metric = suffixes.find_map(|suffix| catalog::find(name.strip_suffix(suffix)?));
+    let metric = metric.unwrap_or_else(|| panic!("{name} is not in the catalog"));
+    for header in [
+        format!("# HELP {} {}", metric.name, metric.help),
+        format!("# TYPE {} {}", metric.name, metric.kind.as_str()),
+    ] {
+        assert!(text.lines().any(|line| line == header), "no {header} in {text}");
+    }
+    let labels = parts.map(|label| label.split_once('=').unwrap().0);
+    let labels: BTreeSet<_> = labels.filter(|label| *label != "le").collect();
+    let listed = metric.labels.iter();
+    let listed = listed.filter(|label| !label.is_optional || labels.contains(label.name));
+    assert_eq!(labels, listed.map(|label| label.name).collect::<BTreeSet<_>>(), "{series}");
 }
 
 #[tokio::test]

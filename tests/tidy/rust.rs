@@ -1,5 +1,6 @@
 //! Checks of a single Rust file.
 
+use logmill_service::metrics::catalog;
 use proc_macro2::{Span, TokenStream, TokenTree};
 use syn::spanned::Spanned as _;
 use syn::visit::Visit;
@@ -103,6 +104,21 @@ pub(crate) fn prints(file: &TextFile) -> Vec<String> {
             violations.push(format!("{}:{line}: `{name}!` outside the CLI's output", file.path));
         }
     });
+    violations
+}
+
+/// Finds metrics that are recorded under a name that the catalog lacks.
+pub(crate) fn unlisted_metrics(file: &TextFile) -> Vec<String> {
+    let mut violations = Vec::new();
+    for call in ["counter!(", "gauge!(", "histogram!("] {
+        let arguments = file.text.split(call).skip(1);
+        let names =
+            arguments.filter_map(|rest| rest.trim_start().strip_prefix('"')?.split_once('"'));
+        for (name, _) in names.filter(|(name, _)| !file.is_tidy() && catalog::find(name).is_none())
+        {
+            violations.push(format!("{}: add {name} to the catalog of metrics", file.path));
+        }
+    }
     violations
 }
 

@@ -1,6 +1,8 @@
 //! The broker's metrics, named after the steps of a record: *received* from a producer, *acked*
 //! when durable (or *rejected*), and *sent* to subscribers. Engine and log record theirs in the same
-//! registry.
+//! registry. [`catalog`] lists them all.
+
+pub mod catalog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -10,7 +12,7 @@ use logmill_engine::Engine;
 use logmill_model::{DeploymentName, ResourceKind, Right, ShardId};
 use logmill_wire::{ErrorCode, Protocol, StreamKind};
 use metrics::{
-    Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge,
+    Counter, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge,
     histogram,
 };
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -20,54 +22,18 @@ use tokio::runtime::Handle;
 use crate::caller::Caller;
 use crate::limits;
 use crate::service::Service;
+use catalog::{
+    ACK_SECONDS, ACKED_FRAMES, CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES,
+    CLEANER_JOBS, CLEANER_RECLAIMED, CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED,
+    CONNECTIONS_TOTAL, CORRUPTIONS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS,
+    DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, GROUP_LAG, JOURNAL_BYTES,
+    Kind, LAG_RECORDS, LAG_SECONDS, Metric, OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY,
+    RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES,
+    SENT_RECORDS, STREAMS, SYNCS,
+};
 
-const READY: &str = "logmill_ready";
-const CONNECTIONS: &str = "logmill_connections";
-const CONNECTIONS_TOTAL: &str = "logmill_connections_total";
-const CONNECTIONS_REFUSED: &str = "logmill_connections_refused_total";
-const STREAMS: &str = "logmill_streams";
-const RECEIVED_FRAMES: &str = "logmill_received_frames_total";
-const RECEIVED_RECORDS: &str = "logmill_received_records_total";
-const RECEIVED_BYTES: &str = "logmill_received_bytes_total";
-const ACKED_FRAMES: &str = "logmill_acked_frames_total";
-const ACK_SECONDS: &str = "logmill_ack_seconds";
-const SENT_FRAMES: &str = "logmill_sent_frames_total";
-const SENT_RECORDS: &str = "logmill_sent_records_total";
-const SENT_BYTES: &str = "logmill_sent_bytes_total";
-const REQUESTS: &str = "logmill_requests_total";
-const FAULTS: &str = "logmill_faults_total";
-const SYNCS: &str = "logmill_journal_syncs_total";
-const ENTRIES: &str = "logmill_durable_commits_total";
-const ENTRY_BYTES: &str = "logmill_durable_bytes_total";
-const CORRUPTIONS: &str = "logmill_corruptions";
-const JOURNAL_BYTES: &str = "logmill_journal_bytes";
-const CLEANER_JOBS: &str = "logmill_cleaner_jobs_total";
-const CLEANER_FAILED: &str = "logmill_cleaner_failed_jobs_total";
-const CLEANER_BYTES: &str = "logmill_cleaner_bytes_total";
-const CLEANER_FILES: &str = "logmill_cleaner_removed_files_total";
-const CLEANER_SEGMENTS: &str = "logmill_cleaner_segments_total";
-const CLEANER_RECLAIMED: &str = "logmill_cleaner_reclaimed_bytes_total";
-const CLEANER_BACKLOG: &str = "logmill_cleaner_backlog_bytes";
-const DISK_FREE_BYTES: &str = "logmill_disk_free_bytes";
-const DISK_LEVEL: &str = "logmill_disk_level";
-
-const DROPPED_SPANS: &str = "logmill_dropped_spans_total";
-const DUPLICATE_BATCHES: &str = "logmill_duplicate_batches_total";
-const DUPLICATE_RECORDS: &str = "logmill_duplicate_records_total";
-const SKIPPED_COPIES: &str = "logmill_skipped_copies_total";
-const DELAYED_DELIVERED: &str = "logmill_delayed_delivered_total";
-
-const RUNS: &str = "logmill_deployment_runs";
-const LAG_RECORDS: &str = "logmill_deployment_lag_records";
-const LAG_SECONDS: &str = "logmill_deployment_lag_seconds";
-const PARKED: &str = "logmill_deployment_parked_records";
-const OPEN_DEAD_LETTERS: &str = "logmill_open_dead_letters";
-
-/// The labels whose values the broker chooses. A series with any other label needs a token.
-const PUBLIC_LABELS: [&str; 7] = ["code", "kind", "le", "op", "protocol", "reason", "result"];
-
-/// From 10 µs to 10 s: from a module's call to a slow disk.
-const SECONDS_BUCKETS: [f64; 18] = [
+/// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
+pub const SECONDS_BUCKETS: [f64; 18] = [
     1e-5, 2.5e-5, 5e-5, 1e-4, 2.5e-4, 5e-4, 1e-3, 2.5e-3, 5e-3, 1e-2, 2.5e-2, 5e-2, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
 ];
@@ -105,78 +71,13 @@ fn install() -> Registry {
 }
 
 fn describe() {
-    describe_gauge!(READY, "1 if the broker is in service, as reported by /readyz, else 0.");
-    describe_gauge!(CONNECTIONS, "Connected clients.");
-    describe_counter!(CONNECTIONS_TOTAL, "Accepted client connections.");
-    describe_counter!(CONNECTIONS_REFUSED, "Rejected connection attempts, by reason.");
-    describe_gauge!(STREAMS, "Open streams, by kind.");
-    describe_counter!(RECEIVED_FRAMES, "Batches received from producers.");
-    describe_counter!(RECEIVED_RECORDS, "Records received from producers in valid batches.");
-    describe_counter!(RECEIVED_BYTES, Unit::Bytes, "Bytes of batches received from producers.");
-    describe_counter!(ACKED_FRAMES, "Batches acknowledged as durable.");
-    describe_histogram!(ACK_SECONDS, Unit::Seconds, "Time from receiving a batch to its ack.");
-    describe_counter!(SENT_FRAMES, "Batches sent to subscribers.");
-    describe_counter!(SENT_RECORDS, "Records sent to subscribers.");
-    describe_counter!(SENT_BYTES, Unit::Bytes, "Bytes of batches sent to subscribers.");
-    describe_counter!(REQUESTS, "Requests, by operation, protocol and result.");
-    describe_counter!(DROPPED_SPANS, "Spans that the trace collector did not accept.");
-    describe_counter!(
-        DUPLICATE_BATCHES,
-        "Batches that a producer resent, and that were stored once."
-    );
-    describe_counter!(DUPLICATE_RECORDS, "Records that the dedupe window of a topic dropped.");
-    describe_counter!(SKIPPED_COPIES, "Records stored without some of their copies, by reason.");
-    describe_counter!(DELAYED_DELIVERED, "Delayed records delivered to their topics.");
-    describe_counter!("logmill_expression_failures_total", "Failed expressions, by deployment.");
-    describe_lanes();
-    describe_counter!(FAULTS, "Errors sent to clients, by code.");
-    describe_counter!(SYNCS, "Syncs of the journal; each covers all waiting commits.");
-    describe_counter!(ENTRIES, "Commits made durable.");
-    describe_counter!(ENTRY_BYTES, Unit::Bytes, "Bytes of commits made durable.");
-    describe_gauge!(CORRUPTIONS, "Known corruptions of the log.");
-    describe_counter!(CLEANER_JOBS, "Completed cleaner jobs.");
-    describe_counter!(CLEANER_FAILED, "Failed cleaner jobs.");
-    describe_counter!(CLEANER_BYTES, Unit::Bytes, "Bytes read and written by the cleaner.");
-    describe_counter!(CLEANER_FILES, "Files removed by the cleaner.");
-    describe_counter!(CLEANER_SEGMENTS, "Segments created by the cleaner.");
-    describe_counter!(CLEANER_RECLAIMED, Unit::Bytes, "Disk space reclaimed by the cleaner.");
-    describe_gauge!(CLEANER_BACKLOG, Unit::Bytes, "Disk space that the cleaner can reclaim.");
-    describe_gauge!(JOURNAL_BYTES, Unit::Bytes, "Bytes of the journal's files.");
-    describe_gauge!(DISK_FREE_BYTES, Unit::Bytes, "Free disk space of the data directory.");
-    describe_gauge!(
-        DISK_LEVEL,
-        "0: normal; 1: full, writes are rejected; 2: critical, only changes that free space are accepted."
-    );
-}
-
-fn describe_lanes() {
-    describe_counter!("logmill_lane_records_total", "Handled records, by deployment and outcome.");
-    describe_counter!(
-        "logmill_lane_failed_attempts_total",
-        "Failed attempts, by deployment and cause."
-    );
-    describe_counter!("logmill_lane_outputs_total", "Output records of modules, by deployment.");
-    describe_counter!("logmill_lane_calls_total", "Calls of modules, by deployment.");
-    describe_histogram!(
-        "logmill_lane_call_seconds",
-        Unit::Seconds,
-        "Duration of a module call, measured for the first call of each run."
-    );
-    describe_histogram!(
-        "logmill_lane_run_seconds",
-        Unit::Seconds,
-        "Duration of a run: the calls that are committed together."
-    );
-    describe_histogram!(
-        "logmill_lane_commit_seconds",
-        Unit::Seconds,
-        "Time from the end of a run to its commit."
-    );
-    describe_gauge!(RUNS, "1 if the deployment should run, 0 if it is paused or deleted.");
-    describe_gauge!(LAG_RECORDS, "Unhandled records, by deployment.");
-    describe_gauge!(LAG_SECONDS, Unit::Seconds, "Age of the oldest unhandled record.");
-    describe_gauge!(PARKED, "Records awaiting retry, or blocked by one that is.");
-    describe_gauge!(OPEN_DEAD_LETTERS, "Dead letters that are neither redriven nor purged.");
+    for metric in catalog::all() {
+        match metric.kind {
+            Kind::Counter => describe_counter!(metric.name, metric.help),
+            Kind::Gauge => describe_gauge!(metric.name, metric.help),
+            Kind::Histogram => describe_histogram!(metric.name, metric.help),
+        }
+    }
 }
 
 /// Updates the lag of deployments. Waits for the disk, so it runs on a blocking thread.
@@ -381,10 +282,9 @@ pub fn without_names(text: &str) -> String {
 /// Renders the lag of a caller's consumer groups in Prometheus's text format. It bypasses the registry,
 /// which would keep the series of deleted groups forever.
 pub async fn render_group_lags(caller: &Caller) -> String {
-    const NAME: &str = "logmill_group_lag_records";
-    let mut text = format!(
-        "# HELP {NAME} Records after a group's committed offsets, by topic.\n# TYPE {NAME} gauge\n"
-    );
+    let Metric { name: metric, kind, help, .. } =
+        catalog::find(GROUP_LAG).expect("the catalog defines the name");
+    let mut text = format!("# HELP {metric} {help}\n# TYPE {metric} {}\n", kind.as_str());
     let Some(coordinator) = caller.peer().service.shard(ShardId::FIRST) else { return text };
     for name in coordinator.engine.groups().names() {
         if !caller.principal().allows_name(Right::Consume, ResourceKind::Group, name.as_str()) {
@@ -397,11 +297,9 @@ pub async fn render_group_lags(caller: &Caller) -> String {
             *lags.entry(partition.topic).or_default() += partition.lag;
         }
         let group = name.as_str().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        text.extend(
-            lags.iter().map(|(topic, lag)| {
-                format!("{NAME}{{group=\"{group}\",topic=\"{topic}\"}} {lag}\n")
-            }),
-        );
+        text.extend(lags.iter().map(|(topic, lag)| {
+            format!("{metric}{{group=\"{group}\",topic=\"{topic}\"}} {lag}\n")
+        }));
     }
     text
 }

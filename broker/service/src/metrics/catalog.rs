@@ -1,0 +1,248 @@
+//! Every metric of the broker. The help texts of `/metrics` and the reference in the book come from
+//! this table. The engine and the server record their metrics by name, and tests check them against it.
+
+/// The labels whose values the broker chooses. A series with any other label needs a token.
+pub const PUBLIC_LABELS: [&str; 7] = ["code", "kind", "le", "op", "protocol", "reason", "result"];
+
+/// The definition of a metric.
+#[derive(Debug)]
+pub struct Metric {
+    /// The name in Prometheus, without the suffixes of a histogram's series.
+    pub name: &'static str,
+    /// The type in Prometheus.
+    pub kind: Kind,
+    /// The unit of its values, such as `bytes`; `state` if they are codes.
+    pub unit: &'static str,
+    /// The labels of its series, without the `le` of a histogram.
+    pub labels: &'static [Label],
+    /// The description: one line of plain text.
+    pub help: &'static str,
+}
+
+/// The type of a metric.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A total since the broker started.
+    Counter,
+    /// A current value.
+    Gauge,
+    /// A distribution of durations.
+    Histogram,
+}
+
+impl Kind {
+    /// The name in Prometheus's text format.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Counter => "counter",
+            Self::Gauge => "gauge",
+            Self::Histogram => "histogram",
+        }
+    }
+}
+
+/// A label of a metric.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Label {
+    /// The name in Prometheus.
+    pub name: &'static str,
+    /// Whether some series of the metric lack it.
+    pub is_optional: bool,
+    /// A description of its values, in Markdown.
+    pub values: &'static str,
+}
+
+impl Label {
+    const fn new(name: &'static str, values: &'static str) -> Self {
+        Self { name, is_optional: false, values }
+    }
+}
+
+const CAUSE: Label = Label::new("cause", "`error`, `trap` or `deadline`.");
+const CODE: Label = Label::new("code", "The name of an error code, such as `unknown topic`.");
+const DEPLOYMENT: Label =
+    Label::new("deployment", "The name of a module, queue, binding or webhook.");
+const DROP_REASON: Label = Label {
+    name: "reason",
+    is_optional: true,
+    values: "`hops` for records dropped because they passed through too many modules.",
+};
+const GROUP: Label = Label::new("group", "The name of a consumer group.");
+const OPERATION: Label = Label::new("op", "The name of an operation, such as `topic.create`.");
+const OUTCOME: Label = Label::new(
+    "outcome",
+    "`done`, `dropped`, `duplicates`, `retried`, `dead_lettered`, `lost` or `expired`.",
+);
+const PROTOCOL: Label = Label::new("protocol", "`quic`, `http`, `kafka` or `sqs`.");
+const REFUSAL_REASON: Label = Label::new(
+    "reason",
+    "`connections` or `address` if the limit for the broker or for one address was reached, \
+     `handshake` if the handshake failed, `gone` if the client disconnected, or the name of an \
+     error code.",
+);
+const RESULT: Label = Label::new("result", "`ok`, or the name of an error code.");
+const SKIP_REASON: Label =
+    Label::new("reason", "`hops`, `output-limit`, `deadline` or `unrouted`.");
+const STREAM_KIND: Label =
+    Label::new("kind", "`hello`, `control`, `produce`, `subscribe` or `upload`.");
+const TOPIC: Label = Label::new("topic", "The name of a topic.");
+
+/// Defines `SECTIONS`, and a constant for the name of each metric.
+macro_rules! catalog {
+    ($($title:literal {
+        $($constant:ident = $name:literal, $kind:ident, $unit:literal, [$($label:ident),*],
+            $help:literal;)*
+    })*) => {
+        $($(pub(super) const $constant: &str = $name;)*)*
+
+        /// The metrics by subject, each with its title.
+        pub const SECTIONS: &[(&str, &[Metric])] = &[$(($title, &[$(Metric {
+            name: $constant,
+            kind: Kind::$kind,
+            unit: $unit,
+            labels: &[$($label),*],
+            help: $help,
+        }),*])),*];
+    };
+}
+
+catalog! {
+    "Requests and connections" {
+        READY = "logmill_ready", Gauge, "state", [],
+            "1 if the broker is in service, as reported by /readyz, else 0.";
+        REQUESTS = "logmill_requests_total", Counter, "requests", [OPERATION, PROTOCOL, RESULT],
+            "Requests, by operation, protocol and result.";
+        FAULTS = "logmill_faults_total", Counter, "errors", [CODE],
+            "Errors sent to clients, by code.";
+        CONNECTIONS = "logmill_connections", Gauge, "connections", [],
+            "Open QUIC connections of clients.";
+        CONNECTIONS_TOTAL = "logmill_connections_total", Counter, "connections", [],
+            "Accepted QUIC connections.";
+        CONNECTIONS_REFUSED = "logmill_connections_refused_total", Counter, "connections", [REFUSAL_REASON],
+            "Rejected QUIC connection attempts, by reason.";
+        STREAMS = "logmill_streams", Gauge, "streams", [STREAM_KIND],
+            "Open QUIC streams, by kind.";
+        DROPPED_SPANS = "logmill_dropped_spans_total", Counter, "spans", [],
+            "Spans dropped because the trace collector was too slow or did not accept them.";
+    }
+    "Producing and consuming" {
+        RECEIVED_FRAMES = "logmill_received_frames_total", Counter, "batches", [PROTOCOL],
+            "Valid batches received from producers.";
+        RECEIVED_RECORDS = "logmill_received_records_total", Counter, "records", [PROTOCOL],
+            "Records received from producers in valid batches.";
+        RECEIVED_BYTES = "logmill_received_bytes_total", Counter, "bytes", [PROTOCOL],
+            "Bytes of valid batches received from producers.";
+        ACKED_FRAMES = "logmill_acked_frames_total", Counter, "batches", [PROTOCOL],
+            "Batches acknowledged as durable.";
+        ACK_SECONDS = "logmill_ack_seconds", Histogram, "seconds", [PROTOCOL],
+            "Time from receiving a batch to its ack.";
+        SENT_FRAMES = "logmill_sent_frames_total", Counter, "batches", [PROTOCOL],
+            "Batches sent to subscribers and queue workers.";
+        SENT_RECORDS = "logmill_sent_records_total", Counter, "records", [PROTOCOL],
+            "Records sent to subscribers and queue workers.";
+        SENT_BYTES = "logmill_sent_bytes_total", Counter, "bytes", [PROTOCOL],
+            "Bytes of batches sent to subscribers and queue workers.";
+        DUPLICATE_BATCHES = "logmill_duplicate_batches_total", Counter, "batches", [],
+            "Batches that a producer resent, and that were stored once.";
+        DUPLICATE_RECORDS = "logmill_duplicate_records_total", Counter, "records", [],
+            "Records that the dedupe window of a topic dropped.";
+        SKIPPED_COPIES = "logmill_skipped_copies_total", Counter, "records", [SKIP_REASON],
+            "Records stored without some of the copies that bindings would make, by reason.";
+        DELAYED_DELIVERED = "logmill_delayed_delivered_total", Counter, "records", [],
+            "Delayed records delivered to their topics.";
+        GROUP_LAG = "logmill_group_lag_records", Gauge, "records", [GROUP, TOPIC],
+            "Records after a group's committed offsets, by topic.";
+    }
+    "Deployments" {
+        RUNS = "logmill_deployment_runs", Gauge, "state", [DEPLOYMENT],
+            "1 if the deployment should run, 0 if it is paused or deleted.";
+        LAG_RECORDS = "logmill_deployment_lag_records", Gauge, "records", [DEPLOYMENT],
+            "Unhandled records, by deployment.";
+        LAG_SECONDS = "logmill_deployment_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
+            "Age of the oldest unhandled record.";
+        PARKED = "logmill_deployment_parked_records", Gauge, "records", [DEPLOYMENT],
+            "Records awaiting retry, or blocked by one that is.";
+        OPEN_DEAD_LETTERS = "logmill_open_dead_letters", Gauge, "records", [],
+            "Dead letters that are neither redriven nor purged.";
+        LANE_RECORDS = "logmill_lane_records_total", Counter, "records", [DEPLOYMENT, OUTCOME, DROP_REASON],
+            "Handled records, by deployment and outcome.";
+        LANE_FAILED_ATTEMPTS = "logmill_lane_failed_attempts_total", Counter, "attempts", [DEPLOYMENT, CAUSE],
+            "Failed attempts, by deployment and cause.";
+        LANE_OUTPUTS = "logmill_lane_outputs_total", Counter, "records", [DEPLOYMENT],
+            "Output records of modules, by deployment.";
+        LANE_CALLS = "logmill_lane_calls_total", Counter, "calls", [DEPLOYMENT],
+            "Calls of modules, by deployment.";
+        LANE_CALL_SECONDS = "logmill_lane_call_seconds", Histogram, "seconds", [DEPLOYMENT],
+            "Duration of a module call, measured for the first call of each run.";
+        LANE_RUN_SECONDS = "logmill_lane_run_seconds", Histogram, "seconds", [DEPLOYMENT],
+            "Duration of a run: the calls that are committed together.";
+        LANE_COMMIT_SECONDS = "logmill_lane_commit_seconds", Histogram, "seconds", [DEPLOYMENT],
+            "Time from the end of a run to its commit.";
+        EXPRESSION_FAILURES = "logmill_expression_failures_total", Counter, "failures", [DEPLOYMENT],
+            "Failed evaluations of an expression, by deployment.";
+    }
+    "Storage" {
+        SYNCS = "logmill_journal_syncs_total", Counter, "syncs", [],
+            "Syncs of the journal; each covers all waiting commits.";
+        ENTRIES = "logmill_durable_commits_total", Counter, "commits", [],
+            "Commits made durable.";
+        ENTRY_BYTES = "logmill_durable_bytes_total", Counter, "bytes", [],
+            "Bytes of commits made durable.";
+        JOURNAL_BYTES = "logmill_journal_bytes", Gauge, "bytes", [],
+            "Bytes of the journal's files.";
+        DISK_FREE_BYTES = "logmill_disk_free_bytes", Gauge, "bytes", [],
+            "Free disk space of the data directory. Absent if the log is on object storage.";
+        DISK_LEVEL = "logmill_disk_level", Gauge, "state", [],
+            "0: normal; 1: full, writes are rejected; 2: critical, only changes that free space are accepted.";
+        CORRUPTIONS = "logmill_corruptions", Gauge, "corruptions", [],
+            "Known corruptions of the log.";
+        CLEANER_JOBS = "logmill_cleaner_jobs_total", Counter, "jobs", [],
+            "Completed cleaner jobs.";
+        CLEANER_FAILED = "logmill_cleaner_failed_jobs_total", Counter, "jobs", [],
+            "Failed cleaner jobs.";
+        CLEANER_BYTES = "logmill_cleaner_bytes_total", Counter, "bytes", [],
+            "Bytes read and written by the cleaner.";
+        CLEANER_FILES = "logmill_cleaner_removed_files_total", Counter, "files", [],
+            "Files removed by the cleaner.";
+        CLEANER_SEGMENTS = "logmill_cleaner_segments_total", Counter, "segments", [],
+            "Segments created by the cleaner.";
+        CLEANER_RECLAIMED = "logmill_cleaner_reclaimed_bytes_total", Counter, "bytes", [],
+            "Disk space reclaimed by the cleaner.";
+        CLEANER_BACKLOG = "logmill_cleaner_backlog_bytes", Gauge, "bytes", [],
+            "Disk space that the cleaner can reclaim.";
+    }
+}
+
+/// Returns all metrics.
+pub fn all() -> impl Iterator<Item = &'static Metric> {
+    SECTIONS.iter().flat_map(|(_, metrics)| *metrics)
+}
+
+/// Returns the metric with this name.
+#[must_use]
+pub fn find(name: &str) -> Option<&'static Metric> {
+    all().find(|metric| metric.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn names_are_unique_and_follow_the_conventions_of_prometheus() {
+        let mut names = BTreeSet::new();
+        for Metric { name, kind, unit, .. } in all() {
+            assert!(names.insert(name), "{name}");
+            assert_eq!(name.ends_with("_total"), *kind == Kind::Counter, "{name}");
+            for base in ["bytes", "seconds"] {
+                let has_suffix = name.trim_end_matches("_total").ends_with(base);
+                assert_eq!(has_suffix, *unit == base, "{name}");
+            }
+            // The exporter assigns buckets by this suffix.
+            assert!(*kind != Kind::Histogram || name.ends_with("_seconds"), "{name}");
+        }
+    }
+}
