@@ -81,7 +81,9 @@ impl IntoResponse for Failure {
     }
 }
 
-fn status_for(code: ErrorCode) -> StatusCode {
+/// Returns the default HTTP status of an error code.
+#[must_use]
+pub fn status_for(code: ErrorCode) -> StatusCode {
     use ErrorCode as E;
     match code {
         E::Unauthenticated => StatusCode::UNAUTHORIZED,

@@ -59,6 +59,7 @@ use tokio_util::task::AbortOnDropHandle;
 use failure::Failure;
 
 pub use console::ConsoleMode;
+pub use failure::status_for;
 pub use guard::Exposure;
 #[doc(hidden)]
 pub use records::fuzzing;

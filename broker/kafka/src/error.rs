@@ -1,7 +1,7 @@
 //! Kafka error codes, and the mapping from Logmill's.
 
 use logmill_model::Error as ModelError;
-use logmill_service::{Fault, MemberError, metrics};
+use logmill_service::{ErrorCode, Fault, MemberError, metrics};
 
 use crate::records::BadBatch;
 
@@ -50,11 +50,17 @@ const GROUP_MAX_SIZE_REACHED: i16 = 81;
 pub(crate) const FENCED_INSTANCE_ID: i16 = 82;
 pub(crate) const INVALID_RECORD: i16 = 87;
 
-/// Maps a fault to the Kafka error code for a topic request.
+/// Counts a fault, and maps it to the Kafka error code for a topic request.
 pub(crate) fn code(fault: Fault) -> i16 {
-    use logmill_service::ErrorCode as E;
     metrics::fault(fault.code);
-    match fault.code {
+    topic_error_code(fault.code)
+}
+
+/// Returns the Kafka error code that a topic request reports for one of Logmill's.
+#[must_use]
+pub fn topic_error_code(code: ErrorCode) -> i16 {
+    use ErrorCode as E;
+    match code {
         E::Forbidden => TOPIC_AUTHORIZATION_FAILED,
         E::NotOwner | E::OtherShard => NOT_LEADER_OR_FOLLOWER,
         E::UnknownTopic | E::UnknownPartition | E::TopicReplaced => UNKNOWN_TOPIC_OR_PARTITION,

@@ -4,7 +4,7 @@ use std::fmt;
 
 macro_rules! codes {
     ($($(#[doc = $doc:literal])* $name:ident = $number:literal $text:literal $retry:ident $effects:ident;)*) => {
-        /// The reason for a fault. Numbers are stable; `PROTOCOL.md` has their meaning.
+        /// The reason for a fault. Numbers are stable and never reused.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum ErrorCode {
             $($(#[doc = $doc])* $name,)*
@@ -40,6 +40,14 @@ macro_rules! codes {
                 }
             }
 
+            /// The code's meaning: one paragraph of Markdown.
+            pub fn description(self) -> &'static str {
+                match self {
+                    $(Self::$name => concat!($($doc),*).trim_start(),)*
+                    Self::Unlisted(_) => "The code is unknown to this version.",
+                }
+            }
+
             /// Whether the same request may succeed later, unchanged.
             pub fn is_retryable(self) -> bool {
                 match self {
@@ -64,25 +72,27 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The token is invalid.
+    /// The token is missing, invalid, expired or revoked.
     Unauthenticated = 1 "unauthenticated" no_retry no_effect;
     /// The request violates the protocol or is invalid.
     BadRequest = 2 "bad request" no_retry no_effect;
-    /// The broker does not support the client's version.
+    /// The broker does not support the client's protocol version.
     UnsupportedVersion = 3 "unsupported version" no_retry no_effect;
-    /// The broker has reached a limit on concurrent work.
+    /// The broker has reached a limit on concurrent requests, streams or bytes.
     Overloaded = 4 "overloaded" retry no_effect;
-    /// The broker is stopping.
+    /// The broker is stopping and accepts no new work.
     ShuttingDown = 5 "shutting down" retry no_effect;
-    /// An internal error.
+    /// An internal error; the broker's log has the details.
     Internal = 6 "internal" no_retry unknown;
-    /// The outcome is unknown; only reading back can determine it.
+    /// The broker stopped with the request in flight. Each of its commits was applied completely or
+    /// not at all: a produce is one commit, but a redrive or a queue purge may be several. Read
+    /// back to determine the outcome.
     Unknown = 7 "unknown" no_retry unknown;
-    /// The disk is full.
+    /// The broker's disk is full.
     DiskFull = 8 "disk full" retry no_effect;
     /// The requested records are corrupt on disk.
     Corrupt = 9 "corrupt" no_retry no_effect;
-    /// Invalid name for a topic or deployment.
+    /// The name is invalid for a topic or deployment.
     BadName = 10 "bad name" no_retry no_effect;
     /// The topic does not exist.
     UnknownTopic = 11 "unknown topic" no_retry no_effect;
@@ -92,25 +102,28 @@ codes! {
     TopicExists = 13 "topic exists" no_retry no_effect;
     /// A deployment reads or writes the topic.
     TopicInUse = 14 "topic in use" no_retry no_effect;
-    /// The partition does not have this offset.
+    /// The partition does not have this offset; the message has its range.
     OffsetOutOfRange = 15 "offset out of range" no_retry no_effect;
-    /// A partition is at its topic's `retention_bytes`, and the policy is to reject records.
+    /// A partition is at its topic's `retention_bytes`, and `on_full` is `reject`.
     TopicFull = 16 "topic full" retry no_effect;
-    /// A partition does not end at the expected offset.
+    /// A partition does not end at the expected offset; the message has its end.
     EndMoved = 17 "end moved" no_retry no_effect;
-    /// The topic was deleted and created again since it was last read.
+    /// The topic was deleted and created again since it was last read, so there is no offset to
+    /// resume at.
     TopicReplaced = 18 "topic replaced" no_retry no_effect;
-    /// A batch has an invalid layout.
+    /// A batch has an invalid layout: a wrong count or length, gaps in its deltas, or records that
+    /// do not decompress to the size in its header.
     MalformedBatch = 20 "malformed batch" no_retry no_effect;
-    /// A batch does not match its checksum.
+    /// A batch does not match its checksum: it was damaged in transit.
     Checksum = 21 "checksum" retry no_effect;
-    /// A batch exceeds the size limit.
+    /// A batch exceeds `batch_bytes_max`, as sent or decompressed.
     BatchTooLarge = 22 "batch too large" no_retry no_effect;
-    /// A record exceeds the size limit.
+    /// A record exceeds `record_bytes_max`; the error has the record's index.
     RecordTooLarge = 23 "record too large" no_retry no_effect;
-    /// A record has a header with a reserved name.
+    /// A header name begins with `dlq-` or `logmill-`; the error has the record's index.
     ReservedHeader = 24 "reserved header" no_retry no_effect;
-    /// A router rejected a record, or failed on it.
+    /// A router failed on a record, or has no route for it and its deployment rejects such records;
+    /// the error has the record's index.
     RouterRejected = 25 "router refused batch" no_retry no_effect;
     /// A router of the topic is compiling, paused or failed.
     RouterNotReady = 26 "router not ready" retry no_effect;
@@ -118,42 +131,47 @@ codes! {
     UnknownDeployment = 30 "unknown deployment" no_retry no_effect;
     /// No module with this digest was uploaded.
     UnknownModule = 31 "unknown module" no_retry no_effect;
-    /// The broker cannot run the uploaded module; the text has the reason.
+    /// The module is not a component, exports no world, has an import that is not granted, or is
+    /// too large; the message has the reason.
     ModuleRejected = 32 "module refused" no_retry no_effect;
-    /// The deployment's settings are incompatible; the text has the reason.
+    /// The deployment's settings are incompatible; the message has the reason.
     DeploymentRejected = 33 "deployment refused" no_retry no_effect;
-    /// The filter of a subscription failed on a record.
+    /// The filter of a subscription failed on a record; the subscription ends.
     FilterFailed = 34 "filter failed" no_retry no_effect;
     /// The filter of a subscription is compiling, paused or failed.
     FilterNotReady = 35 "filter not ready" retry no_effect;
-    /// Reserved: another broker owns the shard.
+    /// No broker owns the shard at the moment.
     NotOwner = 40 "not owner" retry no_effect;
-    /// Another client registered the producer's name again, or (reserved) the shard has a newer
-    /// owner.
+    /// Another client registered the producer's name again.
     Fenced = 41 "fenced" no_retry no_effect;
-    /// The producer never registered, or was idle for too long.
+    /// The producer never registered, or was idle for 7 days. Register it again.
     UnknownProducer = 42 "unknown producer" no_retry no_effect;
-    /// A batch does not follow the producer's last one.
+    /// A batch does not follow the producer's last one in the partition; the message has the last
+    /// sequence number.
     SequenceGap = 43 "sequence gap" no_retry no_effect;
     /// A batch was already appended, but its position is no longer known.
     Duplicate = 44 "duplicate" no_retry no_effect;
-    /// The token does not permit this operation.
+    /// The token does not permit this operation; the message names the missing right.
     Forbidden = 45 "forbidden" no_retry no_effect;
-    /// A group member has lost its partitions and must poll for its assignment before it continues.
+    /// The group member is unknown, or another member has its partition. Poll for the assignment
+    /// again.
     NotMember = 46 "not a member" no_retry no_effect;
-    /// The group does not exist.
+    /// The group has neither members nor committed offsets.
     UnknownGroup = 47 "unknown group" no_retry no_effect;
-    /// The topic or deployment is in another shard, whose number is the index of the fault.
+    /// The topic or deployment is in another shard, whose number is the index of the error. Connect
+    /// to that shard and repeat the request there.
     OtherShard = 48 "other shard" retry no_effect;
-    /// The request has a destructive side effect, which the text states. Repeat it with confirmation.
+    /// The request has a destructive side effect, which the message states. Repeat it with
+    /// `confirmed`, or with `replace` for a token.
     ConfirmationRequired = 49 "confirmation required" no_retry no_effect;
     /// The group has members.
     GroupInUse = 50 "group in use" no_retry no_effect;
     /// A quota of the token does not allow the change.
     QuotaExceeded = 51 "quota exceeded" no_retry no_effect;
-    /// The token is still valid, but has other rights than when the client authenticated.
+    /// The token was altered after the client authenticated. Reconnect to get its new rights.
     RightsChanged = 52 "rights changed" retry no_effect;
-    /// The lease has expired or was already settled. Only HTTP reports this as an error.
+    /// The lease has expired or was already settled. Only HTTP reports this as an error;
+    /// `queue.poll` reports it as an outcome.
     LeaseLost = 53 "lease lost" no_retry no_effect;
 }
 
