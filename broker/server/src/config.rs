@@ -16,6 +16,7 @@ use figment::providers::{Format, Serialized, Toml};
 use figment::value::{Dict, Value};
 use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
@@ -24,35 +25,39 @@ use crate::{Error, limits};
 use environment::Environment;
 
 /// The server settings, as in the TOML file. Paths are relative to the working directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// [`Config::new`] has the defaults.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The data directory; created if missing, readable only by its owner. No default. Only one
-    /// process at a time can use it.
+    /// The data directory. It is created if missing, readable only by its owner. Only one process
+    /// at a time can use it.
     pub data: PathBuf,
     /// Whether every listener without an explicit address uses a free loopback port instead of its
-    /// standard port. Default false. The chosen addresses are in `connection.json`.
+    /// standard port. The chosen addresses are in `connection.json` in the data directory.
     pub free_ports: bool,
-    /// The QUIC address for clients. Default `127.0.0.1:7460`; port 0 chooses a free port. Beyond
-    /// loopback, `tls_cert`, `tls_key` and `token_file` are required.
+    /// The UDP address for QUIC clients, as `IP:PORT`; port 0 chooses a free port. An address other
+    /// than loopback requires `tls_cert`, `tls_key` and `token_file`.
     pub listen: SocketAddr,
-    /// The HTTP address for records, health checks and metrics (`/healthz`, `/readyz`, `/metrics`).
-    /// Default `127.0.0.1:7461`; port 0 chooses a free port. Beyond loopback, all other paths
-    /// require TLS (`tls_cert` and `tls_key`) or `http_behind_proxy`.
+    /// The TCP address for the HTTP and SQS APIs, the console and monitoring, as `IP:PORT`; port 0
+    /// chooses a free port. On an address other than loopback, all paths except `/healthz`,
+    /// `/readyz` and `/metrics` require TLS (`tls_cert` and `tls_key`) or `http_behind_proxy`.
     pub http: SocketAddr,
-    /// The console mode: `full`, `read-only` or `off`. If unset, remote users have read-only
-    /// access.
+    /// The access that the web console allows: `full`, `read-only` or `off`. If unset, local users
+    /// have full access and remote users have read-only access. The rights of their tokens always
+    /// apply.
+    #[schemars(with = "Option<String>")]
     pub console: Option<ConsoleMode>,
-    /// Whether a TLS-terminating proxy is in front of the HTTP address. Default false. If true,
-    /// requests need no TLS and may name any host.
+    /// Whether a TLS-terminating proxy is in front of the HTTP address. If true, requests need no
+    /// TLS and may name any host.
     pub http_behind_proxy: bool,
-    /// The TCP address for Kafka clients, or `off`. Default `127.0.0.1:7462`; port 0 chooses a free
-    /// port. Beyond loopback, it has the same requirements as `listen`.
+    /// The TCP address for Kafka clients, as `IP:PORT`, or `off`; port 0 chooses a free port. An
+    /// address other than loopback has the same requirements as for `listen`.
+    #[schemars(with = "String")]
     pub kafka: KafkaAddress,
     /// The `HOST:PORT` advertised to Kafka clients, if it differs from their bootstrap address.
     pub kafka_advertise: Option<String>,
-    /// The host advertised to clients and to the other brokers of a cluster. Default: the listen
-    /// address.
+    /// The host advertised to clients and to the other brokers of a cluster. If unset, it is the
+    /// address of `listen`. A cluster broker that listens on all addresses requires it.
     pub advertise: Option<String>,
     /// The OTLP/HTTP endpoint of a trace collector, such as `http://127.0.0.1:4318`. If unset,
     /// tracing is disabled.
@@ -65,54 +70,61 @@ pub struct Config {
     pub store: Option<String>,
     /// A backup, or a stopped broker's data directory, that seeds `store` if it has no log yet.
     pub restore_from: Option<PathBuf>,
-    /// Whether a deploy creates missing source, output and dead-letter topics. Default true; with
-    /// false, such a deploy is rejected.
+    /// Whether deploys and Kafka clients create missing topics. If false, a deploy with a missing
+    /// source, output or dead-letter topic is rejected.
     pub create_topics: bool,
-    /// The certificate chain (PEM, leaf first). No default: on loopback, the server creates a
-    /// self-signed certificate.
+    /// The file with the certificate chain (PEM, leaf first). Requires `tls_key`. If unset, a
+    /// broker on loopback creates a self-signed certificate. SIGHUP reloads the file.
     pub tls_cert: Option<PathBuf>,
-    /// The private key of the certificate (PEM), readable only by its owner, or also by its group
-    /// if root owns it. No default.
+    /// The file with the private key of the certificate (PEM). It must be readable only by its
+    /// owner, or also by its group if root owns it. SIGHUP reloads the file.
     pub tls_key: Option<PathBuf>,
-    /// The file of accepted tokens: one hexadecimal SHA-256 hash per line, as printed by `printf %s
-    /// "$TOKEN" | sha256sum`. Text after the hash and lines that begin with `#` are ignored. No
-    /// default: on loopback, the server creates a token.
+    /// The file of accepted operator tokens: one hexadecimal SHA-256 hash per line, as printed by
+    /// `printf %s "$TOKEN" | sha256sum`. Text after the hash and lines that begin with `#` are
+    /// ignored. If unset, a broker on loopback creates a token. SIGHUP reloads the file.
     pub token_file: Option<PathBuf>,
-    /// The key file for encrypting secrets in the log: 64 hexadecimal digits, readable only by its
-    /// owner, or also by its group if root owns it. No default: a standalone broker creates one.
-    /// All brokers of a cluster must use the same key.
+    /// The file with the key that encrypts secrets in the log: 64 hexadecimal digits. It must be
+    /// readable only by its owner, or also by its group if root owns it. If unset, a standalone
+    /// broker creates one in its data directory. All brokers of a cluster must use the same key.
+    /// Backups exclude the key, so keep a copy.
     pub secrets_key: Option<PathBuf>,
-    /// The maximum number of client connections, at most half of them from one address. Default
-    /// 1024. Each uses up to 128 KiB of `network_memory`.
+    /// The maximum number of client connections, at most half of them from one address. Each uses
+    /// up to 128 KiB of `network_memory`.
     pub connections_max: u32,
-    /// Memory for data in flight to and from clients. Default 512 MiB. Half is for batches waiting
-    /// to become durable, half for flow-control windows. More memory gives more clients large
-    /// windows, which improves throughput over long distances.
+    /// The memory for data in flight to and from clients. Half is for batches waiting to become
+    /// durable, half for flow-control windows. More memory gives more clients large windows, which
+    /// improves throughput over long distances.
+    #[schemars(schema_with = "size_schema")]
     pub network_memory: ByteSize,
-    /// How often retention removes records, in milliseconds. Default 1000.
+    /// How often retention removes records, in milliseconds; at least 1.
     pub retention_interval_ms: u64,
-    /// Days of module state history kept for replays. Default 7. Within this period, every value
+    /// The number of days of module state history kept for replays. Within this period, every value
     /// that a module sets takes disk space; older values are compacted to the latest.
     pub state_history_days: u32,
-    /// The size of a journal file, between 1 MiB and 1 GiB. Default 128 MiB. The broker allocates at
-    /// least three in advance. With larger files, new ones are needed less often; smaller ones are
-    /// removed sooner by retention. Memory does not depend on it.
+    /// The size of a journal file, between 1 MiB and 1 GiB. The broker allocates at least three in
+    /// advance. Larger files are created less often; smaller ones are removed sooner by retention.
+    /// Memory use does not depend on it.
+    #[schemars(schema_with = "size_schema")]
     pub journal_file_bytes: ByteSize,
-    /// Disk space to keep free, between 64 MiB and 1 TiB. Default 128 MiB. The cleaner needs it on a
-    /// full disk, since it rewrites before it removes. With less than this plus a journal file, the
-    /// broker rejects records until there is space.
+    /// The disk space to keep free, between 64 MiB and 1 TiB. The cleaner needs it on a full disk,
+    /// since it rewrites before it removes. With less than this plus a journal file, the broker
+    /// rejects records until there is space.
+    #[schemars(schema_with = "size_schema")]
     pub reserve_bytes: ByteSize,
     /// The maximum size of a segment, which the cleaner creates from journal files; between 1 MiB
-    /// and 1 GiB. Default 512 MiB. Larger segments mean fewer files, but need that much free disk
-    /// space while they are written.
+    /// and 1 GiB. Larger segments mean fewer files, but need that much free disk space while they
+    /// are written.
+    #[schemars(schema_with = "size_schema")]
     pub segment_bytes: ByteSize,
-    /// The cleaner's I/O rate limit in bytes per second; at least 1 MiB. Default 64 MiB. The
-    /// cleaner exceeds it when it falls behind. A lower rate leaves more disk bandwidth for
-    /// clients, but reclaims space later.
+    /// The cleaner's I/O rate limit in bytes per second; at least 1 MiB. The cleaner exceeds it
+    /// when it falls behind. A lower rate leaves more disk bandwidth for clients, but reclaims
+    /// space later.
+    #[schemars(schema_with = "size_schema")]
     pub cleaner_bytes_per_second: ByteSize,
     /// The rate at which the scrubber checks full files for corruption, in bytes per second; 0
-    /// disables it, otherwise at least 64 KiB. Default 8 MiB. It waits an hour after each pass. A
-    /// lower rate leaves more disk bandwidth for clients, but finds corruption later.
+    /// disables it, otherwise at least 64 KiB. It waits an hour after each pass. A lower rate
+    /// leaves more disk bandwidth for clients, but finds corruption later.
+    #[schemars(schema_with = "size_schema")]
     pub scrub_bytes_per_second: ByteSize,
 }
 
@@ -166,6 +178,20 @@ impl Config {
         }
     }
 
+    /// The JSON Schema of the TOML file, with the default of each setting that has one.
+    #[must_use]
+    pub fn json_schema() -> serde_json::Value {
+        let mut schema = SchemaGenerator::default().into_root_schema_for::<Self>().to_value();
+        let defaults = serde_json::json!(Self::new(PathBuf::new()));
+        for (key, default) in defaults.as_object().into_iter().flatten() {
+            if key != "data" && !default.is_null() {
+                schema["properties"][key]["default"] = default.clone();
+            }
+        }
+        schema["required"] = serde_json::json!(["data"]);
+        schema
+    }
+
     /// The operator's certificate chain and its key. None: the server creates a certificate.
     pub(crate) fn certificate(&self) -> Option<(&Path, &Path)> {
         self.tls_cert.as_deref().zip(self.tls_key.as_deref())
@@ -189,6 +215,11 @@ impl Config {
     pub(crate) fn half_memory(&self) -> usize {
         usize::try_from(self.network_memory.as_u64() / 2).unwrap_or(usize::MAX)
     }
+}
+
+/// A number of bytes, or a string with a unit.
+fn size_schema(_: &mut SchemaGenerator) -> Schema {
+    schemars::json_schema!({"type": ["integer", "string"], "format": "size"})
 }
 
 /// The listen address for Kafka clients.
