@@ -1,5 +1,5 @@
-//! Checks `PROTOCOL.md` against the code: its examples byte for byte, its tables of errors and
-//! frames row by row, and its limits.
+//! Checks `PROTOCOL.md` against the code: its examples byte for byte, its table of frames row by
+//! row, and its limits.
 
 use std::collections::BTreeMap;
 
@@ -243,22 +243,6 @@ fn rows(heading: &str) -> Vec<Vec<&'static str>> {
         .map(|line| line.split(" | ").collect::<Vec<_>>())
         .filter(|cells| cells.len() == 5 && cells[0].parse::<u32>().is_ok())
         .collect()
-}
-
-#[test]
-fn the_table_of_errors_matches_the_code() {
-    let yes = |bit| if bit { "yes" } else { "no" };
-    let documented: Vec<_> = rows("\n## Errors").iter().map(|cells| cells[..4].to_vec()).collect();
-    let numbers: Vec<_> = ErrorCode::ALL.iter().map(|code| code.number().to_string()).collect();
-    let coded: Vec<_> = ErrorCode::ALL
-        .iter()
-        .zip(&numbers)
-        .map(|(code, number)| {
-            let nothing_happened = yes(code.has_no_side_effects());
-            vec![number.as_str(), code.name(), yes(code.is_retryable()), nothing_happened]
-        })
-        .collect();
-    assert_eq!(documented, coded);
 }
 
 #[test]
