@@ -22,6 +22,7 @@ pub(super) const VERSION: &str = "ce-specversion";
 /// Required attributes.
 const REQUIRED: [&str; 4] = ["id", "source", "specversion", "type"];
 const PARTITION_KEY: &str = "partitionkey";
+const DATA_CONTENT_TYPE: &str = "datacontenttype";
 
 /// The attributes of an event, as text.
 type Attributes<'a> = BTreeMap<Cow<'a, str>, String>;
@@ -63,7 +64,12 @@ type Members<'a> = BTreeMap<String, &'a RawValue>;
 fn event(mut members: Members<'_>) -> Result<Record, Failure> {
     members.retain(|_, value| value.get() != "null");
     let text = |value: &RawValue| serde_json::from_str::<String>(value.get()).ok();
-    let kind = members.remove("datacontenttype").and_then(text);
+    for name in REQUIRED.into_iter().chain([DATA_CONTENT_TYPE]) {
+        if members.get(name).is_some_and(|value| text(value).is_none()) {
+            return Err(bad(format!("attribute {name} must be a string")));
+        }
+    }
+    let kind = members.remove(DATA_CONTENT_TYPE).and_then(text);
     let data = match (members.remove("data"), members.remove("data_base64")) {
         (None, None) => None,
         (Some(data), None) => Some(match text(data) {
@@ -194,6 +200,11 @@ mod tests {
         for (bad, expected) in [
             ("[]", "not a CloudEvent"),
             (r#"{"specversion":"1.0","id":"1","type":"t"}"#, "source is missing"),
+            (r#"{"specversion":"1.0","id":{},"type":"t","source":"s"}"#, "id must be a string"),
+            (
+                r#"{"specversion":"1.0","id":"1","type":"t","source":"s","datacontenttype":1}"#,
+                "datacontenttype must be a string",
+            ),
             (r#"{"specversion":"0.3","id":"1","type":"t","source":"s"}"#, "0.3"),
             (r#"{"specversion":"1.0","id":"1","type":"t","source":"s","A-b":"1"}"#, "A-b"),
             (
