@@ -7,7 +7,8 @@ use axum::response::{IntoResponse, Response};
 use logmill_console::ErrorResponse;
 use logmill_service::metrics;
 use logmill_wire::{ErrorCode, Fault};
-use serde_json::json;
+use serde::Serialize;
+use utoipa::ToSchema;
 
 /// A failed request.
 #[derive(Debug)]
@@ -67,14 +68,26 @@ impl From<logmill_model::Error> for Failure {
     }
 }
 
+/// The body of an error response.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Error)]
+#[schema(examples(json!({"code": "bad request", "error": "key and key-from are mutually exclusive"})))]
+pub(crate) struct ErrorBody {
+    /// The stable name of the error, which is the same in all protocols.
+    code: &'static str,
+    /// What failed and what to do. The wording can change.
+    error: String,
+    /// The index of the record that caused the error, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    index: Option<u32>,
+}
+
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let Self { status, fault, header } = self;
         metrics::fault(fault.code);
-        let mut body = json!({"error": fault.text, "code": fault.code.name()});
-        if let Some(index) = fault.index {
-            body["index"] = index.into();
-        }
+        let body = ErrorBody { code: fault.code.name(), index: fault.index, error: fault.text };
         let mut response = (status, Json(body)).into_response();
         response.headers_mut().extend(header);
         response

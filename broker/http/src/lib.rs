@@ -1,5 +1,5 @@
-//! The HTTP endpoint. `/healthz`, `/readyz` and `/metrics` are public, even without TLS: **without
-//! a token, they must expose no names, records or secrets**. All other paths are guarded.
+//! The HTTP endpoint. `/healthz`, `/readyz`, `/metrics` and `/openapi.json` are public, even without
+//! TLS: **without a token, they must expose no names, records or secrets**. All other paths are guarded.
 //!
 //! | Concern | File |
 //! |---|---|
@@ -12,13 +12,16 @@
 //! | Amazon SQS API | `sqs.rs` |
 //! | TLS, host and origin checks | `guard.rs` |
 //! | authentication and redirects | `client.rs` |
-//! | request bodies | `body.rs` |
+//! | path parameters and request bodies | `path.rs`, `body.rs` |
 //! | errors | `failure.rs` |
+//! | the `OpenAPI` document | `openapi.rs` |
 //!
 //! # Add a route
 //!
-//! Write `pub(super) fn routes() -> Router` in a new file, and merge it in `guarded`. The handler
-//! takes an `Extension<Visitor>`, and gets a `Caller` from `Visitor::sign_in`.
+//! Write `pub(super) fn routes() -> Routes` in a new file, and merge it in `guarded` and in
+//! [`openapi()`]. `Routes` takes each handler together with its documentation. The handler takes an
+//! `Extension<Visitor>`, and gets a `Caller` from `Visitor::sign_in`. Run the tests with
+//! `LOGMILL_BLESS=1` to update the reference.
 //!
 //! Always read bodies with `body::receive`, which limits their size and charges the client's memory
 //! budget. If authentication needs the body, use `body::receive_signed`.
@@ -33,6 +36,8 @@ mod failure;
 mod guard;
 mod limits;
 mod monitor;
+mod openapi;
+mod path;
 mod queues;
 mod records;
 mod signature;
@@ -61,6 +66,7 @@ use failure::Failure;
 pub use console::ConsoleMode;
 pub use failure::status_for;
 pub use guard::Exposure;
+pub use openapi::openapi;
 #[doc(hidden)]
 pub use records::fuzzing;
 pub use warnings::add_warning;
@@ -138,7 +144,7 @@ impl HttpServer {
             live_pages: Arc::new(Semaphore::new(limits::LIVE_PAGES_MAX)),
         });
         let stop = CancellationToken::new();
-        let routes = monitor::routes(Arc::clone(&endpoint)).merge(guarded(&endpoint));
+        let routes = public(&endpoint).merge(guarded(&endpoint));
         let routes = routes.fallback(|| async { no_such_path() });
         let serving = tokio::spawn(connections::accept(
             listener,
@@ -167,17 +173,23 @@ impl HttpServer {
     }
 }
 
+/// Returns the routes that need neither TLS nor a token.
+fn public(endpoint: &Arc<Endpoint>) -> Router {
+    let monitoring: Router = monitor::routes().into_router().with_state(Arc::clone(endpoint));
+    monitoring.merge(openapi::routes().into_router())
+}
+
 /// Returns all non-public routes.
 fn guarded(endpoint: &Arc<Endpoint>) -> Router {
     let all = records::routes()
-        .merge(queues::routes())
+        .into_router()
+        .merge(queues::routes().into_router())
         .merge(sqs::routes())
         .merge(console::routes(endpoint));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))
 }
 
 fn no_such_path() -> Failure {
-    let text =
-        "path not found; the console is at /, and monitoring at /healthz, /readyz and /metrics";
+    let text = "path not found; the console is at /, the API is described at /openapi.json, and monitoring is at /healthz, /readyz and /metrics";
     Failure::new(axum::http::StatusCode::NOT_FOUND, Fault::bad_request(text))
 }

@@ -3,23 +3,62 @@
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
-use axum::routing::get;
 use logmill_model::{DiskLevel, Right};
 use logmill_service::{Caller, Fault, NotReady, Permission, Phase, Unavailable, metrics};
+use utoipa::openapi::path::OperationBuilder;
+use utoipa::openapi::{ResponseBuilder, SecurityRequirement};
 
 use super::{Endpoint, Failure, guard};
+use crate::openapi::Routes;
+use crate::openapi::describe::{
+    ACCESS_ERRORS, BEARER, TEXT, content, errors, operation, requires, response,
+};
+use crate::openapi::schemas::string;
+
+/// The tag of these operations in the `OpenAPI` document.
+pub(crate) const TAG: &str = "Monitoring";
 
 /// Returns the monitoring routes.
-pub(super) fn routes(endpoint: Arc<Endpoint>) -> Router {
-    Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(readyz))
-        .route("/metrics", get(render))
-        .with_state(endpoint)
+pub(super) fn routes() -> Routes<Arc<Endpoint>> {
+    Routes::new()
+        .get("/healthz", || async { "ok\n" }, describe_health())
+        .get("/readyz", readyz, describe_readiness())
+        .get("/metrics", render, describe_metrics())
+}
+
+fn describe_health() -> OperationBuilder {
+    let text = "Succeeds while the process runs, also during recovery. Use it as a liveness probe.";
+    operation(TAG, "getHealth", "Check liveness", text)
+        .security(SecurityRequirement::default())
+        .response("200", text_response("The process is running.", "ok\n"))
+}
+
+fn describe_readiness() -> OperationBuilder {
+    let text = "Reports whether the broker serves clients. Use it as a readiness probe.";
+    let ready = "The broker is ready. The body also reports a disk that is short of space.";
+    let not_ready = "The broker is not ready, for example during recovery or shutdown.";
+    let reason = format!("not ready: {}\n", NotReady::Recovering);
+    operation(TAG, "getReadiness", "Check readiness", text)
+        .security(SecurityRequirement::default())
+        .response("200", text_response(ready, "ready\n"))
+        .response("503", text_response(not_ready, &reason))
+}
+
+fn describe_metrics() -> OperationBuilder {
+    let text = "Returns metrics in the Prometheus text format. Series with the names of topics, \
+                groups or deployments need a token that may consume all topics.";
+    let described = operation(TAG, "getMetrics", "Get metrics", text)
+        .security(SecurityRequirement::default())
+        .security(requires(BEARER))
+        .response("200", text_response("The metrics.", "logmill_ready 1\n"));
+    errors(described, &ACCESS_ERRORS)
+}
+
+fn text_response(text: &str, example: &str) -> ResponseBuilder {
+    response(text).content(TEXT, content(string(), Some(example.into())))
 }
 
 /// Returns the disk level if the broker is ready, or the reason why it is not.

@@ -1,28 +1,36 @@
 //! Workers over HTTP: `POST /queues/Q/receive` leases records, with optional long polling, and
 //! `POST /queues/Q/leases/ID/ACTION` settles one.
 
+mod operations;
+
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{Path, RawQuery};
+use axum::extract::RawQuery;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderMap};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::post;
-use axum::{Extension, Json, Router};
-use logmill_model::{DeploymentName, Right, parse_duration};
+use axum::{Extension, Json};
+use logmill_model::{DeploymentName, Offset, Right, Timestamp, parse_duration};
 use logmill_service::{Permission, Polled, Queue};
 use logmill_wire::{Disposition, ErrorCode, Fault, LeaseId, QueuePoll, RecordJson, SettleOutcome};
 use serde::Serialize;
-use serde_json::{Value, json};
+use utoipa::ToSchema;
 
 use crate::Failure;
 use crate::body::charged;
 use crate::client::Visitor;
+use crate::openapi::Routes;
+use crate::path::Path;
 use crate::records::{number, parameters};
 
-pub(super) fn routes() -> Router {
-    Router::new()
-        .route("/queues/{queue}/receive", post(receive))
-        .route("/queues/{queue}/leases/{lease}/{action}", post(settle))
+/// The tag of these operations in the `OpenAPI` document.
+pub(crate) const TAG: &str = "Queues";
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .post("/queues/{queue}/receive", receive, operations::receive())
+        .post_actions("/queues/{queue}/leases/{id}", settle, operations::actions())
+        .schema::<Lease>()
+        .schema::<Settled>()
 }
 
 /// The query parameters of a receive.
@@ -66,7 +74,30 @@ impl ReceiveQuery {
 struct LeasedJson<'a> {
     #[serde(flatten)]
     record: RecordJson<'a>,
-    lease: Value,
+    lease: Lease,
+}
+
+/// A worker's temporary hold on a record.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Lease {
+    /// The number of this attempt, from 1.
+    attempt: u32,
+    /// The opaque ID with which to settle the lease.
+    #[schema(value_type = String)]
+    id: LeaseId,
+    /// When the lease expires, in milliseconds since 1970.
+    #[schema(value_type = u64)]
+    until_ts: Timestamp,
+}
+
+/// The response to an action on a lease.
+#[derive(Serialize, ToSchema)]
+struct Settled {
+    /// Always true.
+    done: bool,
+    /// The record's offset.
+    #[schema(value_type = u64)]
+    offset: Offset,
 }
 
 async fn receive(
@@ -100,7 +131,7 @@ fn encode(polled: &Polled) -> serde_json::Result<Vec<u8>> {
         let position = (polled.topic.as_str(), polled.partition, queued.offset);
         let line = LeasedJson {
             record: RecordJson::new(position, queued.append_ts, &queued.record),
-            lease: json!({"id": id, "attempt": queued.attempt, "until_ts": polled.until}),
+            lease: Lease { attempt: queued.attempt, id: *id, until_ts: polled.until },
         };
         serde_json::to_writer(&mut text, &line)?;
         text.push(b'\n');
@@ -115,12 +146,12 @@ async fn settle(
     Path((name, lease, action)): Path<(String, String, String)>,
     RawQuery(query): RawQuery,
     body: Body,
-) -> Result<Json<Value>, Failure> {
+) -> Result<Json<Settled>, Failure> {
     let queue = open(&visitor, &headers, &name, body).await?;
     let lease = lease.parse::<LeaseId>()?;
     let disposition = parse_disposition(&action, query.as_deref(), queue.lease_ms())?;
     match queue.settle(vec![(lease, disposition)]).await?.pop() {
-        Some(SettleOutcome::Done) => Ok(Json(json!({"offset": lease.offset, "done": true}))),
+        Some(SettleOutcome::Done) => Ok(Json(Settled { done: true, offset: lease.offset })),
         Some(SettleOutcome::Failed(why)) => {
             let text = format!("failed to settle the lease: {why}");
             Err(Fault::new(ErrorCode::Overloaded, text).into())

@@ -5,9 +5,11 @@
 //! | produce | `records/produce.rs` |
 //! | parse the records of a request | `records/posted.rs`, `records/cloud_events.rs` |
 //! | read a range, or wait for new records | `records/read.rs` |
+//! | their documentation | `records/operations.rs` |
 
 mod cloud_events;
 pub mod fuzzing;
+mod operations;
 mod posted;
 mod produce;
 mod read;
@@ -15,17 +17,22 @@ mod read;
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use axum::Router;
-use axum::routing::get;
 use logmill_model::TopicName;
 use percent_encoding::percent_decode_str;
 
 use super::Failure;
+use crate::openapi::Routes;
 
+/// The tag of these operations in the `OpenAPI` document.
+pub(crate) const TAG: &str = "Records";
 const PATH: &str = "/topics/{topic}/records";
 
-pub(super) fn routes() -> Router {
-    Router::new().route(PATH, get(read::read).post(produce::produce))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get(PATH, read::read, operations::read())
+        .post(PATH, produce::produce, operations::produce())
+        .schema::<produce::ProducedRecord<'_>>()
+        .schema::<produce::Produced<'_>>()
 }
 
 fn parse_topic(path: &str) -> Result<TopicName, Failure> {

@@ -14,6 +14,8 @@
 mod providers;
 mod slack;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use axum::http::header::{HeaderMap, HeaderValue};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -138,6 +140,29 @@ pub(super) fn is_signed(headers: &HeaderMap) -> bool {
     providers::ALL
         .iter()
         .any(|provider| provider.credential.iter().any(|name| headers.contains_key(*name)))
+}
+
+/// Returns each header that can hold a credential, with the other headers of such a delivery.
+pub(super) fn request_headers() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
+    let mut all = BTreeMap::<&'static str, BTreeSet<&'static str>>::new();
+    for provider in providers::ALL {
+        let mut others: Vec<Names> = provider.required.to_vec();
+        for source in provider.headers.iter().map(|(_, source)| *source).chain([provider.id]) {
+            if let Source::Header(names) = source {
+                others.push(names);
+            }
+        }
+        if let Proof::Signatures(signatures) = &provider.proof {
+            others.extend(signatures.preamble.iter().filter_map(|part| match *part {
+                Part::Header(names) | Part::TimeHeader(names) => Some(names),
+                Part::Text(_) | Part::TimeItem(_) => None,
+            }));
+        }
+        for credential in provider.credential {
+            all.entry(*credential).or_default().extend(others.concat());
+        }
+    }
+    all
 }
 
 /// Authenticates a request, in time that does not depend on how much of its credential is correct.

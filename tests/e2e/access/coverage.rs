@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use bytes::Buf as _;
 use logmill_tests::kafka::{Api, Connection, fields};
-use logmill_tests::{Connector, repository};
+use logmill_tests::{Connector, get, repository};
 use logmill_wire::Request;
+use serde_json::Value;
 
 /// The operations that no row covers.
 pub(super) async fn missing(broker: &Connector, covered: &BTreeSet<String>) -> Vec<String> {
@@ -32,7 +33,8 @@ pub(super) async fn missing(broker: &Connector, covered: &BTreeSet<String>) -> V
     let mut missing = lists.concat();
     missing.retain(|name| !covered.contains(name));
 
-    let routes = routes();
+    let mut routes = routes();
+    routes.extend(documented_routes(broker).await);
     assert!(routes.len() > 20, "the source code has moved: {routes:?}");
     let requests = covered.iter().filter_map(|name| name.strip_prefix("HTTP "));
     let routed: BTreeSet<_> = requests.filter_map(|request| route_of(&routes, request)).collect();
@@ -45,7 +47,18 @@ async fn kafka_keys(broker: &Connector) -> Vec<i16> {
     response[6..].chunks(6).map(|mut api| api.get_i16()).collect()
 }
 
-/// The routes of the HTTP endpoint and the console, such as `GET /topics/{topic}`.
+/// The routes of the HTTP API, such as `GET /topics/{topic}/records`.
+async fn documented_routes(broker: &Connector) -> Vec<String> {
+    let document: Value = serde_json::from_str(&get(broker, "/openapi.json").await.1).unwrap();
+    let mut routes = Vec::new();
+    for (path, item) in document["paths"].as_object().unwrap() {
+        let methods = item.as_object().unwrap().keys();
+        routes.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
+    }
+    routes
+}
+
+/// The routes of the SQS API and the console, such as `GET /topics/{topic}`.
 fn routes() -> BTreeSet<String> {
     let methods = |code: &str| {
         let all = ["get", "post", "put", "patch", "delete", "any"].into_iter();
@@ -56,7 +69,10 @@ fn routes() -> BTreeSet<String> {
     };
     let paths = |code: &str| between(code, "\"/", "\"").map(str::to_owned).collect::<Vec<_>>();
     let mut routes = BTreeSet::new();
-    for file in [sources("http/src"), sources("console/src")].concat() {
+    let mut files = [sources("http/src"), sources("console/src")].concat();
+    let documented = sources("http/src/openapi/routes.rs");
+    files.retain(|file| !documented.contains(file));
+    for file in files {
         for call in file.split(".route(").skip(1).map(arguments) {
             // A variable stands for all paths of its file, or for the methods of its function.
             let paths =

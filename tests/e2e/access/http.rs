@@ -18,14 +18,23 @@ pub(super) fn rows() -> Vec<Row> {
         row("POST /queues/acme.jobs/receive?lease=1h", "", "queue.poll")
             .denied_as("queue.open")
             .shows("acme-payload"),
-        // A lease that the queue never issued.
-        row(&format!("POST /queues/acme.jobs/leases/{}/ack", "A".repeat(75)), "", "queue.poll")
-            .denied_as("queue.open")
-            .statuses(|statuses| statuses.allowed = "409 lease lost"),
+        settle("ack"),
+        settle("retry"),
+        settle("reject"),
+        settle("extend"),
+        settle("release"),
         row("GET /healthz", "", "").access(Public),
+        row("GET /openapi.json", "", "").access(Public),
         row("GET /readyz", "", "").access(Public),
         row("GET /metrics", "", "").access(Monitor).denied_as("metrics").shows("globex.worker"),
     ]
+}
+
+/// An action on a lease that the queue never issued.
+fn settle(action: &str) -> Row {
+    row(&format!("POST /queues/acme.jobs/leases/{}/{action}", "A".repeat(75)), "", "queue.poll")
+        .denied_as("queue.open")
+        .statuses(|statuses| statuses.allowed = "409 lease lost")
 }
 
 fn row(line: &str, body: &str, operation: &str) -> Row {

@@ -22,9 +22,9 @@ use crate::limits::HTTP_RECORDS_BYTES_MAX;
 pub(super) const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;
 
 /// The trace context header, which is propagated to the records.
-const TRACE: &str = "traceparent";
+pub(super) const TRACE: &str = "traceparent";
 /// The vendor-specific part of the trace context, which is propagated with it.
-const TRACE_STATE: &str = "tracestate";
+pub(super) const TRACE_STATE: &str = "tracestate";
 
 /// A parsed produce request.
 #[derive(Debug, Clone, PartialEq, Eq)]

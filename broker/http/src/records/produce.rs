@@ -1,6 +1,6 @@
 //! `POST /topics/T/records`: appends the records in one commit and responds once they are durable.
 
-use axum::extract::{Path, Request};
+use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, HeaderValue};
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
@@ -12,14 +12,18 @@ use logmill_wire::{Fault, ScheduleRequest};
 use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
+use utoipa::ToSchema;
 
 use super::posted::{self, Form};
 use super::{cloud_events, parse_topic};
 use crate::Failure;
 use crate::body::{receive, receive_signed};
 use crate::client::Visitor;
+use crate::path::Path;
 use crate::signature::{Provider, is_signed, verify};
 
+/// The response header with a warning.
+pub(super) const WARNING: &str = "logmill-warning";
 /// Bodies of up to this size are parsed on the reading task, since that takes microseconds.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// Limits concurrent parsing of larger bodies, which takes several times their size in memory.
@@ -65,7 +69,7 @@ pub(super) async fn produce(
         let _permit = PARSERS.acquire().await;
         spawn_blocking(decode).await.map_err(|_| Fault::shutting_down())??
     };
-    let warning = AppendHeaders(warning.map(|text| ("logmill-warning", text)));
+    let warning = AppendHeaders(warning.map(|text| (WARNING, text)));
     let ack = |response: Response| match provider {
         Some(provider) if provider.needs_empty_ack => warning.into_response(),
         _ => (warning, response).into_response(),
@@ -97,19 +101,29 @@ pub(super) async fn produce(
 }
 
 /// The response for a single record.
-#[derive(Serialize)]
-struct ProducedRecord<'a> {
+#[derive(Serialize, ToSchema)]
+pub(super) struct ProducedRecord<'a> {
+    /// The topic.
     topic: &'a str,
+    /// The record's partition.
     partition: u32,
+    /// The record's offset, or for a duplicate that of the original.
+    #[schema(value_type = u64)]
     offset: Offset,
+    /// Whether the record was dropped, because the topic has one with the same idempotency key.
     duplicate: bool,
 }
 
 /// The response for a list of records.
-#[derive(Serialize)]
-struct Produced<'a> {
+#[derive(Serialize, ToSchema)]
+#[schema(as = ProducedList)]
+#[schema(examples(json!({"topic": "orders", "records": 2, "duplicates": 0})))]
+pub(super) struct Produced<'a> {
+    /// The topic.
     topic: &'a str,
+    /// The number of records in the request.
     records: usize,
+    /// How many of them were dropped as duplicates.
     duplicates: usize,
 }
 

@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use axum::Extension;
-use axum::extract::{Path, RawQuery};
-use axum::http::HeaderName;
-use axum::http::header::{CONTENT_TYPE, HeaderMap};
+use axum::extract::RawQuery;
+use axum::http::header::{CONTENT_TYPE, HeaderMap, HeaderName};
 use axum::response::{IntoResponse as _, Response};
 use logmill_model::{Offset, Record, Right, StartPosition, parse_duration};
 use logmill_service::{Permission, Scan};
@@ -20,9 +19,10 @@ use crate::Failure;
 use crate::body::charged;
 use crate::client::Visitor;
 use crate::limits::{HTTP_RESPONSE_RECORDS, HTTP_WAIT_MAX};
+use crate::path::Path;
 
-const NEXT: HeaderName = HeaderName::from_static("logmill-next-offset");
-const END: HeaderName = HeaderName::from_static("logmill-end-offset");
+pub(super) const NEXT: &str = "logmill-next-offset";
+pub(super) const END: &str = "logmill-end-offset";
 
 /// The query parameters of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,8 +117,8 @@ pub(super) async fn read(
     let offset = |offset: Offset| offset.0.to_string();
     let headers = [
         (CONTENT_TYPE, "application/x-ndjson".to_owned()),
-        (NEXT, offset(scan.next)),
-        (END, offset(scan.end)),
+        (HeaderName::from_static(NEXT), offset(scan.next)),
+        (HeaderName::from_static(END), offset(scan.end)),
     ];
     Ok((headers, charged(text, memory)).into_response())
 }
