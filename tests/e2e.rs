@@ -44,6 +44,7 @@ mod e2e {
     mod monitoring;
     mod neighbors;
     mod network;
+    mod openapi;
     mod operate;
     mod order;
     mod outbox;
