@@ -29,6 +29,7 @@ mod target_dir;
 mod toolchain;
 
 pub mod project;
+pub mod values;
 pub mod vendor;
 
 pub use component::{Built, build, build_module};

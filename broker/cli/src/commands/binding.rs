@@ -2,13 +2,14 @@
 
 use clap::Subcommand;
 use itertools::Itertools as _;
+use logmill_build::values::parse_unrouted;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentPatch, OutputGrant, RecordConditions, TopicName,
     Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
-use crate::commands::module::deploy::{deploy_confirmed, format_changes, parse_unrouted};
+use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::parse_assignment;

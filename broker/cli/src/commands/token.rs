@@ -4,13 +4,14 @@ use std::num::NonZeroU64;
 
 use clap::{ArgGroup, Subcommand};
 use itertools::Itertools as _;
+use logmill_build::values::parse_byte_rate;
 use logmill_client::ops;
 use logmill_model::{Grant, Quotas, Right, Rights, TokenDescription, TokenName, TopicPattern};
 
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time, parse_bytes, parse_ms};
-use crate::{Result, Session, usage};
+use crate::{Result, Session};
 
 /// Create, alter, list and revoke access tokens
 ///
@@ -87,7 +88,7 @@ pub(crate) struct RightsFlags {
     #[arg(long, value_name = "RIGHT:KIND:PATTERN")]
     grant: Vec<Grant>,
     /// Throttle producing and consuming to this rate each, per broker, e.g. 10MiB
-    #[arg(long, value_name = "B", value_parser = parse_rate)]
+    #[arg(long, value_name = "B", value_parser = parse_byte_rate)]
     max_bytes_per_second: Option<NonZeroU64>,
     /// Limit the number of deployments that the token may manage, per shard
     #[arg(long, value_name = "N")]
@@ -95,11 +96,6 @@ pub(crate) struct RightsFlags {
     /// Limit the sum of the memory limits of those deployments, e.g. 1GiB
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     max_module_memory: Option<u64>,
-}
-
-fn parse_rate(text: &str) -> Result<NonZeroU64> {
-    NonZeroU64::new(parse_bytes(text).map_err(usage)?)
-        .ok_or_else(|| usage("the rate must be positive"))
 }
 
 impl From<RightsFlags> for Rights {

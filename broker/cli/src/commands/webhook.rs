@@ -4,6 +4,7 @@ mod header;
 
 use clap::{Args, Subcommand};
 use itertools::Itertools as _;
+use logmill_build::values::parse_webhook_order;
 use logmill_model::{
     Backoff, DeploymentName, Order, RecordSelection, StartPosition, TopicName, World,
 };
@@ -104,7 +105,7 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     backoff: Option<Backoff>,
     /// Ordering scope: a record awaiting retry blocks its partition, or only its key [default: key]
-    #[arg(long, value_parser = parse_order)]
+    #[arg(long, value_parser = parse_webhook_order)]
     order: Option<Order>,
     /// Allow a URL that resolves to a private, loopback or link-local address
     #[arg(long)]
@@ -175,13 +176,6 @@ impl AlterArgs {
         let changes = format_changes(&altered.changed);
         let text = format!("webhook {}, version {}{changes}", altered.name, altered.version);
         session.output.show_lines(&altered, text)
-    }
-}
-
-fn parse_order(text: &str) -> Result<Order> {
-    match text.parse::<Order>()? {
-        Order::None => Err(usage("webhook order must be partition or key")),
-        order => Ok(order),
     }
 }
 

@@ -21,7 +21,7 @@ use crate::quantity::counted;
 use crate::terminal::{self, escaped};
 use crate::{Result, Session, cli, usage};
 
-pub(crate) use settings::{Flags, parse_unrouted};
+pub(crate) use settings::Flags;
 
 /// Maximum characters of a setting's value that are shown.
 const VALUE_CHARS_MAX: usize = 60;

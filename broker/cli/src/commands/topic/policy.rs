@@ -1,18 +1,19 @@
 //! The flags of a topic's policy, and its text form.
 
+use logmill_build::values::{parse_size_limit, parse_time_limit, parse_window};
 use logmill_model::{DedupeWindow, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy};
 
-use crate::quantity::{InvalidQuantity, format_bytes, format_duration, parse_bytes, parse_ms};
-use crate::{Output, Result, usage};
+use crate::quantity::{format_bytes, format_duration};
+use crate::{Output, Result};
 
 /// Topic policy flags. `None` means that the flag was not given.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Flags {
     /// Remove records older than this, e.g. 7d; or `unlimited`
-    #[arg(long, value_name = "D", value_parser = parse_time, allow_hyphen_values = true)]
+    #[arg(long, value_name = "D", value_parser = parse_time_limit, allow_hyphen_values = true)]
     retention_time: Option<RetentionLimit>,
     /// Maximum size of each partition, e.g. 1GiB; or `unlimited`
-    #[arg(long, value_name = "B", value_parser = parse_size, allow_hyphen_values = true)]
+    #[arg(long, value_name = "B", value_parser = parse_size_limit, allow_hyphen_values = true)]
     retention_bytes: Option<RetentionLimit>,
     /// Keep only the newest record of each key; `--compact=false` turns it off
     #[arg(
@@ -31,35 +32,11 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "D", value_parser = parse_window, allow_hyphen_values = true)]
     dedupe_window: Option<DedupeWindow>,
     /// Do not deliver records older than this to modules, e.g. 10m; or `unlimited`
-    #[arg(long, value_name = "D", value_parser = parse_time, allow_hyphen_values = true)]
+    #[arg(long, value_name = "D", value_parser = parse_time_limit, allow_hyphen_values = true)]
     ttl: Option<RetentionLimit>,
     /// Action for records older than the TTL: drop or dead-letter
     #[arg(long, value_name = "drop|dead-letter")]
     on_expired: Option<OnExpired>,
-}
-
-fn parse_window(text: &str) -> Result<DedupeWindow> {
-    match text {
-        "off" => Ok(DedupeWindow::Off),
-        _ => parse_ms(text).map(DedupeWindow::Of).map_err(|why| usage(format!("{why}, or `off`"))),
-    }
-}
-
-fn parse_time(text: &str) -> Result<RetentionLimit> {
-    limit(text, parse_ms)
-}
-
-fn parse_size(text: &str) -> Result<RetentionLimit> {
-    limit(text, parse_bytes)
-}
-
-fn limit(text: &str, parse: fn(&str) -> Result<u64, InvalidQuantity>) -> Result<RetentionLimit> {
-    match text {
-        "unlimited" => Ok(RetentionLimit::Unlimited),
-        _ => parse(text)
-            .map(RetentionLimit::Of)
-            .map_err(|why| usage(format!("{why}, or `unlimited`"))),
-    }
 }
 
 impl Flags {

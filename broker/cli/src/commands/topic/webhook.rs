@@ -3,36 +3,21 @@
 
 use std::str::FromStr;
 
-use anyhow::Context as _;
+use logmill_build::values::{InvalidValue, SecretSource, parse_webhook_secret};
 use logmill_model::{Secret, WebhookScheme};
 use logmill_wire::TopicDescription;
 
-use crate::secret_source::SecretSource;
-use crate::terminal;
+use crate::{secret_source, terminal};
 
 /// The source of a sender's secret. `None` removes the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WebhookFlag(Option<(WebhookScheme, SecretSource)>);
 
 impl FromStr for WebhookFlag {
-    type Err = anyhow::Error;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> crate::Result<Self> {
-        if text == "off" {
-            return Ok(Self(None));
-        }
-        let (scheme, source) = text.split_once(':').unwrap_or((text, ""));
-        let scheme = WebhookScheme::ALL.into_iter().find(|known| known.as_str() == scheme);
-        let scheme = scheme.with_context(|| {
-            let schemes = WebhookScheme::ALL.map(WebhookScheme::as_str).join(", ");
-            format!("must be off, or start with a scheme and a colon; the schemes are {schemes}")
-        })?;
-        let source = SecretSource::parse(source)?.with_context(|| {
-            format!(
-                "other users could read a secret on the command line; use {scheme}:env:NAME or {scheme}:file:PATH"
-            )
-        })?;
-        Ok(Self(Some((scheme, source))))
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
+        parse_webhook_secret(text).map(Self)
     }
 }
 
@@ -40,7 +25,7 @@ impl WebhookFlag {
     /// Reads the secret, and checks that it fits the scheme.
     pub(super) fn read(self) -> crate::Result<Option<(WebhookScheme, Secret)>> {
         let Some((scheme, source)) = self.0 else { return Ok(None) };
-        let secret = Secret::new(source.read("the webhook sender")?);
+        let secret = Secret::new(secret_source::read(&source, "the webhook sender")?);
         scheme.key(&secret)?;
         Ok(Some((scheme, secret)))
     }

@@ -1,6 +1,7 @@
 //! The flags of `module deploy`, merged with the project file.
 
 use logmill_build::project::Module;
+use logmill_build::values::parse_unrouted;
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, Idempotency, InapplicableSetting,
     ModuleDigest, ModuleLimits, Order, OutputGrant, StartPosition, TopicName, Unrouted, World,
@@ -97,14 +98,6 @@ pub(crate) struct Flags {
     /// only
     #[arg(long, value_name = "TOPIC", conflicts_with = "unrouted")]
     alternate: Option<TopicName>,
-}
-
-pub(crate) fn parse_unrouted(text: &str) -> Result<Unrouted> {
-    match text {
-        "keep" => Ok(Unrouted::Keep),
-        "refuse" => Ok(Unrouted::Refuse),
-        _ => Err(usage(format!("invalid value {text:?}; use keep or refuse"))),
-    }
 }
 
 impl Flags {
