@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::World;
+use crate::project::Location;
 
 /// An error from loading or building a project. The message suggests a fix.
 #[derive(Debug, thiserror::Error)]
@@ -66,13 +67,28 @@ pub enum Error {
         /// The directory.
         dir: PathBuf,
     },
-    /// The project file can't be read.
-    #[error("{}: {what}", file.display())]
+    /// The project file is invalid.
+    #[error("{}:{location}: {what}", file.display())]
     ProjectFile {
         /// The project file.
         file: PathBuf,
-        /// The problem and its location.
+        /// The location of the problem.
+        location: Location,
+        /// The problem.
         what: String,
+    },
+    /// The project file does not declare the selected environment.
+    #[error(
+        "{} has no environment {name:?}; add [env.{name}], or use a declared one: {declared:?}",
+        file.display()
+    )]
+    UnknownEnvironment {
+        /// The project file.
+        file: PathBuf,
+        /// The selected environment.
+        name: String,
+        /// The environments of the file.
+        declared: Vec<String>,
     },
     /// A file can't be read or written, or a program can't be started.
     #[error("{what} {}: {source}", path.display())]

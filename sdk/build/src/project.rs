@@ -1,25 +1,45 @@
-//! The project file `logmill.toml`: the modules of a directory, and how to deploy them.
+//! The project file `logmill.toml`: the resources of a project, and how to build and test its modules.
+//!
+//! [`Declarations`] is everything that the file declares for one environment. [`Project`] is the part that a
+//! build or a test needs.
 
+mod convert;
 mod file;
+mod form;
+mod scalars;
+mod tables;
+mod tree;
+mod variables;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-
 use crate::{DeploymentPatch, Error, World};
+use file::Scope;
+
+pub use convert::ExportedDeployment;
+pub use file::json_schema;
+pub use form::Located;
+pub use tables::{
+    Binding, Cron, Declarations, Deploy, Expect, Input, ModuleDeclaration, Queue, Token, Topic,
+    Webhook,
+};
+pub use tree::Location;
+pub use variables::Variables;
 
 /// The name of the project file.
 pub const FILE: &str = "logmill.toml";
+
+/// The environment that applies if none is selected. A file need not declare it.
+pub const DEFAULT_ENVIRONMENT: &str = "default";
 
 /// A directory with a project file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Project {
     /// The directory.
     pub dir: PathBuf,
-    /// Commands that `logmill dev` runs before it produces the input, without the word `logmill`.
+    /// Always empty: a file with `setup` is rejected.
     pub setup: Vec<String>,
-    /// Its modules in the order of the file, with unique names. At least one, unless there is a setup.
+    /// Its modules in the order of the file, with unique names. There may be none.
     pub modules: Vec<Module>,
     /// Their test input.
     pub input: Option<Input>,
@@ -62,40 +82,65 @@ pub enum Source {
     },
 }
 
-/// The input: a file with one JSON value per line, and JSON pointers to the parts of a record.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Input {
-    /// The file.
-    pub file: PathBuf,
-    /// The topic to produce to.
-    pub topic: String,
-    /// Pointer to the key.
-    pub key: Option<String>,
-    /// Pointer to the value; None is the whole line.
-    pub value: Option<String>,
-    /// Names of headers with pointers to their values.
-    #[serde(default)]
-    pub headers: BTreeMap<String, String>,
-    /// Pointer to the idempotency key.
-    pub idempotency_key: Option<String>,
-}
-
 impl Project {
-    /// Reads the project file of a directory.
+    /// Reads the modules and the input of a directory's project file, in the default environment and with the
+    /// variables of this process. Variables that only other resources use need not be set.
     ///
     /// # Errors
     /// [`Error::NoProjectFile`], [`Error::ProjectFile`], [`Error::Io`].
     pub fn load(dir: &Path) -> Result<Self, Error> {
-        let path = dir.join(FILE);
-        match std::fs::read(&path).and_then(logmill_model::decode_text) {
-            Ok(text) => file::parse(&text, dir),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                Err(Error::NoProjectFile { dir: dir.to_owned() })
-            }
-            Err(error) => Err(Error::io("failed to read", path, error)),
+        let text = read(dir)?;
+        let modules = file::parse(&text, dir, DEFAULT_ENVIRONMENT, &variable, Scope::Modules)?;
+        Ok(Self::new(dir, &modules))
+    }
+
+    /// The modules and the input that the project file of `dir` declares, with their paths joined to `dir`.
+    pub fn new(dir: &Path, declarations: &Declarations) -> Self {
+        let input = declarations.input.clone();
+        Self {
+            dir: dir.to_owned(),
+            setup: Vec::new(),
+            modules: declarations.modules.iter().map(|module| module.module(dir)).collect(),
+            input: input.map(|input| Input { file: dir.join(input.file), ..input }),
         }
     }
+}
+
+impl Declarations {
+    /// Reads the project file of a directory, with the variables of this process. A variable that is not UTF-8
+    /// counts as unset.
+    ///
+    /// # Errors
+    /// [`Error::NoProjectFile`], [`Error::Io`], and those of [`parse`](Self::parse).
+    pub fn load(dir: &Path, environment: &str) -> Result<Self, Error> {
+        Self::parse(&read(dir)?, dir, environment, &variable)
+    }
+
+    /// Parses the text of a project file: merges the overrides of `environment`, then replaces the variables.
+    /// Paths stay as they are written; `dir` appears only in errors.
+    ///
+    /// # Errors
+    /// [`Error::ProjectFile`], which never contains the value of a variable, and [`Error::UnknownEnvironment`].
+    pub fn parse(
+        text: &str,
+        dir: &Path,
+        environment: &str,
+        variables: Variables<'_>,
+    ) -> Result<Self, Error> {
+        file::parse(text, dir, environment, variables, Scope::All)
+    }
+}
+
+fn read(dir: &Path) -> Result<String, Error> {
+    let path = dir.join(FILE);
+    std::fs::read(&path).and_then(logmill_model::decode_text).map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => Error::NoProjectFile { dir: dir.to_owned() },
+        _ => Error::io("failed to read", path, error),
+    })
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
 }
 
 #[cfg(test)]

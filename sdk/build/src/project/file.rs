@@ -1,281 +1,205 @@
-//! The project file's schema. Unknown keys are errors; paths are relative to the file's directory.
+//! The project file as a whole: its short form for one module, its environments, and its schema.
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::path::{Path, PathBuf};
-use std::str::FromStr;
+use std::collections::HashMap;
+use std::path::Path;
 
-use logmill_model::{
-    Backoff, DeploymentPatch, Idempotency, Order, OutputGrant, StartPosition, TopicName, Unrouted,
-};
-use serde::Deserialize;
-use serde::de::{Deserializer, Error as _};
-use toml::{Spanned, Value};
+use serde_json::{Value as Json, json};
+use toml_edit::DocumentMut;
 
-use super::{FILE, Input, Module, Project, Source};
-use crate::{Error, World, parse_bytes, parse_ms};
+use super::form::{Form as _, Located};
+use super::scalars::label;
+use super::tree::{Content, Entry, Invalid, Location, Node};
+use super::{DEFAULT_ENVIRONMENT, Declarations, FILE, Variables};
+use crate::Error;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ProjectFile {
-    name: Option<String>,
-    world: Option<Parsed<World>>,
-    build: Option<String>,
-    component: Option<PathBuf>,
-    input: Option<Input>,
-    deploy: Option<DeployTable>,
-    expect: Option<Expect>,
-    #[serde(default)]
-    setup: Vec<String>,
-    #[serde(default, rename = "module")]
-    modules: Vec<ModuleTable>,
+/// The keys of the resources. Modules come first.
+const KINDS: [&str; 7] = ["module", "topic", "queue", "binding", "webhook", "cron", "token"];
+/// The keys of a module that a file with only one may have at the top level.
+const MODULE_KEYS: [&str; 6] = ["name", "world", "build", "component", "deploy", "expect"];
+
+/// The resources to read. The others are checked, as far as that needs no variables.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    All,
+    Modules,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ModuleTable {
-    name: String,
-    world: Option<Parsed<World>>,
-    path: PathBuf,
-    build: Option<String>,
-    component: Option<PathBuf>,
-    #[serde(default)]
-    deploy: DeployTable,
-    expect: Option<Expect>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct DeployTable {
-    on: Option<Vec<Parsed<TopicName>>>,
-    out: Option<Vec<Parsed<OutputGrant>>>,
-    config: Option<BTreeMap<String, Spanned<Value>>>,
-    from: Option<Parsed<StartPosition>>,
-    max_attempts: Option<u32>,
-    backoff: Option<Backoff>,
-    order: Option<Order>,
-    max_parked: Option<u32>,
-    dlq: Option<Parsed<TopicName>>,
-    idempotency: Option<Parsed<Idempotency>>,
-    #[serde(deserialize_with = "ms")]
-    idempotency_window: Option<u64>,
-    allow_http: Option<Vec<String>>,
-    allow_private: Option<bool>,
-    #[serde(deserialize_with = "secrets")]
-    secrets: Option<Vec<(String, String)>>,
-    #[serde(deserialize_with = "unrouted")]
-    unrouted: Option<Unrouted>,
-    alternate: Option<Parsed<TopicName>>,
-    #[serde(deserialize_with = "bytes")]
-    memory: Option<u64>,
-    #[serde(deserialize_with = "ms")]
-    deadline: Option<u64>,
-    #[serde(deserialize_with = "bytes")]
-    max_state: Option<u64>,
-    paused: bool,
-}
-
-/// A value that is written as the argument of its flag.
-struct Parsed<T>(T);
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Expect {
-    file: PathBuf,
-}
-
-/// Parses the project file of `dir` without accessing the file system. Errors describe the problem
-/// and its location.
-pub(super) fn parse(text: &str, dir: &Path) -> Result<Project, Error> {
-    let mut file: ProjectFile =
-        toml::from_str(text).map_err(|error| invalid(dir, error.to_string().trim_end()))?;
-    let input = file.input.take().map(|input| Input { file: dir.join(input.file), ..input });
-    let setup = std::mem::take(&mut file.setup);
-    let mut modules = Vec::<Module>::new();
-    if file.module_key().is_none() && file.modules.is_empty() && !setup.is_empty() {
-        return Ok(Project { dir: dir.to_owned(), setup, modules, input });
-    }
-    for table in file.modules(dir)? {
-        let name = &table.name;
-        if modules.iter().any(|module| module.name == *name) {
-            return Err(invalid(dir, format!("two modules have the name {name:?}; rename one")));
-        }
-        modules.push(table.into_module(dir, text)?);
-    }
-    Ok(Project { dir: dir.to_owned(), setup, modules, input })
-}
-
-fn invalid(dir: &Path, what: impl Into<String>) -> Error {
-    Error::ProjectFile { file: dir.join(FILE), what: what.into() }
-}
-
-impl ProjectFile {
-    /// A top-level key that describes a module, if there is one.
-    fn module_key(&self) -> Option<&'static str> {
-        let keys = [
-            ("name", self.name.is_some()),
-            ("world", self.world.is_some()),
-            ("build", self.build.is_some()),
-            ("component", self.component.is_some()),
-            ("deploy", self.deploy.is_some()),
-            ("expect", self.expect.is_some()),
-        ];
-        keys.into_iter().find_map(|(key, is_present)| is_present.then_some(key))
-    }
-
-    /// The modules of the file: several tables, or the file itself.
-    fn modules(self, dir: &Path) -> Result<Vec<ModuleTable>, Error> {
-        if self.modules.is_empty() {
-            let what = "it has neither a `name` nor a `[[module]]`; add a name";
-            let name = self.name.ok_or_else(|| invalid(dir, what))?;
-            return Ok(vec![ModuleTable {
-                name,
-                world: self.world,
-                path: PathBuf::new(),
-                build: self.build,
-                component: self.component,
-                deploy: self.deploy.unwrap_or_default(),
-                expect: self.expect,
-            }]);
-        }
-        match self.module_key() {
-            Some(key) => Err(invalid(
-                dir,
-                format!(
-                    "`{key}` belongs to one module, but there are several; move it below a [[module]]"
-                ),
-            )),
-            None => Ok(self.modules),
-        }
-    }
-}
-
-impl ModuleTable {
-    fn into_module(mut self, dir: &Path, text: &str) -> Result<Module, Error> {
-        let name = self.name;
-        let source = match (self.build, self.component.map(|file| dir.join(file))) {
-            (None, None) => Source::Cargo,
-            (None, Some(component)) => Source::Component(component),
-            (Some(command), Some(component)) => Source::Command { command, component },
-            (Some(_), None) => {
-                return Err(invalid(
-                    dir,
-                    format!(
-                        "the module {name:?} has a `build` but no `component`; add the file it creates"
-                    ),
-                ));
-            }
-        };
-        if self.deploy.unrouted.is_some() && self.deploy.alternate.is_some() {
-            return Err(invalid(
-                dir,
-                format!("the module {name:?} has `unrouted` and `alternate`; choose one"),
-            ));
-        }
-        let config = self.deploy.config.take().map(|table| config(table, text, dir)).transpose()?;
-        Ok(Module {
-            has_project_file: true,
-            name,
-            world: self.world.map(|world| world.0),
-            source,
-            paused: self.deploy.paused,
-            deploy: DeploymentPatch { config, ..DeploymentPatch::from(self.deploy) },
-            expect: self.expect.map(|expect| dir.join(expect.file)),
-            // Joining an empty path would add a slash.
-            dir: if self.path.as_os_str().is_empty() {
-                dir.to_owned()
-            } else {
-                dir.join(self.path)
-            },
-        })
-    }
-}
-
-impl From<DeployTable> for DeploymentPatch {
-    fn from(table: DeployTable) -> Self {
-        let alternate = table.alternate.map(|topic| Unrouted::Alternate(topic.0));
-        Self {
-            on: table.on.map(|on| on.into_iter().map(|topic| topic.0).collect()),
-            out: table.out.map(|out| out.into_iter().map(|grant| grant.0).collect()),
-            config: None,
-            from: table.from.map(|from| from.0),
-            max_attempts: table.max_attempts,
-            backoff: table.backoff,
-            order: table.order,
-            max_parked: table.max_parked,
-            dlq: table.dlq.map(|topic| topic.0),
-            idempotency: table.idempotency.map(|source| source.0),
-            idempotency_window_ms: table.idempotency_window,
-            unrouted: table.unrouted.or(alternate),
-            allow_http: table.allow_http,
-            allow_private: table.allow_private,
-            secrets: table.secrets,
-            memory_bytes: table.memory,
-            deadline_ms: table.deadline,
-            max_state_bytes: table.max_state,
-            selection: None,
-            built_in: None,
-        }
-    }
-}
-
-fn to_text<E: serde::de::Error>(value: Value) -> Result<String, E> {
-    match value {
-        Value::String(text) => Ok(text),
-        Value::Integer(number) => Ok(number.to_string()),
-        Value::Boolean(yes) => Ok(yes.to_string()),
-        _ => Err(E::custom("expected text, an integer or a boolean; put the value in quotes")),
-    }
-}
-
-impl<'de, T: FromStr<Err: Display>> Deserialize<'de> for Parsed<T> {
-    fn deserialize<D: Deserializer<'de>>(value: D) -> Result<Self, D::Error> {
-        let text: String = to_text(Value::deserialize(value)?)?;
-        text.parse().map(Self).map_err(D::Error::custom)
-    }
-}
-
-/// Converts config values to text. Floats keep their digits in `file`: `1.10` may be a version.
-fn config(
-    table: BTreeMap<String, Spanned<Value>>,
-    file: &str,
+/// Parses the project file of `dir` without accessing the file system.
+pub(super) fn parse(
+    text: &str,
     dir: &Path,
-) -> Result<Vec<(String, String)>, Error> {
-    let entry = |(name, value): (String, Spanned<Value>)| match value.get_ref() {
-        Value::String(text) => Ok((name, text.clone())),
-        Value::Integer(number) => Ok((name, number.to_string())),
-        Value::Array(_) | Value::Table(_) => Err(invalid(
-            dir,
-            format!("config.{name} must be text, a number or a boolean; put it in quotes"),
-        )),
-        _ => Ok((name, file[value.span()].replace('_', ""))),
+    environment: &str,
+    variables: Variables<'_>,
+    scope: Scope,
+) -> Result<Declarations, Error> {
+    let file = dir.join(FILE);
+    let in_file = |Invalid { location, what }: Invalid| Error::ProjectFile {
+        file: file.clone(),
+        location,
+        what,
     };
-    table.into_iter().map(entry).collect()
+    let mut root = Node::parse(text).map_err(in_file)?;
+    let is_single = root.get("name").is_some();
+    let environments = normalize(&mut root).map_err(in_file)?;
+    let mut selected = (environment == DEFAULT_ENVIRONMENT).then(|| root.clone());
+    for overrides in &environments {
+        let merged = merge(root.clone(), overrides).map_err(in_file)?;
+        if overrides.key == environment {
+            selected = Some(merged);
+        }
+    }
+    let Some(mut root) = selected else {
+        let declared = environments.into_iter().map(|entry| entry.key).collect();
+        return Err(Error::UnknownEnvironment { file, name: environment.to_owned(), declared });
+    };
+    if scope == Scope::Modules {
+        root.take(&KINDS[1..]);
+        root.take(&["project"]);
+    }
+    let mut declarations = Declarations::read(&root, variables).map_err(in_file)?;
+    check_names(&declarations).map_err(in_file)?;
+    if is_single && declarations.project.is_none() {
+        let name = declarations.modules.first().map(|module| module.name.as_str());
+        declarations.project = name.and_then(|name| label(name).ok());
+    }
+    Ok(declarations)
 }
 
-fn secrets<'de, D: Deserializer<'de>>(table: D) -> Result<Option<Vec<(String, String)>>, D::Error> {
-    let table = BTreeMap::<String, Value>::deserialize(table)?;
-    table
-        .into_iter()
-        .map(|(name, value)| Ok((name, to_text(value)?)))
-        .collect::<Result<_, _>>()
-        .map(Some)
+/// Turns a top-level module into a `[[module]]`, checks the file, and takes out its environments.
+fn normalize(root: &mut Node) -> Result<Vec<Entry>, Invalid> {
+    if let Some(setup) = root.entry("setup") {
+        return Err(setup.location.invalid(
+            "`setup` was removed; declare each resource in a [[topic]], [[queue]], [[binding]], \
+             [[webhook]], [[cron]] or [[token]] table, with the flags of its command as keys",
+        ));
+    }
+    root.check_keys(&[&["project", "input", "env"][..], &KINDS[..], &MODULE_KEYS[..]].concat())?;
+    if root.entries()?.is_empty() {
+        let what = "the file is empty; add a `project`, or the `name` of a module";
+        return Err(root.location.invalid(what));
+    }
+    let mut keys = root.take(&MODULE_KEYS);
+    if let Some(first) = keys.first() {
+        let location = first.location;
+        if root.get("module").is_some() {
+            let key = &first.key;
+            return Err(location.invalid(format!(
+                "`{key}` belongs to one module, but there are several; move it below a [[module]]"
+            )));
+        }
+        let node = |content: Content| Node { location, content };
+        let path = node(Content::Scalar("string", String::new()));
+        keys.push(Entry { key: "path".to_owned(), location, node: path });
+        let modules = node(Content::List(vec![node(Content::Table(keys))]));
+        root.merge(Entry { key: "module".to_owned(), location, node: modules });
+    }
+    let environments = root.take(&["env"]);
+    Declarations::check(root)?;
+    environments.first().map_or_else(|| Ok(Vec::new()), |env| env.node.entries().map(Vec::from))
 }
 
-fn unrouted<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Unrouted>, D::Error> {
-    let text = String::deserialize(text)?;
-    match &*text {
-        "keep" => Ok(Some(Unrouted::Keep)),
-        "refuse" => Ok(Some(Unrouted::Refuse)),
-        _ => Err(D::Error::unknown_variant(&text, &["keep", "refuse"])),
+/// Applies the overrides of an environment, and checks the result.
+fn merge(mut root: Node, environment: &Entry) -> Result<Node, Invalid> {
+    label(&environment.key).map_err(|what| environment.location.invalid(what))?;
+    environment.node.check_keys(&KINDS)?;
+    for Entry { key: kind, node: resources, .. } in environment.node.entries()? {
+        for Entry { key: name, location, node: overrides } in resources.entries()? {
+            let resource = root.find_mut(kind, name).ok_or_else(|| {
+                location.invalid(format!(
+                    "there is no {kind} {name:?} to override; write its name as it is declared, \
+                     in quotes if it contains a dot"
+                ))
+            })?;
+            if let Some(name) = overrides.entry("name") {
+                return Err(name
+                    .location
+                    .invalid("`name` cannot be overridden; use a variable in it"));
+            }
+            overrides.entries()?.iter().for_each(|entry| resource.merge(entry.clone()));
+        }
+    }
+    Declarations::check(&root)?;
+    Ok(root)
+}
+
+/// Rejects the second use of a name. The message leaves the name out, since it may come from a variable.
+fn check_names(all: &Declarations) -> Result<(), Invalid> {
+    fn names<'a, T>(
+        kind: &'static str,
+        resources: &'a [Located<T>],
+        name: fn(&T) -> &str,
+    ) -> Vec<(Location, &'static str, &'a str)> {
+        resources
+            .iter()
+            .map(|resource| (resource.location, kind, name(&resource.declaration)))
+            .collect()
+    }
+    let deployments = [
+        names("module", &all.modules, |module| module.name.as_str()),
+        names("queue", &all.queues, |queue| queue.name.as_str()),
+        names("binding", &all.bindings, |binding| binding.name.as_str()),
+        names("webhook", &all.webhooks, |webhook| webhook.name.as_str()),
+    ];
+    for mut namespace in [
+        deployments.concat(),
+        names("topic", &all.topics, |topic| topic.name.as_str()),
+        names("cron entry", &all.crons, |cron| cron.name.as_str()),
+        names("token", &all.tokens, |token| token.name.as_str()),
+    ] {
+        namespace.sort_unstable();
+        let mut seen = HashMap::new();
+        for (location, kind, name) in namespace {
+            if let Some((other, line)) = seen.insert(name, (kind, location.line)) {
+                return Err(location.invalid(format!(
+                    "this {kind} has the same name as the {other} on line {line}; rename one"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Declarations {
+    /// Writes a project file that parses to the same declarations. Keys with their default are omitted.
+    pub fn to_toml(&self) -> String {
+        DocumentMut::from(Self::write(self).into_table().unwrap_or_default()).to_string()
     }
 }
 
-fn bytes<'de, D: Deserializer<'de>>(size: D) -> Result<Option<u64>, D::Error> {
-    let size: String = to_text(Value::deserialize(size)?)?;
-    parse_bytes(&size).map(Some).map_err(D::Error::custom)
-}
-
-fn ms<'de, D: Deserializer<'de>>(time: D) -> Result<Option<u64>, D::Error> {
-    parse_ms(&String::deserialize(time)?).map(Some).map_err(D::Error::custom)
+/// The JSON Schema (draft 2020-12) of a project file. Every key has a `description`.
+pub fn json_schema() -> Json {
+    let mut schema = schemars::schema_for!(Declarations).to_value();
+    schema["title"] = FILE.into();
+    for key in MODULE_KEYS {
+        schema["properties"][key] = schema["$defs"]["ModuleDeclaration"]["properties"][key].clone();
+    }
+    let mut kinds = serde_json::Map::new();
+    for kind in KINDS {
+        let reference = schema["properties"][kind]["items"]["$ref"].as_str().unwrap_or_default();
+        let table = schema.pointer(reference.trim_start_matches('#')).unwrap_or(&Json::Null);
+        let mut keys = table["properties"].as_object().cloned().unwrap_or_default();
+        keys.remove("name");
+        let overrides =
+            json!({"type": "object", "properties": keys, "additionalProperties": false});
+        let description = format!(
+            "Overrides of `[[{kind}]]` tables by name, as in `[env.prod.{kind}.NAME]`. \
+             They take every key except `name`."
+        );
+        kinds.insert(
+            kind.to_owned(),
+            json!({"type": "object", "description": description, "additionalProperties": overrides}),
+        );
+    }
+    schema["$defs"]["Environment"] = json!({
+        "type": "object",
+        "description": "The overrides of an environment. Tables merge by key, and other values are replaced.",
+        "properties": kinds,
+        "additionalProperties": false
+    });
+    schema["properties"]["env"] = json!({
+        "type": "object",
+        "description": "The environments by name, as in `[env.prod]`. `--env` selects one. Default: only `default`, without overrides.",
+        "additionalProperties": {"$ref": "#/$defs/Environment"}
+    });
+    schema
 }

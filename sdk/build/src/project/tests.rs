@@ -4,8 +4,31 @@ use logmill_model::{OutputGrant, Unrouted};
 
 use super::*;
 
+mod errors;
+mod export;
+mod resources;
+mod schema;
+
+/// The value of the variable `SECRET`.
+const SECRET: &str = "hunter/2";
+
+/// A file with every key, each with another value than its default.
+const EVERYTHING: &str = include_str!("tests/everything.toml");
+
+fn declare(text: &str, environment: &str) -> Result<Declarations, Error> {
+    let variables = |name: &str| {
+        let all = [("N", "8"), ("YES", "true"), ("REGION", "eu"), ("SECRET", SECRET)];
+        all.into_iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_owned())
+    };
+    Declarations::parse(text, Path::new("/p"), environment, &variables)
+}
+
+fn declared(text: &str) -> Declarations {
+    declare(text, DEFAULT_ENVIRONMENT).unwrap()
+}
+
 fn parse(text: &str) -> Project {
-    file::parse(text, Path::new("/p")).unwrap()
+    Project::new(Path::new("/p"), &declared(text))
 }
 
 const TRIAGE: &str = r#"
@@ -143,54 +166,34 @@ fn a_component_may_come_from_elsewhere() {
 }
 
 #[test]
-fn errors_name_the_key_or_line() {
-    for (text, part) in [
-        ("setup = []", "neither a `name` nor a `[[module]]`"),
-        ("", "neither a `name` nor a `[[module]]`"),
-        ("name = ", "TOML parse error at line 1"),
-        ("name = \"a\"\ncolour = 1", "unknown field `colour`"),
-        ("name = \"a\"\nworld = \"sink\"", "invalid world \"sink\""),
-        ("name = \"a\"\nworld = \"queue\"", "use consumer, router or filter"),
-        ("name = \"a\"\nbuild = \"make\"", "has a `build` but no `component`"),
-        ("name = \"a\"\n[deploy]\nmax-attempts = 3", "unknown field `max-attempts`"),
-        ("name = \"a\"\n[deploy]\ninstance = \"fresh\"", "unknown field `instance`"),
-        ("name = \"a\"\n[deploy]\nmax_attempts = -1", "max_attempts"),
-        ("name = \"a\"\n[deploy]\nmemory = \"64 MX\"", "invalid size \"64 MX\""),
-        ("name = \"a\"\n[deploy]\ndeadline = \"1\"", "invalid duration \"1\""),
-        ("name = \"a\"\n[deploy]\nunrouted = \"drop\"", "unknown variant `drop`"),
-        ("name = \"a\"\n[deploy]\nbackoff = \"1s\"", "backoff = \"1s\""),
-        ("name = \"a\"\n[deploy]\nout = [\"=b\"]", "invalid output \"=b\""),
-        ("name = \"a\"\n[deploy]\nunrouted = \"keep\"\nalternate = \"t\"", "choose one"),
-        ("name = \"a\"\n[deploy]\non = [1.10]", "put the value in quotes"),
-        ("name = \"a\"\n[deploy.config]\nteam = [1]", "text, a number or a boolean"),
-        ("name = \"a\"\ninput = { topic = \"t\" }", "missing field `file`"),
-        ("name = \"a\"\n[expect]\nverdict = 1", "unknown field `verdict`"),
-        ("[[module]]\nname = \"a\"", "missing field `path`"),
-        ("[deploy]\non = []\n[[module]]\nname = \"a\"\npath = \"a\"", "`deploy` belongs to one"),
-        (
-            "[[module]]\nname = \"a\"\npath = \"a\"\n[[module]]\nname = \"a\"\npath = \"b\"",
-            "two modules have the name \"a\"",
-        ),
-    ] {
-        let error = file::parse(text, Path::new("/p")).unwrap_err().to_string();
-        assert!(error.contains(part), "{text}: {error}");
-    }
-}
-
-#[test]
 fn errors_name_the_missing_or_bad_file() {
     let dir = tempfile::tempdir().unwrap();
     let error = Project::load(dir.path()).unwrap_err();
     assert!(matches!(error, Error::NoProjectFile { .. }), "{error}");
     std::fs::write(dir.path().join(FILE), "name = 1").unwrap();
     let error = Project::load(dir.path()).unwrap_err().to_string();
-    assert!(error.contains("logmill.toml: ") && error.contains("line 1"), "{error}");
+    assert!(error.contains("logmill.toml:1:8: "), "{error}");
 }
 
 #[test]
-fn a_project_may_have_a_setup_and_no_modules() {
-    let project = parse("setup = [\"topic create t\"]");
-    assert_eq!((project.setup, project.modules), (vec!["topic create t".to_owned()], Vec::new()));
+fn loading_the_modules_needs_no_variables_of_other_resources() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = r#"
+project = "${LOGMILL_UNSET}"
+name = "m"
+[[topic]]
+name = "t"
+partitions = "${LOGMILL_UNSET}"
+[env.prod.module.m.deploy]
+memory = "${LOGMILL_UNSET}"
+"#;
+    std::fs::write(dir.path().join(FILE), text).unwrap();
+    assert_eq!(Project::load(dir.path()).unwrap().modules[0].name, "m");
+    let error = Declarations::load(dir.path(), DEFAULT_ENVIRONMENT).unwrap_err().to_string();
+    assert!(error.contains("LOGMILL_UNSET is not set"), "{error}");
+    std::fs::write(dir.path().join(FILE), text.replace("partitions", "parts")).unwrap();
+    let error = Project::load(dir.path()).unwrap_err().to_string();
+    assert!(error.contains("unknown key `parts`"), "{error}");
 }
 
 #[test]

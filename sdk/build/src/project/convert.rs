@@ -1,0 +1,332 @@
+//! Converts declarations to the settings of a broker, and those settings back to declarations.
+
+use std::path::Path;
+
+use logmill_model::{
+    BuiltIn, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, Grant, Header,
+    ModuleLimits, OutputGrant, Quotas, Record, RecordConditions, RecordSelection, Rights,
+    TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted,
+};
+
+use super::tables::{
+    Binding, Cron, Declarations, Deploy, ModuleDeclaration, Queue, Token, Topic, Webhook,
+};
+use super::{Module, Source};
+use crate::values::{SecretSource, WebhookHeaderValue};
+
+impl Topic {
+    /// Declares a topic without a shard or a webhook secret. The policy's `kafka_cleanup` has no key.
+    pub fn new(name: TopicName, partitions: u32, policy: &TopicPolicy) -> Self {
+        Self {
+            name,
+            partitions,
+            retention_time_ms: policy.retention_time_ms,
+            retention_bytes: policy.retention_bytes,
+            compact: policy.compact,
+            on_full: policy.on_full,
+            dedupe_window_ms: policy.dedupe_window_ms,
+            ttl_ms: policy.ttl_ms,
+            on_expired: policy.on_expired,
+            shard: None,
+            webhook_secret: None,
+        }
+    }
+
+    /// Its whole policy.
+    pub fn policy(&self) -> TopicPolicy {
+        TopicPolicy {
+            retention_time_ms: self.retention_time_ms,
+            retention_bytes: self.retention_bytes,
+            compact: self.compact,
+            on_full: self.on_full,
+            dedupe_window_ms: self.dedupe_window_ms,
+            ttl_ms: self.ttl_ms,
+            on_expired: self.on_expired,
+            kafka_cleanup: None,
+        }
+    }
+}
+
+impl Queue {
+    /// Its settings, relative to the defaults of [`DeploymentSpec::new`].
+    pub fn patch(&self) -> DeploymentPatch {
+        let queue = self.clone();
+        DeploymentPatch {
+            on: Some(queue.on),
+            config: Some(queue.config),
+            from: queue.from,
+            max_attempts: queue.max_attempts,
+            backoff: queue.backoff,
+            order: queue.order,
+            dlq: queue.dlq,
+            selection: Some(RecordSelection { expression: queue.expression, filter: queue.filter }),
+            built_in: queue.lease_ms.map(|lease_ms| BuiltIn::Queue { lease_ms }),
+            ..DeploymentPatch::default()
+        }
+    }
+}
+
+impl Binding {
+    /// All of its settings.
+    pub fn patch(&self) -> DeploymentPatch {
+        let Self { on, to, pattern, headers, any, expression, unrouted, alternate, .. } =
+            self.clone();
+        DeploymentPatch {
+            on: Some(on),
+            out: Some(to.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
+            unrouted: Some(alternate.map(Unrouted::Alternate).or(unrouted).unwrap_or_default()),
+            built_in: Some(BuiltIn::Binding(RecordConditions {
+                pattern,
+                headers,
+                any,
+                expression,
+            })),
+            ..DeploymentPatch::default()
+        }
+    }
+}
+
+impl Cron {
+    /// The record that it produces.
+    pub fn record(&self) -> Record {
+        let Self { key, value, headers, .. } = self.clone();
+        let headers = headers.into_iter();
+        let headers = headers.map(|(name, value)| Header::new(Header::typed_name(&name), value));
+        Record {
+            key: key.map(Into::into),
+            value: Some(value.into()),
+            headers: headers.collect(),
+            ..Record::default()
+        }
+    }
+}
+
+impl Token {
+    /// Declares a token that never expires and has no access key. `allow` becomes the first grants.
+    pub fn new(name: TokenName, rights: &Rights) -> Self {
+        let allowed =
+            rights.allow.iter().map(|right| Grant::on_topics(*right, rights.topic.clone()));
+        Self {
+            name,
+            grants: allowed.chain(rights.grants.iter().cloned()).collect(),
+            max_bytes_per_second: rights.quotas.bytes_per_second,
+            max_deployments: rights.quotas.deployments,
+            max_module_memory: rights.quotas.module_memory_bytes,
+            expires_ms: None,
+            aws: false,
+        }
+    }
+
+    /// Its grants and quotas.
+    pub fn rights(&self) -> Rights {
+        let quotas = Quotas {
+            bytes_per_second: self.max_bytes_per_second,
+            deployments: self.max_deployments,
+            module_memory_bytes: self.max_module_memory,
+        };
+        Rights { grants: self.grants.clone(), quotas, ..Rights::new([], TopicPattern::all()) }
+    }
+}
+
+impl ModuleDeclaration {
+    /// The module to build, given the directory of the project file.
+    pub fn module(&self, dir: &Path) -> Module {
+        let source = match (self.build.clone(), self.component.as_ref().map(|file| dir.join(file)))
+        {
+            (_, None) => Source::Cargo,
+            (None, Some(component)) => Source::Component(component),
+            (Some(command), Some(component)) => Source::Command { command, component },
+        };
+        // Joining an empty path would add a slash.
+        let path = self.path.as_ref().filter(|path| !path.as_os_str().is_empty());
+        Module {
+            name: self.name.to_string(),
+            world: self.world,
+            dir: path.map_or_else(|| dir.to_owned(), |path| dir.join(path)),
+            source,
+            deploy: self.deploy.patch(),
+            paused: self.deploy.paused.unwrap_or(false),
+            has_project_file: true,
+            expect: self.expect.as_ref().map(|expect| dir.join(&expect.file)),
+        }
+    }
+}
+
+impl Deploy {
+    /// The settings that it has. Configuration and secrets are sorted by name.
+    pub fn patch(&self) -> DeploymentPatch {
+        let deploy = self.clone();
+        DeploymentPatch {
+            on: deploy.on,
+            out: deploy.out,
+            config: deploy.config.map(Vec::from_iter),
+            from: deploy.from,
+            max_attempts: deploy.max_attempts,
+            backoff: deploy.backoff,
+            order: deploy.order,
+            max_parked: deploy.max_parked,
+            dlq: deploy.dlq,
+            idempotency: deploy.idempotency,
+            idempotency_window_ms: deploy.idempotency_window_ms,
+            unrouted: deploy.alternate.map(Unrouted::Alternate).or(deploy.unrouted),
+            allow_http: deploy.allow_http,
+            allow_private: deploy.allow_private,
+            secrets: deploy.secrets.map(Vec::from_iter),
+            memory_bytes: deploy.memory_bytes,
+            deadline_ms: deploy.deadline_ms,
+            max_state_bytes: deploy.max_state_bytes,
+            selection: None,
+            built_in: None,
+        }
+    }
+
+    /// The settings that differ from the defaults.
+    fn from_spec(spec: &DeploymentSpec, default: &DeploymentSpec, limits: ModuleLimits) -> Self {
+        let specs = [Some(spec), Some(default)];
+        let delivery = [spec.delivery(), default.delivery()];
+        let consumer = [spec.consumer(), default.consumer()];
+        let default_limits = ModuleLimits::default();
+        let limits = [Some(&limits), Some(&default_limits)];
+        Self {
+            on: changed(specs, |spec| spec.on.clone()),
+            out: changed(specs, |spec| spec.out.clone()),
+            config: changed(specs, |spec| spec.config.iter().cloned().collect()),
+            from: changed(delivery, |delivery| delivery.from),
+            max_attempts: changed(delivery, |delivery| delivery.max_attempts),
+            backoff: changed(delivery, |delivery| delivery.backoff.clone()),
+            order: changed(delivery, |delivery| delivery.order),
+            max_parked: changed(delivery, |delivery| delivery.max_parked),
+            dlq: changed(delivery, |delivery| delivery.dlq.clone()),
+            idempotency: changed(consumer, |consumer| consumer.idempotency.clone()),
+            idempotency_window_ms: changed(consumer, |consumer| consumer.idempotency_window_ms),
+            allow_http: changed(specs, |spec| spec.http().hosts.clone()),
+            allow_private: changed(specs, |spec| spec.http().allow_private),
+            secrets: changed(specs, |spec| spec.http().secrets.iter().cloned().collect()),
+            unrouted: spec.unrouted().filter(|policy| **policy == Unrouted::Refuse).cloned(),
+            alternate: spec.unrouted().and_then(Unrouted::alternate).cloned(),
+            memory_bytes: changed(limits, |limits| limits.memory_bytes),
+            deadline_ms: changed(limits, |limits| limits.deadline_ms),
+            max_state_bytes: changed(limits, |limits| limits.max_state_bytes),
+            paused: None,
+        }
+    }
+}
+
+/// A setting of the first, if it differs from that of the second.
+fn changed<S, T: PartialEq>(both: [Option<&S>; 2], setting: impl Fn(&S) -> T) -> Option<T> {
+    let [value, default] = both.map(|settings| settings.map(&setting));
+    if value == default { None } else { value }
+}
+
+/// A deployment on a broker, with placeholders for what cannot be read from there.
+#[derive(Clone, Copy, derive_more::Debug)]
+pub struct ExportedDeployment<'a> {
+    /// Its name.
+    pub name: &'a DeploymentName,
+    /// Its settings.
+    pub spec: &'a DeploymentSpec,
+    /// Its limits. Only modules declare them.
+    pub limits: ModuleLimits,
+    /// Whether to declare it as paused.
+    pub paused: bool,
+    /// The `component` of a module.
+    pub component: &'a Path,
+    /// Returns a source for the webhook's secret header of this name.
+    #[debug(skip)]
+    pub secret: &'a dyn Fn(&str) -> SecretSource,
+}
+
+impl Declarations {
+    /// Declares a module, queue, binding or webhook with the settings that differ from the defaults.
+    pub fn add_deployment(&mut self, deployment: ExportedDeployment<'_>) {
+        let ExportedDeployment { name, spec, limits, component, secret, .. } = deployment;
+        let default = DeploymentSpec::new(name, spec.world());
+        let paused = deployment.paused.then_some(true);
+        let deploy = Deploy { paused, ..Deploy::from_spec(spec, &default, limits) };
+        let RecordSelection { expression, filter } = spec.selection();
+        let name = name.clone();
+        let on = spec.on.clone();
+        match &spec.kind {
+            DeploymentKind::Queue { .. } => {
+                let Deploy { from, max_attempts, backoff, order, dlq, .. } = deploy;
+                let lease_ms = changed([Some(spec), Some(&default)], |spec| match spec.kind {
+                    DeploymentKind::Queue { lease_ms, .. } => lease_ms,
+                    _ => 0,
+                });
+                let config = spec.config.clone();
+                let queue = Queue {
+                    name,
+                    on,
+                    expression,
+                    filter,
+                    from,
+                    lease_ms,
+                    max_attempts,
+                    backoff,
+                    order,
+                    dlq,
+                    paused,
+                    config,
+                };
+                self.queues.push(queue.into());
+            }
+            DeploymentKind::Binding { conditions, .. } => {
+                let Deploy { unrouted, alternate, .. } = deploy;
+                let RecordConditions { pattern, headers, any, expression } = conditions.clone();
+                let to = spec.out.iter().map(|grant| grant.topic.clone()).collect();
+                let binding = Binding {
+                    name,
+                    on,
+                    to,
+                    pattern,
+                    headers,
+                    any,
+                    expression,
+                    unrouted,
+                    alternate,
+                    paused,
+                };
+                self.bindings.push(binding.into());
+            }
+            DeploymentKind::Webhook { target, .. } => {
+                let Deploy { from, max_attempts, backoff, order, .. } = deploy;
+                let plain = target.headers.iter().cloned();
+                let plain =
+                    plain.map(|(name, text)| (name, WebhookHeaderValue { text, secret: None }));
+                let secrets = target.secret_headers.iter().map(|header| {
+                    let secret = Some(secret(&header.name));
+                    (header.name.clone(), WebhookHeaderValue { text: String::new(), secret })
+                });
+                let webhook = Webhook {
+                    name,
+                    on,
+                    url: target.url.clone(),
+                    headers: plain.chain(secrets).collect(),
+                    filter,
+                    expression,
+                    from,
+                    max_attempts,
+                    backoff,
+                    order,
+                    allow_private: target.allow_private,
+                    paused,
+                };
+                self.webhooks.push(webhook.into());
+            }
+            DeploymentKind::Consumer(_)
+            | DeploymentKind::Router { .. }
+            | DeploymentKind::Filter => {
+                let module = ModuleDeclaration {
+                    name,
+                    world: Some(spec.world()),
+                    path: None,
+                    build: None,
+                    component: Some(component.to_owned()),
+                    deploy,
+                    expect: None,
+                };
+                self.modules.push(module.into());
+            }
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! The forms of single values. They use the parsers of the command's flags.
+
+use std::fmt::Display;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use logmill_model::{
+    Backoff, CronName, DedupeWindow, DeploymentName, Grant, Idempotency, OnExpired, OnFull, Order,
+    OutputGrant, Pointer, RetentionLimit, ShardId, StartPosition, TokenName, TopicName, Unrouted,
+    WebhookScheme, World, format_duration, limits,
+};
+use schemars::SchemaGenerator;
+use serde_json::{Value as Json, json};
+use toml_edit::Item;
+
+use super::form::{Form, inline_table};
+use super::tree::{Content, Invalid, Node};
+use super::variables::{Variables, escape, substitute};
+use crate::values::{self, SecretSource, WebhookHeaderValue};
+use crate::{parse_bytes, parse_ms};
+
+// The types that a value may be written as. Any of them may be a string, which can hold a variable.
+const TEXT: &[&str] = &["string"];
+const INTEGER: &[&str] = &["integer", "string"];
+const BOOLEAN: &[&str] = &["boolean", "string"];
+const ANY: &[&str] = &["string", "integer", "number", "boolean"];
+
+/// A row is `Form => Value, types, "what is expected", parse, format;`.
+macro_rules! scalars {
+    ($($form:ty => $value:ty, $types:ident, $expected:literal, $parse:expr, $format:expr;)*) => {$(
+        impl Form for $form {
+            type Value = $value;
+
+            fn read(node: &Node, variables: Variables<'_>) -> Result<$value, Invalid> {
+                read_scalar::<$value, _>(node, variables, $types, $expected, $parse)
+            }
+
+            fn write(value: &$value) -> Item {
+                let format: fn(&$value) -> String = $format;
+                write_scalar(&format(value), $types)
+            }
+
+            fn schema(_: &mut SchemaGenerator) -> Json {
+                scalar_schema($types)
+            }
+        }
+    )*};
+}
+
+pub(super) enum Label {}
+pub(super) enum ConfigValue {}
+pub(super) enum TopicText {}
+pub(super) enum PointerText {}
+pub(super) enum Partitions {}
+pub(super) enum Millis {}
+pub(super) enum Size {}
+pub(super) enum ByteRate {}
+pub(super) enum TimeLimit {}
+pub(super) enum SizeLimit {}
+pub(super) enum Window {}
+pub(super) enum WebhookOrder {}
+pub(super) enum WebhookSecret {}
+
+scalars! {
+    String => Self, TEXT, "text", str::parse, ToString::to_string;
+    PathBuf => Self, TEXT, "a path", str::parse, |path| path.display().to_string();
+    bool => Self, BOOLEAN, "true or false", str::parse, ToString::to_string;
+    u32 => Self, INTEGER, "a whole number", |text| number(text, 0, u32::MAX), ToString::to_string;
+    u64 => Self, INTEGER, "a whole number", |text| number(text, 0, u64::MAX), ToString::to_string;
+    ShardId => Self, INTEGER, "a shard number",
+        |text| number(text, 0, u16::MAX).map(ShardId), |shard| shard.0.to_string();
+    TopicName => Self, TEXT, "a topic name", str::parse, ToString::to_string;
+    DeploymentName => Self, TEXT, "a deployment name", str::parse, ToString::to_string;
+    CronName => Self, TEXT, "the name of a cron entry", str::parse, ToString::to_string;
+    TokenName => Self, TEXT, "a token name", str::parse, ToString::to_string;
+    World => Self, TEXT, "consumer, router or filter", str::parse, ToString::to_string;
+    Order => Self, TEXT, "partition, key or none", str::parse, ToString::to_string;
+    OnFull => Self, TEXT, "drop-oldest or reject", str::parse, ToString::to_string;
+    OnExpired => Self, TEXT, "drop or dead-letter", str::parse, ToString::to_string;
+    Unrouted => Self, TEXT, "keep or refuse", values::parse_unrouted, ToString::to_string;
+    Backoff => Self, TEXT, "a backoff such as fixed:1s", str::parse, ToString::to_string;
+    Grant => Self, TEXT, "RIGHT:KIND:PATTERN", str::parse, ToString::to_string;
+    Idempotency => Self, TEXT, "header:NAME, key, json:/pointer or none",
+        str::parse, ToString::to_string;
+    StartPosition => Self, INTEGER, "earliest, latest, an offset, @TIME or -DURATION",
+        str::parse, ToString::to_string;
+    OutputGrant => Self, TEXT, "[ALIAS=]TOPIC", str::parse, format_output;
+    WebhookHeaderValue => Self, TEXT, "text, which may end with env:VARIABLE or file:PATH",
+        str::parse, ToString::to_string;
+    Label => String, TEXT, "1 to 64 characters from A-Z a-z 0-9 . _ -", label, ToString::to_string;
+    ConfigValue => String, ANY, "text, a number or a boolean", str::parse, ToString::to_string;
+    TopicText => String, TEXT, "a topic name",
+        |text| text.parse::<TopicName>().map(|_| text.to_owned()), ToString::to_string;
+    PointerText => String, TEXT, "a JSON pointer such as /id",
+        |text| text.parse::<Pointer>().map(|_| text.to_owned()), ToString::to_string;
+    Partitions => u32, INTEGER, "a number of partitions",
+        |text| number(text, 1, limits::PARTITIONS_MAX), ToString::to_string;
+    Millis => u64, TEXT, "a duration such as 30s", parse_ms, |ms| format_duration(*ms);
+    Size => u64, INTEGER, "a size such as 64MiB", parse_bytes, |bytes| format_size(*bytes);
+    ByteRate => NonZeroU64, INTEGER, "a positive size such as 10MiB",
+        values::parse_byte_rate, |bytes| format_size(bytes.get());
+    TimeLimit => Option<u64>, TEXT, "a duration such as 7d, or unlimited",
+        |text| values::parse_time_limit(text).map(RetentionLimit::value),
+        |ms| ms.map_or_else(|| "unlimited".to_owned(), format_duration);
+    SizeLimit => Option<u64>, INTEGER, "a size such as 1GiB, or unlimited",
+        |text| values::parse_size_limit(text).map(RetentionLimit::value),
+        |bytes| bytes.map_or_else(|| "unlimited".to_owned(), format_size);
+    Window => Option<u64>, TEXT, "a duration such as 5m, or off",
+        |text| values::parse_window(text).map(DedupeWindow::value),
+        |ms| ms.map_or_else(|| "off".to_owned(), format_duration);
+    WebhookOrder => Order, TEXT, "partition or key", values::parse_webhook_order, ToString::to_string;
+    WebhookSecret => Option<(WebhookScheme, SecretSource)>, TEXT,
+        "SCHEME:env:VARIABLE, SCHEME:file:PATH or off", values::parse_webhook_secret,
+        |secret| match secret {
+            Some((scheme, source)) => format!("{scheme}:{source}"),
+            None => "off".to_owned(),
+        };
+}
+
+fn read_scalar<T, E: Display>(
+    node: &Node,
+    variables: Variables<'_>,
+    types: &[&str],
+    expected: &str,
+    parse: fn(&str) -> Result<T, E>,
+) -> Result<T, Invalid> {
+    let written = written(node, types, expected)?;
+    let text =
+        substitute(written, variables).map_err(|error| node.location.invalid(error.to_string()))?;
+    parse(&text).map_err(|error| {
+        // Parsers quote their input, and a variable may hold a secret.
+        node.location.invalid(if node.has_variables() {
+            format!("invalid value after its variables are replaced; expected {expected}")
+        } else {
+            error.to_string()
+        })
+    })
+}
+
+fn written<'a>(node: &'a Node, types: &[&str], expected: &str) -> Result<&'a str, Invalid> {
+    match &node.content {
+        Content::Scalar(kind, text) if types.contains(kind) => Ok(text),
+        Content::Scalar(..) if types == TEXT => {
+            Err(node.location.invalid(format!("expected {expected}, in quotes")))
+        }
+        _ => Err(node.location.invalid(format!("expected {expected}"))),
+    }
+}
+
+fn write_scalar(text: &str, types: &[&str]) -> Item {
+    match (text.parse::<i64>(), text.parse::<bool>()) {
+        (Ok(number), _) if types == INTEGER => toml_edit::value(number),
+        (_, Ok(boolean)) if types == BOOLEAN => toml_edit::value(boolean),
+        _ => toml_edit::value(escape(text)),
+    }
+}
+
+fn scalar_schema(types: &[&str]) -> Json {
+    match types {
+        [only] => json!({"type": only}),
+        _ => json!({"type": types}),
+    }
+}
+
+fn number<T: std::str::FromStr + PartialOrd + Display + Copy>(
+    text: &str,
+    min: T,
+    max: T,
+) -> Result<T, String> {
+    let number = text.parse::<T>().ok().filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| format!("must be a whole number between {min} and {max}, got {text:?}"))
+}
+
+/// Parses the name of a project or environment.
+pub(super) fn label(text: &str) -> Result<String, String> {
+    let is_valid = (1..=64).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    is_valid.then(|| text.to_owned()).ok_or_else(|| {
+        format!("invalid name {text:?}; must be 1 to 64 characters from A-Z a-z 0-9 . _ -")
+    })
+}
+
+fn format_output(OutputGrant { alias, topic }: &OutputGrant) -> String {
+    alias.as_ref().map_or_else(|| topic.to_string(), |alias| format!("{alias}={topic}"))
+}
+
+/// Formats bytes in the largest unit that is exact.
+fn format_size(bytes: u64) -> String {
+    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    let exact = units.into_iter().find(|(_, scale)| bytes > 0 && bytes.is_multiple_of(*scale));
+    let (unit, scale) = exact.unwrap_or(("", 1));
+    format!("{}{unit}", bytes / scale)
+}
+
+/// A shell command. The shell replaces its variables.
+pub(super) enum Command {}
+
+impl Form for Command {
+    type Value = String;
+
+    fn read(node: &Node, _: Variables<'_>) -> Result<String, Invalid> {
+        written(node, TEXT, "a command").map(str::to_owned)
+    }
+
+    fn write(command: &String) -> Item {
+        toml_edit::value(command)
+    }
+
+    fn schema(_: &mut SchemaGenerator) -> Json {
+        scalar_schema(TEXT)
+    }
+}
+
+/// Any bytes: text, or `{ base64 = "…" }`.
+pub(super) enum Binary {}
+
+impl Form for Binary {
+    type Value = Vec<u8>;
+
+    fn read(node: &Node, variables: Variables<'_>) -> Result<Vec<u8>, Invalid> {
+        let Some(encoded) = node.get("base64") else {
+            let expected = "text or { base64 = \"…\" }";
+            return read_scalar(node, variables, TEXT, expected, str::parse::<String>)
+                .map(String::into_bytes);
+        };
+        node.check_keys(&["base64"])?;
+        read_scalar(encoded, variables, TEXT, "base64", |text| {
+            BASE64_STANDARD.decode(text).map_err(|_| "invalid base64")
+        })
+    }
+
+    fn write(bytes: &Vec<u8>) -> Item {
+        match std::str::from_utf8(bytes) {
+            Ok(text) => write_scalar(text, TEXT),
+            Err(_) => inline_table([("base64", toml_edit::value(BASE64_STANDARD.encode(bytes)))]),
+        }
+    }
+
+    fn schema(_: &mut SchemaGenerator) -> Json {
+        json!({
+            "type": ["string", "object"],
+            "properties": {
+                "base64": {"type": "string", "description": "The bytes in standard base64, with padding."}
+            },
+            "required": ["base64"],
+            "additionalProperties": false
+        })
+    }
+}

@@ -1,0 +1,371 @@
+//! The tables of a project file and their keys. The comments are also the descriptions in its JSON Schema.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+
+use logmill_model::{
+    Backoff, CronName, DeploymentName, Grant, Idempotency, OnExpired, OnFull, Order, OutputGrant,
+    ShardId, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
+};
+
+use super::form::{self, Form, Located, table};
+use super::scalars::{
+    Binary, ByteRate, Command, ConfigValue, Label, Millis, Partitions, PointerText, Size,
+    SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret, Window,
+};
+use super::tree::{Invalid, Node};
+use super::variables::Variables;
+use crate::values::{SecretSource, WebhookHeaderValue};
+
+table! {
+    /// The resources that a project file declares. Values are written as on the command line, and paths
+    /// are relative to the file. `${VARIABLE}` or `${VARIABLE:-default}` in a string is replaced by an
+    /// environment variable, and `$${` is a literal `${`. A number or boolean may be such a string.
+    Declarations: Default {
+        /// The project that owns the resources: 1 to 64 characters from `A-Z a-z 0-9 . _ -`. Required by
+        /// `logmill plan` and `logmill apply`. Default: the top-level `name` of a file with one module.
+        "project" project: Option<String> as Option<Label> = None;
+        /// The records that `logmill dev` produces and `logmill module test` passes to the modules.
+        "input" input: Option<Input> = None;
+        /// The topics, each in a `[[topic]]` table.
+        "topic" topics: Vec<Located<Topic>> = Vec::new();
+        /// The modules, each in a `[[module]]` table. A single module may be declared at the top level instead.
+        "module" modules: Vec<Located<ModuleDeclaration>> = Vec::new();
+        /// The work queues, each in a `[[queue]]` table.
+        "queue" queues: Vec<Located<Queue>> = Vec::new();
+        /// The bindings, each in a `[[binding]]` table.
+        "binding" bindings: Vec<Located<Binding>> = Vec::new();
+        /// The outgoing webhooks, each in a `[[webhook]]` table.
+        "webhook" webhooks: Vec<Located<Webhook>> = Vec::new();
+        /// The cron entries, each in a `[[cron]]` table.
+        "cron" crons: Vec<Located<Cron>> = Vec::new();
+        /// The access tokens, each in a `[[token]]` table.
+        "token" tokens: Vec<Located<Token>> = Vec::new();
+    }
+}
+
+table! {
+    /// Test input: a file with one JSON value per line, and JSON pointers to the parts of a record.
+    Input {
+        /// The path of the file, such as `"input.ndjson"`.
+        "file" file: PathBuf;
+        /// The topic to produce to, such as `"orders"`.
+        "topic" topic: String as TopicText;
+        /// A JSON pointer to the key, such as `"/customer/id"`. Default: no key.
+        "key" key: Option<String> as Option<PointerText> = None;
+        /// A JSON pointer to the value, such as `"/payload"`. Default: the whole line.
+        "value" value: Option<String> as Option<PointerText> = None;
+        /// Names of headers with JSON pointers to their values, such as `{ event = "/type" }`. Default: none.
+        "headers" headers: BTreeMap<String, String> as BTreeMap<String, PointerText> = BTreeMap::new();
+        /// A JSON pointer to the idempotency key, such as `"/delivery"`. Default: none.
+        "idempotency-key" idempotency_key: Option<String> as Option<PointerText> = None;
+    }
+}
+
+table! {
+    /// A topic, as `logmill topic create` and `logmill topic alter` configure it.
+    Topic checked by Topic::conflict {
+        /// The name of the topic: 1 to 200 characters from `A-Z a-z 0-9 . _ -`.
+        "name" name: TopicName;
+        /// The number of partitions, 1 to 4096. It can only grow. Default: `1`.
+        "partitions" partitions: u32 as Partitions = 1;
+        /// Removes records that are older than this duration, such as `"7d"`. Default: `"unlimited"`.
+        "retention_time" retention_time_ms: Option<u64> as TimeLimit = None;
+        /// The maximum size of each partition, such as `"10GiB"`. Default: `"unlimited"`.
+        "retention_bytes" retention_bytes: Option<u64> as SizeLimit = None;
+        /// Whether to keep only the newest record of each key. Default: `false`.
+        "compact" compact: bool = false;
+        /// The action when a partition reaches `retention_bytes`: `"drop-oldest"`, or `"reject"` new records.
+        /// Default: `"drop-oldest"`.
+        "on_full" on_full: OnFull = OnFull::default();
+        /// Stores records with the same `idempotency-key` header only once within this duration, such as
+        /// `"5m"`. Default: `"off"`.
+        "dedupe_window" dedupe_window_ms: Option<u64> as Window = None;
+        /// Does not deliver records that are older than this duration, such as `"10m"`. Default: `"unlimited"`.
+        "ttl" ttl_ms: Option<u64> as TimeLimit = None;
+        /// The action for an expired record: `"drop"` or `"dead-letter"`. Default: `"drop"`.
+        "on_expired" on_expired: OnExpired = OnExpired::default();
+        /// The shard of a cluster in which the topic is created, 0 to 63. Only `logmill topic move` moves an
+        /// existing topic. Default: the broker chooses.
+        "shard" shard: Option<ShardId> = None;
+        /// Accepts webhooks over HTTP that are signed with a secret, such as `"stripe:env:STRIPE_SECRET"`: the
+        /// scheme (`github`, `gitlab`, `shopify`, `slack`, `standard`, `stripe` or `svix`), then `env:VARIABLE` or
+        /// `file:PATH` on the machine that applies the file. Default: `"off"`.
+        "webhook_secret" webhook_secret: Option<(WebhookScheme, SecretSource)> as WebhookSecret = None;
+    }
+}
+
+table! {
+    /// A work queue, as `logmill queue create` configures it.
+    Queue {
+        /// The name of the queue: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Queues, bindings, webhooks and
+        /// modules cannot share a name.
+        "name" name: DeploymentName;
+        /// The source topics, such as `["orders"]`. They are created if they are missing.
+        "on" on: Vec<TopicName>;
+        /// Delivers only the records for which this CEL expression is true, such as `"value.amount > 100"`.
+        /// Default: all records.
+        "where" expression: Option<String> = None;
+        /// Delivers only the records that the filter module of this name selects. Default: all records.
+        "filter" filter: Option<DeploymentName> = None;
+        /// The start position, which applies only when the queue is created: `"earliest"`, `"latest"`, an offset,
+        /// a time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Default: `"earliest"`.
+        "from" from: Option<StartPosition> = None;
+        /// The duration of a lease, `"1s"` to `"12h"`. Default: `"30s"`.
+        "lease" lease_ms: Option<u64> as Option<Millis> = None;
+        /// The number of failed attempts before a record is dead-lettered. Default: `5`.
+        "max_attempts" max_attempts: Option<u32> = None;
+        /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:100ms..30s"`.
+        "backoff" backoff: Option<Backoff> = None;
+        /// With `"key"`, only one record of each key is leased at a time, in order. Default: `"none"`.
+        "order" order: Option<Order> = None;
+        /// The dead-letter topic. It is created if it is missing. Default: `"NAME.dlq"`.
+        "dlq" dlq: Option<TopicName> = None;
+        /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.
+        "paused" paused: Option<bool> = None;
+        /// The attributes of a queue that was created through the SQS API, as `logmill export` writes them.
+        /// Default: none.
+        "config" config: Vec<(String, String)> = Vec::new();
+    }
+}
+
+table! {
+    /// A binding, as `logmill binding create` configures it. It copies the records that meet all of its conditions.
+    Binding checked by Binding::conflict {
+        /// The name of the binding: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Queues, bindings, webhooks and
+        /// modules cannot share a name.
+        "name" name: DeploymentName;
+        /// The source topics, such as `["orders"]`. They are created if they are missing.
+        "on" on: Vec<TopicName>;
+        /// The destination topics, such as `["orders.eu"]`. They are created if they are missing.
+        "to" to: Vec<TopicName>;
+        /// A pattern for the dot-separated words of the key, such as `"*.eu.#"`: `*` matches one word, and `#` any
+        /// number. Default: any key.
+        "pattern" pattern: Option<String> = None;
+        /// Headers that a record must have, such as `{ region = "eu" }`. To repeat a name, write a list of pairs:
+        /// `[["region", "eu"], ["region", "uk"]]`. Default: none.
+        "headers" headers: Vec<(String, String)> = Vec::new();
+        /// Whether one of the `headers` is enough. Default: `false`.
+        "any" any: bool = false;
+        /// A CEL expression that must be true, such as `"value.amount > 100"`. Default: none.
+        "where" expression: Option<String> = None;
+        /// The policy for a record that matches no binding of its topic: `"keep"` it, or `"refuse"` its batch.
+        /// Default: `"keep"`.
+        "unrouted" unrouted: Option<Unrouted> = None;
+        /// The topic for records that match no binding of their topic, instead of `unrouted`. Default: none.
+        "alternate" alternate: Option<TopicName> = None;
+        /// `true` pauses the binding, and `false` resumes it. Default: it starts running, and a later pause is kept.
+        "paused" paused: Option<bool> = None;
+    }
+}
+
+table! {
+    /// An outgoing webhook, as `logmill webhook create` configures it.
+    Webhook {
+        /// The name of the webhook: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Queues, bindings, webhooks and
+        /// modules cannot share a name.
+        "name" name: DeploymentName;
+        /// The source topics, such as `["orders"]`.
+        "on" on: Vec<TopicName>;
+        /// The URL that each record is posted to, such as `"https://example.com/hooks/orders"`.
+        "url" url: String;
+        /// The headers of each request, such as `{ authorization = "Bearer env:TOKEN" }`. A last word `env:VARIABLE`
+        /// or `file:PATH` is read on the machine that applies the file, and is stored encrypted; the value of a
+        /// `${VARIABLE}` is stored as plain text. Default: none.
+        "headers" headers: Vec<(String, WebhookHeaderValue)> = Vec::new();
+        /// Sends only the records that the filter module of this name selects. Default: all records.
+        "filter" filter: Option<DeploymentName> = None;
+        /// Sends only the records for which this CEL expression is true, such as `"value.amount > 100"`.
+        /// Default: all records.
+        "where" expression: Option<String> = None;
+        /// The start position, which applies only when the webhook is created: `"earliest"`, `"latest"`, an offset,
+        /// a time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Default: `"latest"`.
+        "from" from: Option<StartPosition> = None;
+        /// The number of failed attempts before a record is dead-lettered. Default: `16`.
+        "max_attempts" max_attempts: Option<u32> = None;
+        /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:1s..1h"`.
+        "backoff" backoff: Option<Backoff> = None;
+        /// Whether a record that awaits a retry blocks its `"partition"` or only its `"key"`. Default: `"key"`.
+        "order" order: Option<Order> as Option<WebhookOrder> = None;
+        /// Whether the URL may resolve to a private, loopback or link-local address. Default: `false`.
+        "allow_private" allow_private: bool = false;
+        /// `true` pauses the webhook, and `false` resumes it. Default: it starts running, and a later pause is kept.
+        "paused" paused: Option<bool> = None;
+    }
+}
+
+table! {
+    /// A cron entry, as `logmill cron create` configures it. It produces a record on a recurring schedule.
+    Cron {
+        /// The name of the entry: 1 to 100 characters from `A-Z a-z 0-9 . _ -`.
+        "name" name: CronName;
+        /// The cron expression, such as `"0 3 * * *"`: minute, hour, day, month and weekday, optionally preceded by
+        /// seconds.
+        "schedule" schedule: String;
+        /// The topic to produce to, such as `"jobs"`.
+        "on" on: TopicName;
+        /// The key of the record: text, or `{ base64 = "/w==" }` for other bytes. Default: no key.
+        "key" key: Option<Vec<u8>> as Option<Binary> = None;
+        /// The value of the record: text, or `{ base64 = "/w==" }` for other bytes. Default: empty.
+        "value" value: Vec<u8> as Binary = Vec::new();
+        /// The headers of the record, such as `{ job = "cleanup" }`, with values written like `value`. To repeat a
+        /// name, write a list of pairs: `[["tag", "a"], ["tag", "b"]]`. Default: none.
+        "headers" headers: Vec<(String, Vec<u8>)> as Vec<(String, Binary)> = Vec::new();
+        /// The time zone of the schedule, such as `"Europe/Vienna"`. Default: `"UTC"`.
+        "timezone" timezone: String = "UTC".to_owned();
+    }
+}
+
+table! {
+    /// An access token, as `logmill token create` configures it. Its secret is never in the file.
+    Token {
+        /// The name of the token: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. The token `"anonymous"` applies to
+        /// clients without a token.
+        "name" name: TokenName;
+        /// Its rights as `RIGHT:KIND:PATTERN`, such as `["produce:topic:orders.*"]`. The rights are `produce`,
+        /// `consume`, `deploy` and `admin`. The kinds are `topic`, `group`, `deployment` and `producer`.
+        "grants" grants: Vec<Grant>;
+        /// Throttles producing and consuming to this size per second each, per broker, such as `"10MiB"`.
+        /// Default: no limit.
+        "max_bytes_per_second" max_bytes_per_second: Option<NonZeroU64> as Option<ByteRate> = None;
+        /// The number of deployments that the token may manage, per shard. Default: no limit.
+        "max_deployments" max_deployments: Option<u64> = None;
+        /// The sum of the memory limits of those deployments, such as `"1GiB"`. Default: no limit.
+        "max_module_memory" max_module_memory: Option<u64> as Option<Size> = None;
+        /// The duration after which the token expires, such as `"30d"`. It applies only when the token is created.
+        /// Default: it never expires.
+        "expires" expires_ms: Option<u64> as Option<Millis> = None;
+        /// Whether the token also has an access key and a secret key for SQS clients. They cannot be added to an
+        /// existing token. Default: `false`.
+        "aws" aws: bool = false;
+    }
+}
+
+table! {
+    /// A module: how to build, test and deploy it.
+    ModuleDeclaration checked by ModuleDeclaration::conflict {
+        /// The name of the module's deployment: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Queues, bindings,
+        /// webhooks and modules cannot share a name.
+        "name" name: DeploymentName;
+        /// The module's world: `"consumer"`, `"router"` or `"filter"`. Default: the only one that it exports.
+        "world" world: Option<World> = None;
+        /// The module's directory, such as `"triage"`. Required unless there is a `component`.
+        "path" path: Option<PathBuf> = None;
+        /// A command that creates `component`, such as `"make component"`. `sh -c` runs it in the module's
+        /// directory and replaces its variables. Default: Cargo builds the module, unless there is a `component`.
+        "build" build: Option<String> as Option<Command> = None;
+        /// The path of the module's component, such as `"triage.wasm"`. Default: the result of the Cargo build.
+        "component" component: Option<PathBuf> = None;
+        /// The settings of the module's deployment.
+        "deploy" deploy: Deploy = Deploy::default();
+        /// The results that `logmill module test` expects for the input. Default: none.
+        "expect" expect: Option<Expect> = None;
+    }
+}
+
+table! {
+    /// The settings of a module's deployment, as `logmill module deploy` configures them.
+    Deploy: Default checked by Deploy::conflict {
+        /// The source topics, such as `["orders"]`. They are created if they are missing.
+        "on" on: Option<Vec<TopicName>> = None;
+        /// The output topics as `[ALIAS=]TOPIC`, such as `["alerts", "paid=orders.paid"]`. They are created if they
+        /// are missing. Not for filters. Default: none.
+        "out" out: Option<Vec<OutputGrant>> = None;
+        /// The start position, which applies only to the first deployment: `"earliest"`, `"latest"`, an offset, a
+        /// time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Consumers only.
+        /// Default: `"latest"`.
+        "from" from: Option<StartPosition> = None;
+        /// The number of failed attempts before a record is dead-lettered. Consumers only. Default: `5`.
+        "max_attempts" max_attempts: Option<u32> = None;
+        /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Consumers only.
+        /// Default: `"exp:100ms..30s"`.
+        "backoff" backoff: Option<Backoff> = None;
+        /// Whether a record that awaits a retry blocks its `"partition"` or only its `"key"`. Consumers only.
+        /// Default: `"partition"`.
+        "order" order: Option<Order> = None;
+        /// The maximum number of parked records per partition with `order = "key"`. Consumers only. Default: `10000`.
+        "max_parked" max_parked: Option<u32> = None;
+        /// The dead-letter topic. It is created if it is missing. Consumers only. Default: `"NAME.dlq"`.
+        "dlq" dlq: Option<TopicName> = None;
+        /// Skips records whose idempotency key was already handled. The key is in `"header:NAME"`, `"key"` or
+        /// `"json:/pointer"`. Consumers only. Default: `"none"`.
+        "idempotency" idempotency: Option<Idempotency> = None;
+        /// How long idempotency keys are kept, at most `"365d"`. Consumers only. Default: `"24h"`.
+        "idempotency_window" idempotency_window_ms: Option<u64> as Option<Millis> = None;
+        /// The hosts that the module may send HTTP requests to, such as `["api.example.com"]`. Consumers only.
+        /// Default: none.
+        "allow_http" allow_http: Option<Vec<String>> = None;
+        /// Whether those hosts may resolve to private, loopback and link-local addresses. Consumers only.
+        /// Default: `false`.
+        "allow_private" allow_private: Option<bool> = None;
+        /// Secrets for the headers of HTTP requests, such as `{ token = "env:API_TOKEN" }`: `env:VARIABLE` or
+        /// `file:PATH` on the broker's machine. Consumers only. Default: none.
+        "secrets" secrets: Option<BTreeMap<String, String>> = None;
+        /// The policy for a record without a route: `"keep"` it, or `"refuse"` its batch. Routers only.
+        /// Default: `"keep"`.
+        "unrouted" unrouted: Option<Unrouted> = None;
+        /// The topic for records without a route and records that the router fails on, instead of `unrouted`.
+        /// Routers only. Default: none.
+        "alternate" alternate: Option<TopicName> = None;
+        /// The memory limit per instance. Default: `"64MiB"`.
+        "memory" memory_bytes: Option<u64> as Option<Size> = None;
+        /// The time limit per call. Default: `"1s"`.
+        "deadline" deadline_ms: Option<u64> as Option<Millis> = None;
+        /// The limit on module state per lane. A lane halts when it is reached. Consumers only. Default: `"16MiB"`.
+        "max_state" max_state_bytes: Option<u64> as Option<Size> = None;
+        /// `true` pauses the deployment, and with `false`, `logmill apply` resumes it. Default: it starts running,
+        /// and a later pause is kept.
+        "paused" paused: Option<bool> = None;
+        /// The module's configuration, such as `{ team = "core", limit = 20 }`. The module receives each value as
+        /// text. Default: none.
+        "config" config: Option<BTreeMap<String, String>> as Option<BTreeMap<String, ConfigValue>> = None;
+    }
+}
+
+table! {
+    /// The expected results of a module's test.
+    Expect {
+        /// The path of the file with the results, such as `"expected.ndjson"`. `logmill module test --update`
+        /// writes it.
+        "file" file: PathBuf;
+    }
+}
+
+impl Topic {
+    fn conflict(&self) -> Option<String> {
+        self.policy().check().err().map(|error| error.to_string())
+    }
+}
+
+const TWO_POLICIES: &str = "`unrouted` cannot be combined with `alternate`; choose one";
+
+impl Binding {
+    fn conflict(&self) -> Option<String> {
+        if self.any && self.headers.is_empty() {
+            return Some(
+                "`any` has no effect without `headers`; add them, or remove it".to_owned(),
+            );
+        }
+        (self.unrouted.is_some() && self.alternate.is_some()).then(|| TWO_POLICIES.to_owned())
+    }
+}
+
+impl Deploy {
+    fn conflict(&self) -> Option<String> {
+        (self.unrouted.is_some() && self.alternate.is_some()).then(|| TWO_POLICIES.to_owned())
+    }
+}
+
+impl ModuleDeclaration {
+    fn conflict(&self) -> Option<String> {
+        let what = match (&self.build, &self.component, &self.path) {
+            (Some(_), None, _) => {
+                "the module has a `build` but no `component`; add the file it creates"
+            }
+            (None, None, None) => "the module has neither a `path` nor a `component`; add one",
+            _ => return None,
+        };
+        Some(what.to_owned())
+    }
+}

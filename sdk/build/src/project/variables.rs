@@ -1,0 +1,93 @@
+//! Replaces `${VARIABLE}` and `${VARIABLE:-default}` in text. `$${` is a literal `${`.
+
+/// Returns the value of a variable, or `None` if it is not set.
+pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum InvalidVariable {
+    #[error("invalid variable; use ${{NAME}} or ${{NAME:-default}}, or $${{ for a literal ${{")]
+    Syntax,
+    #[error("the variable {0} is not set; set it, or give it a default as in ${{NAME:-default}}")]
+    Unset(String),
+}
+
+/// Replaces the variables. Their values are not searched for further variables. As in a shell, a default
+/// also replaces an empty value.
+pub(super) fn substitute(text: &str, variables: Variables<'_>) -> Result<String, InvalidVariable> {
+    let mut result = String::new();
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once("${") {
+        result.push_str(before);
+        if before.ends_with('$') {
+            result.push('{');
+            rest = after;
+            continue;
+        }
+        let (inner, after) = after.split_once('}').ok_or(InvalidVariable::Syntax)?;
+        let (name, default) = match inner.split_once(":-") {
+            Some((name, default)) => (name, Some(default)),
+            None => (inner, None),
+        };
+        if !is_name(name) || inner.contains("${") {
+            return Err(InvalidVariable::Syntax);
+        }
+        let value = variables(name).filter(|value| !value.is_empty() || default.is_none());
+        let value = value.as_deref().or(default);
+        result.push_str(value.ok_or_else(|| InvalidVariable::Unset(name.to_owned()))?);
+        rest = after;
+    }
+    Ok(result + rest)
+}
+
+/// The text that [`substitute`] turns into `text`.
+pub(super) fn escape(text: &str) -> String {
+    text.replace("${", "$${")
+}
+
+fn is_name(text: &str) -> bool {
+    text.starts_with(|first: char| !first.is_ascii_digit())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replaced(text: &str) -> Result<String, InvalidVariable> {
+        let all = [("A", "a"), ("EMPTY", ""), ("NESTED", "${A}"), ("DOLLAR", "$")];
+        let lookup = |name: &str| {
+            all.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
+        };
+        substitute(text, &lookup)
+    }
+
+    #[test]
+    fn variables_are_replaced_once() {
+        for (text, expected) in [
+            ("é${A}-${A}}", "éa-a}"),
+            ("$A $$ {A} $", "$A $$ {A} $"),
+            ("${EMPTY}", ""),
+            ("${A:-b} ${B:-b:-c} ${EMPTY:-e} ${B:-}", "a b:-c e "),
+            ("${NESTED}", "${A}"),
+            ("${DOLLAR}${A}", "$a"),
+            ("$${A} $$${A} $${", "${A} $${A} ${"),
+        ] {
+            assert_eq!(replaced(text).unwrap(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn unset_and_malformed_variables_are_rejected() {
+        assert_eq!(replaced("${A}${B}"), Err(InvalidVariable::Unset("B".into())));
+        for text in ["${", "${A", "${}", "${1}", "${A B}", "${A:b}", "${:-b}", "${B:-${A}}"] {
+            assert_eq!(replaced(text), Err(InvalidVariable::Syntax), "{text}");
+        }
+    }
+
+    #[test]
+    fn escaped_text_is_restored() {
+        for text in ["", "${A}", "$${A}", "$$${", "${${", "$", "{$}"] {
+            assert_eq!(replaced(&escape(text)).unwrap(), text);
+        }
+    }
+}
