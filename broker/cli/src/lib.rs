@@ -13,6 +13,7 @@ mod codec;
 mod commands;
 mod confirm;
 mod connection_file;
+mod embedded;
 mod error;
 mod hooks;
 mod input;

@@ -30,7 +30,6 @@ mod toolchain;
 
 pub mod project;
 pub mod values;
-pub mod vendor;
 
 pub use component::{Built, build, build_module};
 pub use error::Error;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use logmill_build::project::{Module, Source};
-use logmill_build::{DeploymentPatch, Error, Options, World, build, build_module, vendor};
+use logmill_build::{DeploymentPatch, Error, Options, World, build, build_module};
 
 const CONSUMER: &str = r#"
 use logmill_module::prelude::*;
@@ -61,11 +61,8 @@ fn project(name: &str, library: &str, manifest: &str) -> PathBuf {
 
 fn project_in(dir: &str, name: &str, library: &str, manifest: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(dir);
-    for (path, text) in vendor::FILES {
-        let path = dir.join("vendor/logmill").join(path);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text).unwrap();
-    }
+    copy_dir(&repository().join("sdk/module"), &dir.join("vendor/logmill/sdk/module"));
+    copy_dir(&repository().join("wit"), &dir.join("vendor/logmill/wit"));
     fs::create_dir_all(dir.join("src")).unwrap();
     fs::write(dir.join("src/lib.rs"), library).unwrap();
     fs::copy(repository().join("Cargo.lock"), dir.join("Cargo.lock")).unwrap();
@@ -75,6 +72,20 @@ fn project_in(dir: &str, name: &str, library: &str, manifest: &str) -> PathBuf {
     );
     fs::write(dir.join("Cargo.toml"), manifest).unwrap();
     dir
+}
+
+/// Copies a directory, following symbolic links.
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let copy = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy_dir(&entry.path(), &copy);
+        } else {
+            fs::copy(entry.path(), copy).unwrap();
+        }
+    }
 }
 
 const CDYLIB: &str = "[lib]\ncrate-type = [\"cdylib\"]";

@@ -9,11 +9,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
-use logmill_build::vendor;
 use logmill_log::storage::is_unused;
 use logmill_model::World;
 
-use crate::{Result, Session, usage};
+use crate::{Result, Session, embedded, usage};
 
 /// The directory of the SDK and the WIT package in a project.
 const VENDOR_DIR: &str = "vendor/logmill";
@@ -154,7 +153,7 @@ fn files(name: &str, world: World, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
     files.push((".gitignore".into(), format!("{ignored}/.logmill\n").into()));
     // Other languages only need the interface.
     let vendored =
-        vendor::FILES.iter().filter(|(path, _)| lang == Lang::Rust || path.starts_with("wit/"));
+        embedded::SDK.iter().filter(|(path, _)| lang == Lang::Rust || path.starts_with("wit/"));
     let dir = Path::new(VENDOR_DIR);
     files.extend(vendored.map(|(path, text)| (dir.join(path), (*text).into())));
     files

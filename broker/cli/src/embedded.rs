@@ -12,7 +12,7 @@ macro_rules! embedded {
 
 /// The files, with their paths from the root. By convention they are in `vendor/logmill` of a
 /// project, whose manifest then needs `logmill-module = { path = "vendor/logmill/sdk/module" }`.
-pub const FILES: &[(&str, &str)] = embedded![
+pub(crate) const SDK: &[(&str, &str)] = embedded![
     "sdk/module/Cargo.toml",
     "sdk/module/README.md",
     "sdk/module/src/bindings.rs",
@@ -62,7 +62,7 @@ mod tests {
         files_under(&root, "sdk/module", &mut existing);
         files_under(&root, "wit", &mut existing);
         existing.sort();
-        let mut embedded: Vec<_> = FILES.iter().map(|(path, _)| (*path).to_owned()).collect();
+        let mut embedded: Vec<_> = SDK.iter().map(|(path, _)| (*path).to_owned()).collect();
         embedded.sort();
         assert_eq!(embedded, existing);
     }
