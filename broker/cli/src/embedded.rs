@@ -1,8 +1,7 @@
 //! The files of Logmill that a module project needs: the SDK, and the WIT package that it is
 //! generated from.
 //!
-//! They are embedded, so that a new project builds without this repository. The SDK finds `wit/`
-//! two directories above, in a project as in the repository.
+//! They are embedded, so that a new project builds without this repository.
 
 macro_rules! embedded {
     ($($path:literal),+ $(,)?) => {
@@ -14,6 +13,7 @@ macro_rules! embedded {
 /// project, whose manifest then needs `logmill-module = { path = "vendor/logmill/sdk/module" }`.
 pub(crate) const SDK: &[(&str, &str)] = embedded![
     "sdk/module/Cargo.toml",
+    "sdk/module/LICENSE",
     "sdk/module/README.md",
     "sdk/module/src/bindings.rs",
     "sdk/module/src/clock.rs",
@@ -33,6 +33,7 @@ pub(crate) const SDK: &[(&str, &str)] = embedded![
     "sdk/module/src/state.rs",
     "sdk/module/src/testing.rs",
     "sdk/module/src/verdict.rs",
+    "sdk/module/wit/module.wit",
     "wit/module.wit",
 ];
 
@@ -47,7 +48,7 @@ mod tests {
         for entry in fs::read_dir(root.join(dir)).unwrap() {
             let entry = entry.unwrap();
             let path = format!("{dir}/{}", entry.file_name().to_str().unwrap());
-            if entry.file_type().unwrap().is_dir() {
+            if entry.path().is_dir() {
                 files_under(root, &path, found);
             } else {
                 found.push(path);

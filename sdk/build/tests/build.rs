@@ -61,8 +61,8 @@ fn project(name: &str, library: &str, manifest: &str) -> PathBuf {
 
 fn project_in(dir: &str, name: &str, library: &str, manifest: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(dir);
+    // Only the crate's own directory, like its package.
     copy_dir(&repository().join("sdk/module"), &dir.join("vendor/logmill/sdk/module"));
-    copy_dir(&repository().join("wit"), &dir.join("vendor/logmill/wit"));
     fs::create_dir_all(dir.join("src")).unwrap();
     fs::write(dir.join("src/lib.rs"), library).unwrap();
     fs::copy(repository().join("Cargo.lock"), dir.join("Cargo.lock")).unwrap();

@@ -50,6 +50,11 @@ mod tls;
 mod transport;
 mod worker;
 
+/// Compiles the example in the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+mod readme {}
+
 pub use admin::topics::TopicChange;
 pub use admin::{Admin, AwsToken, LogQuery};
 pub use client::Client;

@@ -1,12 +1,12 @@
 //! The bindings that wit-bindgen generates from `wit/`; only `guest` uses them.
 //!
-//! `wit/` is two directories up, both in this repository and in a project created by `logmill
-//! module new`.
+//! In the repository, this crate's `wit/` is a symbolic link to the one in the root. `cargo package`
+//! and `logmill module new` replace the link with a copy.
 
 /// The types and imports of all worlds. A component only imports what it calls.
 pub(crate) mod common {
     wit_bindgen::generate!({
-        path: "../../wit",
+        path: "wit",
         world: "common",
         generate_unused_types: true,
     });
@@ -15,7 +15,7 @@ pub(crate) mod common {
 /// The imports of consumers.
 pub(crate) mod memory {
     wit_bindgen::generate!({
-        path: "../../wit",
+        path: "wit",
         inline: "
             package logmill:sdk;
 
@@ -40,7 +40,7 @@ macro_rules! world {
         /// The export of this world.
         pub mod $name {
             wit_bindgen::generate!({
-                path: "../../wit",
+                path: "wit",
                 world: $world,
                 with: {
                     "logmill:module/types@0.1.0": crate::bindings::common::logmill::module::types,

@@ -202,6 +202,7 @@ mod tests {
                 "src/lib.rs",
                 "vendor/logmill/sdk/module/Cargo.toml",
                 "vendor/logmill/sdk/module/src/lib.rs",
+                "vendor/logmill/sdk/module/wit/module.wit",
                 "vendor/logmill/wit/module.wit",
             ] {
                 assert!(files.iter().any(|(path, _)| path == Path::new(expected)), "{expected}");
