@@ -37,6 +37,7 @@ mod e2e {
     mod honored;
     mod http;
     mod identity;
+    mod installed;
     mod kafka;
     mod kafka_protocol;
     mod languages;

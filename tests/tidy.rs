@@ -47,6 +47,11 @@ fn the_binary_and_the_tests_resolve_the_same_features() {
 }
 
 #[test]
+fn cargo_install_installs_one_binary() {
+    assert_eq!(Metadata::read().binaries("logmill-cli"), ["logmill"]);
+}
+
+#[test]
 fn every_file_begins_with_its_purpose() {
     none(Repository::read().each_rust_file(rust::header));
 }

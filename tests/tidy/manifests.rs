@@ -22,6 +22,13 @@ impl Metadata {
         Self(serde_json::from_str(&cargo("metadata --format-version 1 --no-deps")).unwrap())
     }
 
+    /// The names of a package's binaries.
+    pub(crate) fn binaries(&self, package: &str) -> Vec<&str> {
+        let packages = self.0.packages.iter().filter(|found| found.name.as_str() == package);
+        let targets = packages.flat_map(|package| &package.targets);
+        targets.filter(|target| target.is_bin()).map(|target| target.name.as_str()).collect()
+    }
+
     /// Whether this file, relative to the root, is the root of a crate.
     pub(crate) fn is_target(&self, path: &str) -> bool {
         let path = self.0.workspace_root.join(path);

@@ -7,8 +7,10 @@ use syn::visit::Visit;
 
 use super::repository::TextFile;
 
-/// Where `println!` is allowed: the module for the CLI's output, and example clients.
-const PRINTS_ALLOWED: [&str; 2] = ["broker/cli/src/output.rs", "examples/clients/"];
+/// Where `println!` is allowed: the module for the CLI's output, its build script, and example
+/// clients.
+const PRINTS_ALLOWED: [&str; 3] =
+    ["broker/cli/src/output.rs", "broker/cli/build.rs", "examples/clients/"];
 
 pub(crate) fn header(file: &TextFile) -> Vec<String> {
     let first = file.text.lines().find(|line| !line.trim().is_empty());

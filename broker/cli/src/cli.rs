@@ -62,7 +62,9 @@ enum Commands {
     /// malformed records. Kills and restarts the broker during processing. Then fixes a bug in the
     /// module, redrives the affected dead letters, and reads everything back. Fails unless every
     /// input has exactly one outcome, in order.
-    #[command(after_help = "Example:\n  cargo run -- demo")]
+    ///
+    /// Needs Rust. Outside of a checkout, the example is unpacked into the user's cache directory.
+    #[command(after_help = "Example:\n  logmill demo")]
     Demo,
     Dev(dev::Args),
     Serve(Box<serve::Args>),

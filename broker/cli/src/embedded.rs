@@ -1,7 +1,6 @@
-//! The files of Logmill that a module project needs: the SDK, and the WIT package that it is
-//! generated from.
+//! The files of the repository that the binary carries, so that it works without a checkout.
 //!
-//! They are embedded, so that a new project builds without this repository.
+//! Each is a pair of its path from the root of the repository, and its content.
 
 macro_rules! embedded {
     ($($path:literal),+ $(,)?) => {
@@ -9,8 +8,7 @@ macro_rules! embedded {
     };
 }
 
-/// The files, with their paths from the root. By convention they are in `vendor/logmill` of a
-/// project, whose manifest then needs `logmill-module = { path = "vendor/logmill/sdk/module" }`.
+/// The module SDK and the WIT package.
 pub(crate) const SDK: &[(&str, &str)] = embedded![
     "sdk/module/Cargo.toml",
     "sdk/module/LICENSE",
@@ -37,6 +35,34 @@ pub(crate) const SDK: &[(&str, &str)] = embedded![
     "wit/module.wit",
 ];
 
+/// The example that the demo runs, without [`DEMO_INPUT`].
+pub(crate) const DEMO: &[(&str, &str)] = embedded![
+    "examples/data/LICENSE-MIT",
+    "examples/data/README.md",
+    "examples/github-triage/README.md",
+    "examples/github-triage/consumer/Cargo.toml",
+    "examples/github-triage/consumer/src/alert.rs",
+    "examples/github-triage/consumer/src/event.rs",
+    "examples/github-triage/consumer/src/lib.rs",
+    "examples/github-triage/consumer/src/tests.rs",
+    "examples/github-triage/consumer/src/triaged.rs",
+    "examples/github-triage/expected-ghosts.ndjson",
+    "examples/github-triage/expected.ndjson",
+    "examples/github-triage/filter/Cargo.toml",
+    "examples/github-triage/filter/src/lib.rs",
+    "examples/github-triage/ghosts.ndjson",
+    "examples/github-triage/logmill.toml",
+    "examples/github-triage/malformed.ndjson",
+    "examples/github-triage/router/Cargo.toml",
+    "examples/github-triage/router/src/lib.rs",
+];
+
+/// The example's input, compressed with gzip by the build script.
+pub(crate) const DEMO_INPUT: (&str, &[u8]) = (
+    "examples/data/github-webhooks.jsonl",
+    include_bytes!(concat!(env!("OUT_DIR"), "/demo-input.gz")),
+);
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -57,14 +83,18 @@ mod tests {
     }
 
     #[test]
-    fn all_files_of_the_sdk_and_the_wit_package_are_embedded() {
+    fn all_files_of_the_sdk_and_the_demo_are_embedded() {
         let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut existing = Vec::new();
-        files_under(&root, "sdk/module", &mut existing);
-        files_under(&root, "wit", &mut existing);
+        for dir in ["sdk/module", "wit", "examples/data", "examples/github-triage"] {
+            files_under(&root, dir, &mut existing);
+        }
+        // Such as the `.logmill` of a development broker.
+        existing.retain(|path| !path.contains("/."));
         existing.sort();
-        let mut embedded: Vec<_> = SDK.iter().map(|(path, _)| (*path).to_owned()).collect();
-        embedded.sort();
-        assert_eq!(embedded, existing);
+        let paths = SDK.iter().chain(DEMO).map(|(path, _)| *path);
+        let mut embedded: Vec<&str> = paths.chain([DEMO_INPUT.0]).collect();
+        embedded.sort_unstable();
+        assert_eq!(existing, embedded);
     }
 }

@@ -37,3 +37,4 @@ pub use logmill_model::{DeploymentPatch, World};
 pub use options::{NO_INSTALL_VARIABLE, Options, Progress};
 pub use project::Project;
 pub use quantity::{InvalidQuantity, parse_bytes, parse_ms};
+pub use target_dir::cache_dir;

@@ -23,7 +23,7 @@ pub(crate) fn choose(project: &Path, options: &Options<'_>) -> Result<PathBuf, E
         Some(dir) => dir.clone(),
         None => match project.ancestors().find(|dir| is_repository(dir)) {
             Some(repository) => repository.join("target/guests"),
-            None => cache()?.join("logmill/guests"),
+            None => cache_dir()?.join("guests"),
         },
     };
     fs::create_dir_all(&dir).map_err(|error| Error::io("failed to create", &dir, error))?;
@@ -36,7 +36,16 @@ fn is_repository(dir: &Path) -> bool {
         .all(|part| dir.join(part).exists())
 }
 
-fn cache() -> Result<PathBuf, Error> {
+/// Logmill's directory in the user's cache: `$XDG_CACHE_HOME/logmill`, by default
+/// `~/.cache/logmill`. It may not exist yet.
+///
+/// # Errors
+/// [`Error::Io`] if the user has no home directory.
+pub fn cache_dir() -> Result<PathBuf, Error> {
+    Ok(user_cache()?.join("logmill"))
+}
+
+fn user_cache() -> Result<PathBuf, Error> {
     if let Some(cache) = env::var_os("XDG_CACHE_HOME").filter(|path| Path::new(path).is_absolute())
     {
         return Ok(cache.into());

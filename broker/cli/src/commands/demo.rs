@@ -6,6 +6,7 @@
 mod check;
 mod child;
 mod example;
+mod unpack;
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
@@ -35,12 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Suffix of the error caused by the consumer's bug.
 const BUG: &str = "has no author";
 
-const NEXT: &str = "Next steps:
-  examples/github-triage/README.md   what the modules do, file by file
-  logmill dev examples/github-triage runs them on your own broker; edit them and try again
-  logmill module new DIR             creates your own module
-  broker/ARCHITECTURE.md             how the broker works";
-
 /// Runs the demo.
 pub(crate) async fn run(session: &mut Session) -> Result<()> {
     let mut stop = Stop::on_signals()?;
@@ -52,7 +47,8 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     match stop.unless_requested(Box::pin(demo.run())).await.context("the demo was canceled")? {
         Ok(report) => {
             output.json(&report)?;
-            output.lines(format_args!("\nIt took {:.1?}. {NEXT}", started.elapsed()))
+            let took = started.elapsed();
+            output.lines(format_args!("\nIt took {took:.1?}. {}", next_steps(&example.dir)))
         }
         Err(failure) => {
             let kept = dir.keep();
@@ -60,6 +56,18 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
             Err(failure)
         }
     }
+}
+
+fn next_steps(example: &Path) -> String {
+    let here = std::env::current_dir().unwrap_or_default();
+    let relative = example.strip_prefix(here).ok().filter(|path| !path.as_os_str().is_empty());
+    let dir = relative.unwrap_or(example).display();
+    format!(
+        "Next steps:
+  Read what the modules do:     {dir}/README.md
+  Run them on your own broker:  logmill dev {dir}
+  Create your own module:       logmill module new DIR"
+    )
 }
 
 #[derive(Debug, Serialize)]

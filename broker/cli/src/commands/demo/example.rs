@@ -7,6 +7,7 @@ use logmill_build::World;
 use logmill_build::project::Module;
 use logmill_model::Record;
 
+use super::unpack::unpack;
 use crate::Result;
 use crate::input::Records;
 use crate::mapping::{LineFormat, Mapping};
@@ -34,16 +35,19 @@ pub(super) struct Example {
 }
 
 impl Example {
-    /// Searches the current directory and its ancestors, then the source tree of this build.
+    /// Uses the example of the checkout that contains the current directory, which shares the
+    /// checkout's module builds. Elsewhere, unpacks the embedded copy into the user's cache.
     pub(super) fn find() -> Result<Self> {
         let here = std::env::current_dir().unwrap_or_default();
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let dirs = here.ancestors().chain([repository.as_path()]).map(|root| root.join(DIR));
-        let dir = dirs.into_iter().find(|dir| dir.join(logmill_build::project::FILE).is_file());
-        let dir = dir.with_context(|| {
-            format!("cannot find {DIR} in this directory or its parents; run the demo in a checkout of the repository")
-        })?;
-        let dir = dir.canonicalize().unwrap_or(dir);
+        let mut dirs = here.ancestors().map(|root| root.join(DIR));
+        let dir = match dirs.find(|dir| dir.join(logmill_build::project::FILE).is_file()) {
+            Some(dir) => dir,
+            None => {
+                let root = logmill_build::cache_dir()?.join("demo");
+                unpack(&root)?;
+                root.join(DIR)
+            }
+        };
         let project = project::load(&dir)?;
         let module = |world: World| {
             let found = project.modules.iter().find(|module| module.world == Some(world)).cloned();

@@ -1,0 +1,68 @@
+//! An installed binary works without the checkout that it was built from.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use logmill_tests::{Broker, CommandResult, repository, require};
+
+use crate::PROGRAM;
+
+/// Runs a command under strace, and checks that neither it nor its child processes use a path in
+/// the checkout, apart from the binary itself.
+async fn run_without_checkout(dir: &Path, args: &[impl AsRef<OsStr>]) -> CommandResult {
+    let trace = tempfile::NamedTempFile::new().unwrap();
+    let mut wrapper = vec![require("strace").display().to_string()];
+    wrapper.extend("-f --seccomp-bpf -qq -s 4096 -e trace=%file -o".split(' ').map(str::to_owned));
+    wrapper.push(trace.path().display().to_string());
+    let mut command = PROGRAM.wrapped(&wrapper);
+    // The harness and Cargo add directories of the checkout to these.
+    command.env("PATH", std::env::var_os("PATH").unwrap()).env_remove("LD_LIBRARY_PATH");
+    command.env_remove("PWD").env_remove("OLDPWD");
+    let result = CommandResult::run(command.args(args).current_dir(dir), b"").await.ok();
+
+    let calls = std::fs::read_to_string(trace.path()).unwrap();
+    assert!(calls.contains("execve("), "strace recorded nothing: {result}");
+    let binary = Path::new(PROGRAM.path()).canonicalize().unwrap();
+    let calls = calls.replace(PROGRAM.path(), "").replace(binary.to_str().unwrap(), "");
+    let checkout = format!("\"{}/", repository().display());
+    let used: Vec<&str> = calls.lines().filter(|call| call.contains(&checkout)).take(10).collect();
+    assert!(used.is_empty(), "{} used the checkout: {used:#?}", result.command);
+    result
+}
+
+#[tokio::test]
+#[ignore = "needs strace"]
+async fn the_demo_needs_no_checkout() {
+    let dir = tempfile::tempdir().unwrap();
+    let result = run_without_checkout(dir.path(), &["demo"]).await;
+    assert!(result.stdout.contains("3 dead letters were redriven"), "{result}");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0, "the demo left files behind");
+}
+
+#[tokio::test]
+#[ignore = "needs strace"]
+async fn a_new_module_needs_no_checkout() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    // `languages.rs` builds the other two, with tools that are installed in the checkout.
+    for lang in ["rust", "python", "js"] {
+        let name = format!("in-{lang}");
+        run_without_checkout(dir, &["module", "new", name.as_str(), "--lang", lang]).await;
+        assert!(dir.join(name).join("vendor/logmill/wit/module.wit").is_file());
+    }
+    run_without_checkout(dir, &["module", "build", "in-rust"]).await;
+    run_without_checkout(dir, &["module", "test", "in-rust"]).await;
+
+    let broker = Broker::start(PROGRAM).await;
+    let data = broker.connection().data.as_ref().unwrap().to_str().unwrap();
+    run_without_checkout(dir, &["module", "deploy", "in-rust", "--connect", data]).await;
+    broker.running("in-rust").await;
+}
+
+#[tokio::test]
+#[ignore = "needs strace"]
+async fn the_module_benchmark_needs_no_checkout() {
+    let dir = tempfile::tempdir().unwrap();
+    let args = ["bench", "module", "--records", "100", "--size", "300"];
+    run_without_checkout(dir.path(), &args).await;
+}
