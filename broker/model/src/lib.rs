@@ -4,6 +4,8 @@
 //! clock**, so formats and decisions can be tested without a broker. Byte layouts are tables in the
 //! docs of the module that reads them; all integers in them are little-endian.
 
+#![warn(unnameable_types)]
+
 mod access;
 mod batch;
 mod compression;

@@ -9,7 +9,7 @@
 //! [`Upload`].
 
 #![forbid(unsafe_code)]
-#![warn(missing_docs)]
+#![warn(missing_docs, unnameable_types)]
 
 mod cbor;
 mod code;

@@ -8,6 +8,7 @@ use crate::project::Location;
 
 /// An error from loading or building a project. The message suggests a fix.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The Rust crate can't become a module.
     #[error("{} {what}", path.display())]

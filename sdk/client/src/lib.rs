@@ -24,9 +24,19 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Types
+//!
+//! An application needs no other Logmill crate. Every type in this API is exported at the root, or
+//! else in [`model`] or [`wire`]. [`ops`] has the operations for [`Admin::call`].
+//!
+//! ```
+//! use logmill_client::{Bytes, CertificateDer, CreateWebhook, Idempotency, Order};
+//! use logmill_client::{model::ProducerIdentity, ops::TokenCreate, wire::GroupPoll};
+//! ```
 
 #![forbid(unsafe_code)]
-#![warn(missing_docs)]
+#![warn(missing_docs, unnameable_types)]
 
 mod admin;
 mod client;
@@ -57,34 +67,45 @@ mod readme {}
 
 pub use admin::topics::TopicChange;
 pub use admin::{Admin, AwsToken, LogQuery};
+pub use bytes::Bytes;
 pub use client::Client;
 pub use connection_file::ConnectionFile;
 pub use error::Error;
 pub use fingerprint::Fingerprint;
+/// All domain types. The commonly used ones are also at the root of this crate.
+pub use logmill_model as model;
 pub use logmill_model::{
-    Backoff, BatchBuilder, Compression, ConsumerSpec, Counts, CronName, Csn, DeadLetter, DeliverAt,
-    DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, DiskUsage,
-    Envelope, EnvironmentName, Epoch, FailureReason, Grant, GroupName, Header, HeaderRole,
-    LimitsChange, LogLevel, ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired,
-    OnFull, OutputGrant, Owner, PlainBatch, PolicyChange, ProducerName, ProjectName, Quotas,
-    Record, RecordBatch, RecordConditions, RecordSource, ResourceKind, RetentionLimit, Right,
-    Rights, ScheduleId, Secret, ShardId, StartPosition, Timestamp, TokenDescription, TokenName,
-    TopicName, TopicPattern, TopicPolicy, Unrouted, WebhookScheme, World,
+    Backoff, BackupReport, BatchBuilder, Compression, ConsumerSpec, CorruptOffsets,
+    CorruptionDescription, Counts, CronName, Csn, DeadLetter, DedupeWindow, DeliverAt,
+    DeliverySpec, DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
+    DiskLevel, DiskUsage, Envelope, EnvironmentName, Epoch, FailureReason, Grant, GroupName,
+    Header, HeaderRole, HttpGrants, Idempotency, KafkaCleanup, LaneId, LimitsChange, LogLevel,
+    ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired, OnFull, Order, OutputGrant,
+    Owner, PartitionId, PlainBatch, Pointer, PolicyChange, ProducerName, ProducerStamp,
+    ProjectName, Quotas, Record, RecordBatch, RecordConditions, RecordSelection, RecordSource,
+    ResourceKind, RetentionLimit, Right, Rights, ScheduleId, SealedSecret, Secret, SecretHeader,
+    ShardId, StartPosition, Timestamp, TokenDescription, TokenName, TopicId, TopicName,
+    TopicPattern, TopicPolicy, Unrouted, WebhookKey, WebhookScheme, WebhookSettings, World,
 };
+/// All types of the protocol. The commonly used ones are also at the root of this crate.
+pub use logmill_wire as wire;
 pub use logmill_wire::{
-    AuditEntry, AuditQuery, BrokerStatus, ComponentChunk, Control, CronDescription, CronEntry,
-    DeadLetterEdit, DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage,
-    DecisionQuery, DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription,
-    DeploymentStatus, Disposition, Effect, ErrorCode, GroupDescription, GroupMember,
-    GroupPartition, GroupReset, GroupState, LaneDescription, LaneState, LeaseId, Limits,
-    LostOffsets, ModuleLogLine, MovedLane, MovedOffset, Operation, OutputsChange,
-    PartitionDescription, Plan, Protocol, QueuePoll, QueueReply, ReplayBaseline, ReplayChange,
+    AlterWebhook, AuditEntry, AuditQuery, BackupProgress, BrokerDescription, BrokerName,
+    BrokerStatus, ClockJump, ClusterDescription, ComponentChunk, Control, CreateWebhook,
+    CronDescription, CronEntry, DeadLetterEdit, DeadLetterStatus, DeadLetterSummary,
+    DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage, DelayedRecord, DeployRequest,
+    Deployed, DeploymentDescription, DeploymentStatus, Disposition, Effect, ErrorCode,
+    ExpressionFailures, GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState,
+    LaneDescription, LaneState, LeaseDescription, LeaseId, LeasedRecords, Limits, LostOffsets,
+    ModuleLogLine, MovedLane, MovedOffset, Operation, OutputsChange, PartitionDescription, Plan,
+    Problem, ProblemKind, Protocol, QueuePoll, QueueReply, ReplayBaseline, ReplayChange,
     ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
     ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayVerdict, ReplayVerdicts,
-    ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange,
-    SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, StartOffset, StateEntry, StateKey,
-    StateQuery, TopicDescription, TopicPartition, Trace, TracedAttempt, TracedCopy, TracedDecision,
-    TracedOutput, TracedSource, TracedVerdict, VersionDescription, Waiting, Welcome, ops,
+    RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage,
+    SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, StartOffset,
+    StateEntry, StateKey, StateQuery, TopicDescription, TopicPartition, Trace, TracedAttempt,
+    TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict, UnconfirmedClock,
+    VersionDescription, Waiting, WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};
@@ -92,6 +113,7 @@ pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};
 pub use raw::RawConnection;
 #[doc(hidden)]
 pub use runtime_dir::{is_private_dir, runtime_dir};
+pub use rustls::pki_types::CertificateDer;
 
 pub use subscriber::{ConsumedBatch, ConsumedRecord, SubscribeOptions, Subscriber};
 pub use worker::{LeasedRecord, Worker, WorkerOptions};

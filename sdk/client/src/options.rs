@@ -16,6 +16,7 @@ const RETRY_FOR: Duration = Duration::from_secs(30);
 
 /// Which certificates to trust.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub enum Trust {
     /// Only this certificate: a broker creates its own by default.
     Fingerprint(Fingerprint),

@@ -57,6 +57,7 @@ impl WorkerOptions {
 
 /// A record leased from a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LeasedRecord {
     /// The record's topic.
     pub topic: String,

@@ -339,8 +339,9 @@ impl Receive {
         };
         let until_ts = records.until_ts;
         for leased in LeasedRecord::decode_all(records)? {
-            let LeasedRecord { topic, partition, offset, append_ts, attempt, record, lease } =
-                leased;
+            let LeasedRecord {
+                topic, partition, offset, append_ts, attempt, record, lease, ..
+            } = leased;
             let text = record_text::format_record(&record);
             let consumed = ConsumedRecord { partition, offset, append_ts, record };
             let json = LeasedJson {

@@ -11,6 +11,7 @@ use crate::{Admin, Error};
 /// The secrets of a new token with an access key.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 #[debug("AwsToken({access_key})")]
+#[non_exhaustive]
 pub struct AwsToken {
     /// The bearer token for Logmill clients; empty for `anonymous`.
     pub token: String,

@@ -91,6 +91,7 @@ impl DeliveryHandle {
 
 /// A record is durable and readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Ack {
     /// The record's partition.
     pub partition: u32,

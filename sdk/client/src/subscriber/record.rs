@@ -19,6 +19,7 @@ pub struct ConsumedRecord {
 
 /// A batch with a verified checksum, and its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ConsumedBatch {
     /// The batch's partition.
     pub partition: u32,
