@@ -308,7 +308,7 @@ impl Jobs {
         let due = self.leases.values_mut().filter(|(_, at)| *at <= now);
         due.map(|(lease, at)| {
             *at = now + duration / 2;
-            (*lease, Disposition::Extend { lease_ms: as_ms(duration) })
+            (*lease, Disposition::extend(duration))
         })
         .collect()
     }

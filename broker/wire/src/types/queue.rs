@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -73,6 +74,23 @@ impl QueuePoll {
             worker: None,
         }
     }
+
+    /// Sets how long to wait for a record if there is none, at most 30 s.
+    #[must_use]
+    pub fn wait(self, wait: Duration) -> Self {
+        Self { wait_ms: as_ms(wait), ..self }
+    }
+
+    /// Sets the lease duration, from 1 s to 12 h.
+    #[must_use]
+    pub fn lease(self, lease: Duration) -> Self {
+        Self { lease_ms: Some(as_ms(lease)), ..self }
+    }
+}
+
+/// Saturates, so that the broker sees a duration that is too long.
+fn as_ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// How a worker settles a leased record.
@@ -104,6 +122,18 @@ pub enum Disposition {
         /// The new lease duration from now, in milliseconds.
         lease_ms: u64,
     },
+}
+
+impl Disposition {
+    /// A retry after `delay`, at most 7 days, instead of the queue's backoff.
+    pub fn retry_after(delay: Duration, reason: impl Into<String>) -> Self {
+        Self::Retry { after_ms: Some(as_ms(delay)), reason: reason.into() }
+    }
+
+    /// Extends the lease until `lease` from now.
+    pub fn extend(lease: Duration) -> Self {
+        Self::Extend { lease_ms: as_ms(lease) }
+    }
 }
 
 /// Success is an ack, and an error is a retry.
@@ -236,6 +266,15 @@ impl FromStr for LeaseId {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_are_sent_as_milliseconds() {
+        let poll = QueuePoll::new("mails".parse().unwrap());
+        let poll = poll.wait(Duration::from_secs(2)).lease(Duration::MAX);
+        assert_eq!((poll.wait_ms, poll.lease_ms), (2000, Some(u64::MAX)));
+        let retry = Disposition::Retry { after_ms: Some(3000), reason: "busy".to_owned() };
+        assert_eq!(Disposition::retry_after(Duration::from_secs(3), "busy"), retry);
+    }
 
     #[test]
     fn a_lease_id_round_trips_through_text() {
