@@ -1,5 +1,5 @@
-//! Runs the operator's guide verbatim, in a temporary root, on free ports and without systemd. Also
-//! checks the deployment files in `broker/operate`.
+//! Runs the operator's guides verbatim, in a temporary root, on free ports and without systemd.
+//! Also checks the deployment files in `broker/operate`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,9 +13,10 @@ use crate::PROGRAM;
 
 /// Stubs for commands that would change this machine or start the broker. A reload runs the unit's
 /// `ExecReload`.
-const STUBS: [(&str, &str); 4] = [
+const STUBS: [(&str, &str); 5] = [
     ("useradd", ""),
     ("chown", ""),
+    ("docker", ""),
     (
         "systemctl",
         r#"[ "$1" != reload ] || eval "$(sed -n 's|^ExecReload=/bin/||p' etc/systemd/system/logmill.service)""#,
@@ -31,8 +32,9 @@ fn file(name: &str) -> String {
     fs::read_to_string(repository().join("broker/operate").join(name)).unwrap()
 }
 
-/// The shell commands of a page, in order.
-fn commands(page: &str) -> String {
+/// The shell commands of a page in `broker/docs/operations`, in order.
+fn commands(name: &str) -> String {
+    let page = fs::read_to_string(repository().join("broker/docs/operations").join(name)).unwrap();
     let blocks = page.split("\n```sh\n").skip(1);
     blocks.map(|block| format!("{}\n", block.split_once("\n```").unwrap().0)).collect()
 }
@@ -62,11 +64,10 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
         fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
     }
-    let page =
-        fs::read_to_string(repository().join("broker/docs/operations/production.md")).unwrap();
+    let script = commands("production.md") + &commands("backup.md");
     let data_path = data.path().to_str().unwrap();
     let root_path = root.to_str().unwrap();
-    let page = page
+    let script = script
         .replace("/var/lib/logmill-backup", &format!("{root_path}/backup"))
         .replace("/var/lib/logmill", data_path)
         .replace("/usr/local/", &format!("{root_path}/usr/local/"))
@@ -74,7 +75,6 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
         .replace("target/release/logmill", PROGRAM.path())
         .replace("broker/operate", repository().join("broker/operate").to_str().unwrap())
         .replace("broker.example.com", "localhost");
-    let script = commands(&page);
     let (before, after) = script.split_once(START).unwrap();
     sh(root, &format!("{before}{START}"), None).await;
 
@@ -97,7 +97,9 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
         broker.stderr().contains("certificate and tokens reloaded").then_some(())
     })
     .await;
-    sh(root, &after.replace("logmill topic create orders\n", ""), Some(&broker)).await;
+    // Tokens can be created only once, so their commands join only the second run.
+    let again = after.replace("logmill topic create orders\n", "") + &commands("access-control.md");
+    sh(root, &again, Some(&broker)).await;
 }
 
 #[test]
