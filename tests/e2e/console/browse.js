@@ -102,7 +102,7 @@ async function main() {
       where = path;
       await look(page, path);
     }
-    for (const [name, path] of process.env.SCREENSHOTS ? [["console", "/"], ["dead-letter", "/dead-letters/triage/0/0"]] : []) {
+    for (const [name, path] of process.env.SCREENSHOTS ? [["dead-letter", "/dead-letters/triage/0/0"]] : []) {
       await page.goto(path);
       await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png`, clip: { x: 0, y: 0, width: 1280, height: 720 } });
     }
