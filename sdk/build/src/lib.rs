@@ -36,5 +36,5 @@ pub use error::Error;
 pub use logmill_model::{DeploymentPatch, World};
 pub use options::{NO_INSTALL_VARIABLE, Options, Progress};
 pub use project::Project;
-pub use quantity::{InvalidQuantity, parse_bytes, parse_ms};
+pub use quantity::{InvalidQuantity, format_size, parse_bytes, parse_ms};
 pub use target_dir::cache_dir;

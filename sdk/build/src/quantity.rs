@@ -1,4 +1,4 @@
-//! Parses human-readable durations and sizes.
+//! Parses and formats human-readable durations and sizes.
 
 use bytesize::ByteSize;
 
@@ -37,6 +37,14 @@ pub fn parse_bytes(text: &str) -> Result<u64, InvalidQuantity> {
     // `ByteSize` saturates on overflow.
     let bytes = text.parse().ok().map(|ByteSize(bytes)| bytes);
     bytes.filter(|bytes| *bytes < u64::MAX).ok_or_else(|| InvalidQuantity::Size(text.to_owned()))
+}
+
+/// Formats bytes in the largest unit that is exact, as in `64MiB`. [`parse_bytes`] reads the result.
+pub fn format_size(bytes: u64) -> String {
+    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    let exact = units.into_iter().find(|(_, scale)| bytes > 0 && bytes.is_multiple_of(*scale));
+    let (unit, scale) = exact.unwrap_or(("", 1));
+    format!("{}{unit}", bytes / scale)
 }
 
 #[cfg(test)]

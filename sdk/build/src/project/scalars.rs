@@ -18,7 +18,7 @@ use super::form::{Form, inline_table};
 use super::tree::{Content, Invalid, Node};
 use super::variables::{Variables, escape, substitute};
 use crate::values::{self, SecretSource, WebhookHeaderValue};
-use crate::{parse_bytes, parse_ms};
+use crate::{format_size, parse_bytes, parse_ms};
 
 // The types that a value may be written as. Any of them may be a string, which can hold a variable.
 const TEXT: &[&str] = &["string"];
@@ -183,14 +183,6 @@ pub(super) fn label(text: &str) -> Result<String, String> {
 
 fn format_output(OutputGrant { alias, topic }: &OutputGrant) -> String {
     alias.as_ref().map_or_else(|| topic.to_string(), |alias| format!("{alias}={topic}"))
-}
-
-/// Formats bytes in the largest unit that is exact.
-fn format_size(bytes: u64) -> String {
-    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    let exact = units.into_iter().find(|(_, scale)| bytes > 0 && bytes.is_multiple_of(*scale));
-    let (unit, scale) = exact.unwrap_or(("", 1));
-    format!("{}{unit}", bytes / scale)
 }
 
 /// A shell command. The shell replaces its variables.
