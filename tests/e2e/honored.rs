@@ -31,14 +31,17 @@ async fn a_setting_that_is_removed_from_the_project_file_returns_to_its_default(
 }
 
 #[tokio::test]
-async fn the_setup_of_a_project_is_run_or_skipped_explicitly() {
+async fn a_deploy_points_out_the_declarations_that_it_does_not_create() {
     let broker = Broker::start(PROGRAM).await;
-    let settings = "setup = ['topic create extra']\n[deploy]\non = ['in']";
-    deploy(&broker, settings, "").await.rejected(2, "`setup`");
-    for (flag, exists) in [("--skip-setup", false), ("--run-setup", true)] {
-        deploy(&broker, settings, flag).await.ok();
-        assert_eq!(broker.has_topic("extra").await, exists);
-    }
+    let settings = "[deploy]\non = ['in']\n[[topic]]\nname = 'extra'\n\
+                    [env.prod.module.m.deploy]\nmax_attempts = 9";
+    let deployed = deploy(&broker, settings, "--env prod").await.ok();
+    assert!(deployed.stderr.contains("`logmill apply "), "{deployed}");
+    assert!(!broker.has_topic("extra").await);
+    assert_eq!(broker.describe("m").await.settings.delivery().unwrap().max_attempts, 9);
+    let component = guest("stateful").await;
+    let line = format!("module deploy m {} --env prod", component.display());
+    broker.run(&line).await.rejected(2, "remove --env");
 }
 
 async fn post(broker: &Broker, query: &str, headers: &[(&str, &str)]) -> HttpResponse {

@@ -24,7 +24,7 @@ const CONVENTIONS: &str = "
 | 0 | The command succeeded. |
 | 1 | The command failed. One line on stderr has the reason, and the name of the [error code](errors.md) if the broker returned one. |
 | 2 | The command line is invalid, or a destructive action was not confirmed. Outside a terminal, confirm it with `--yes`. |
-| 3 | The command ran, and its result is negative: for example, a test or a replay found differences. |
+| 3 | The command ran, and its result is negative: for example, a test or a replay found differences, or `logmill plan` found changes. |
 
 ## Environment variables
 
@@ -34,6 +34,7 @@ const CONVENTIONS: &str = "
 | `LOGMILL_TOKEN` | The token to authenticate with, if no connection file has one. |
 | `LOGMILL_CA` | The PEM file of trusted certificate authorities, if `--ca` is absent. |
 | `LOGMILL_FINGERPRINT` | The SHA-256 fingerprint of a broker's self-signed certificate, if no connection file has one. |
+| `LOGMILL_ENV` | The [environment](../guides/apply.md#environments) of a project file, if `--env` is absent. |
 | `LOGMILL_LOG` | The level of the log on stderr, such as `debug` or `info,logmill_engine=trace`. |
 | `LOGMILL_NO_INSTALL` | If `1`, a module build fails instead of installing a missing WebAssembly target. |
 

@@ -4,14 +4,13 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-use anyhow::Context as _;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands::{
-    audit, backup, bench, binding, clock, cluster, completions, console, consume, cron, demo, dev,
-    dlq, group, inspect, module, produce, queue, replay, schedule, serve, status, token, top,
-    topic, trace, webhook,
+    apply, audit, backup, bench, binding, clock, cluster, completions, console, consume, cron,
+    demo, dev, dlq, export, group, inspect, module, produce, queue, replay, schedule, serve,
+    status, token, top, topic, trace, webhook,
 };
 use crate::output::OutputFormat;
 use crate::{Failure, Hooks, Output, Result, Session, logging, usage};
@@ -68,6 +67,9 @@ enum Commands {
     Demo,
     Dev(dev::Args),
     Serve(Box<serve::Args>),
+    Plan(apply::PlanArgs),
+    Apply(apply::Args),
+    Export(export::Args),
     /// Show broker status: disk, topics, lag, halted lanes, dead letters
     #[command(after_help = "Example:\n  logmill status")]
     Status,
@@ -169,22 +171,8 @@ impl Cli {
     }
 }
 
-/// Runs the `setup` of a project file.
-pub(crate) async fn run_setup(lines: &[String], session: &mut Session) -> Result<()> {
-    for line in lines {
-        run_line(line, session).await.with_context(|| format!("setup failed: `{line}`"))?;
-    }
-    Ok(())
-}
-
-/// Runs one `setup` command. Arguments are split at whitespace, without quoting.
-async fn run_line(line: &str, session: &mut Session) -> Result<()> {
-    let words = ["logmill"].into_iter().chain(line.split_whitespace());
-    parse(words)?.command.run(session).await
-}
-
 impl Commands {
-    /// Boxed, so that the future is compiled once instead of once per caller.
+    /// Boxed, because the future is as large as that of the largest command.
     fn run(self, session: &mut Session) -> Pin<Box<dyn Future<Output = Result<()>> + '_>> {
         Box::pin(self.run_unboxed(session))
     }
@@ -194,6 +182,9 @@ impl Commands {
             Self::Demo => demo::run(session).await,
             Self::Dev(args) => args.run(session).await,
             Self::Serve(args) => args.run(session).await,
+            Self::Plan(args) => args.run(session).await,
+            Self::Apply(args) => args.run(session).await,
+            Self::Export(args) => args.run(session).await,
             Self::Status => status::run(session).await,
             Self::Top => top::run(session).await,
             Self::Console => console::run(session),

@@ -1,5 +1,6 @@
 //! The commands, one file each.
 
+pub(crate) mod apply;
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod bench;
@@ -13,6 +14,7 @@ pub(crate) mod cron;
 pub(crate) mod demo;
 pub(crate) mod dev;
 pub(crate) mod dlq;
+pub(crate) mod export;
 pub(crate) mod group;
 pub(crate) mod inspect;
 pub(crate) mod module;

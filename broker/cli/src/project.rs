@@ -5,20 +5,46 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::{Context as _, anyhow, bail};
-use logmill_build::project::{Input, Module, Source};
+use logmill_build::project::{DEFAULT_ENVIRONMENT, Input, Module, Source};
 use logmill_build::{Built, Options, Progress, Project};
-use logmill_model::{DeploymentPatch, Header, TopicName};
+use logmill_model::{DeploymentPatch, EnvironmentName, Header, TopicName};
 
 use crate::mapping::{LineFormat, Mapping};
-use crate::{Result, terminal};
+use crate::{Result, terminal, usage};
 
-/// Loads a directory with a project file or a crate, or a component.
+/// The flag of every command that deploys from a project file.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct EnvironmentFlag {
+    /// Environment of logmill.toml whose overrides apply [default: LOGMILL_ENV, then "default"]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) env: Option<EnvironmentName>,
+}
+
+impl EnvironmentFlag {
+    /// The selected environment.
+    pub(crate) fn name(&self) -> Result<EnvironmentName> {
+        match (&self.env, std::env::var_os("LOGMILL_ENV")) {
+            (Some(name), _) => Ok(name.clone()),
+            (None, Some(name)) => {
+                name.to_string_lossy().parse().map_err(|why| usage(format!("LOGMILL_ENV: {why}")))
+            }
+            (None, None) => Ok(DEFAULT_ENVIRONMENT.parse()?),
+        }
+    }
+}
+
+/// Loads a directory with a project file or a crate, or a component. The result has a module.
 pub(crate) fn load(path: &Path) -> Result<Project> {
+    load_environment(path, DEFAULT_ENVIRONMENT)
+}
+
+/// Like [`load`], with the overrides of an environment if there is a project file.
+pub(crate) fn load_environment(path: &Path, environment: &str) -> Result<Project> {
     if path.is_file() {
         let name = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
         return Ok(single(path, name, Source::Component(path.to_owned())));
     }
-    match Project::load(path) {
+    match Project::load_environment(path, environment) {
         Err(logmill_build::Error::NoProjectFile { .. }) if path.join("Cargo.toml").is_file() => {
             let dir = std::path::absolute(path).context("cannot find the current directory")?;
             let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -27,6 +53,10 @@ pub(crate) fn load(path: &Path) -> Result<Project> {
         Err(_) if !path.exists() => {
             let shown = path.display();
             bail!("{shown} does not exist; give a module directory or a .wasm file")
+        }
+        Ok(project) if project.modules.is_empty() => {
+            let shown = path.display();
+            bail!("{shown} declares no modules; `logmill apply {shown}` creates its resources")
         }
         loaded => Ok(loaded?),
     }
@@ -43,7 +73,7 @@ fn single(path: &Path, name: &str, source: Source) -> Project {
         paused: false,
         expect: None,
     };
-    Project { dir: path.to_owned(), setup: Vec::new(), modules: vec![module], input: None }
+    Project { dir: path.to_owned(), modules: vec![module], input: None, has_other_resources: false }
 }
 
 /// The validated input of a project.

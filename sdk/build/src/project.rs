@@ -37,12 +37,12 @@ pub const DEFAULT_ENVIRONMENT: &str = "default";
 pub struct Project {
     /// The directory.
     pub dir: PathBuf,
-    /// Always empty: a file with `setup` is rejected.
-    pub setup: Vec<String>,
     /// Its modules in the order of the file, with unique names. There may be none.
     pub modules: Vec<Module>,
     /// Their test input.
     pub input: Option<Input>,
+    /// Whether the file also declares resources that are not modules.
+    pub has_other_resources: bool,
 }
 
 /// A module of a project.
@@ -89,17 +89,29 @@ impl Project {
     /// # Errors
     /// [`Error::NoProjectFile`], [`Error::ProjectFile`], [`Error::Io`].
     pub fn load(dir: &Path) -> Result<Self, Error> {
+        Self::load_environment(dir, DEFAULT_ENVIRONMENT)
+    }
+
+    /// Like [`load`](Self::load), with the overrides of an environment.
+    ///
+    /// # Errors
+    /// Those of `load`, and [`Error::UnknownEnvironment`].
+    pub fn load_environment(dir: &Path, environment: &str) -> Result<Self, Error> {
         let text = read(dir)?;
-        let modules = file::parse(&text, dir, DEFAULT_ENVIRONMENT, &variable, Scope::Modules)?;
-        Ok(Self::new(dir, &modules))
+        let modules = file::parse(&text, dir, environment, &variable, Scope::Modules)?;
+        let has_other_resources = file::has_other_resources(&text);
+        Ok(Self { has_other_resources, ..Self::new(dir, &modules) })
     }
 
     /// The modules and the input that the project file of `dir` declares, with their paths joined to `dir`.
     pub fn new(dir: &Path, declarations: &Declarations) -> Self {
         let input = declarations.input.clone();
+        let Declarations { topics, queues, bindings, webhooks, crons, tokens, .. } = declarations;
+        let others =
+            [topics.len(), queues.len(), bindings.len(), webhooks.len(), crons.len(), tokens.len()];
         Self {
             dir: dir.to_owned(),
-            setup: Vec::new(),
+            has_other_resources: others.iter().any(|count| *count > 0),
             modules: declarations.modules.iter().map(|module| module.module(dir)).collect(),
             input: input.map(|input| Input { file: dir.join(input.file), ..input }),
         }

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use bytesize::ByteSize;
-use logmill_build::Project;
 use logmill_client::{Client, ConnectOptions, ConnectionFile};
 use logmill_server::{Config, Server, Settings};
 
 use crate::broker::{self, MissingTopics, Stop};
 use crate::connection_file::ConnectionFileGuard;
-use crate::project;
-use crate::{Result, Session};
+use crate::project::EnvironmentFlag;
+use crate::{Result, Session, usage};
+use development::Development;
 
 /// Small, since a journal takes the space of at least three files.
 const JOURNAL_FILE_BYTES: ByteSize = ByteSize::mib(32);
@@ -24,17 +24,22 @@ const JOURNAL_FILE_BYTES: ByteSize = ByteSize::mib(32);
 /// Run a development broker, optionally with a project
 ///
 /// Runs the same broker as `serve`, on loopback, and creates topics on demand. Commands in this
-/// directory and below find it automatically. With DIR, it also builds and deploys that directory's
-/// modules, feeds them the input once, and shows their logs and verdicts. It rebuilds and redeploys
-/// them when a file changes. Type r and Enter to feed the input again; press Ctrl-C to stop.
+/// directory and below find it automatically. With DIR, it also applies that directory's logmill.toml
+/// like `logmill apply`, feeds the input once, and shows the logs and verdicts of the modules. It applies
+/// the project again when a file changes. Type r and Enter to feed the input again; press Ctrl-C to stop.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dev\n  logmill dev examples/github-triage")]
 pub(crate) struct Args {
     /// Directory with a logmill.toml
     dir: Option<PathBuf>,
+    #[command(flatten)]
+    environment: EnvironmentFlag,
     /// Data directory [default: temporary]
     #[arg(long, value_name = "D")]
     data: Option<PathBuf>,
+    /// Apply destructive changes of the project to the data of --data; temporary data needs no confirmation
+    #[arg(long, requires = "dir", requires = "data")]
+    yes: bool,
     /// Use free ports even if the standard HTTP and Kafka ports are available
     #[arg(
         long,
@@ -50,7 +55,19 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         // Checked first, so that a wrong path starts nothing.
-        let project = self.dir.as_deref().map(project::load).transpose()?;
+        let project = match self.dir {
+            Some(dir) => {
+                let may_destroy = self.yes || self.data.is_none();
+                let project =
+                    Development { dir, environment: self.environment.name()?, may_destroy };
+                project.load()?;
+                Some(project)
+            }
+            None if self.environment.env.is_some() => {
+                return Err(usage("--env selects an environment of a project; give its directory"));
+            }
+            None => None,
+        };
         let here = std::env::current_dir().context("cannot find the current directory")?;
         ensure_no_running_broker(&here).await?;
         let mut stop = Stop::on_signals()?;
@@ -103,7 +120,7 @@ async fn ensure_no_running_broker(here: &Path) -> Result<()> {
     if let Ok(client) = Client::connect(options).await {
         client.close().await;
         bail!(
-            "a broker is already running for this directory, at {address}; use it (`logmill module deploy DIR`) or stop it first"
+            "a broker is already running for this directory, at {address}; use it (`logmill apply DIR`) or stop it first"
         );
     }
     Ok(())
@@ -114,7 +131,7 @@ async fn work(
     session: &mut Session,
     server: &Server,
     data: &Path,
-    project: Option<Project>,
+    project: Option<Development>,
 ) -> Result<()> {
     broker::show_ready(&mut session.output, server, data)?;
     session
@@ -124,5 +141,5 @@ async fn work(
     let Some(project) = project else { return std::future::pending().await };
     let options = broker::connect_options(server)?.client_name("logmill dev");
     session.client = Some(Client::connect(options).await?);
-    development::run(session, project).await
+    Box::pin(development::run(session, project)).await
 }

@@ -122,6 +122,20 @@ impl From<RightsFlags> for Rights {
     }
 }
 
+/// Formats the secrets of a new token, one per line.
+pub(crate) fn format_secrets(created: &ops::CreatedToken) -> String {
+    let ops::CreatedToken { name, token, access_key, secret_key } = created.clone();
+    match access_key.zip(secret_key) {
+        Some((id, secret)) => {
+            format!("token       {token}\naccess key  {id}\nsecret key  {secret}")
+        }
+        None if token.is_empty() => {
+            format!("clients without a token now have the rights of {name}")
+        }
+        None => token,
+    }
+}
+
 fn format_grants(rights: &Rights) -> String {
     rights.all_grants().join(" ")
 }
@@ -155,17 +169,7 @@ impl Commands {
                     owner: None,
                 };
                 let created = session.admin().await?.call(create).await?;
-                let ops::CreatedToken { name, token, access_key, secret_key } = created.clone();
-                let text = match access_key.zip(secret_key) {
-                    Some((id, secret)) => {
-                        format!("token       {token}\naccess key  {id}\nsecret key  {secret}")
-                    }
-                    None if token.is_empty() => {
-                        format!("clients without a token now have the rights of {name}")
-                    }
-                    None => token,
-                };
-                session.output.show_lines(&created, text)
+                session.output.show_lines(&created, format_secrets(&created))
             }
             Self::Alter { name, rights, confirm } => {
                 confirm.require(&format!(

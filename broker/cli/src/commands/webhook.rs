@@ -1,6 +1,6 @@
 //! `logmill webhook`: sends the records of topics to URLs.
 
-mod header;
+pub(crate) mod header;
 
 use clap::{Args, Subcommand};
 use itertools::Itertools as _;

@@ -7,10 +7,11 @@ use figment::{Metadata, Profile, Provider};
 const PREFIX: &str = "LOGMILL_";
 /// Variables with that prefix that belong to other commands, tests and benchmarks, like those with
 /// [`BENCH_PREFIX`].
-pub(super) const NOT_SETTINGS: [&str; 9] = [
+pub(super) const NOT_SETTINGS: [&str; 10] = [
     "LOGMILL_BLESS",
     "LOGMILL_CA",
     "LOGMILL_CONNECT",
+    "LOGMILL_ENV",
     "LOGMILL_FINGERPRINT",
     "LOGMILL_LOG",
     "LOGMILL_NO_INSTALL",

@@ -65,6 +65,11 @@ pub(super) fn parse(
     Ok(declarations)
 }
 
+/// Whether a valid project file declares resources that [`Scope::Modules`] leaves out.
+pub(super) fn has_other_resources(text: &str) -> bool {
+    Node::parse(text).is_ok_and(|root| KINDS[1..].iter().any(|kind| root.get(kind).is_some()))
+}
+
 /// Turns a top-level module into a `[[module]]`, checks the file, and takes out its environments.
 fn normalize(root: &mut Node) -> Result<Vec<Entry>, Invalid> {
     if let Some(setup) = root.entry("setup") {

@@ -1,28 +1,29 @@
-//! Runs a project on a broker: builds, deploys and feeds it, and shows its progress.
+//! Runs a project on a broker: applies and feeds it, and shows its progress.
 
 use std::collections::{HashMap, HashSet};
 use std::io::BufRead as _;
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use logmill_build::Project;
+use logmill_build::project::Declarations;
 use logmill_client::{Admin, Client};
 use logmill_engine::clock::Clock;
-use logmill_model::{DeploymentName, StartPosition, Timestamp, World};
+use logmill_model::{DeploymentName, EnvironmentName, StartPosition, Timestamp, World};
 use logmill_wire::{DecisionQuery, DeploymentDescription, ModuleLogLine, TracedDecision};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::watch::Watched;
-use crate::commands::module::deploy::{Flags, deploy_all};
+use crate::commands::apply;
 use crate::commands::module::describe::counts;
 use crate::commands::module::logs::{self, ModuleLog};
 use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;
-use crate::project::{self, ProjectInput};
-use crate::{Output, Result, Session, cli, terminal};
+use crate::project::ProjectInput;
+use crate::{Output, Result, Session, terminal};
 
 /// Long-poll timeout for module logs.
 const LOG_WAIT: Duration = Duration::from_secs(10);
@@ -46,18 +47,44 @@ enum Event {
     Feed,
 }
 
-/// Deploys the modules, feeds them and shows what they do, until an error occurs.
-pub(super) async fn run(session: &mut Session, project: Project) -> Result<()> {
+/// A project that is being developed.
+pub(super) struct Development {
+    pub(super) dir: PathBuf,
+    pub(super) environment: EnvironmentName,
+    /// Whether destructive steps are applied.
+    pub(super) may_destroy: bool,
+}
+
+impl Development {
+    /// Reads the project file.
+    pub(super) fn load(&self) -> Result<Declarations> {
+        Ok(Declarations::load(&self.dir, self.environment.as_str())?)
+    }
+
+    /// Applies the project as it is now. Returns the names of its modules, and its input.
+    async fn apply(
+        &self,
+        session: &mut Session,
+    ) -> Result<(Vec<DeploymentName>, Option<ProjectInput>)> {
+        let Self { dir, environment, may_destroy } = self;
+        let declarations = self.load()?;
+        let input = Project::new(dir, &declarations).input;
+        let input = input.as_ref().map(ProjectInput::new).transpose()?;
+        Box::pin(apply::develop(session, dir, &declarations, environment.clone(), *may_destroy))
+            .await?;
+        Ok((declarations.modules.iter().map(|module| module.name.clone()).collect(), input))
+    }
+}
+
+/// Applies the project, feeds it and shows what its modules do, until an error occurs.
+pub(super) async fn run(session: &mut Session, project: Development) -> Result<()> {
     let client = session.client().await?;
-    let dir = project.dir.clone();
     let started = Clock::machine().now();
-    let mut input = project.input.as_ref().map(ProjectInput::new).transpose()?;
-    let mut names = deploy_all(session, project.modules, &Flags::default()).await?;
-    cli::run_setup(&project.setup, session).await?;
+    let (mut names, mut input) = project.apply(session).await?;
     let (sender, mut events) = mpsc::channel(EVENTS_MAX);
     let mut sources = JoinSet::new();
     sources.spawn(poll_counts(client.admin(), sender.clone()));
-    sources.spawn(watch_files(Watched::new(dir.clone()), sender.clone()));
+    sources.spawn(watch_files(Watched::new(project.dir.clone()), sender.clone()));
     let keys = sender.clone();
     tokio::task::spawn_blocking(move || read_keys(&keys));
     let mut followed = HashSet::new();
@@ -89,10 +116,12 @@ pub(super) async fn run(session: &mut Session, project: Project) -> Result<()> {
                 ours.try_for_each(|deployment| show(output, deployment, &mut shown))?;
             }
             Event::Decided(name, decisions) => show_decisions(output, &name, &decisions)?,
-            Event::Changed => match redeploy(session, &dir).await {
+            Event::Changed => match project.apply(session).await {
                 Ok((deployed, changed)) => {
                     (names, input) = (deployed, changed);
-                    session.output.text("type r and Enter to feed the input again")?;
+                    if input.is_some() {
+                        session.output.text("type r and Enter to feed the input again")?;
+                    }
                 }
                 // The next change may correct it.
                 Err(error) => terminal::note(&message(&error).unwrap_or_default()),
@@ -100,16 +129,6 @@ pub(super) async fn run(session: &mut Session, project: Project) -> Result<()> {
             Event::Feed => feed(output, &client, input.as_ref()).await?,
         }
     }
-}
-
-/// Builds and deploys the modules after a change.
-async fn redeploy(
-    session: &mut Session,
-    dir: &Path,
-) -> Result<(Vec<DeploymentName>, Option<ProjectInput>)> {
-    let project = project::load(dir)?;
-    let input = project.input.as_ref().map(ProjectInput::new).transpose()?;
-    Ok((deploy_all(session, project.modules, &Flags::default()).await?, input))
 }
 
 /// Shows record outcomes, up to `DECISIONS_SHOWN` at a time.

@@ -10,16 +10,17 @@ use logmill_build::project::Module;
 use logmill_client::{Admin, Error, ErrorCode};
 use logmill_model::{DeploymentName, StartPosition, TopicName, optional_digest};
 use logmill_wire::{
-    DeployRequest, Deployed, ReplayBaseline, ReplayRequest, ReplayState, SettingChange,
+    DeployRequest, Deployed, ReplayBaseline, ReplayDescription, ReplayRequest, ReplayState,
+    SettingChange,
 };
 
 use crate::commands::replay;
 use crate::confirm::ConfirmFlag;
 use crate::error::exit_code;
-use crate::project::{self, Component};
+use crate::project::{self, Component, EnvironmentFlag};
 use crate::quantity::counted;
 use crate::terminal::{self, escaped};
-use crate::{Result, Session, cli, usage};
+use crate::{Result, Session, usage};
 
 pub(crate) use settings::Flags;
 
@@ -31,7 +32,8 @@ const VALUE_CHARS_MAX: usize = 60;
 /// Settings come from flags, then logmill.toml, then the previous version, then the defaults.
 /// A setting that is removed from logmill.toml returns to its default.
 /// --config and --unset change single values; --on and --out replace the whole list. Deploying the
-/// same module with the same settings creates no new version.
+/// same module with the same settings creates no new version. To also create the topics, queues and
+/// other resources of logmill.toml, use `logmill apply`.
 #[derive(Debug, clap::Args)]
 #[command(
     override_usage = "logmill module deploy [OPTIONS] [NAME] <DIR|FILE.wasm>",
@@ -42,12 +44,8 @@ pub(crate) struct Args {
     /// Deployment name [default: the module's name], then a module directory or a component
     #[arg(num_args = 0..=2, value_name = "NAME] [DIR|FILE.wasm")]
     words: Vec<String>,
-    /// Run the `setup` commands of logmill.toml after deploying
-    #[arg(long, conflicts_with = "skip_setup")]
-    run_setup: bool,
-    /// Deploy without the `setup` commands of logmill.toml
-    #[arg(long)]
-    skip_setup: bool,
+    #[command(flatten)]
+    environment: EnvironmentFlag,
     #[command(flatten)]
     flags: Flags,
 }
@@ -71,29 +69,26 @@ impl Args {
     }
 
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { run_setup, skip_setup, .. } = self;
+        let environment = self.environment.clone();
         let plan = self.plan()?;
-        let project = project::load(&plan.path)?;
-        // They are arbitrary commands, which may be unsafe to repeat on a shared broker.
-        if !(project.setup.is_empty() || run_setup || skip_setup) {
-            return Err(usage(
-                "logmill.toml has `setup` commands; add --run-setup or --skip-setup",
+        let project = project::load_environment(&plan.path, environment.name()?.as_str())?;
+        let path = plan.path.display();
+        if environment.env.is_some()
+            && !project.modules.iter().all(|module| module.has_project_file)
+        {
+            return Err(usage(format!("{path} has no logmill.toml; remove --env")));
+        }
+        if project.has_other_resources {
+            terminal::note(&format!(
+                "this deploys only modules; `logmill apply {path}` also creates the other resources of logmill.toml"
             ));
         }
-        deploy_all(session, select(project.modules, &plan)?, &plan.flags).await?;
-        if run_setup {
-            cli::run_setup(&project.setup, session).await?;
-        }
-        Ok(())
+        deploy_all(session, select(project.modules, &plan)?, &plan.flags).await
     }
 }
 
-/// Builds and deploys modules, and prints the results. Returns the deployments' names.
-pub(crate) async fn deploy_all(
-    session: &mut Session,
-    modules: Vec<Module>,
-    flags: &Flags,
-) -> Result<Vec<DeploymentName>> {
+/// Builds and deploys modules, and prints the results.
+async fn deploy_all(session: &mut Session, modules: Vec<Module>, flags: &Flags) -> Result<()> {
     // Connect first, since a first build takes long.
     let admin = session.admin().await?;
     // Build all before deploying the first, so that an error leaves nothing half deployed.
@@ -103,7 +98,6 @@ pub(crate) async fn deploy_all(
         check_fit(flags, &module, &component)?;
         ready.push((module, component));
     }
-    let mut names = Vec::with_capacity(ready.len());
     let all: Vec<_> = ready.iter().map(|(module, _)| module.name.clone()).collect();
     for (index, (module, component)) in ready.into_iter().enumerate() {
         let request = request(&admin, &module, component, flags).await?;
@@ -125,9 +119,8 @@ pub(crate) async fn deploy_all(
         if inherits_hosts && deployed.previous_version.is_some() {
             report_inherited_hosts(&admin, &deployed.name).await?;
         }
-        names.push(deployed.name);
     }
-    Ok(names)
+    Ok(())
 }
 
 /// Adds to a missing confirmation that it would also apply to the modules that follow.
@@ -260,17 +253,16 @@ async fn request(
     Ok(request)
 }
 
-/// Dry-runs the new version on recent records. Fails if any outcome changes, unless `yes` is set.
-async fn check_last(
-    session: &mut Session,
+/// Replays the records of the last period with the requested version, whose module is uploaded, and
+/// compares it with the active one. None for a new deployment.
+pub(crate) async fn dry_run(
     admin: &Admin,
     request: &DeployRequest,
     last_ms: u64,
-    yes: bool,
-) -> Result<()> {
+) -> Result<Option<ReplayDescription>> {
     let name = &request.name;
     let active = match admin.deployment(name.clone()).await {
-        Err(Error::Rejected { code: ErrorCode::UnknownDeployment, .. }) => return Ok(()),
+        Err(Error::Rejected { code: ErrorCode::UnknownDeployment, .. }) => return Ok(None),
         deployment => deployment?.active_version,
     };
     // The recorded outcomes may come from an earlier version.
@@ -281,6 +273,19 @@ async fn check_last(
     let Some(replay) = replay::wait(admin, replay).await? else {
         bail!("canceled; {name} was not deployed");
     };
+    Ok(Some(replay))
+}
+
+/// Dry-runs the new version on recent records. Fails if any outcome changes, unless `yes` is set.
+async fn check_last(
+    session: &mut Session,
+    admin: &Admin,
+    request: &DeployRequest,
+    last_ms: u64,
+    yes: bool,
+) -> Result<()> {
+    let name = &request.name;
+    let Some(replay) = dry_run(admin, request, last_ms).await? else { return Ok(()) };
     if !session.output.is_json() {
         replay::show(&mut session.output, &replay, replay::EXAMPLES_SHOWN)?;
     }
@@ -293,7 +298,7 @@ async fn check_last(
 }
 
 /// Returns a human-readable summary. `done` is the past-tense verb, such as "deployed".
-pub(super) fn summary(deployed: &Deployed, done: &str) -> String {
+pub(crate) fn summary(deployed: &Deployed, done: &str) -> String {
     let Deployed { name, version, digest, start, created, previous_version, changed } = deployed;
     let digest = optional_digest::to_text(*digest);
     let label = format!("{name} version {version} ({})", &digest[..12]);

@@ -12,8 +12,12 @@ pub(super) fn read(text: &str) -> Result<WebhookHeader> {
     let Some((name, value)) = text.split_once(['=', ':']) else {
         return Err(usage("--header must be NAME=VALUE, such as 'authorization=Bearer env:TOKEN'"));
     };
-    let WebhookHeaderValue { text: mut value, secret: source } =
-        value.parse::<WebhookHeaderValue>().map_err(usage)?;
+    resolve(name, value.parse::<WebhookHeaderValue>().map_err(usage)?)
+}
+
+/// Reads the secret of a header's value, if it has one.
+pub(crate) fn resolve(name: &str, value: WebhookHeaderValue) -> Result<WebhookHeader> {
+    let WebhookHeaderValue { text: mut value, secret: source } = value;
     if let Some(source) = &source {
         value += &secret_source::read(source, &format!("header {name}"))?;
     }

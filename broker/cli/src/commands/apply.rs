@@ -1,0 +1,223 @@
+//! `logmill plan` and `logmill apply`: bring a broker to the state that a project file declares.
+//!
+//! `resources` turns the file into requests, and the broker compares each with what it has. `steps` and
+//! `order` decide what to do, `report` shows it, and `execute` does it. Only `execute` changes a resource.
+
+mod execute;
+mod order;
+mod report;
+mod resources;
+mod steps;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, bail};
+use itertools::Itertools as _;
+use logmill_build::project::{Declarations, FILE};
+use logmill_client::Admin;
+use logmill_engine::clock::Clock;
+use logmill_model::{EnvironmentName, World};
+use logmill_wire::ReplayState;
+
+use crate::commands::module::deploy::dry_run;
+use crate::commands::replay;
+use crate::confirm::ConfirmFlag;
+use crate::project::EnvironmentFlag;
+use crate::quantity::{counted, parse_ms};
+use crate::{Failure, Result, Session, terminal};
+use resources::{Desired, Kind, Request};
+use steps::{Changes, Options, Step};
+
+pub(crate) use resources::Live;
+
+/// Show what `logmill apply` would change
+///
+/// Builds the project's modules, and compares each resource in its logmill.toml with the broker.
+/// Changes nothing. Exits with 3 if there is anything to change.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  logmill plan\n  logmill plan shop --env prod --check-last 1h")]
+pub(crate) struct PlanArgs {
+    #[command(flatten)]
+    flags: Flags,
+}
+
+/// Create and change the resources that a project declares
+///
+/// Shows the plan, then applies it. Nothing changes unless the whole plan is valid and its destructive
+/// steps are confirmed. Resources are changed in place, so they keep their records, positions and
+/// secrets. A key that logmill.toml omits returns to its default. If interrupted, run it again.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  logmill apply\n  logmill apply shop --env prod --prune --yes")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    flags: Flags,
+    #[command(flatten)]
+    confirm: ConfirmFlag,
+}
+
+#[derive(Debug, clap::Args)]
+struct Flags {
+    /// Directory with a logmill.toml
+    #[arg(default_value = ".")]
+    dir: PathBuf,
+    #[command(flatten)]
+    environment: EnvironmentFlag,
+    /// Delete the resources that this project and environment created and no longer declare
+    #[arg(long)]
+    prune: bool,
+    /// Dry-run each changed consumer on the records of this period, e.g. 1h. Applying a change of
+    /// outcomes needs confirmation
+    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    check_last: Option<u64>,
+}
+
+impl Flags {
+    /// Reads the project, and builds its modules.
+    async fn load(&self, session: &mut Session) -> Result<(Admin, Desired)> {
+        let environment = self.environment.name()?;
+        let declarations = Declarations::load(&self.dir, environment.as_str())?;
+        if declarations.project.is_none() {
+            bail!(
+                "{} has no `project`, which identifies the resources that it owns; add `project = \"NAME\"` as its first line",
+                self.dir.join(FILE).display()
+            );
+        }
+        // Connect first, since a first build takes long.
+        let admin = session.admin().await?;
+        Ok((admin, Box::pin(Desired::load(&self.dir, &declarations, environment)).await?))
+    }
+
+    fn options(&self) -> Options {
+        Options { prune: self.prune, check_last_ms: self.check_last, ..Options::default() }
+    }
+}
+
+impl PlanArgs {
+    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
+        let (admin, desired) = self.flags.load(session).await?;
+        let options = Options { uploads: self.flags.check_last.is_some(), ..self.flags.options() };
+        let changes = Box::pin(plan(&admin, &desired, options)).await?;
+        for step in &changes.steps {
+            session.output.json(&report::step_json(step))?;
+        }
+        session.output.json(&report::summary_json(&changes))?;
+        report::show_plan(&mut session.output, &changes)?;
+        if changes.steps.is_empty() {
+            return Ok(());
+        }
+        let steps = counted(changes.steps.len() as u64, "step");
+        Err(Failure::Negative(format!("the broker differs from the project by {steps}")).into())
+    }
+}
+
+impl Args {
+    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
+        // Elsewhere a closed stdout is a success, but here it leaves steps undone.
+        Box::pin(self.apply(session)).await.map_err(|error| {
+            match matches!(error.downcast_ref(), Some(Failure::StdoutClosed)) {
+                true => anyhow!("stdout was closed before all steps were applied; apply again"),
+                false => error,
+            }
+        })
+    }
+
+    async fn apply(self, session: &mut Session) -> Result<()> {
+        let (admin, desired) = self.flags.load(session).await?;
+        let options = Options { uploads: true, ..self.flags.options() };
+        let changes = Box::pin(plan(&admin, &desired, options)).await?;
+        let output = &mut session.output;
+        report::show_plan(output, &changes)?;
+        if let Some(consequences) = consequences(&changes) {
+            self.confirm.require(&consequences)?;
+        }
+        if !changes.steps.is_empty() {
+            output.text("")?;
+            Box::pin(execute::run(output, &admin, &desired, &changes.steps)).await?;
+            output.text(report::applied(&changes))?;
+        }
+        output.json(&report::summary_json(&changes))
+    }
+}
+
+/// Applies a project to a development broker, without a plan or a prompt. Unless `may_destroy`, it
+/// rejects destructive steps.
+pub(crate) async fn develop(
+    session: &mut Session,
+    dir: &Path,
+    declarations: &Declarations,
+    environment: EnvironmentName,
+    may_destroy: bool,
+) -> Result<()> {
+    let admin = session.admin().await?;
+    let desired = Box::pin(Desired::load(dir, declarations, environment)).await?;
+    let options = Options { uploads: true, resumes_changed_modules: true, ..Options::default() };
+    let changes = Box::pin(plan(&admin, &desired, options)).await?;
+    match consequences(&changes) {
+        Some(what) if may_destroy => terminal::note(&format!("this will {what}")),
+        Some(what) => bail!("this would {what}; `logmill dev --yes` allows that"),
+        None if changes.steps.is_empty() => session.output.text("nothing changed")?,
+        None => {}
+    }
+    Box::pin(execute::run(&mut session.output, &admin, &desired, &changes.steps)).await
+}
+
+/// Everything that needs confirmation, as a phrase that starts with a verb.
+fn consequences(changes: &Changes<'_>) -> Option<String> {
+    let all = changes.steps.iter().flat_map(Step::consequences).join(", and ");
+    (!all.is_empty()).then_some(all)
+}
+
+/// Validates all resources with the broker, and returns the steps. Prints the notes of the plan.
+async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Result<Changes<'a>> {
+    let live = Live::read(admin).await?;
+    let mut plans = Vec::with_capacity(desired.resources.len());
+    for resource in &desired.resources {
+        // Without an owner, the broker also compares a resource of another project.
+        let owner =
+            desired.owner.as_ref().filter(|_| desired.other_owner(resource, &live).is_none());
+        let compare = async {
+            let plan = resource.plan(admin, owner).await?;
+            // The broker runs a module's `init` only if it has the component.
+            match options.uploads && resource.upload(admin, &plan).await? {
+                true => resource.plan(admin, owner).await,
+                false => Ok(plan),
+            }
+        };
+        plans.push(Box::pin(compare).await.with_context(|| resource.to_string())?);
+    }
+    let mut changes = steps::decide(desired, plans, &live, options, Clock::machine().now())?;
+    for step in &mut changes.steps {
+        let Some(resource) = step.resource else {
+            add_delayed_records(admin, step).await?;
+            continue;
+        };
+        if let (Request::Deployment(request), Some(last_ms)) =
+            (&resource.request, options.check_last_ms)
+            && request.world == Some(World::Consumer)
+            && step.plan.changed.iter().any(|change| change.setting != "state")
+        {
+            let replayed = Box::pin(dry_run(admin, request, last_ms)).await;
+            step.replay = replayed.with_context(|| resource.to_string())?;
+            if let Some(found) =
+                step.replay.as_ref().filter(|found| found.state != ReplayState::Done)
+            {
+                replay::check(found).with_context(|| resource.to_string())?;
+            }
+        }
+    }
+    for note in &changes.notes {
+        terminal::note(&terminal::escaped(note));
+    }
+    Ok(changes)
+}
+
+/// Adds the records that await delivery to the consequence of deleting their topic.
+async fn add_delayed_records(admin: &Admin, step: &mut Step<'_>) -> Result<()> {
+    if step.kind == Kind::Topic
+        && let Some(consequence) = &mut step.plan.confirmation
+        && let count @ 1.. = admin.schedules(Some(step.name.parse()?), 0).await?.total
+    {
+        consequence.push_str(&format!(", and cancel {}", counted(count, "delayed record")));
+    }
+    Ok(())
+}

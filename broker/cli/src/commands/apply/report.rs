@@ -1,0 +1,221 @@
+//! Shows a plan, in the keys and units of the project file.
+
+use logmill_build::format_size;
+use logmill_model::{OutputGrant, Unrouted, format_duration};
+use logmill_wire::{DeploymentStatus, SettingChange};
+use serde_json::{Value, json};
+
+use super::resources::Kind;
+use super::steps::{Action, Changes, Step};
+use crate::commands::replay;
+use crate::quantity::counted;
+use crate::{Output, Result};
+
+/// Prints the steps and their summary as text, and flushes them.
+pub(super) fn show_plan(output: &mut Output, changes: &Changes<'_>) -> Result<()> {
+    if output.is_json() {
+        return Ok(());
+    }
+    for step in &changes.steps {
+        let (sign, verb) = sign_and_verb(step.action());
+        output.text(format_args!("{sign} {verb} {} {}", step.kind, step.name))?;
+        for SettingChange { setting, before, after } in changed_keys(step) {
+            let [before, after] =
+                [before, after].map(|value| value.unwrap_or_else(|| "(none)".to_owned()));
+            output.text(format_args!("    {setting}: {before} → {after}"))?;
+        }
+        for consequence in step.consequences() {
+            output.text(format_args!("    ! destructive: this will {consequence}"))?;
+        }
+        if let Some(replayed) = &step.replay {
+            replay::show(output, replayed, replay::EXAMPLES_SHOWN)?;
+        }
+    }
+    let [create, change, delete] = counts(changes);
+    let unchanged = changes.unchanged;
+    let destructive = match destructive(changes) {
+        0 => String::new(),
+        count => format!("; {}", counted(count as u64, "destructive step")),
+    };
+    output.lines(match changes.steps.is_empty() {
+        true => format!("No changes: {} up to date.", counted(unchanged as u64, "resource")),
+        false => format!(
+            "\nPlan: {create} to create, {change} to change, {delete} to delete, {unchanged} unchanged{destructive}."
+        ),
+    })?;
+    output.flush()
+}
+
+/// The last line of an apply.
+pub(super) fn applied(changes: &Changes<'_>) -> String {
+    let [create, change, delete] = counts(changes);
+    format!("Applied: {create} created, {change} changed, {delete} deleted.")
+}
+
+pub(super) fn step_json(step: &Step<'_>) -> Value {
+    let replay = step.replay.as_ref().map(|found| {
+        json!({
+            "replay": found.replay,
+            "records": found.counts.records,
+            "differences": found.counts.differences,
+        })
+    });
+    json!({
+        "action": sign_and_verb(step.action()).1,
+        "kind": step.kind.to_string(),
+        "name": step.name,
+        "changed": changed_keys(step),
+        "destructive": step.consequences(),
+        "replay": replay,
+    })
+}
+
+pub(super) fn summary_json(changes: &Changes<'_>) -> Value {
+    let [create, change, delete] = counts(changes);
+    let undeclared = changes.undeclared.iter();
+    let undeclared: Vec<_> =
+        undeclared.map(|(kind, name)| json!({"kind": kind.to_string(), "name": name})).collect();
+    json!({
+        "create": create,
+        "change": change,
+        "delete": delete,
+        "unchanged": changes.unchanged,
+        "destructive": destructive(changes),
+        "undeclared": undeclared,
+    })
+}
+
+fn sign_and_verb(action: Action) -> (char, &'static str) {
+    match action {
+        Action::Create => ('+', "create"),
+        Action::Change => ('~', "change"),
+        Action::Delete => ('-', "delete"),
+    }
+}
+
+fn counts(changes: &Changes<'_>) -> [usize; 3] {
+    [Action::Create, Action::Change, Action::Delete]
+        .map(|action| changes.steps.iter().filter(|step| step.action() == action).count())
+}
+
+fn destructive(changes: &Changes<'_>) -> usize {
+    changes.steps.iter().filter(|step| !step.consequences().is_empty()).count()
+}
+
+/// The changes of a step, as the project file would have them.
+pub(super) fn changed_keys(step: &Step<'_>) -> Vec<SettingChange> {
+    let resume = step.resume.map(|state| {
+        let (key, before, after) = match state {
+            DeploymentStatus::Failed => ("state", "failed", "running"),
+            _ => ("paused", "true", "false"),
+        };
+        SettingChange {
+            setting: key.into(),
+            before: Some(before.into()),
+            after: Some(after.into()),
+        }
+    });
+    step.plan.changed.iter().map(|change| to_key(step.kind, change)).chain(resume).collect()
+}
+
+/// Converts the broker's name and values of a setting.
+fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
+    let SettingChange { setting, before, after } = change;
+    if let Some(name) = setting.strip_prefix("secret_header.") {
+        return SettingChange {
+            setting: format!("headers.{name}"),
+            before: before.as_ref().map(|_| "(secret)".to_owned()),
+            after: after.as_ref().map(|_| "(new secret)".to_owned()),
+        };
+    }
+    let is_alternate = |value: &Option<String>| value.as_deref().and_then(alternate).is_some();
+    let (key, format): (&str, fn(&str) -> Option<String>) = match setting.as_str() {
+        "retention_time_ms" => ("retention_time", duration),
+        "dedupe_window_ms" => ("dedupe_window", duration),
+        "ttl_ms" => ("ttl", duration),
+        "lease_ms" => ("lease", duration),
+        "deadline_ms" => ("deadline", duration),
+        "idempotency_window_ms" => ("idempotency_window", duration),
+        "retention_bytes" => ("retention_bytes", size),
+        "memory_bytes" => ("memory", size),
+        "max_state_bytes" => ("max_state", size),
+        "bytes_per_second" => ("max_bytes_per_second", size),
+        "module_memory_bytes" => ("max_module_memory", size),
+        "deployments" => ("max_deployments", |_| None),
+        "digest" => ("component", |digest| digest.get(..12).map(str::to_owned)),
+        "state" => ("paused", |state| Some((state == "paused").to_string())),
+        "out" if kind == Kind::Binding => ("to", outputs),
+        "out" => ("out", outputs),
+        "unrouted" if is_alternate(before) || is_alternate(after) => ("alternate", |policy| {
+            Some(alternate(policy).unwrap_or_else(|| format!("(unrouted = {policy})")))
+        }),
+        "topic" => ("on", |_| None),
+        "expression" => ("schedule", |_| None),
+        other => (other, |_| None),
+    };
+    let unset = match key {
+        "retention_time" | "retention_bytes" | "ttl" => Some("unlimited"),
+        "dedupe_window" | "webhook_secret" => Some("off"),
+        "any" | "allow_private" => Some("false"),
+        _ => None,
+    };
+    let [before, after] = [before, after].map(|value| match value {
+        Some(value) => Some(format(value).unwrap_or_else(|| value.clone())),
+        None => unset.map(str::to_owned),
+    });
+    let header = key.strip_prefix("header.").map(|name| format!("headers.{name}"));
+    SettingChange { setting: header.unwrap_or_else(|| key.to_owned()), before, after }
+}
+
+fn duration(ms: &str) -> Option<String> {
+    ms.parse().ok().map(format_duration)
+}
+
+fn size(bytes: &str) -> Option<String> {
+    bytes.parse().ok().map(format_size)
+}
+
+fn outputs(json: &str) -> Option<String> {
+    let grants: Vec<OutputGrant> = serde_json::from_str(json).ok()?;
+    let names = grants.into_iter().map(|OutputGrant { alias, topic }| match alias {
+        Some(alias) => format!("{alias}={topic}"),
+        None => topic.to_string(),
+    });
+    Some(Value::from_iter(names).to_string())
+}
+
+fn alternate(json: &str) -> Option<String> {
+    serde_json::from_str::<Unrouted>(json).ok()?.alternate().map(ToString::to_string)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_has_the_key_and_the_units_of_the_file() {
+        let outputs = r#"[{"topic":"a"},{"alias":"x","topic":"b"}]"#;
+        for (setting, before, after, expected) in [
+            ("retention_time_ms", None, Some("604800000"), "retention_time unlimited 7d"),
+            ("memory_bytes", Some("67108864"), Some("1000001"), "memory 64MiB 1000001"),
+            ("config.wait_ms", Some("1000"), None, "config.wait_ms 1000 -"),
+            ("state", Some("running"), Some("paused"), "paused false true"),
+            ("out", Some("[]"), Some(outputs), r#"out [] ["a","x=b"]"#),
+            (
+                "unrouted",
+                Some("keep"),
+                Some(r#"{"alternate":"a"}"#),
+                "alternate (unrouted = keep) a",
+            ),
+            ("header.x", None, Some("1"), "headers.x - 1"),
+            ("secret_header.x", Some("ab"), Some("cd"), "headers.x (secret) (new secret)"),
+        ] {
+            let [before, after] = [before, after].map(|value| value.map(str::to_owned));
+            let key =
+                to_key(Kind::Module, &SettingChange { setting: setting.into(), before, after });
+            let [before, after] =
+                [&key.before, &key.after].map(|value| value.as_deref().unwrap_or("-"));
+            assert_eq!(format!("{} {before} {after}", key.setting), expected);
+        }
+    }
+}

@@ -1,0 +1,365 @@
+//! The resources that a project declares, as requests, and those that a broker has.
+
+use std::fmt;
+use std::path::Path;
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use logmill_build::project::{self as file, Declarations, FILE, Location, ModuleDeclaration};
+use logmill_build::values::{SecretSource, WebhookHeaderValue};
+use logmill_client::Admin;
+use logmill_model::{
+    DeploymentPatch, DeploymentSpec, EnvironmentName, ModuleLimits, Owner, ProjectName,
+    RecordConditions, Secret, TokenDescription, WebhookSettings, World,
+};
+use logmill_wire::{
+    CreateWebhook, CronEntry, DeployRequest, DeploymentDescription, Plan, TopicDescription, ops,
+};
+
+use crate::commands::webhook::header;
+use crate::{Result, project, secret_source};
+
+/// The kind of a resource: the name of its table in a project file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Topic,
+    Module,
+    Queue,
+    Binding,
+    Webhook,
+    Cron,
+    Token,
+}
+
+impl Kind {
+    pub(super) fn is_deployment(self) -> bool {
+        !matches!(self, Self::Topic | Self::Cron | Self::Token)
+    }
+}
+
+impl From<World> for Kind {
+    fn from(world: World) -> Self {
+        match world {
+            World::Consumer | World::Router | World::Filter => Self::Module,
+            World::Queue => Self::Queue,
+            World::Binding => Self::Binding,
+            World::Webhook => Self::Webhook,
+        }
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Topic => "topic",
+            Self::Module => "module",
+            Self::Queue => "queue",
+            Self::Binding => "binding",
+            Self::Webhook => "webhook",
+            Self::Cron => "cron",
+            Self::Token => "token",
+        })
+    }
+}
+
+/// The whole specification of a resource, without its owner.
+pub(super) enum Request {
+    Topic(Box<ops::TopicPlan>),
+    /// A module, queue or binding.
+    Deployment(Box<DeployRequest>),
+    Webhook(Box<CreateWebhook>),
+    Cron(Box<CronEntry>),
+    Token(Box<ops::TokenCreate>),
+}
+
+/// A declared resource. It is displayed with its place in the file, as the context of errors.
+pub(super) struct Resource {
+    pub(super) kind: Kind,
+    pub(super) name: String,
+    /// `FILE:LINE:COLUMN`.
+    place: String,
+    pub(super) request: Request,
+    /// The topics and the selection of a deployment, which determine the order of steps.
+    pub(super) settings: Option<DeploymentSpec>,
+    /// The key `paused` of a deployment.
+    pub(super) paused: Option<bool>,
+    /// The component of a module.
+    component: Option<Bytes>,
+}
+
+impl fmt::Display for Resource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {} {}", self.place, self.kind, self.name)
+    }
+}
+
+impl Resource {
+    /// Has the broker compare it with what exists.
+    pub(super) async fn plan(&self, admin: &Admin, owner: Option<&Owner>) -> Result<Plan> {
+        let owner = owner.cloned();
+        Ok(match &self.request {
+            Request::Topic(topic) => admin.call(ops::TopicPlan { owner, ..*topic.clone() }).await?,
+            Request::Deployment(request) => {
+                let request = DeployRequest { owner, ..*request.clone() };
+                admin.call(ops::ModulePlan(Box::new(request))).await?
+            }
+            Request::Webhook(webhook) => {
+                let webhook = CreateWebhook { owner, ..*webhook.clone() };
+                admin.call(ops::WebhookPlan(Box::new(webhook))).await?
+            }
+            Request::Cron(entry) => {
+                admin.call(ops::CronPlan(Box::new(CronEntry { owner, ..*entry.clone() }))).await?
+            }
+            Request::Token(token) => {
+                let ops::TokenCreate { name, rights, aws, .. } = *token.clone();
+                admin.call(ops::TokenPlan { name, rights, aws, owner }).await?
+            }
+        })
+    }
+
+    /// Uploads the component of a module unless it is deployed, and returns whether it did.
+    pub(super) async fn upload(&self, admin: &Admin, plan: &Plan) -> Result<bool> {
+        let is_new = !plan.exists || plan.changed.iter().any(|change| change.setting == "digest");
+        let Some(component) = self.component.clone().filter(|_| is_new) else { return Ok(false) };
+        admin.upload(component).await?;
+        Ok(true)
+    }
+}
+
+/// A project in one environment.
+pub(super) struct Desired {
+    /// None if the file names no project.
+    pub(super) owner: Option<Owner>,
+    /// Topics, modules, queues, bindings, webhooks, cron entries and tokens, each in the order of the file.
+    pub(super) resources: Vec<Resource>,
+}
+
+/// A request, and the key `paused` and the component of a deployment.
+type Converted = (Request, Option<bool>, Option<Bytes>);
+
+impl Desired {
+    /// Reads the secrets and builds the modules of the project in `dir`.
+    pub(super) async fn load(
+        dir: &Path,
+        declared: &Declarations,
+        environment: EnvironmentName,
+    ) -> Result<Self> {
+        let project = declared.project.as_deref().map(str::parse::<ProjectName>).transpose()?;
+        let owner = project.map(|project| Owner { project, environment });
+        let mut resources = Vec::new();
+        let mut add = |kind: Kind, name: &str, location: Location, converted: Result<Converted>| {
+            let place = format!("{}:{location}", dir.join(FILE).display());
+            let context = || format!("{place}: {kind} {name}");
+            let (request, paused, component) = converted.with_context(context)?;
+            let settings = settings(&request).with_context(context)?;
+            let name = name.to_owned();
+            resources.push(Resource { kind, name, place, request, settings, paused, component });
+            anyhow::Ok(())
+        };
+        for each in &declared.topics {
+            add(Kind::Topic, each.name.as_str(), each.location, topic(dir, each))?;
+        }
+        for each in &declared.modules {
+            add(Kind::Module, each.name.as_str(), each.location, module(dir, each).await)?;
+        }
+        for each in &declared.queues {
+            let request = DeployRequest::queue(each.name.clone(), each.lease_ms, each.patch());
+            let converted = deployment(request, each.paused, None);
+            add(Kind::Queue, each.name.as_str(), each.location, Ok(converted))?;
+        }
+        for each in &declared.bindings {
+            add(Kind::Binding, each.name.as_str(), each.location, Ok(binding(each)))?;
+        }
+        for each in &declared.webhooks {
+            add(Kind::Webhook, each.name.as_str(), each.location, webhook(dir, each))?;
+        }
+        for each in &declared.crons {
+            add(Kind::Cron, each.name.as_str(), each.location, Ok(cron(each)))?;
+        }
+        for each in &declared.tokens {
+            add(Kind::Token, each.name.as_str(), each.location, Ok(token(each)))?;
+        }
+        Ok(Self { owner, resources })
+    }
+
+    pub(super) fn declares(&self, kind: Kind, name: &str) -> bool {
+        self.resources.iter().any(|resource| resource.kind == kind && resource.name == name)
+    }
+
+    /// The owner of a declared resource, if that is another project or environment.
+    pub(super) fn other_owner<'a>(&self, resource: &Resource, live: &'a Live) -> Option<&'a Owner> {
+        let own = self.owner.as_ref()?;
+        let mut all = live.resources();
+        let found = all.find(|(kind, name, _)| *kind == resource.kind && *name == resource.name);
+        found?.2.filter(|owner| *owner != own)
+    }
+}
+
+fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
+    let webhook = match &topic.webhook_secret {
+        Some((scheme, source)) => {
+            let secret = secret_source::read(&in_project(dir, source), "the webhook sender")?;
+            Some((*scheme, Secret::new(secret)))
+        }
+        None => None,
+    };
+    let request = ops::TopicPlan {
+        topic: topic.name.clone(),
+        partitions: topic.partitions,
+        policy: topic.policy(),
+        shard: topic.shard,
+        webhook,
+        owner: None,
+    };
+    Ok((Request::Topic(Box::new(request)), None, None))
+}
+
+async fn module(dir: &Path, declared: &ModuleDeclaration) -> Result<Converted> {
+    let module = declared.module(dir);
+    let component = project::component(&module).await?;
+    let world = match (module.world, component.built.worlds.as_slice()) {
+        (Some(world), _) | (None, &[world]) => world,
+        (None, []) => bail!("its component is not a module; `logmill module check` shows why"),
+        (None, _) => bail!("its component exports several worlds; choose one with `world`"),
+    };
+    let request = DeployRequest {
+        world: Some(world),
+        declared: Some(module.deploy.names()),
+        patch: module.deploy,
+        ..DeployRequest::new(declared.name.clone(), component.built.digest.parse()?)
+    };
+    Ok(deployment(request, declared.deploy.paused, Some(component.bytes.into())))
+}
+
+fn binding(binding: &file::Binding) -> Converted {
+    let name = binding.name.clone();
+    let empty = DeployRequest::binding(name, RecordConditions::default(), Default::default());
+    deployment(DeployRequest { patch: binding.patch(), ..empty }, binding.paused, None)
+}
+
+fn deployment(request: DeployRequest, paused: Option<bool>, component: Option<Bytes>) -> Converted {
+    let request = DeployRequest { complete: true, paused: paused == Some(true), ..request };
+    (Request::Deployment(Box::new(request)), paused, component)
+}
+
+fn webhook(dir: &Path, webhook: &file::Webhook) -> Result<Converted> {
+    let webhook = webhook.clone();
+    let headers = webhook.headers.into_iter().map(|(name, value)| {
+        let secret = value.secret.map(|source| in_project(dir, &source));
+        header::resolve(&name, WebhookHeaderValue { text: value.text, secret })
+    });
+    let request = CreateWebhook {
+        headers: headers.collect::<Result<_>>()?,
+        name: webhook.name,
+        on: webhook.on,
+        url: webhook.url,
+        filter: webhook.filter,
+        expression: webhook.expression,
+        allow_private: webhook.allow_private,
+        from: webhook.from,
+        max_attempts: webhook.max_attempts,
+        backoff: webhook.backoff,
+        order: webhook.order,
+        paused: webhook.paused == Some(true),
+        owner: None,
+    };
+    Ok((Request::Webhook(Box::new(request)), webhook.paused, None))
+}
+
+fn cron(cron: &file::Cron) -> Converted {
+    let entry = CronEntry {
+        name: cron.name.clone(),
+        topic: cron.on.clone(),
+        expression: cron.schedule.clone(),
+        timezone: cron.timezone.clone(),
+        record: cron.record(),
+        owner: None,
+    };
+    (Request::Cron(Box::new(entry)), None, None)
+}
+
+fn token(token: &file::Token) -> Converted {
+    let request = ops::TokenCreate {
+        name: token.name.clone(),
+        rights: token.rights(),
+        ttl_ms: token.expires_ms,
+        aws: token.aws,
+        replace: false,
+        owner: None,
+    };
+    (Request::Token(Box::new(request)), None, None)
+}
+
+/// Resolves a path relative to the project's directory.
+fn in_project(dir: &Path, source: &SecretSource) -> SecretSource {
+    match source {
+        SecretSource::File(path) => SecretSource::File(dir.join(path)),
+        SecretSource::Variable(_) => source.clone(),
+    }
+}
+
+/// The settings of a deployment. Those of a webhook are only its sources and its selection.
+fn settings(request: &Request) -> Result<Option<DeploymentSpec>> {
+    let request = match request {
+        Request::Deployment(request) => *request.clone(),
+        Request::Webhook(webhook) => {
+            let CreateWebhook { name, on, filter, expression, .. } = *webhook.clone();
+            let target = WebhookSettings { filter, expression, ..WebhookSettings::default() };
+            let patch = DeploymentPatch { on: Some(on), ..DeploymentPatch::default() };
+            DeployRequest::webhook(name, target, patch)
+        }
+        Request::Topic(_) | Request::Cron(_) | Request::Token(_) => return Ok(None),
+    };
+    let Some(world) = request.world else { return Ok(None) };
+    let mut settings = DeploymentSpec::new(&request.name, world);
+    request.patch.apply(&mut settings, &mut ModuleLimits::default())?;
+    Ok(Some(settings))
+}
+
+/// The resources of a broker that the client may see.
+#[derive(Debug, Default)]
+pub(crate) struct Live {
+    pub(crate) topics: Vec<TopicDescription>,
+    pub(crate) deployments: Vec<DeploymentDescription>,
+    pub(crate) crons: Vec<CronEntry>,
+    pub(crate) tokens: Vec<TokenDescription>,
+}
+
+impl Live {
+    /// Reads all shards. Any token may do so.
+    pub(crate) async fn read(admin: &Admin) -> Result<Self> {
+        Ok(Self {
+            topics: Box::pin(admin.topics()).await?,
+            deployments: Box::pin(admin.deployments()).await?,
+            crons: Box::pin(admin.crons()).await?.into_iter().map(|cron| cron.entry).collect(),
+            tokens: admin.tokens().await?,
+        })
+    }
+
+    /// The owner of each resource that has one.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = &Owner> {
+        self.resources().filter_map(|(_, _, owner)| owner)
+    }
+
+    /// The kind, name and owner of each resource. Users precede what they use, except for filters, and
+    /// the client's own token may be among the last.
+    pub(super) fn resources(&self) -> impl Iterator<Item = (Kind, &str, Option<&Owner>)> {
+        let Self { topics, deployments, crons, tokens } = self;
+        let crons = crons.iter().map(|each| (Kind::Cron, each.name.as_str(), &each.owner));
+        let deployments = deployments
+            .iter()
+            .map(|each| (Kind::from(each.world), each.name.as_str(), &each.owner));
+        let topics = topics.iter().map(|each| (Kind::Topic, each.name.as_str(), &each.owner));
+        let tokens = tokens.iter().map(|each| (Kind::Token, each.name.as_str(), &each.owner));
+        let all = crons.chain(deployments).chain(topics).chain(tokens);
+        all.map(|(kind, name, owner)| (kind, name, owner.as_ref()))
+    }
+
+    pub(super) fn deployment(&self, name: &str) -> Option<&DeploymentDescription> {
+        self.deployments.iter().find(|deployment| deployment.name.as_str() == name)
+    }
+
+    pub(super) fn topic(&self, name: &str) -> Option<&TopicDescription> {
+        self.topics.iter().find(|topic| topic.name.as_str() == name)
+    }
+}

@@ -1,0 +1,221 @@
+//! Decides which steps bring a broker to the declared state, and checks what involves several resources.
+//! Pure.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, bail};
+use itertools::Itertools as _;
+use logmill_model::{ShardId, Timestamp, TopicName};
+use logmill_wire::{DeploymentStatus, Plan, ReplayDescription, TopicDescription};
+
+use super::order;
+use super::resources::{Desired, Kind, Live, Request, Resource};
+use crate::Result;
+use crate::quantity::{counted, format_time};
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Options {
+    /// Whether to delete owned resources that are not declared.
+    pub(super) prune: bool,
+    /// Whether to upload new components, so that the broker checks them.
+    pub(super) uploads: bool,
+    /// The period on which changed consumers are replayed.
+    pub(super) check_last_ms: Option<u64>,
+    /// Whether a new version resumes a paused module, unless the file pauses it.
+    pub(super) resumes_changed_modules: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Create,
+    Change,
+    Delete,
+}
+
+/// The creation, change or deletion of one resource.
+pub(super) struct Step<'a> {
+    pub(super) kind: Kind,
+    pub(super) name: String,
+    /// None for a deletion.
+    pub(super) resource: Option<&'a Resource>,
+    pub(super) plan: Plan,
+    /// The state that the deployment is resumed from, if it is.
+    pub(super) resume: Option<DeploymentStatus>,
+    /// The dry run of a changed consumer.
+    pub(super) replay: Option<ReplayDescription>,
+}
+
+impl Step<'_> {
+    pub(super) fn action(&self) -> Action {
+        match (self.resource, self.plan.exists) {
+            (None, _) => Action::Delete,
+            (Some(_), false) => Action::Create,
+            (Some(_), true) => Action::Change,
+        }
+    }
+
+    /// The effects that need confirmation, as phrases that start with a verb.
+    pub(super) fn consequences(&self) -> Vec<String> {
+        let differences = self.replay.as_ref().map(|replay| replay.counts.differences);
+        let outcomes = differences.filter(|count| *count > 0).map(|count| {
+            let records = counted(count, "replayed record");
+            format!("deploy a version of {} that handles {records} differently", self.name)
+        });
+        self.plan.confirmation.iter().cloned().chain(outcomes).collect()
+    }
+}
+
+/// A valid plan for a project.
+pub(super) struct Changes<'a> {
+    /// In the order of execution.
+    pub(super) steps: Vec<Step<'a>>,
+    /// The number of declared resources without a step.
+    pub(super) unchanged: usize,
+    /// The owned resources that are neither declared nor deleted.
+    pub(super) undeclared: Vec<(Kind, String)>,
+    /// Findings that cause no step.
+    pub(super) notes: Vec<String>,
+}
+
+/// Combines the broker's `plans`, one for each declared resource.
+pub(super) fn decide<'a>(
+    desired: &'a Desired,
+    plans: Vec<Plan>,
+    live: &Live,
+    options: Options,
+    now: Timestamp,
+) -> Result<Changes<'a>> {
+    let mut steps = Vec::new();
+    let mut notes = Vec::new();
+    let mut shared = BTreeMap::<String, u64>::new();
+    for (resource, plan) in desired.resources.iter().zip(plans) {
+        let resume = resume(resource, &plan, live, options);
+        notes.extend(note(resource, live, now).filter(|_| resume.is_none()));
+        let other_owner = desired.other_owner(resource, live);
+        if plan.is_unchanged() && resume.is_none() {
+            if let Some(owner) = other_owner {
+                *shared.entry(owner.to_string()).or_default() += 1;
+            }
+            continue;
+        }
+        if let Some(owner) = other_owner {
+            bail!(
+                "{resource}: it differs, and belongs to {owner}; change it in that project and environment, or use another name"
+            );
+        }
+        check(resource, &plan, desired, live).with_context(|| resource.to_string())?;
+        let kind = resource.kind;
+        let name = resource.name.clone();
+        steps.push(Step { kind, name, resource: Some(resource), plan, resume, replay: None });
+    }
+    notes.extend(shared.iter().map(|(owner, count)| {
+        let resources = counted(*count, "declared resource");
+        format!("{owner} owns {resources}, which this project and environment cannot change")
+    }));
+    let unchanged = desired.resources.len() - steps.len();
+    let mut undeclared: Vec<_> = live
+        .resources()
+        .filter(|(_, _, owner)| owner.is_some() && *owner == desired.owner.as_ref())
+        .filter(|(kind, name, _)| !desired.declares(*kind, name))
+        .map(|(kind, name, _)| (kind, name.to_owned()))
+        .collect();
+    let pruned = if options.prune { std::mem::take(&mut undeclared) } else { Vec::new() };
+    notes.extend(undeclared.iter().map(|(kind, name)| {
+        format!("{kind} {name} is no longer declared; `logmill apply --prune` deletes it")
+    }));
+    let deletions = pruned.into_iter().map(|(kind, name)| deletion(kind, name, live)).collect();
+    let steps = order::sort(steps, deletions, live, &undeclared)?;
+    Ok(Changes { steps, unchanged, undeclared, notes })
+}
+
+/// The state that a deployment must be resumed from. A pause stays unless the file ends it.
+fn resume(
+    resource: &Resource,
+    plan: &Plan,
+    live: &Live,
+    options: Options,
+) -> Option<DeploymentStatus> {
+    let state = live.deployment(&resource.name).filter(|_| resource.kind.is_deployment())?.state;
+    let is_new_version = resource.kind == Kind::Module && !plan.changed.is_empty();
+    let resumes = match (state, resource.paused) {
+        (DeploymentStatus::Running | DeploymentStatus::Compiling, _) | (_, Some(true)) => false,
+        (DeploymentStatus::Failed, _) | (DeploymentStatus::Paused, Some(false)) => true,
+        (DeploymentStatus::Paused, None) => options.resumes_changed_modules && is_new_version,
+    };
+    resumes.then_some(state)
+}
+
+/// Points out a resource that matches its declaration, but does not work.
+fn note(resource: &Resource, live: &Live, now: Timestamp) -> Option<String> {
+    let Resource { kind, name, .. } = resource;
+    if *kind == Kind::Token {
+        let token = live.tokens.iter().find(|token| token.name.as_str() == name)?;
+        let expired = format_time(token.expires_ts.filter(|expires| *expires <= now)?);
+        return Some(format!(
+            "token {name} expired at {expired}; for a new one, run `logmill token revoke {name}` and apply again"
+        ));
+    }
+    let deployment = live.deployment(name).filter(|_| kind.is_deployment())?;
+    let reason = deployment.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+    (deployment.state == DeploymentStatus::Paused && resource.paused.is_none())
+        .then(|| format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
+}
+
+/// Checks that the topics of a resource will exist, in one shard.
+fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Result<()> {
+    let is_cron = resource.kind == Kind::Cron;
+    let deployments = || desired.resources.iter().filter_map(|other| other.settings.as_ref());
+    let will_exist = |topic: &TopicName| {
+        desired.declares(Kind::Topic, topic.as_str())
+            || (is_cron && deployments().any(|other| other.topics().any(|used| used == topic)))
+    };
+    if let Some(topic) = plan.required_topics.iter().find(|topic| !will_exist(topic)) {
+        bail!("topic {topic} does not exist; declare it in a [[topic]] table");
+    }
+    let exists = || live.crons.iter().any(|entry| entry.name.as_str() == resource.name);
+    if is_cron && !plan.exists && exists() {
+        bail!("an entry cannot move to a topic in another shard; use another name");
+    }
+    let topics = resource.settings.iter().flat_map(|settings| settings.topics());
+    let placed = topics.filter_map(|topic| Some((topic, shard(topic, desired, live)?)));
+    let placed: Vec<_> = placed.unique_by(|(_, shard)| *shard).collect();
+    if let [(first, first_shard), (second, second_shard), ..] = placed.as_slice() {
+        bail!(
+            "its topics must be in one shard, but {first} is in shard {first_shard} and {second} in shard {second_shard}"
+        );
+    }
+    Ok(())
+}
+
+/// The shard of a topic that exists or is declared.
+fn shard(topic: &TopicName, desired: &Desired, live: &Live) -> Option<ShardId> {
+    let declared = || {
+        desired.resources.iter().find_map(|resource| match &resource.request {
+            Request::Topic(request) if request.topic == *topic => Some(request.shard),
+            _ => None,
+        })
+    };
+    let shard = live.topic(topic.as_str()).map(|found| found.shard).or_else(declared)?;
+    Some(shard.unwrap_or(ShardId::FIRST))
+}
+
+fn deletion<'a>(kind: Kind, name: String, live: &Live) -> Step<'a> {
+    let consequence = match kind {
+        Kind::Topic => {
+            let records = live.topic(&name).map_or(0, TopicDescription::records);
+            format!("delete topic {name} and its {}", counted(records, "record"))
+        }
+        Kind::Module => {
+            format!("delete module {name} and its cursors, state, idempotency keys and versions")
+        }
+        Kind::Queue | Kind::Webhook => {
+            let lag = live.deployment(&name).map_or(0, |deployment| deployment.lag());
+            format!("delete {kind} {name} and abandon {}", counted(lag, "unprocessed record"))
+        }
+        Kind::Binding => format!("delete binding {name}"),
+        Kind::Cron => format!("delete cron entry {name}"),
+        Kind::Token => format!("revoke token {name} and disconnect its clients"),
+    };
+    let plan = Plan { exists: true, confirmation: Some(consequence), ..Plan::default() };
+    Step { kind, name, resource: None, plan, resume: None, replay: None }
+}

@@ -1,0 +1,255 @@
+//! `logmill export`: writes the resources of a broker as a project file.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use itertools::Itertools as _;
+use logmill_build::project::{
+    Cron, DEFAULT_ENVIRONMENT, Declarations, ExportedDeployment, FILE, Token, Topic,
+};
+use logmill_build::values::SecretSource;
+use logmill_engine::clock::Clock;
+use logmill_model::{
+    DeploymentPatch, DeploymentSpec, HeaderRole, ProjectName, ShardId, StartPosition, Timestamp,
+    TokenDescription, World,
+};
+use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, TopicDescription};
+
+use crate::commands::apply::Live;
+use crate::confirm::ConfirmFlag;
+use crate::{Result, Session, terminal};
+
+/// The project of resources that have no common owner.
+const DEFAULT_PROJECT: &str = "exported";
+
+/// Print the broker's resources as a logmill.toml
+///
+/// Includes the topics, modules, queues, bindings, webhooks, cron entries and tokens that the client
+/// may see, but no records, positions or secrets. `logmill apply` creates them on another broker. A
+/// secret becomes a reference to an environment variable.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  logmill export\n  logmill export --dir shop --project shop")]
+pub(crate) struct Args {
+    /// Write the file and the components of the modules to this directory
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Name of the project [default: the one that owns resources if there is only one, or "exported"]
+    #[arg(long, value_name = "NAME")]
+    project: Option<ProjectName>,
+    #[command(flatten)]
+    confirm: ConfirmFlag,
+}
+
+impl Args {
+    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
+        let admin = session.admin().await?;
+        let live = Box::pin(Live::read(&admin)).await?;
+        let mut export = Export::default();
+        let text = export.file(&live, self.project, Clock::machine().now())?;
+        let modules = live.deployments.iter().filter_map(|module| Some((module, module.digest?)));
+        let modules: Vec<_> = modules.collect();
+        let variables = Vec::from_iter(export.variables.keys());
+        if let Some(dir) = &self.dir {
+            let mut files = Vec::new();
+            for (module, digest) in modules {
+                let component = Box::pin(admin.download(module.name.clone(), digest)).await?;
+                files.push((dir.join(component_path(module)), component.to_vec()));
+            }
+            files.push((dir.join(FILE), text.into_bytes()));
+            write(&files, self.confirm)?;
+            let paths = Vec::from_iter(files.iter().map(|(path, _)| path));
+            let lines = paths.iter().map(|path| format!("wrote {}", path.display())).join("\n");
+            let object = serde_json::json!({"files": paths, "variables": variables});
+            session.output.show_lines(&object, lines)?;
+        } else {
+            session.output.json(&serde_json::json!({"toml": text, "variables": variables}))?;
+            session.output.verbatim(&text)?;
+            if !modules.is_empty() {
+                let note = "the components of the modules are not included; --dir writes them too";
+                export.notes.push(note.to_owned());
+            }
+        }
+        session.output.flush()?;
+        for (variable, secret) in &export.variables {
+            terminal::note(&format!("set the variable {variable} to {secret}"));
+        }
+        export.notes.iter().for_each(|note| terminal::note(note));
+        Ok(())
+    }
+}
+
+/// Writes files, but none before the replacement of existing ones is confirmed.
+fn write(files: &[(PathBuf, Vec<u8>)], confirm: ConfirmFlag) -> Result<()> {
+    let existing = files.iter().filter(|(path, _)| path.symlink_metadata().is_ok());
+    let existing = existing.map(|(path, _)| path.display()).join(", ");
+    if !existing.is_empty() {
+        confirm.require(&format!("overwrite {existing}"))?;
+    }
+    for (path, bytes) in files {
+        let created = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+        let written = created.and_then(|()| std::fs::write(path, bytes));
+        written.with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+fn component_path(module: &DeploymentDescription) -> PathBuf {
+    Path::new("modules").join(format!("{}.wasm", module.name))
+}
+
+/// Converts resources to declarations. Pure.
+#[derive(Default)]
+struct Export {
+    declarations: Declarations,
+    /// The variables that stand for secrets, each with a description of its secret.
+    variables: BTreeMap<String, String>,
+    /// What the file does not reproduce.
+    notes: Vec<String>,
+}
+
+impl Export {
+    /// Returns the text of the project file.
+    fn file(
+        &mut self,
+        live: &Live,
+        project: Option<ProjectName>,
+        now: Timestamp,
+    ) -> Result<String> {
+        let common = live.owners().map(|owner| &owner.project).all_equal_value().ok();
+        let project = project.or_else(|| common.cloned());
+        let name = project.as_ref().map_or(DEFAULT_PROJECT, ProjectName::as_str);
+        self.declarations.project = Some(name.to_owned());
+        for topic in live.topics.iter().filter(|topic| !is_shadow(topic, live)) {
+            self.add_topic(topic);
+        }
+        for deployment in &live.deployments {
+            self.add_deployment(deployment)?;
+        }
+        live.crons.iter().for_each(|entry| self.add_cron(entry));
+        live.tokens.iter().for_each(|token| self.add_token(token, now));
+        let mut text = self.declarations.to_toml();
+        // Only its own environment can change a resource.
+        let owners = live.owners().filter(|owner| Some(&owner.project) == project.as_ref());
+        let environments = owners.map(|owner| owner.environment.as_str()).sorted().dedup();
+        for name in environments.filter(|name| *name != DEFAULT_ENVIRONMENT) {
+            text.push_str(&format!("\n[env.{name:?}]\n"));
+        }
+        if let Err(error) =
+            Declarations::parse(&text, Path::new(""), DEFAULT_ENVIRONMENT, &|_| None)
+        {
+            self.notes.push(format!("correct the file before you apply it: {error}"));
+        }
+        Ok(text)
+    }
+
+    fn add_topic(&mut self, topic: &TopicDescription) {
+        let TopicDescription { name, policy, .. } = topic;
+        if policy.kafka_cleanup.is_some() {
+            self.omit(&format!("the Kafka cleanup policy of topic {name}"));
+        }
+        let webhook_secret = topic.webhook.map(|scheme| {
+            (scheme, self.variable(name.as_str(), format!("the webhook secret of topic {name}")))
+        });
+        let shard = topic.shard.filter(|shard| *shard != ShardId::FIRST);
+        let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
+        self.declarations.topics.push(Topic { shard, webhook_secret, ..declared }.into());
+    }
+
+    fn add_deployment(&mut self, deployment: &DeploymentDescription) -> Result<()> {
+        let DeploymentDescription { name, world, .. } = deployment;
+        let mut spec = deployment.settings.clone();
+        let mut limits = deployment.limits;
+        if *world == World::Queue {
+            spec.config.retain(|(key, _)| !DeploymentSpec::QUEUE_HISTORY.contains(&key.as_str()));
+        }
+        let default = DeploymentSpec::new(name, *world);
+        if let Some((delivery, default)) = deployment.settings.delivery().zip(default.delivery()) {
+            if !world.has_module() && delivery.max_parked != default.max_parked {
+                self.omit(&format!("the maximum number of parked records of {world} {name}"));
+            }
+            if *world == World::Webhook && delivery.dlq != default.dlq {
+                self.omit(&format!("the dead-letter topic of webhook {name}"));
+            }
+            // An offset means nothing on another broker.
+            if matches!(delivery.from, StartPosition::Offset(_)) {
+                self.omit(&format!("the start offset of {world} {name}"));
+                let from = Some(default.from);
+                DeploymentPatch { from, ..DeploymentPatch::default() }
+                    .apply(&mut spec, &mut limits)?;
+            }
+        }
+        let mut secrets = BTreeMap::new();
+        for header in spec.webhook().into_iter().flat_map(|target| &target.secret_headers) {
+            let header = header.name.as_str();
+            let secret = format!("the whole value of header {header} of webhook {name}");
+            secrets.insert(header, self.variable(&format!("{name}_{header}"), secret));
+        }
+        self.declarations.add_deployment(ExportedDeployment {
+            name,
+            spec: &spec,
+            limits,
+            paused: deployment.state == DeploymentStatus::Paused,
+            component: &component_path(deployment),
+            secret: &|header| secrets[header].clone(),
+        });
+        Ok(())
+    }
+
+    fn add_cron(&mut self, entry: &CronEntry) {
+        let CronEntry { name, topic, expression, timezone, record, .. } = entry.clone();
+        if record.value.is_none() {
+            self.omit(&format!("that the record of cron entry {name} is a tombstone"));
+        }
+        if record.headers.iter().any(|header| header.role != HeaderRole::Native) {
+            self.omit(&format!("that headers of cron entry {name} are plain data"));
+        }
+        let headers = record.headers.into_iter();
+        let cron = Cron {
+            name,
+            schedule: expression,
+            on: topic,
+            key: record.key.map(|key| key.to_vec()),
+            value: record.value.unwrap_or_default().to_vec(),
+            headers: headers.map(|header| (header.name, header.value.to_vec())).collect(),
+            timezone,
+        };
+        self.declarations.crons.push(cron.into());
+    }
+
+    fn add_token(&mut self, token: &TokenDescription, now: Timestamp) {
+        let TokenDescription { name, rights, created_ts, expires_ts, aws, .. } = token;
+        if expires_ts.is_some_and(|expires| expires <= now) {
+            self.omit(&format!("token {name}, which has expired"));
+            return;
+        }
+        let expires_ms = expires_ts.map(|expires| expires.0.saturating_sub(created_ts.0));
+        let declared = Token { expires_ms, aws: *aws, ..Token::new(name.clone(), rights) };
+        self.declarations.tokens.push(declared.into());
+    }
+
+    fn omit(&mut self, what: &str) {
+        self.notes.push(format!("not exported: {what}"));
+    }
+
+    /// Returns a new variable for a secret.
+    fn variable(&mut self, name: &str, secret: String) -> SecretSource {
+        let name = name.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+        let mut variable = format!("SECRET_{}", name.to_ascii_uppercase());
+        while self.variables.contains_key(&variable) {
+            variable.push('_');
+        }
+        self.variables.insert(variable.clone(), secret);
+        SecretSource::Variable(variable)
+    }
+}
+
+/// Whether a topic only holds the outputs of a shadow replay: `TOPIC.replay-ID`.
+fn is_shadow(topic: &TopicDescription, live: &Live) -> bool {
+    let deployments = live.deployments.iter().flat_map(|deployment| deployment.settings.topics());
+    let mut used = deployments.chain(live.crons.iter().map(|entry| &entry.topic));
+    let id = topic.name.as_str().rsplit_once(".replay-").map(|(_, id)| id);
+    id.is_some_and(|id| id.parse::<u64>().is_ok())
+        && topic.owner.is_none()
+        && !used.any(|name| *name == topic.name)
+}
