@@ -1,0 +1,483 @@
+//! `logmill plan`, `apply` and `export`: a project file is the whole truth for its resources.
+
+use std::path::Path;
+
+use logmill_client::{DeploymentStatus, ShardId};
+use logmill_tests::{
+    Broker, Cluster, CommandResult, Connector, DataDir, ObjectStore, guest, http, sqs, until,
+};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::first_minutes::{Terminal, run};
+use crate::PROGRAM;
+
+/// The variables of every command. The last two are those that an export refers to.
+const VARIABLES: [(&str, &str); 5] = [
+    ("SENDER", "hunter2"),
+    ("RECEIVER", "hunter3"),
+    ("PARTITIONS", "3"),
+    ("SECRET_EVENTS", "hunter2"),
+    ("SECRET_BILLING_AUTHORIZATION", "Bearer hunter3"),
+];
+
+/// Ten resources of every kind. The queue precedes its filter.
+const EVERYTHING: &str = r#"
+[[topic]]
+name = "orders"
+partitions = 2
+retention_time = "7d"
+
+[[topic]]
+name = "events"
+webhook_secret = "github:env:SENDER"
+
+[[topic]]
+name = "jobs"
+
+[[queue]]
+name = "mails"
+on = ["orders"]
+filter = "wanted"
+lease = "1m"
+
+[[module]]
+name = "charge"
+world = "consumer"
+component = "scripted.wasm"
+deploy = { on = ["orders"], out = ["paid"], memory = "32MiB", config = { tag = "a" } }
+
+[[module]]
+name = "wanted"
+world = "filter"
+component = "scripted.wasm"
+deploy = { on = ["orders"], config = { keep = "done" } }
+
+[[binding]]
+name = "europe"
+on = ["orders"]
+to = ["orders.eu"]
+pattern = "eu.#"
+
+[[webhook]]
+name = "billing"
+on = ["events"]
+url = "http://127.0.0.1:9/hook"
+allow_private = true
+headers = { authorization = "Bearer env:RECEIVER" }
+max_attempts = 2
+
+[[cron]]
+name = "yearly"
+schedule = "0 3 29 2 *"
+on = "jobs"
+value = "cleanup"
+
+[[token]]
+name = "worker"
+grants = ["produce:topic:jobs"]
+max_deployments = 3
+"#;
+
+/// A directory with the project `shop` and the component `scripted.wasm`.
+struct Project(TempDir);
+
+impl Project {
+    async fn new(resources: &str) -> Self {
+        let project = Self(tempfile::tempdir().unwrap());
+        std::fs::copy(guest("scripted").await, project.0.path().join("scripted.wasm")).unwrap();
+        project.declare(resources);
+        project
+    }
+
+    /// Replaces the file. The resources begin on its second line.
+    fn declare(&self, resources: &str) {
+        let text = format!("project = 'shop'\n{resources}");
+        std::fs::write(self.0.path().join("logmill.toml"), text).unwrap();
+    }
+
+    async fn run(&self, broker: &Connector, line: &str) -> CommandResult {
+        run_in(self.0.path(), broker, line).await
+    }
+
+    /// Checks that the broker has the declared state.
+    async fn assert_applied(&self, broker: &Connector, flags: &str) {
+        let plan = self.run(broker, &format!("plan {flags}")).await.ok();
+        assert!(plan.stdout.starts_with("No changes"), "{plan}");
+    }
+}
+
+async fn run_in(dir: &Path, broker: &Connector, line: &str) -> CommandResult {
+    let mut command = PROGRAM.command();
+    command.env("LOGMILL_CONNECT", &broker.connection().path).envs(VARIABLES);
+    CommandResult::run(command.current_dir(dir).args(line.split_whitespace()), b"").await
+}
+
+/// All resources with their settings, and the versions of the deployments.
+async fn state(broker: &Connector) -> (String, Vec<u32>) {
+    let deployments = broker.admin().await.deployments().await.unwrap();
+    let versions = deployments.iter().map(|deployment| deployment.active_version).collect();
+    (broker.run("export --project any").await.ok().stdout, versions)
+}
+
+/// The steps in JSON output, as `ACTION KIND NAME`.
+fn steps(result: &CommandResult) -> Vec<String> {
+    let mut objects: Vec<Value> = result.json();
+    assert!(objects.pop().unwrap()["unchanged"].is_u64(), "the summary is last: {result}");
+    let words = |step: &Value| {
+        ["action", "kind", "name"].map(|field| step[field].as_str().unwrap()).join(" ")
+    };
+    objects.iter().map(words).collect()
+}
+
+fn module(name: &str, world: &str, deploy: &str) -> String {
+    format!(
+        "[[module]]\nname = '{name}'\nworld = '{world}'\ncomponent = 'scripted.wasm'\n\
+         deploy = {{ {deploy} }}\n"
+    )
+}
+
+#[tokio::test]
+async fn a_plan_and_a_second_apply_change_nothing() {
+    let broker = Broker::start(PROGRAM).await;
+    let project = Project::new(EVERYTHING).await;
+    let empty = state(&broker).await;
+    let plan = project.run(&broker, "plan").await.rejected(3, "by 10 steps");
+    assert!(plan.stdout.contains("+ create queue mails\n"), "{plan}");
+    assert_eq!(state(&broker).await, empty);
+
+    let applied = project.run(&broker, "apply").await.ok();
+    assert!(applied.stdout.contains("whsec_") && !applied.stdout.contains("hunter"), "{applied}");
+    for name in ["mails", "charge", "wanted", "europe", "billing"] {
+        assert_eq!(broker.describe(name).await.state, DeploymentStatus::Running, "{name}");
+    }
+    let before = state(&broker).await;
+    let audit = until("the last step is audited", async || {
+        let audit = broker.run("audit").await.ok().stdout;
+        audit.contains("token.create").then_some(audit)
+    })
+    .await;
+    project.assert_applied(&broker, "--prune").await;
+    assert!(steps(&project.run(&broker, "apply --prune -o json").await.ok()).is_empty());
+    assert_eq!(state(&broker).await, before);
+    assert_eq!(broker.run("audit").await.ok().stdout, audit);
+}
+
+#[tokio::test]
+async fn every_kind_changes_in_place_and_an_omitted_key_is_its_default() {
+    let broker = Broker::start(PROGRAM).await;
+    let project = Project::new(EVERYTHING).await;
+    let created: Vec<Value> = project.run(&broker, "apply -o json").await.ok().json();
+    let token = created.iter().find_map(|step| step["token"].as_str()).unwrap();
+    broker.produce("orders", &["1 done", "2 done"]).await;
+    let cursors = async || {
+        Vec::from_iter(broker.settled("charge").await.lanes.iter().map(|lane| lane.cursor))
+    };
+    let before = cursors().await;
+
+    let mut text = EVERYTHING.replace("eu.#", "uk.#").replace("0 3 29", "0 4 29");
+    for key in [
+        "retention_time = \"7d\"",
+        "webhook_secret = \"github:env:SENDER\"",
+        "lease = \"1m\"",
+        "memory = \"32MiB\", ",
+        "max_attempts = 2",
+        "max_deployments = 3",
+    ] {
+        text = text.replace(key, "");
+    }
+    project.declare(&text);
+    let plan = project.run(&broker, "plan").await.rejected(3, "by 8 steps");
+    for line in [
+        "~ change topic orders\n    retention_time: 7d → unlimited\n",
+        "webhook_secret: github → off\n    ! destructive",
+        "lease: 1m → 30s",
+        "memory: 32MiB → 64MiB",
+        "pattern: eu.# → uk.#",
+        "max_attempts: 2 → 16",
+        "schedule: 0 3 29 2 * → 0 4 29 2 *",
+        "max_deployments: 3 → (none)",
+    ] {
+        assert!(plan.stdout.contains(line), "{line}: {plan}");
+    }
+    project.run(&broker, "apply --yes").await.ok();
+    project.assert_applied(&broker, "").await;
+
+    assert_eq!(cursors().await, before);
+    assert_eq!(broker.describe("charge").await.counts.done, 2);
+    assert_eq!(broker.values("orders").await.len(), 2);
+    let admin = broker.admin().await;
+    let changed = admin.compare_versions("billing".parse().unwrap(), 1, 2).await.unwrap();
+    let changed = Vec::from_iter(changed.iter().map(|change| change.setting.as_str()));
+    assert_eq!(changed, ["max_attempts"], "the secrets are kept");
+    let bearer = format!("Bearer {token}");
+    let headers = [("authorization", bearer.as_str())];
+    let posted = http(&broker, "POST /topics/jobs/records", &headers, br#"{"value":"v"}"#).await;
+    assert_eq!(posted.status, 200);
+}
+
+#[tokio::test]
+async fn environments_give_brokers_different_settings() {
+    let project = Project::new(
+        "[[topic]]\nname = 't'\n[env.staging]\n[env.prod.topic.t]\npartitions = '${PARTITIONS}'",
+    )
+    .await;
+    for (environment, partitions) in [("staging", 1), ("prod", 3)] {
+        let broker = Broker::start(PROGRAM).await;
+        let mut command = PROGRAM.command();
+        command.env("LOGMILL_CONNECT", &broker.connection().path).env("LOGMILL_ENV", environment);
+        command.envs(VARIABLES).arg("apply").arg(project.0.path());
+        CommandResult::run(&mut command, b"").await.ok();
+        let topic = broker.admin().await.topic("t".parse().unwrap()).await.unwrap();
+        assert_eq!(topic.partitions.len(), partitions);
+        assert_eq!(topic.owner.unwrap().to_string(), format!("shop/{environment}"));
+        project.assert_applied(&broker, &format!("--env {environment}")).await;
+        project.run(&broker, "apply --env qa").await.rejected(1, "no environment \"qa\"");
+    }
+}
+
+#[tokio::test]
+async fn one_unconfirmed_step_prevents_all_changes() {
+    let broker = Broker::start(PROGRAM).await;
+    let topic = "[[topic]]\nname = 'a'\nretention_time = '7d'\n";
+    let queue = "[[queue]]\nname = 'q'\non = ['a', 'b']\n";
+    let project = Project::new(&format!("{topic}{queue}")).await;
+    project.run(&broker, "apply").await.ok();
+    let before = state(&broker).await;
+    for (resources, consequence) in [
+        (topic.replace("7d", "1d") + queue, "for less time"),
+        (topic.to_owned() + &queue.replace(", 'b'", ""), "remove the source b"),
+        (topic.to_owned(), "delete queue q"),
+    ] {
+        project.declare(&format!("[[topic]]\nname = 'new'\n{resources}"));
+        project.run(&broker, "apply --prune").await.rejected(2, consequence);
+        assert_eq!(state(&broker).await, before);
+    }
+}
+
+#[tokio::test]
+async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
+    let broker = Broker::start(PROGRAM).await;
+    let project = Project::new("").await;
+    let empty = state(&broker).await;
+    let queue = |keys: &str| format!("[[queue]]\nname = 'q'\non = ['t']\n{keys}");
+    let router = module("r", "router", "on = ['q.dlq'], out = ['u']");
+    for (resources, expected) in [
+        (queue("leese = '1s'"), "logmill.toml:7:1: "),
+        (queue("lease = '${UNSET}'"), "logmill.toml:7:"),
+        (queue("lease = '20h'"), "logmill.toml:5:8: queue q: "),
+        (queue("filter = 'none'"), "logmill.toml:5:8: queue q: none must be a filter"),
+        (queue(&router), "queue q: no deployment may write to a topic with a router"),
+        (module("m", "consumer", "on = ['t'], config = { init = 'fail' }"), "init failed"),
+        ("[[topic]]\nname = 'u'\nwebhook_secret = 'github:env:UNSET'".into(), "UNSET is not set"),
+        ("[[cron]]\nname = 'c'\nschedule = '0 3 * * *'\non = 'u'".into(), "u does not exist"),
+    ] {
+        project.declare(&format!("[[topic]]\nname = 't'\n{resources}"));
+        project.run(&broker, "apply --yes").await.rejected(1, expected);
+        assert_eq!(state(&broker).await, empty);
+    }
+}
+
+#[tokio::test]
+async fn prune_deletes_only_what_this_project_and_environment_created() {
+    let broker = Broker::start(PROGRAM).await;
+    let project = Project::new("[[topic]]\nname = 'staged'\n[env.staging]").await;
+    project.run(&broker, "apply --env staging").await.ok();
+    project.declare("[[topic]]\nname = 'staged'\npartitions = 2");
+    project.run(&broker, "apply").await.rejected(1, "belongs to shop/staging");
+    let other = "project = 'other'\n[[topic]]\nname = 'foreign'";
+    std::fs::write(project.0.path().join("logmill.toml"), other).unwrap();
+    project.run(&broker, "apply").await.ok();
+    broker.create_topic("adopted", 1).await;
+    let more = "[[topic]]\nname = 'adopted'\npartitions = 2\n[[topic]]\nname = 'recreated'";
+    project.declare(&format!("{EVERYTHING}{more}"));
+    project.run(&broker, "apply").await.ok();
+    broker.run("topic delete recreated --yes").await.ok();
+    broker.create_topic("recreated", 1).await;
+    broker.produce("jobs", &["a", "b"]).await;
+
+    project.declare("");
+    let plan = project.run(&broker, "plan").await.ok();
+    assert!(plan.stderr.contains("queue mails is no longer declared"), "{plan}");
+    broker.run("queue create theirs --on jobs").await.ok();
+    project.run(&broker, "apply --prune --yes").await.rejected(1, "queue theirs still uses it");
+    broker.run("queue delete theirs --yes").await.ok();
+    project.declare("[[queue]]\nname = 'new'\non = ['jobs']");
+    project.run(&broker, "apply --prune --yes").await.rejected(1, "queue new still uses it");
+    project.declare("");
+    project.run(&broker, "apply --prune").await.rejected(2, "topic jobs and its 2 records");
+    let pruned = project.run(&broker, "apply --prune --yes -o json").await.ok();
+    assert_eq!(steps(&pruned).len(), 10, "{pruned}");
+    project.assert_applied(&broker, "--prune").await;
+    for topic in ["staged", "foreign", "adopted", "recreated", "paid"] {
+        assert!(broker.has_topic(topic).await, "{topic}");
+    }
+    assert!(!broker.has_topic("orders").await);
+}
+
+#[tokio::test]
+async fn a_step_waits_for_the_steps_that_make_it_possible() {
+    let broker = Broker::start(PROGRAM).await;
+    let writer =
+        |topic: &str| module("writer", "consumer", &format!("on = ['a'], out = ['{topic}']"));
+    let router =
+        |topic: &str| module("router", "router", &format!("on = ['{topic}'], out = ['z']"));
+    let project = Project::new(&writer("b")).await;
+    project.run(&broker, "apply").await.ok();
+    project.declare(&(router("b") + &writer("c")));
+    let applied = project.run(&broker, "apply -o json").await.ok();
+    assert_eq!(steps(&applied), ["change module writer", "create module router"]);
+    project.declare(&router("c"));
+    project.run(&broker, "apply --yes").await.rejected(1, "add --prune");
+    let applied = project.run(&broker, "apply --prune --yes -o json").await.ok();
+    assert_eq!(steps(&applied), ["delete module writer", "change module router"]);
+}
+
+/// The state after an interruption is that of a project with only the first steps.
+#[tokio::test]
+async fn an_interrupted_apply_continues_and_owns_everything() {
+    let broker = Broker::start(PROGRAM).await;
+    let (topics, _) = EVERYTHING.split_once("[[topic]]\nname = \"jobs\"").unwrap();
+    let project = Project::new(&topics.replace("webhook_secret", "#")).await;
+    project.run(&broker, "apply").await.ok();
+    let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
+    project.declare(EVERYTHING);
+    let continued = steps(&project.run(&broker, "apply -o json").await.ok());
+    assert_eq!(continued[..2], ["change topic events", "create topic jobs"]);
+    project.assert_applied(&broker, "").await;
+    project.declare("");
+    assert_eq!(steps(&project.run(&broker, "plan --prune -o json").await).len(), 10);
+}
+
+#[tokio::test]
+async fn a_pause_and_an_expired_token_are_reported_and_kept() {
+    let broker = Broker::start(PROGRAM).await;
+    let resources = "[[token]]\nname = 'brief'\ngrants = ['produce:topic:t']\nexpires = '1ms'\n\
+                     [[queue]]\nname = 'q'\non = ['t']\n";
+    let project = Project::new(resources).await;
+    project.run(&broker, "apply").await.ok();
+    broker.run("module pause q").await.ok();
+    let applied = until("the token has expired", async || {
+        let applied = project.run(&broker, "apply -o json").await.ok();
+        applied.stderr.contains("token brief expired").then_some(applied)
+    })
+    .await;
+    assert!(steps(&applied).is_empty() && applied.stderr.contains("q stays paused"), "{applied}");
+    project.declare(&format!("{resources}paused = false"));
+    let applied = project.run(&broker, "apply").await.ok();
+    assert!(applied.stdout.contains("paused: true → false"), "{applied}");
+    assert_eq!(broker.describe("q").await.state, DeploymentStatus::Running);
+}
+
+#[tokio::test]
+async fn an_export_matches_its_broker_and_reproduces_it() {
+    let broker = Broker::start(PROGRAM).await;
+    let project = Project::new(&format!("{EVERYTHING}[env.prod]")).await;
+    project.run(&broker, "apply --env prod").await.ok();
+    let attributes = json!({"VisibilityTimeout": "45", "DelaySeconds": "5"});
+    let queue = json!({"QueueName": "legacy", "Attributes": attributes});
+    assert_eq!(sqs(&broker, "CreateQueue", &queue).await.status, 200);
+    broker.produce("orders", &["1 done"]).await;
+    broker.settled("charge").await;
+    broker.run("replay charge --from earliest --mode shadow").await.ok();
+
+    let printed = broker.run("export").await.ok();
+    for absent in ["hunter", "whsec_", ".replay-"] {
+        assert!(!printed.stdout.contains(absent), "{printed}");
+    }
+    for note in ["SECRET_EVENTS", "SECRET_BILLING_AUTHORIZATION", "--dir"] {
+        assert!(printed.stderr.contains(note), "{printed}");
+    }
+    let exported = Project(tempfile::tempdir().unwrap());
+    exported.run(&broker, "export --dir .").await.ok();
+    exported.run(&broker, "export --dir .").await.rejected(2, "overwrite");
+    let file = std::fs::read_to_string(exported.0.path().join("logmill.toml")).unwrap();
+    assert_eq!(file.trim_end(), printed.stdout.trim_end());
+    exported.assert_applied(&broker, "--prune").await;
+    exported.assert_applied(&broker, "--prune --env prod").await;
+
+    let copy = Broker::start(PROGRAM).await;
+    exported.run(&copy, "apply").await.ok();
+    assert_eq!(state(&copy).await.0, state(&broker).await.0);
+    assert_eq!(copy.describe("charge").await.digest, broker.describe("charge").await.digest);
+    let delay = ("sqs.DelaySeconds".to_owned(), "5".to_owned());
+    assert!(copy.describe("legacy").await.settings.config.contains(&delay));
+}
+
+#[tokio::test]
+async fn a_restricted_token_applies_a_project_within_its_grants() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("tenant", "--allow admin --topic a.*").await;
+    let own = "[[topic]]\nname = 'a.in'\n[[queue]]\nname = 'a.q'\non = ['a.in']\n".to_owned()
+        + &module("a.m", "consumer", "on = ['a.in'], out = ['a.out']");
+    let project = Project::new(&format!("{own}[[queue]]\nname = 'b.q'\non = ['b.in']")).await;
+    project.run(&tenant, "apply").await.rejected(1, "queue b.q: ");
+    assert!(!broker.has_topic("a.in").await);
+    project.declare(&own);
+    project.run(&tenant, "apply").await.ok();
+    project.assert_applied(&tenant, "--prune").await;
+    project.declare("");
+    project.run(&tenant, "apply --prune --yes").await.ok();
+    assert!(!broker.has_topic("a.in").await);
+}
+
+#[tokio::test]
+async fn changed_outcomes_need_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    let consumer =
+        |keys: &str| module("m", "consumer", &format!("on = ['in'], out = ['out']{keys}"));
+    let project = Project::new(&consumer("")).await;
+    project.run(&broker, "apply --check-last 1h").await.ok();
+    broker.produce("in", &["1 done", "2 done"]).await;
+    broker.settled("m").await;
+    project.declare(&consumer(", max_attempts = 9"));
+    project.run(&broker, "apply --check-last 1h").await.ok();
+    project.declare(&consumer(", config = { tag = 'z' }"));
+    let plan = project.run(&broker, "plan --check-last 1h -o json").await.rejected(3, "1 step");
+    assert_eq!(plan.json::<Value>()[0]["replay"]["differences"], 2);
+    project.run(&broker, "apply --check-last 1h").await.rejected(2, "2 replayed records");
+    assert_eq!(broker.describe("m").await.active_version, 2);
+    project.run(&broker, "apply --check-last 1h --yes").await.ok();
+    assert_eq!(broker.describe("m").await.active_version, 3);
+}
+
+#[tokio::test]
+async fn a_project_spans_the_shards_of_a_cluster() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&key, "0123456789abcdef".repeat(4)).unwrap();
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+    for number in 0..2 {
+        let flags = ["--secrets-key", key.path().to_str().unwrap()];
+        cluster.add(number, &DataDir::new(), &flags).await;
+    }
+    let broker = &cluster.brokers[&0];
+    let text = EVERYTHING.replace("partitions = 2", "shard = 1");
+    let project =
+        Project::new(&format!("{text}[[queue]]\nname = 'q'\non = ['orders', 'jobs']")).await;
+    project.run(broker, "apply").await.rejected(1, "its topics must be in one shard");
+    project.declare(&text);
+    project.run(broker, "apply").await.ok();
+    project.assert_applied(broker, "--prune").await;
+    let topic = broker.admin().await.topic("paid".parse().unwrap()).await.unwrap();
+    assert_eq!(topic.shard, Some(ShardId(1)));
+    project.declare("");
+    assert_eq!(steps(&project.run(broker, "apply --prune --yes -o json").await.ok()).len(), 10);
+}
+
+#[tokio::test]
+async fn dev_applies_an_edit_without_a_prompt_and_shows_new_secrets() {
+    let input = "input = { file = 'in.ndjson', topic = 't' }\n[[topic]]\nname = 't'\n";
+    let project = Project::new(input).await;
+    let dir = project.0.path();
+    std::fs::write(dir.join("in.ndjson"), "1\n").unwrap();
+    let mut dev = Terminal::start(dir, "logmill dev .");
+    dev.wait_for_line(&["fed 1 records"]).await;
+    project.declare(&format!(
+        "{input}retention_time = '1d'\n[[webhook]]\nname = 'w'\non = ['t']\n\
+         url = 'http://127.0.0.1:9/'\nallow_private = true"
+    ));
+    dev.wait_for_line(&["changed topic t"]).await;
+    dev.wait_for_line(&["whsec_"]).await;
+    run(dir, "logmill plan").await;
+    assert!(dev.interrupt().await.success());
+}
