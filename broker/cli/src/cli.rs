@@ -121,7 +121,15 @@ enum Commands {
 /// Returns the definition of all commands and flags, for generating documentation and completions.
 #[must_use]
 pub fn command() -> Command {
-    Cli::command()
+    allow_negative_numbers(Cli::command())
+}
+
+fn allow_negative_numbers(command: Command) -> Command {
+    let command = command.mut_args(|arg| match arg.get_action().takes_values() {
+        true => arg.allow_negative_numbers(true),
+        false => arg,
+    });
+    command.mut_subcommands(allow_negative_numbers)
 }
 
 impl Cli {
@@ -215,14 +223,7 @@ impl Commands {
 
 /// Parses a command line. No flag is a digit, so negative numbers are always values.
 fn parse(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
-    fn allow_negative_numbers(command: Command) -> Command {
-        let command = command.mut_args(|arg| match arg.get_action().takes_values() {
-            true => arg.allow_negative_numbers(true),
-            false => arg,
-        });
-        command.mut_subcommands(allow_negative_numbers)
-    }
-    Cli::from_arg_matches(&allow_negative_numbers(Cli::command()).try_get_matches_from(args)?)
+    Cli::from_arg_matches(&command().try_get_matches_from(args)?)
 }
 
 /// Suggests how to pass a value that clap mistook for a flag. Clap's own tip shows only the first
