@@ -50,6 +50,7 @@ mod e2e {
     mod operate;
     mod order;
     mod outbox;
+    mod pages;
     mod patterns;
     mod pointers;
     mod positions;

@@ -49,7 +49,8 @@ pub fn require_python(modules: &str) -> PathBuf {
 }
 
 /// `PATH`, preceded by the directories of the pinned tools.
-pub(crate) fn search_path() -> OsString {
+#[must_use]
+pub fn search_path() -> OsString {
     let pinned = DIRECTORIES.iter().map(|directory| repository().join(directory));
     let system = std::env::var_os("PATH").unwrap_or_default();
     std::env::join_paths(pinned.chain(std::env::split_paths(&system))).unwrap()

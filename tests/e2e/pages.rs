@@ -1,0 +1,77 @@
+//! Runs the `console` blocks of the README and the book, with one test for each page.
+//!
+//! `tests/README.md` describes the directives.
+
+use std::fs;
+use std::time::Duration;
+
+use logmill_tests::pages::{self, Environment, Failure, Page};
+use logmill_tests::{DEADLINE, repository, require, require_python, search_path};
+
+use crate::PROGRAM;
+
+/// Runs a page, given its path in the repository.
+fn run_page(path: &str) {
+    let markdown = fs::read_to_string(repository().join(path)).unwrap();
+    assert!(pages::has_console_block(&markdown), "{path} has no console block");
+    run(&markdown, DEADLINE).unwrap_or_else(|failure| panic!("{path}:{failure}"));
+}
+
+fn run(markdown: &str, patience: Duration) -> Result<(), Failure> {
+    let page = Page::parse(markdown)?;
+    if page.needs_python {
+        require_python("boto3, confluent_kafka");
+        require("kcat");
+        require("curl");
+    }
+    let guests = repository().join("target/guests");
+    fs::create_dir_all(&guests).unwrap();
+    let root = tempfile::tempdir().unwrap();
+    let environment = Environment {
+        program: PROGRAM.path().into(),
+        root: root.path().canonicalize().unwrap(),
+        guests: guests.canonicalize().unwrap(),
+        search_path: search_path(),
+        patience,
+    };
+    pages::run(&page, &environment, &mut |_, difference| difference.map_or(Ok(()), Err))
+}
+
+/// The runner itself.
+mod runner {
+    use super::*;
+
+    #[test]
+    fn directives_and_several_brokers_work() {
+        run_page("tests/e2e/pages/sample.md");
+    }
+
+    #[test]
+    fn a_failure_has_the_line_the_command_and_both_outputs() {
+        let failure = run("\n```console\n$ true\n$ echo 2 records\n1 record\n```", DEADLINE);
+        let expected = "4: the output differs\n$ echo 2 records\n\
+                        --- expected\n1 record\n--- actual\n2 records\n";
+        assert_eq!(failure.unwrap_err().to_string(), expected);
+    }
+
+    #[test]
+    fn a_page_that_differs_from_its_commands_fails() {
+        for (directive, block, expected) in [
+            ("", "$ false", "exited with 1"),
+            ("", "$ echo warning >&2", "the output differs"),
+            ("", "$ exit", "the shell exited"),
+            ("", "$ logmill status", "no broker found"),
+            ("<!-- exit: 3 -->", "$ true", "no command of the block exited with 3"),
+            ("<!-- eventually -->", "$ ls\nnever", "the output differs"),
+            ("<!-- eventually -->", "$ echo >> f; wc -l < f\n2", "not read-only"),
+            ("<!-- background: up -->", "$ echo down", "before \"up\" was printed"),
+            ("<!-- background: up -->", "$ echo up\ndown", "the output differs"),
+            ("<!-- stop: dev -->", "$ true", "no background command"),
+            ("<!-- file: ../f -->", "", "below the working directory"),
+        ] {
+            let page = format!("{directive}\n```console\n{block}\n```");
+            let failure = run(&page, Duration::from_millis(300)).unwrap_err();
+            assert!(failure.message.contains(expected), "{page}\n{failure}");
+        }
+    }
+}
