@@ -9,15 +9,18 @@ mod tidy {
     pub(crate) mod documents;
     pub(crate) mod layers;
     pub(crate) mod layout;
+    pub(crate) mod links;
     pub(crate) mod manifests;
+    pub(crate) mod markdown;
     pub(crate) mod repository;
     pub(crate) mod rust;
+    pub(crate) mod snippets;
     pub(crate) mod words;
 }
 
 use tidy::manifests::Metadata;
 use tidy::repository::Repository;
-use tidy::{commands, documents, layers, layout, manifests, rust, words};
+use tidy::{commands, documents, layers, layout, links, manifests, rust, snippets, words};
 
 #[track_caller]
 fn none(violations: Vec<String>) {
@@ -109,6 +112,36 @@ fn the_readme_and_cargo_need_the_same_rust_version() {
 #[test]
 fn every_path_in_the_documents_exists() {
     none(documents::paths(&Repository::read()));
+}
+
+#[test]
+fn every_link_and_anchor_resolves() {
+    none(links::broken(&Repository::read()));
+}
+
+#[test]
+fn every_page_of_the_book_is_in_its_summary() {
+    none(links::unlisted_pages(&Repository::read()));
+}
+
+#[test]
+fn pages_for_users_name_no_source_files() {
+    none(links::source_files(&Repository::read()));
+}
+
+#[test]
+fn every_command_in_the_documents_parses() {
+    none(snippets::commands(&Repository::read()));
+}
+
+#[test]
+fn every_project_file_in_the_documents_parses() {
+    none(snippets::project_files(&Repository::read()));
+}
+
+#[test]
+fn every_page_with_console_blocks_has_a_test() {
+    none(snippets::untested_pages(&Repository::read()));
 }
 
 #[test]

@@ -71,8 +71,8 @@ fn resolves(repository: &Repository, document: &TextFile, named: &str) -> bool {
         || repository.files.iter().any(|file| file.path.ends_with(&end))
 }
 
-/// Finds paths of the repository: the targets of links, and in backticks the names of source files
-/// or paths that begin with a directory of the root or next to the document.
+/// Finds paths of the repository in backticks: the names of source files, and paths that begin with
+/// a directory of the root or next to the document.
 fn paths_in(repository: &Repository, document: &TextFile) -> Vec<String> {
     let dir = dir_of(document);
     let begins_here = |text: &str| {
@@ -82,7 +82,7 @@ fn paths_in(repository: &Repository, document: &TextFile) -> Vec<String> {
             && !first.is_empty()
             && (here(first) || (!dir.is_empty() && here(&format!("{dir}/{first}"))))
     };
-    let in_backticks = prose(&document.text)
+    prose(&document.text)
         .split('`')
         .skip(1)
         .step_by(2)
@@ -92,17 +92,14 @@ fn paths_in(repository: &Repository, document: &TextFile) -> Vec<String> {
             [".rs", ".md", ".wit"].iter().any(|end| text.ends_with(end)) || begins_here(text)
         })
         .map(str::to_owned)
-        .collect::<Vec<_>>();
-    let links = document.text.split("](").skip(1).filter_map(|after| after.split(')').next());
-    let local = links.filter(|link| !link.contains("://") && !link.starts_with('#'));
-    let targets = local.map(|link| link.split('#').next().unwrap_or(link).to_owned());
-    in_backticks.into_iter().chain(targets).collect()
+        .collect()
 }
 
-/// Whether a path is in a project that a command of the same document creates.
+/// Whether the document tells its reader to create a file, or the project that contains it.
 fn is_readers_own(document: &str, path: &str) -> bool {
     let first = path.split('/').next().unwrap_or_default();
-    document.contains(&format!("\nlogmill module new {first}\n"))
+    let ends = [format!("logmill module new {first}"), format!("{path} -->")];
+    document.lines().any(|line| ends.iter().any(|end| line.ends_with(end)))
 }
 
 /// A text without its code blocks.
@@ -126,7 +123,8 @@ pub(crate) fn commands(repository: &Repository) -> Vec<String> {
         .collect()
 }
 
-/// The commands in a text's shell blocks, except those that no test can run.
+/// The commands in a text's shell blocks, except those that no test can run. `console` blocks are
+/// run as a page.
 fn commands_in(text: &str) -> Vec<String> {
     let mut commands = Vec::new();
     let mut block: Option<&str> = None;
@@ -135,7 +133,7 @@ fn commands_in(text: &str) -> Vec<String> {
             block = if block.is_some() { None } else { Some(language.trim()) };
             continue;
         }
-        if !matches!(block, Some("sh" | "bash" | "console" | "shell")) {
+        if !matches!(block, Some("sh" | "bash" | "shell")) {
             continue;
         }
         let line = line.split(" #").next().unwrap_or(line).trim();
@@ -155,5 +153,5 @@ fn versions_and_commands_are_found() {
     assert_eq!(rust_versions("needs Rust 1.95 or newer, in Rust. Rust 1.96."), ["1.95", "1.96"]);
     let text = "x\n```sh\n# why\ngit clone x && cd x\ncargo test --release\nlogmill dev &   # this\n```\n\
                 ```toml\nlogmill = 1\n```\n```console\n$ logmill status\n```\n";
-    assert_eq!(commands_in(text), ["logmill dev", "logmill status"]);
+    assert_eq!(commands_in(text), ["logmill dev"]);
 }

@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 /// Directories without text of the repository: build output and tools' files.
 const SKIPPED: [&str; 6] = ["target", ".git", ".logmill", ".venv", "__pycache__", "node_modules"];
 
+/// The directory of the book.
+pub(crate) const BOOK: &str = "broker/docs/";
+
 /// A text file.
 pub(crate) struct TextFile {
     /// Relative to the root, with slashes.
@@ -20,6 +23,15 @@ impl TextFile {
 
     pub(crate) fn is_rust(&self) -> bool {
         self.path.ends_with(".rs")
+    }
+
+    pub(crate) fn is_markdown(&self) -> bool {
+        self.path.ends_with(".md")
+    }
+
+    /// Whether this is the README or a page of the book.
+    pub(crate) fn is_page(&self) -> bool {
+        self.path == "README.md" || (self.is_markdown() && self.path.starts_with(BOOK))
     }
 
     /// Whether the whole file is test code.
