@@ -1,5 +1,6 @@
 //! Applies operations to the broker and the model, and waits after each until the broker is idle.
 
+mod apply;
 mod deployments;
 mod faults;
 mod module;
@@ -20,6 +21,7 @@ use crate::feature::Exercised;
 use crate::model::Model;
 use crate::operation::{Answer, Health, Kind, Operation, Policy, TOPICS};
 use crate::violation::{Checked, Violation, ensure};
+use apply::Via;
 use faults::Crash;
 pub(crate) use module::prepare;
 
@@ -106,25 +108,26 @@ impl Driver {
             }
         };
         tokio::select! {
-            result = Box::pin(self.apply(operation)) => result?,
+            result = Box::pin(self.perform(operation, Via::Command)) => result?,
             () = deadline => return Err(Violation::new("a request gets a response", "timed out")),
         }
         self.crash_if_planned().await?;
         self.settle().await
     }
 
-    async fn apply(&mut self, operation: &Operation) -> Checked {
+    async fn perform(&mut self, operation: &Operation, via: Via) -> Checked {
         match operation {
+            Operation::Apply(operation) => Box::pin(self.perform(operation, Via::Apply)).await,
             Operation::Produce { topic, records } => self.produce(*topic, records).await,
             Operation::Delay { topic, record } => self.delay(*topic, record).await,
             Operation::Cancel => self.cancel().await,
-            Operation::Cron { topic, record } => self.cron(*topic, record.as_ref()).await,
-            Operation::Alter { topic, policy } => self.alter(*topic, *policy).await,
-            Operation::AddPartition { topic } => self.add_partition(*topic).await,
-            Operation::Recreate { topic } => self.recreate(*topic).await,
+            Operation::Cron { topic, record } => self.cron(*topic, record.as_ref(), via).await,
+            Operation::Alter { topic, policy } => self.alter(*topic, *policy, via).await,
+            Operation::AddPartition { topic } => self.add_partition(*topic, via).await,
+            Operation::Recreate { topic } => self.recreate(*topic, via).await,
             Operation::Consume { topic } => self.consume(*topic).await,
-            Operation::Create { name, spec } => self.create(name, *spec).await,
-            Operation::Deploy { name } => self.deploy(name).await,
+            Operation::Create { name, spec } => self.create(name, *spec, via).await,
+            Operation::Deploy { name } => self.deploy(name, via).await,
             Operation::Rollback { name } => self.rollback(name).await,
             Operation::Pause { name } => self.pause(name).await,
             Operation::Resume { name } => self.resume(name).await,

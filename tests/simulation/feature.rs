@@ -18,7 +18,7 @@ macro_rules! features {
 features! {
     Dedupe Ttl Delay Cron Retention Compaction Full Bindings Routers Modules State Claims Http Queues
     LateSettle KeyRuns Release Selection Webhooks Breaker Groups Redrive Edit Replay Deploy Rollback
-    Pause Seek Partitions Recreate Restore Crash
+    Pause Seek Partitions Recreate Restore Crash Apply
 }
 
 /// The pairs that cannot meet, and why.

@@ -45,6 +45,7 @@ const TABLE: &[(u64, Option<Feature>, Step)] = &[
     (2, Some(Feature::Recreate), Generator::recreate),
     (2, Some(Feature::Restore), Generator::restore),
     (3, Some(Feature::Crash), Generator::crash),
+    (2, Some(Feature::Apply), Generator::apply),
 ];
 
 const KINDS: [(Kind, Feature); 5] = [
@@ -93,7 +94,11 @@ pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
     for _ in 0..STEPS {
         operations.extend(generator.step());
     }
-    operations
+    let choose_form = |operation: Operation| {
+        let is_applied = operation.is_declarative() && generator.uses(Feature::Apply, 2);
+        if is_applied { Operation::Apply(Box::new(operation)) } else { operation }
+    };
+    operations.into_iter().map(choose_form).collect()
 }
 
 impl Generator {
@@ -449,6 +454,23 @@ impl Generator {
     fn restore(&mut self) -> Option<Vec<Operation>> {
         self.postponed.push(Operation::Restore);
         Some(vec![Operation::Backup])
+    }
+
+    /// Applies a deployment, or a cron entry while a full topic keeps an occurrence due.
+    fn apply(&mut self) -> Option<Vec<Operation>> {
+        if !(self.has(Feature::Cron) && self.uses(Feature::Full, 2)) {
+            let deploy = Operation::Deploy { name: self.name(|_| true)? };
+            return Some(vec![Operation::Apply(Box::new(deploy))]);
+        }
+        let topic = self.focus;
+        let policy = self.policies[topic];
+        Some(vec![
+            Operation::Alter { topic, policy: Policy { full: true, compact: false, ..policy } },
+            Operation::Advance { ms: 13_000 },
+            Operation::Apply(Box::new(Operation::Cron { topic, record: Some(self.input()) })),
+            Operation::Alter { topic, policy },
+            Operation::Advance { ms: 1100 },
+        ])
     }
 
     fn crash(&mut self) -> Option<Vec<Operation>> {

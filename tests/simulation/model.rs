@@ -17,13 +17,14 @@ pub(crate) mod writes;
 
 use std::collections::BTreeMap;
 
+use logmill_model::Owner;
 use logmill_wire::BrokerStatus;
 
-use crate::broker::snapshot::Snapshot;
+use crate::broker::snapshot::{Snapshot, topic_name};
 use crate::feature::Exercised;
 use crate::operation::TOPICS;
-use crate::violation::{Checked, Violation};
-use deployments::Deployment;
+use crate::violation::{Checked, Violation, ensure};
+use deployments::{Deployment, describe};
 use modules::Replay;
 use senders::Host;
 use timers::Timers;
@@ -47,6 +48,12 @@ pub(crate) struct Model {
     hosts: BTreeMap<String, Host>,
 }
 
+/// The owner of a resource: the one project of the simulation, or none.
+pub(crate) fn owner(is_owned: bool) -> Option<Owner> {
+    is_owned
+        .then(|| Owner { project: "shop".parse().unwrap(), environment: "prod".parse().unwrap() })
+}
+
 impl Model {
     /// Checks a snapshot and adopts it. Returns whether the broker has done anything.
     pub(crate) fn observe(&mut self, snapshot: &Snapshot) -> Checked<bool> {
@@ -60,7 +67,30 @@ impl Model {
         let has_changed = has_decided || !appended.is_empty() || !snapshot.exchanges.is_empty();
         self.account_for(appended)?;
         self.check_deployments(&snapshot.status)?;
+        self.check_owners(snapshot)?;
         Ok(has_changed)
+    }
+
+    fn check_owners(&self, Snapshot { status, crons, .. }: &Snapshot) -> Checked {
+        let check = |name: &str, found: &Option<Owner>, is_owned| {
+            let rule = "a resource keeps the owner of its creation";
+            ensure!(*found == owner(is_owned), rule, "{name}: {found:?}");
+            Ok(())
+        };
+        for (topic, known) in self.topics.iter().enumerate() {
+            let name = topic_name(topic);
+            for described in status.topics.iter().filter(|described| described.name == name) {
+                check(name.as_str(), &described.owner, known.is_owned)?;
+            }
+        }
+        for (topic, known) in &self.timers.crons {
+            let entry = &crons[&topic_name(*topic)].entry;
+            check(entry.name.as_str(), &entry.owner, known.is_owned)?;
+        }
+        for (name, known) in &self.deployments {
+            check(name, &describe(status, name)?.owner, known.is_owned)?;
+        }
+        Ok(())
     }
 
     /// Fails while the broker has work to do now, unless `status` names what blocks it.

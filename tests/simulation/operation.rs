@@ -123,6 +123,10 @@ pub(crate) enum Operation {
         name: String,
         live: bool,
     },
+    /// Sends an operation as `logmill apply` would, if it [has that form](Self::is_declarative). What it
+    /// creates has an owner. It replaces a cron entry in place, and the settings of a webhook but not its
+    /// secret. A deployment keeps its pause, and loses its state limit.
+    Apply(Box<Self>),
     Receiver(Health),
     Advance {
         ms: u64,
@@ -138,6 +142,21 @@ pub(crate) enum Operation {
         at: u64,
         power_cut: bool,
     },
+}
+
+impl Operation {
+    /// Whether [`Apply`](Self::Apply) sends it differently.
+    pub(crate) fn is_declarative(&self) -> bool {
+        matches!(
+            self,
+            Self::Cron { record: Some(_), .. }
+                | Self::Alter { .. }
+                | Self::AddPartition { .. }
+                | Self::Recreate { .. }
+                | Self::Create { .. }
+                | Self::Deploy { .. }
+        )
+    }
 }
 
 /// A record of a client. `tests/guests/simulated` describes its value.

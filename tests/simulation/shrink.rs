@@ -69,6 +69,10 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
         ]
         .map(|spec| Operation::Create { name: name.clone(), spec })
         .into(),
+        Operation::Apply(inner) => {
+            let simpler = simplifications(&inner).into_iter().map(Box::new).map(Operation::Apply);
+            [*inner].into_iter().chain(simpler).collect()
+        }
         _ => Vec::new(),
     };
     simpler.retain(|other| other != operation);

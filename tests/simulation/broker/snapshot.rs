@@ -8,7 +8,9 @@ use logmill_model::{
 };
 use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
 use logmill_wire::ops::{LeaseFilter, PendingLease};
-use logmill_wire::{BrokerStatus, DecisionQuery, ReplayDescription, StateQuery, TracedDecision};
+use logmill_wire::{
+    BrokerStatus, CronDescription, DecisionQuery, ReplayDescription, StateQuery, TracedDecision,
+};
 
 use super::receiver::Exchange;
 use super::{Broker, Machine, clock};
@@ -31,8 +33,8 @@ pub(crate) struct Snapshot {
     pub(crate) topics: Vec<Vec<Chunk>>,
     pub(crate) deployments: BTreeMap<String, Progress>,
     pub(crate) delayed: Vec<Content>,
-    /// The time of the last record of each cron entry, by the name of its topic.
-    pub(crate) crons: BTreeMap<TopicName, Option<u64>>,
+    /// By the name of their topic.
+    pub(crate) crons: BTreeMap<TopicName, CronDescription>,
     pub(crate) replay: Option<ReplayDescription>,
     pub(crate) exchanges: Vec<Exchange>,
 }
@@ -169,7 +171,7 @@ impl Broker {
             delayed.push(Content::from(&described.record));
         }
         let crons = self.call(ops::CronLs).await?.into_iter();
-        let crons = crons.map(|cron| (cron.entry.topic, cron.last_ts.map(|ts| ts.0))).collect();
+        let crons = crons.map(|cron| (cron.entry.topic.clone(), cron)).collect();
         let replay = match &model.replay {
             Some(replay) => {
                 Some(self.call(ops::ReplayShow { replay: replay.id, examples: true }).await?)

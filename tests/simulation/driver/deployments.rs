@@ -1,14 +1,15 @@
 //! Operations on deployments.
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, Order, OutputGrant, RecordConditions,
-    RecordSelection, StartPosition, World,
+    Backoff, DeploymentName, DeploymentPatch, ModuleLimits, Order, OutputGrant, Owner,
+    RecordConditions, RecordSelection, StartPosition, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
     CreateWebhook, DeployRequest, LaneState, ReplayMode, ReplayRequest, ResetRequest,
 };
 
+use super::apply::{Comparison, Via};
 use super::topics::ANCHOR;
 use super::{Driver, module};
 use crate::broker::receiver::host;
@@ -16,6 +17,7 @@ use crate::broker::snapshot::topic_name;
 use crate::feature::Feature;
 use crate::model::deployments::Deployment;
 use crate::model::modules::Replay;
+use crate::model::owner;
 use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
 use crate::operation::{BACKOFF_MS, CLAIM_MS, CONDITION, Kind, STATE_KEYS, Spec, Target};
@@ -28,7 +30,7 @@ pub(super) fn parsed(name: &str) -> DeploymentName {
     name.parse().unwrap()
 }
 
-fn patch(spec: Spec, is_new: bool) -> DeploymentPatch {
+fn patch(spec: Spec, has_start: bool) -> DeploymentPatch {
     let out = OutputGrant {
         alias: (spec.kind != Kind::Binding).then(|| "out".to_owned()),
         topic: topic_name(spec.to),
@@ -45,13 +47,33 @@ fn patch(spec: Spec, is_new: bool) -> DeploymentPatch {
     DeploymentPatch {
         on: Some(vec![topic_name(spec.on), ANCHOR.parse().unwrap()]),
         out,
-        from: is_new.then_some(StartPosition::Earliest),
+        from: has_start.then_some(StartPosition::Earliest),
         max_attempts: Some(spec.attempts),
         backoff: Some(Backoff::Fixed(BACKOFF_MS)),
         order: Some(if spec.by_key { Order::Key } else { otherwise }),
         dlq: Some(topic_name(spec.dlq)),
         ..DeploymentPatch::default()
     }
+}
+
+/// All that a webhook's specification can have. Its dead-letter topic has the default name.
+fn webhook(name: &str, spec: Spec, owner: Option<Owner>) -> Box<CreateWebhook> {
+    let DeploymentPatch { on, max_attempts, backoff, order, .. } = patch(spec, false);
+    Box::new(CreateWebhook {
+        name: parsed(name),
+        on: on.unwrap(),
+        url: format!("https://{}/", host(name)),
+        filter: None,
+        expression: None,
+        allow_private: false,
+        from: Some(StartPosition::Latest),
+        max_attempts,
+        backoff,
+        order,
+        headers: Vec::new(),
+        paused: false,
+        owner,
+    })
 }
 
 /// The config of `tests/guests/simulated`.
@@ -80,9 +102,16 @@ impl Driver {
         self.model.deployments.get_mut(name).unwrap()
     }
 
-    /// Deploys a revision, and returns its version.
-    async fn install(&self, name: &str, spec: Spec, revision: u32) -> Result<u32, Fault> {
-        let mut patch = patch(spec, revision == 0);
+    /// The request that deploys a revision.
+    async fn request(
+        &self,
+        name: &str,
+        spec: Spec,
+        revision: u32,
+        via: Via,
+    ) -> Result<DeployRequest, Fault> {
+        let complete = via == Via::Apply;
+        let mut patch = patch(spec, revision == 0 || complete);
         let expression = (spec.selects && revision.is_multiple_of(2)).then(|| CONDITION.to_owned());
         let request = match spec.kind {
             Kind::Queue => {
@@ -97,7 +126,7 @@ impl Driver {
                     patch,
                 )
             }
-            Kind::Webhook => return self.install_webhook(name, patch).await,
+            Kind::Webhook => unreachable!("a webhook has its own operations"),
             Kind::Consumer | Kind::Router => {
                 module::install(&self.machine);
                 let digest = self.broker.call(module::upload(spec.kind)).await?.digest;
@@ -112,7 +141,19 @@ impl Driver {
                 DeployRequest { world, patch, ..DeployRequest::new(parsed(name), digest) }
             }
         };
-        let request = DeployRequest { confirmed: true, ..request };
+        Ok(DeployRequest { complete, owner: owner(complete), ..request })
+    }
+
+    /// Deploys a revision, and returns its version.
+    async fn install(
+        &self,
+        name: &str,
+        spec: Spec,
+        revision: u32,
+        via: Via,
+        confirmed: bool,
+    ) -> Result<u32, Fault> {
+        let request = DeployRequest { confirmed, ..self.request(name, spec, revision, via).await? };
         let deploy = self.broker.call(ops::ModuleDeploy(Box::new(request)));
         let is_probed = spec.kind == Kind::Binding && !self.model.may_block(spec.on);
         tokio::select! {
@@ -134,48 +175,66 @@ impl Driver {
         }
     }
 
-    async fn install_webhook(&self, name: &str, patch: DeploymentPatch) -> Result<u32, Fault> {
-        if patch.from.is_none() {
-            let rotate = serde_json::json!({ "name": name });
-            let rotate: ops::WebhookRotate = serde_json::from_value(rotate).unwrap();
-            return Ok(self.broker.call(rotate).await?.version);
-        }
+    async fn create_webhook(&self, name: &str, spec: Spec, via: Via) -> Result<u32, Fault> {
         // A webhook's dead-letter topic has the default name at first, and no record fails until it is set.
         let default = parsed(name).dead_letter_topic();
         self.create_topic(default.clone()).await?;
-        let create = serde_json::json!({
-            "name": name,
-            "on": patch.on,
-            "url": format!("https://{}/", host(name)),
-            "allow_private": false,
-            "from": StartPosition::Latest,
-        });
-        let create: CreateWebhook = serde_json::from_value(create).unwrap();
-        self.broker.call(ops::WebhookCreate(Box::new(create))).await?;
-        let request = DeployRequest {
-            digest: None,
-            world: Some(World::Webhook),
-            patch: DeploymentPatch { from: None, ..patch },
-            ..DeployRequest::queue(parsed(name), None, DeploymentPatch::default())
-        };
-        let deployed = self.broker.call(ops::ModuleDeploy(Box::new(request))).await;
-        if deployed.is_err() {
+        self.broker.call(ops::WebhookCreate(webhook(name, spec, owner(via == Via::Apply)))).await?;
+        let version = self.set_webhook_dlq(name, spec).await;
+        if version.is_err() {
             self.broker.call(ops::ModuleDelete { name: parsed(name) }).await?;
         }
         self.broker.call(ops::TopicDelete { topic: default }).await?;
-        Ok(deployed?.version)
+        version
     }
 
-    pub(super) async fn create(&mut self, name: &str, spec: Spec) -> Checked {
+    async fn set_webhook_dlq(&self, name: &str, spec: Spec) -> Result<u32, Fault> {
+        let patch =
+            DeploymentPatch { dlq: Some(topic_name(spec.dlq)), ..DeploymentPatch::default() };
+        let request = DeployRequest {
+            world: Some(World::Webhook),
+            patch,
+            ..DeployRequest::queue(parsed(name), None, DeploymentPatch::default())
+        };
+        Ok(self.broker.call(ops::ModuleDeploy(Box::new(request))).await?.version)
+    }
+
+    /// Checks the plan of a revision, and returns whether it needs confirmation.
+    async fn plan_revision(
+        &mut self,
+        name: &str,
+        spec: Spec,
+        revision: u32,
+        expected: Comparison,
+    ) -> Checked<bool> {
+        let is_owned = self.model.deployments.get(name).is_some_and(|known| known.is_owned);
+        if spec.kind == Kind::Webhook {
+            let request = |owner| ops::WebhookPlan(webhook(name, spec, owner));
+            return self.plan(request, is_owned, expected).await;
+        }
+        let deploy = self.request(name, spec, revision, Via::Apply).await?;
+        let request = |owner| ops::ModulePlan(Box::new(DeployRequest { owner, ..deploy.clone() }));
+        self.plan(request, is_owned, expected).await
+    }
+
+    pub(super) async fn create(&mut self, name: &str, spec: Spec, via: Via) -> Checked {
         if self.spec(name).is_some() {
             return Ok(());
         }
+        let confirmed =
+            via == Via::Command || self.plan_revision(name, spec, 0, Comparison::Missing).await?;
         let may_be_rejected = self.model.would_feed_router(&Deployment::new(spec, 0));
-        let mut deployment = match self.install(name, spec, 0).await {
+        let version = match spec.kind {
+            Kind::Webhook => self.create_webhook(name, spec, via).await,
+            _ => self.install(name, spec, 0, via, confirmed).await,
+        };
+        let mut deployment = match version {
             Err(fault) if may_be_rejected && fault.code == ErrorCode::DeploymentRejected => {
                 return Ok(());
             }
-            version => Deployment::new(spec, version?),
+            version => {
+                Deployment { is_owned: via == Via::Apply, ..Deployment::new(spec, version?) }
+            }
         };
         let source = &self.model.topics[spec.on];
         if matches!(spec.kind, Kind::Consumer | Kind::Queue) {
@@ -188,17 +247,74 @@ impl Driver {
         Ok(())
     }
 
-    pub(super) async fn deploy(&mut self, name: &str) -> Checked {
+    pub(super) async fn deploy(&mut self, name: &str, via: Via) -> Checked {
         let Some(spec) = self.spec(name) else { return Ok(()) };
+        if via == Via::Apply {
+            self.mark(spec.on, Feature::Apply);
+            return match spec.kind {
+                Kind::Webhook => self.replace_webhook(name, spec).await,
+                _ => self.apply_revision(name, spec).await,
+            };
+        }
         self.drop_source(name).await?;
         let revision = self.deployment(name).revision + 1;
-        let version = self.install(name, spec, revision).await?;
+        let version = if spec.kind == Kind::Webhook {
+            let rotate = serde_json::json!({ "name": name });
+            let rotate: ops::WebhookRotate = serde_json::from_value(rotate).unwrap();
+            self.broker.call(rotate).await?.version
+        } else {
+            self.install(name, spec, revision, via, true).await?
+        };
         let deployment = self.deployment(name);
         deployment.activate(version, revision);
         // A new version of a module resumes it.
         deployment.is_paused &= !matches!(spec.kind, Kind::Consumer | Kind::Router);
         self.mark(spec.on, Feature::Deploy);
         Ok(())
+    }
+
+    /// Applies the active revision again, and then the next one. Snapshots show that a pause stays.
+    async fn apply_revision(&mut self, name: &str, spec: Spec) -> Checked {
+        let Deployment { revision, version, has_state_limit, .. } = *self.deployment(name);
+        if has_state_limit {
+            self.plan_revision(name, spec, revision, Comparison::Changed).await?;
+        } else {
+            self.plan_revision(name, spec, revision, Comparison::Unchanged).await?;
+            let again = self.install(name, spec, revision, Via::Apply, false).await?;
+            ensure!(again == version, "an unchanged specification creates no version", "{name}");
+        }
+        let revision = revision + 1;
+        let confirmed = self.plan_revision(name, spec, revision, Comparison::Changed).await?;
+        let version = self.install(name, spec, revision, Via::Apply, confirmed).await?;
+        let deployment = self.deployment(name);
+        deployment.activate(version, revision);
+        deployment.has_state_limit = false;
+        self.plan_revision(name, spec, revision, Comparison::Unchanged).await?;
+        self.mark(spec.on, Feature::Deploy);
+        Ok(())
+    }
+
+    /// Replaces a webhook twice. It is paused meanwhile, because that gives it the default dead-letter
+    /// topic, which the model does not follow.
+    async fn replace_webhook(&mut self, name: &str, spec: Spec) -> Checked {
+        let Deployment { revision, is_paused, .. } = *self.deployment(name);
+        self.pause(name).await?;
+        let default = parsed(name).dead_letter_topic();
+        self.create_topic(default.clone()).await?;
+        let replace = |confirmed| ops::WebhookReplace {
+            webhook: webhook(name, spec, owner(true)),
+            confirmed,
+        };
+        let confirmed = self.plan_revision(name, spec, revision, Comparison::Changed).await?;
+        let version = self.broker.call(replace(confirmed)).await?.version;
+        self.plan_revision(name, spec, revision, Comparison::Unchanged).await?;
+        let again = self.broker.call(replace(false)).await?.version;
+        ensure!(again == version, "an unchanged specification creates no version", "{name}");
+        let version = self.set_webhook_dlq(name, spec).await?;
+        self.deployment(name).activate(version, revision);
+        self.broker.call(ops::TopicDelete { topic: default }).await?;
+        self.settle().await?;
+        if is_paused { Ok(()) } else { self.resume(name).await }
     }
 
     /// Tries to deploy a module without a source that has state. Later snapshots show that it stays.
@@ -307,11 +423,12 @@ impl Driver {
 
     pub(super) async fn limit_state(&mut self, name: &str, tight: bool) -> Checked {
         if self.spec(name).is_some_and(|spec| spec.kind == Kind::Consumer) {
+            let default = ModuleLimits::default().max_state_bytes;
             let limits = ops::ModuleLimits {
                 name: parsed(name),
                 memory_bytes: None,
                 deadline_ms: None,
-                max_state_bytes: Some(if tight { STATE_BYTES } else { 1 << 20 }),
+                max_state_bytes: Some(if tight { STATE_BYTES } else { default }),
                 confirmed: true,
             };
             self.broker.call(limits).await?;

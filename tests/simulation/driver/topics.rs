@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use logmill_model::{
-    DeliverAt, GroupName, Header, Idempotency, Offset, OnExpired, OnFull, PolicyChange, Record,
-    TTL_HEADER, TopicName, TopicPolicy,
+    DeliverAt, GroupName, Header, Idempotency, Offset, OnExpired, OnFull, Owner, PolicyChange,
+    Record, TTL_HEADER, TopicName, TopicPolicy,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{CronEntry, ScheduleRequest, TopicPartition};
 
 use super::Driver;
+use super::apply::{Comparison, Via};
 use crate::broker::clock;
 use crate::broker::snapshot::{BARRIER, topic_name};
 use crate::feature::Feature;
+use crate::model::owner;
 use crate::model::timers::{Cron, Delayed};
 use crate::model::topics::{Partition, Topic};
 use crate::model::writes::{Cause, Write};
@@ -45,6 +47,40 @@ fn record(input: &Input) -> Record {
     }
 }
 
+fn creation(topic: TopicName, owner: Option<Owner>) -> ops::TopicCreate {
+    ops::TopicCreate { topic, partitions: 1, policy: TopicPolicy::default(), shard: None, owner }
+}
+
+fn settings(policy: Policy) -> TopicPolicy {
+    TopicPolicy {
+        retention_time_ms: policy.retention.then_some(RETENTION_MS),
+        retention_bytes: policy.full.then_some(1),
+        on_full: if policy.full { OnFull::Reject } else { OnFull::DropOldest },
+        compact: policy.compact,
+        dedupe_window_ms: policy.dedupe.then_some(DEDUPE_MS),
+        ttl_ms: policy.ttl.then_some(TTL_MS),
+        on_expired: if policy.dead_letter_expired {
+            OnExpired::DeadLetter
+        } else {
+            OnExpired::Drop
+        },
+        ..TopicPolicy::default()
+    }
+}
+
+fn cron_entry(topic: usize, input: &Input, owner: Option<Owner>) -> CronEntry {
+    // Both mean the same, but the broker takes one for a new schedule when it replaces the other.
+    let seconds = if input.key.as_str() < "d" { "*" } else { "0-59" };
+    CronEntry {
+        name: format!("cron{topic}").parse().unwrap(),
+        topic: topic_name(topic),
+        expression: format!("{seconds}/{} * * * * *", CRON_MS / 1000),
+        timezone: "UTC".to_owned(),
+        record: record(input),
+        owner,
+    }
+}
+
 fn group() -> GroupName {
     "group".parse().unwrap()
 }
@@ -57,22 +93,21 @@ impl Driver {
         let expired = Record { headers: vec![Header::new(TTL_HEADER, "1")], ..Record::default() };
         self.broker.produce(&anchor, &[expired]).await?;
         for topic in 0..TOPICS {
-            self.create_topic(topic_name(topic)).await?;
-            self.model.topics[topic].partitions.push(Partition::default());
+            self.create_modeled_topic(topic, topic.is_multiple_of(2)).await?;
         }
         self.advance(100).await;
         Ok(())
     }
 
+    async fn create_modeled_topic(&mut self, topic: usize, is_owned: bool) -> Checked {
+        self.broker.call(creation(topic_name(topic), owner(is_owned))).await?;
+        self.model.topics[topic] =
+            Topic { is_owned, partitions: vec![Partition::default()], ..Topic::default() };
+        Ok(())
+    }
+
     pub(super) async fn create_topic(&self, topic: TopicName) -> Result<(), Fault> {
-        let create = ops::TopicCreate {
-            topic,
-            partitions: 1,
-            policy: TopicPolicy::default(),
-            shard: None,
-            owner: None,
-        };
-        self.broker.call(create).await?;
+        self.broker.call(creation(topic, None)).await?;
         Ok(())
     }
 
@@ -156,53 +191,93 @@ impl Driver {
         Ok(())
     }
 
-    pub(super) async fn cron(&mut self, topic: usize, input: Option<&Input>) -> Checked {
-        let name = || format!("cron{topic}").parse().unwrap();
+    pub(super) async fn cron(&mut self, topic: usize, input: Option<&Input>, via: Via) -> Checked {
+        if let Some(input) = input.filter(|_| via == Via::Apply) {
+            return self.apply_cron(topic, input).await;
+        }
         if self.model.timers.crons.remove(&topic).is_some() {
-            self.broker.call(ops::CronDelete { name: name() }).await?;
+            let name = format!("cron{topic}").parse().unwrap();
+            self.broker.call(ops::CronDelete { name }).await?;
         }
-        if let Some(input) = input {
-            let entry = CronEntry {
-                name: name(),
-                topic: topic_name(topic),
-                expression: format!("*/{} * * * * *", CRON_MS / 1000),
-                timezone: "UTC".to_owned(),
-                record: record(input),
-                owner: None,
-            };
-            self.broker.call(ops::CronCreate(Box::new(entry))).await?;
-            self.model
-                .timers
-                .crons
-                .insert(topic, Cron { content: input.into(), last_ms: self.model.now_ms });
+        match input {
+            Some(input) => self.create_cron(topic, input, false).await,
+            None => Ok(()),
         }
+    }
+
+    async fn create_cron(&mut self, topic: usize, input: &Input, is_owned: bool) -> Checked {
+        let entry = cron_entry(topic, input, owner(is_owned));
+        self.broker.call(ops::CronCreate(Box::new(entry))).await?;
+        let cron = Cron { content: input.into(), last_ms: self.model.now_ms, is_owned };
+        self.model.timers.crons.insert(topic, cron);
         Ok(())
     }
 
-    pub(super) async fn alter(&mut self, topic: usize, policy: Policy) -> Checked {
-        let settings = TopicPolicy {
-            retention_time_ms: policy.retention.then_some(RETENTION_MS),
-            retention_bytes: policy.full.then_some(1),
-            on_full: if policy.full { OnFull::Reject } else { OnFull::DropOldest },
-            compact: policy.compact,
-            dedupe_window_ms: policy.dedupe.then_some(DEDUPE_MS),
-            ttl_ms: policy.ttl.then_some(TTL_MS),
-            on_expired: if policy.dead_letter_expired {
-                OnExpired::DeadLetter
-            } else {
-                OnExpired::Drop
-            },
-            ..TopicPolicy::default()
-        };
-        self.change_topic(topic, settings.as_change(), None).await?;
+    /// The model keeps the time of a replaced entry, so it still expects each occurrence once.
+    async fn apply_cron(&mut self, topic: usize, input: &Input) -> Checked {
+        let entry = |owner| Box::new(cron_entry(topic, input, owner));
+        let request = |owner| ops::CronPlan(entry(owner));
+        let known = self.model.timers.crons.get(&topic);
+        let expected = Comparison::new(known.map(|cron| &cron.content), &input.into());
+        self.plan(request, known.is_some_and(|cron| cron.is_owned), expected).await?;
+        match self.model.timers.crons.get_mut(&topic) {
+            Some(cron) => {
+                self.broker.call(ops::CronReplace(entry(owner(true)))).await?;
+                cron.content = input.into();
+            }
+            None => self.create_cron(topic, input, true).await?,
+        }
+        self.plan(request, self.model.timers.crons[&topic].is_owned, Comparison::Unchanged).await?;
+        self.mark(topic, Feature::Apply);
+        Ok(())
+    }
+
+    pub(super) async fn alter(&mut self, topic: usize, policy: Policy, via: Via) -> Checked {
+        match via {
+            Via::Command => {
+                self.change_topic(topic, settings(policy).as_change(), None, true).await?
+            }
+            Via::Apply => {
+                self.apply_topic(topic, policy, self.model.topics[topic].partitions.len()).await?;
+            }
+        }
         self.model.topics[topic].alter(policy);
         Ok(())
     }
 
-    pub(super) async fn add_partition(&mut self, topic: usize) -> Checked {
+    async fn apply_topic(&mut self, topic: usize, policy: Policy, count: usize) -> Checked {
+        let partitions = count as u32;
+        let request = |owner| ops::TopicPlan {
+            topic: topic_name(topic),
+            partitions,
+            policy: settings(policy),
+            shard: None,
+            webhook: None,
+            owner,
+        };
+        let known = &self.model.topics[topic];
+        let is_owned = known.is_owned;
+        let expected =
+            Comparison::new(Some((known.policy, known.partitions.len())), (policy, count));
+        let confirmed = self.plan(request, is_owned, expected).await?;
+        self.change_topic(topic, settings(policy).as_change(), Some(partitions), confirmed).await?;
+        self.plan(request, is_owned, Comparison::Unchanged).await?;
+        self.mark(topic, Feature::Apply);
+        Ok(())
+    }
+
+    pub(super) async fn add_partition(&mut self, topic: usize, via: Via) -> Checked {
         let count = self.model.topics[topic].partitions.len();
         if count < PARTITIONS_MAX {
-            self.change_topic(topic, PolicyChange::default(), Some(count as u32 + 1)).await?;
+            match via {
+                Via::Command => {
+                    let partitions = Some(count as u32 + 1);
+                    self.change_topic(topic, PolicyChange::default(), partitions, true).await?;
+                }
+                Via::Apply => {
+                    self.apply_topic(topic, self.model.topics[topic].policy, count + 1).await?
+                }
+            }
             let Topic { partitions, committed, .. } = &mut self.model.topics[topic];
             partitions.push(Partition::default());
             // A group that reads the topic reads the new partition from its first record.
@@ -219,20 +294,16 @@ impl Driver {
         topic: usize,
         change: PolicyChange,
         partitions: Option<u32>,
+        confirmed: bool,
     ) -> Checked {
         let topic = topic_name(topic);
-        let alter = ops::TopicAlter {
-            topic,
-            change,
-            partitions,
-            accepts_moved_keys: true,
-            confirmed: true,
-        };
+        let alter =
+            ops::TopicAlter { topic, change, partitions, accepts_moved_keys: confirmed, confirmed };
         self.broker.call(alter).await?;
         Ok(())
     }
 
-    pub(super) async fn recreate(&mut self, topic: usize) -> Checked {
+    pub(super) async fn recreate(&mut self, topic: usize, via: Via) -> Checked {
         let deleted = self.broker.call(ops::TopicDelete { topic: topic_name(topic) }).await;
         if self.model.deployments.values().any(|deployment| deployment.uses(topic)) {
             let is_rejected =
@@ -242,12 +313,10 @@ impl Driver {
         }
         deleted?;
         self.mark(topic, Feature::Recreate);
-        self.create_topic(topic_name(topic)).await?;
         let policy = self.model.topics[topic].policy;
-        self.model.topics[topic] =
-            Topic { partitions: vec![Partition::default()], ..Topic::default() };
+        self.create_modeled_topic(topic, via == Via::Apply).await?;
         self.model.timers.delayed.retain(|delayed| delayed.write.topic != topic);
-        self.alter(topic, policy).await
+        self.alter(topic, policy, via).await
     }
 
     /// Compaction has no deadline, so this waits for it only briefly.

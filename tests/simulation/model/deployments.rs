@@ -20,6 +20,7 @@ pub(crate) struct Deployment {
     pub(crate) version: u32,
     /// The revision of each version.
     pub(crate) versions: BTreeMap<u32, u32>,
+    pub(crate) is_owned: bool,
     pub(crate) is_paused: bool,
     pub(crate) has_state_limit: bool,
     /// Whether the outcomes so far are those that the active version would reach from the start.
@@ -54,6 +55,7 @@ impl Deployment {
             revision: 0,
             version,
             versions: BTreeMap::from([(version, 0)]),
+            is_owned: false,
             is_paused: false,
             has_state_limit: false,
             is_reproducible: true,

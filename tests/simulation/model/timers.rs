@@ -37,6 +37,7 @@ pub(crate) struct Cron {
     pub(crate) content: Content,
     /// The time of its last record, or of its creation.
     pub(crate) last_ms: u64,
+    pub(crate) is_owned: bool,
 }
 
 impl Cron {
@@ -83,9 +84,8 @@ impl Model {
         for (topic, cron) in &mut self.timers.crons {
             let found = snapshot.crons.get(&topic_name(*topic));
             ensure!(found.is_some(), "a cron entry stays", "t{topic}");
-            if let Some(last_ms) =
-                found.copied().flatten().filter(|last_ms| *last_ms != cron.last_ms)
-            {
+            let last_ms = found.and_then(|found| found.last_ts).map(|last_ts| last_ts.0);
+            if let Some(last_ms) = last_ms.filter(|last_ms| *last_ms != cron.last_ms) {
                 ensure!(
                     cron.last_ms < last_ms && last_ms <= self.now_ms && last_ms % CRON_MS == 0,
                     "a cron entry produces once for each time",

@@ -71,6 +71,7 @@ pub(crate) enum Removal {
 #[derive(Clone, Default)]
 pub(crate) struct Topic {
     pub(crate) policy: Policy,
+    pub(crate) is_owned: bool,
     /// A removal may take effect after the policy has changed again.
     pub(crate) was_compacted: bool,
     pub(crate) had_retention: bool,
