@@ -256,6 +256,8 @@ impl Model {
 
     /// Forgets the removed records that a lane has passed. Those that retention removed are lost.
     fn forget_removed(&mut self, name: &str, described: &DeploymentDescription) {
+        // The outcome of a request that has a response is observed later.
+        let responses = self.responses(name).clone();
         let Deployment { spec, lanes, counts, .. } = self.deployments.get_mut(name).unwrap();
         for (id, lane) in lanes {
             let found = description(described, *spec, *id);
@@ -267,8 +269,10 @@ impl Model {
                 None => 0,
             };
             let is_passed = |offset: &u64, entry: &mut Entry| {
+                let has_response = || responses.iter().any(|sent| sent.body == entry.content.value);
                 entry.removed.is_some()
                     && *offset < cursor
+                    && !(*id == LaneId::Requests && has_response())
                     && !(is_busy && entry.redriven.is_some())
             };
             for (_, entry) in lane.pending.extract_if(.., is_passed) {
