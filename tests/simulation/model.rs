@@ -58,9 +58,10 @@ impl Model {
     /// Checks a snapshot and adopts it. Returns whether the broker has done anything.
     pub(crate) fn observe(&mut self, snapshot: &Snapshot) -> Checked<bool> {
         let appended = self.observe_topics(&snapshot.topics)?;
-        self.observe_timers(snapshot)?;
         self.observe_exchanges(&snapshot.exchanges);
         let has_decided = self.observe_lanes(snapshot)?;
+        // After the lanes: a module may delay a value again just as its first delay ends.
+        self.observe_timers(snapshot)?;
         self.observe_requests(&appended, &snapshot.status)?;
         self.check_senders()?;
         self.observe_replay(snapshot.replay.as_ref())?;
