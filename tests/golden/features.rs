@@ -60,6 +60,10 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     let (receipt_handle, sqs_attributes) = add_sqs_queue(&broker, &credentials).await;
     add_deleted_sqs_queue(&broker, &credentials).await;
     add_dead_letter_chain(&broker, &credentials).await;
+    if store == Store::Directory {
+        let backup = DataDir::new();
+        broker.run(&format!("backup {}", backup.path().display())).await.ok();
+    }
 
     let mut outputs = BTreeMap::new();
     for query in QUERIES {

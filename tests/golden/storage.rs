@@ -21,7 +21,8 @@ use crate::guest;
 
 const JOURNAL_FILE_BYTES: u64 = 16 * 1024;
 /// The state in a data directory or a bucket; the rest is secrets and caches.
-const KEPT: [&str; 9] = [
+const KEPT: [&str; 10] = [
+    "backup-history.json",
     "journal",
     "segments",
     "views",

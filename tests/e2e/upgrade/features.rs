@@ -51,6 +51,24 @@ async fn a_deployment_from_before_secrets_replays_its_random_numbers() {
     }
 }
 
+#[tokio::test]
+async fn a_backup_continues_the_golden_backup_history() {
+    let read = |dir: &Path| {
+        let history = std::fs::read(dir.join("backup-history.json")).ok()?;
+        serde_json::from_slice::<Value>(&history).unwrap()["commits"].as_array().cloned()
+    };
+    let paths = golden(Store::Directory.name());
+    let histories: Vec<_> = paths.iter().filter_map(|path| Some((path, read(path)?))).collect();
+    assert!(!histories.is_empty());
+    for (path, history) in histories {
+        let log = DataDir::copy_of(path);
+        let broker = start(Store::Directory, &log, read_manifest(path).time).await;
+        let backup = DataDir::new();
+        broker.run(&format!("backup {}", backup.path().display())).await.ok();
+        assert!(read(backup.path()).unwrap().starts_with(&history));
+    }
+}
+
 /// Fails when an internal topic or a deployment kind is added without golden data.
 #[tokio::test]
 async fn golden_data_has_every_internal_topic_and_deployment_kind() {
