@@ -37,6 +37,35 @@ fn run(markdown: &str, patience: Duration) -> Result<(), Failure> {
     pages::run(&page, &environment, &mut |_, difference| difference.map_or(Ok(()), Err))
 }
 
+#[test]
+#[ignore = "needs python"]
+fn migration_from_kafka() {
+    run_page("broker/docs/migration/kafka.md");
+}
+
+#[test]
+#[ignore = "needs python"]
+fn migration_from_rabbitmq() {
+    run_page("broker/docs/migration/rabbitmq.md");
+}
+
+#[test]
+#[ignore = "needs python"]
+fn migration_from_sqs_and_sns() {
+    run_page("broker/docs/migration/sqs-sns.md");
+}
+
+#[test]
+fn migration_from_redis_streams() {
+    run_page("broker/docs/migration/redis-streams.md");
+}
+
+#[test]
+#[ignore = "needs python"]
+fn migration_from_pubsub() {
+    run_page("broker/docs/migration/pubsub.md");
+}
+
 /// The runner itself.
 mod runner {
     use super::*;
