@@ -471,7 +471,7 @@ async fn dev_applies_an_edit_without_a_prompt_and_shows_new_secrets() {
     let dir = project.0.path();
     std::fs::write(dir.join("in.ndjson"), "1\n").unwrap();
     let mut dev = Terminal::start(dir, "logmill dev .");
-    dev.wait_for_line(&["fed 1 records"]).await;
+    dev.wait_for_line(&["fed 1 record to"]).await;
     project.declare(&format!(
         "{input}retention_time = '1d'\n[[webhook]]\nname = 'w'\non = ['t']\n\
          url = 'http://127.0.0.1:9/'\nallow_private = true"

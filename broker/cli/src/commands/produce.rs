@@ -15,7 +15,7 @@ use crate::codec::Codec;
 use crate::input::Records;
 use crate::mapping::{LineFormat, Mapping};
 use crate::pointer_misses::MissedPointer;
-use crate::quantity::{format_bytes, format_time, parse_assignment};
+use crate::quantity::{counted, format_bytes, format_time, parse_assignment};
 use crate::{Result, Session, terminal, usage};
 use sending::send;
 pub(crate) use sending::{Sent, send_all};
@@ -257,7 +257,8 @@ async fn produce_lines(
         0 => String::new(),
         duplicates => format!(", {duplicates} of them duplicates"),
     };
-    let text = format!("{records} records ({size}) to {topic} in {elapsed:.1?}{suffix}");
+    let text =
+        format!("{} ({size}) to {topic} in {elapsed:.1?}{suffix}", counted(records, "record"));
     session.output.show(&report, text)?;
     misses.sentences().try_for_each(|line| session.output.text(line))
 }

@@ -23,6 +23,7 @@ use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;
 use crate::project::ProjectInput;
+use crate::quantity::counted;
 use crate::{Output, Result, Session, terminal};
 
 /// Long-poll timeout for module logs.
@@ -160,8 +161,8 @@ async fn feed(output: &mut Output, client: &Client, input: Option<&ProjectInput>
     let missing = misses.pointers();
     output.json(&serde_json::json!({"topic": topic, "records": records, "missing": missing}))?;
     misses.sentences().try_for_each(|line| output.text(line))?;
-    output
-        .text(format_args!("fed {records} records to {topic}; type r and Enter to feed them again"))
+    let records = counted(records, "record");
+    output.text(format_args!("fed {records} to {topic}; type r and Enter to feed them again"))
 }
 
 /// Shows the state and counts of a deployment if they have changed.
