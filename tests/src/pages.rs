@@ -13,6 +13,7 @@ mod terminal;
 
 use std::fmt;
 
+pub use output::matches;
 pub use page::{Command, Page, commands, has_console_block};
 pub use run::{Environment, Report, run};
 pub use script::simple_commands;

@@ -8,6 +8,9 @@ const TIME_UNITS: [&str; 6] = ["ns", "us", "µs", "ms", "s", "m"];
 const SIZE_UNITS: [&str; 9] = ["B", "KiB", "MiB", "GiB", "TiB", "kB", "KB", "MB", "GB"];
 /// The number after one of these depends on timing.
 const MEASUREMENTS: [&str; 3] = ["\"elapsed_ms\":", "\"age_ms\":", "durable commits "];
+/// The beginnings of notes that a module build prints, or not, depending on the other tests.
+const BUILD_NOTES: [&str; 2] =
+    ["waiting for another module build", "the Rust target wasm32-unknown-unknown is missing"];
 /// The first port that the kernel assigns by itself.
 const EPHEMERAL_PORTS: u16 = 32768;
 
@@ -26,7 +29,7 @@ const MATCHERS: [(&str, Matcher); 8] = [
 ];
 
 /// Whether `actual` is the output that a page shows as `expected`.
-pub(super) fn matches(expected: &str, actual: &str) -> bool {
+pub fn matches(expected: &str, actual: &str) -> bool {
     wildcard_match(
         &normalize(expected),
         &normalize(actual),
@@ -59,9 +62,10 @@ fn wildcard_match<T>(
     true
 }
 
-/// The lines that are not blank, without padding, and with placeholders for varying values.
+/// The significant lines, without padding, and with placeholders for varying values.
 fn normalize(text: &str) -> Vec<String> {
-    let lines = text.lines().filter(|line| !line.trim().is_empty());
+    let is_build_note = |line: &str| BUILD_NOTES.iter().any(|note| line.starts_with(note));
+    let lines = text.lines().filter(|line| !line.trim().is_empty() && !is_build_note(line));
     lines.map(|line| mask(line).split_whitespace().collect::<Vec<_>>().join(" ")).collect()
 }
 
@@ -190,6 +194,7 @@ mod tests {
             ),
             ("127.0.0.1:40155 data=/tmp/a-mrw1mG", "127.0.0.1:51000 data=/tmp/a-x"),
             ("A  B\n\n1  2\n", "A     B\n1     2"),
+            ("deployed a", "waiting for another module build to finish\ndeployed a"),
             ("a\n…\nd\n…", "a\nb\nc\nd"),
             ("…\nb\nc", "b\nb\nc"),
             ("token … of 3", "token x y of 3"),
