@@ -1,11 +1,11 @@
-//! A new user's first steps: the demo, the README's commands, and a new module.
+//! A new user's first steps: the demo, the basic commands, and a new module.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 
-use logmill_tests::{Broker, CommandResult, example, guest, repository};
+use logmill_tests::{Broker, CommandResult, example, guest, pages, repository};
 use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -39,6 +39,17 @@ async fn cargo(line: &str, variables: &[(&str, &str)]) -> CommandResult {
     result
 }
 
+/// Returns the output that the README shows for a command.
+fn output_in_readme(line: &str) -> String {
+    let readme = std::fs::read_to_string(repository().join("README.md")).unwrap();
+    let blocks = readme.split("```").filter_map(|block| block.strip_prefix("console\n"));
+    let mut commands = blocks.flat_map(|block| pages::commands(block, 1).unwrap());
+    commands
+        .find(|command| command.text.trim_end() == line)
+        .expect("the README shows the command")
+        .expected
+}
+
 /// Occupies the standard port of every listener. A failure means that it is occupied already.
 fn occupy_standard_ports() -> Vec<(io::Result<TcpListener>, io::Result<UdpSocket>)> {
     let defaults = serde_json::to_value(logmill_server::Config::new("unused".into())).unwrap();
@@ -68,11 +79,13 @@ async fn the_demo_runs_next_to_another_broker_and_shares_the_build_of_the_tests(
     ] {
         assert!(result.stdout.contains(shown), "the demo shows {shown}: {result}");
     }
+    let excerpt = output_in_readme("cargo run -- demo");
+    assert!(pages::matches(&excerpt, &result.stdout), "the README shows:\n{excerpt}\n{result}");
 }
 
-/// Runs the README's commands in order, in one directory, against the broker that they start.
+/// Runs the basic commands in order, in one directory, against the broker that they start.
 #[tokio::test]
-async fn the_commands_of_the_readme_work() {
+async fn the_first_commands_of_a_new_user_work() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
     let mut dev = Terminal::start(dir, "logmill dev");
