@@ -38,6 +38,23 @@ fn run(markdown: &str, patience: Duration) -> Result<(), Failure> {
 }
 
 #[test]
+fn readme() {
+    run_page("README.md");
+}
+
+#[test]
+#[ignore = "needs python"]
+fn tutorial() {
+    require("openssl");
+    run_page("broker/docs/tutorial.md");
+}
+
+#[test]
+fn declarative_setup() {
+    run_page("broker/docs/guides/apply.md");
+}
+
+#[test]
 #[ignore = "needs python"]
 fn migration_from_kafka() {
     run_page("broker/docs/migration/kafka.md");
