@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use logmill_client::{DeploymentStatus, ShardId};
+use logmill_client::{DeploymentStatus, Owner, PolicyChange, Right, Rights, ShardId, ops};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, DataDir, ObjectStore, guest, http, sqs, until,
 };
@@ -480,4 +480,50 @@ async fn dev_applies_an_edit_without_a_prompt_and_shows_new_secrets() {
     dev.wait_for_line(&["whsec_"]).await;
     run(dir, "logmill plan").await;
     assert!(dev.interrupt().await.success());
+}
+
+#[tokio::test]
+async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
+    let broker = Broker::start(PROGRAM).await;
+    let project = Project::new(EVERYTHING).await;
+    project.run(&broker, "apply").await.ok();
+    broker.create_topic("manual", 1).await;
+    let before = state(&broker).await;
+    let admin = broker.admin().await;
+    let owner =
+        || Some(Owner { project: "shop".parse().unwrap(), environment: "other".parse().unwrap() });
+    let events = || "events".parse().unwrap();
+    let worker = || "worker".parse().unwrap();
+    let alter = |partitions| ops::TopicAlter {
+        topic: events(),
+        change: PolicyChange::default(),
+        partitions,
+        accepts_moved_keys: true,
+        confirmed: true,
+        owner: owner(),
+    };
+    let webhook =
+        ops::TopicWebhook { topic: events(), webhook: None, confirmed: true, owner: owner() };
+    let rights = Rights::new([Right::Consume], "*".parse().unwrap());
+    let token = ops::TokenAlter { name: worker(), rights, remove_aws: false, owner: owner() };
+    for error in [
+        admin.call(alter(None)).await.unwrap_err(),
+        admin.call(alter(Some(2))).await.unwrap_err(),
+        admin.call(webhook).await.unwrap_err(),
+        admin.call(token).await.unwrap_err(),
+    ] {
+        assert!(error.to_string().contains("belongs to environment default"), "{error}");
+    }
+    let delete = |topic: &str| ops::TopicDelete { topic: topic.parse().unwrap(), owner: owner() };
+    let queue = ops::ModuleDelete { name: "mails".parse().unwrap(), owner: owner() };
+    for error in [
+        admin.call(delete("manual")).await.unwrap_err(),
+        admin.call(delete("jobs")).await.unwrap_err(),
+        admin.call(queue).await.unwrap_err(),
+        admin.delete_cron_of("yearly".parse().unwrap(), owner()).await.unwrap_err(),
+        admin.call(ops::TokenRevoke { name: worker(), owner: owner() }).await.unwrap_err(),
+    ] {
+        assert!(error.to_string().contains("does not belong to environment other"), "{error}");
+    }
+    assert_eq!(state(&broker).await, before);
 }

@@ -17,7 +17,8 @@ pub(crate) mod webhooks;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ModuleLimits, ShardId, TopicName,
+    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ModuleLimits, Owner, ShardId,
+    TopicName,
 };
 use logmill_state::database::lanes::start_of;
 use logmill_state::database::{CatalogChange, Database};
@@ -37,7 +38,7 @@ use crate::outbox::SetupError;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::outbox::webhook::Webhook;
 use crate::replay::Replays;
-use crate::settings::{MANUAL_PAUSE_REASON, rejected};
+use crate::settings::{MANUAL_PAUSE_REASON, rejected, require_owner};
 use crate::supervisor::Supervisor;
 use crate::supervisor::deployment::ModuleStatus;
 use crate::{Error, Principal};
@@ -332,25 +333,40 @@ impl Deployments {
     /// Deletes a deployment with its versions and cursors. Its topics remain.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook.
-    pub async fn delete(&self, name: &DeploymentName) -> Result<(), Error> {
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook;
+    /// [`Error::InvalidParameter`] if it does not have the given `owner`.
+    pub async fn delete(&self, name: &DeploymentName, owner: Option<&Owner>) -> Result<(), Error> {
+        let owner = owner.cloned();
         let this = self.clone();
         let name = name.clone();
         run_to_completion(async move {
-            this.apply_delete(&name).await?;
+            this.apply_delete(&name, owner.as_ref()).await?;
             this.remove_unused_modules().await;
             Ok(())
         })
         .await
     }
 
-    async fn apply_delete(&self, name: &DeploymentName) -> Result<(), Error> {
+    async fn apply_delete(
+        &self,
+        name: &DeploymentName,
+        owner: Option<&Owner>,
+    ) -> Result<(), Error> {
         let _control = self.supervisor.control.lock(name).await;
+        let check =
+            |found: Option<&Owner>| require_owner(format_args!("deployment {name}"), found, owner);
+        // Also checked here, so that the lanes of another owner are not interrupted.
+        self.db
+            .views
+            .catalog()
+            .deployment(name)
+            .map_or(Ok(()), |record| check(record.owner.as_ref()))?;
         self.supervisor.stop_lanes(name).await;
         let deleted = self
             .db
             .change_catalog(|catalog| {
                 let record = catalog.existing(name)?;
+                check(record.owner.as_ref())?;
                 webhooks::check_filter_users(catalog, name, &[])?;
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };

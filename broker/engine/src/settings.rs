@@ -62,6 +62,20 @@ pub(crate) fn check_owner(
     }
 }
 
+/// Rejects a project's deletion of a resource that it does not own.
+pub(crate) fn require_owner(
+    resource: impl Display,
+    owner: Option<&Owner>,
+    required: Option<&Owner>,
+) -> Result<(), Error> {
+    match required.filter(|required| owner != Some(*required)) {
+        None => Ok(()),
+        Some(Owner { project, environment }) => Err(Error::InvalidParameter(format!(
+            "{resource} does not belong to environment {environment} of project {project}, so it was not deleted"
+        ))),
+    }
+}
+
 impl ResolvedSettings {
     /// Resolves a request, and authorizes the result.
     pub(crate) fn resolve(

@@ -19,8 +19,8 @@ use logmill_wire::ops::TokenPlan;
 use tokio::time::{Duration, sleep};
 
 use crate::limits::TOKENS_MAX;
-use crate::settings::check_owner;
 use crate::settings::previous::{changes, join_sorted, present};
+use crate::settings::{check_owner, require_owner};
 use crate::{Error, Token};
 
 /// How often a token that will expire is checked.
@@ -106,24 +106,33 @@ impl Tokens {
     /// Revokes a token. Its clients are disconnected.
     ///
     /// # Errors
-    /// [`Error::TokenRejected`] if there is none of this name.
-    pub async fn revoke(&self, name: &TokenName) -> Result<(), Error> {
-        self.change_token(name, |tokens| existing(tokens, name).map(|_| None)).await
+    /// [`Error::TokenRejected`] if there is none of this name;
+    /// [`Error::InvalidParameter`] if it does not have the given `owner`.
+    pub async fn revoke(&self, name: &TokenName, owner: Option<&Owner>) -> Result<(), Error> {
+        self.change_token(name, |tokens| {
+            let token = existing(tokens, name)?;
+            require_owner(format_args!("token {name}"), token.owner.as_ref(), owner)?;
+            Ok(None)
+        })
+        .await
     }
 
     /// Replaces the grants and quotas of a token, and keeps its secret. Its clients are disconnected. With
     /// `remove_aws`, its access key is revoked.
     ///
     /// # Errors
-    /// [`Error::TokenRejected`] if there is none of this name.
+    /// [`Error::TokenRejected`] if there is none of this name;
+    /// [`Error::InvalidParameter`] if it has an owner other than `owner`.
     pub async fn alter(
         &self,
         name: &TokenName,
         rights: &Rights,
         remove_aws: bool,
+        owner: Option<&Owner>,
     ) -> Result<(), Error> {
         self.change_token(name, |tokens| {
             let token = existing(tokens, name)?.clone();
+            check_owner(format_args!("token {name}"), token.owner.as_ref(), owner)?;
             let access_key = token.access_key.filter(|_| !remove_aws);
             Ok(Some(TokenRecord { rights: rights.clone(), access_key, ..token }))
         })

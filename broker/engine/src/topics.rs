@@ -21,6 +21,7 @@ use logmill_state::secrets_key::Secrets;
 use logmill_wire::TopicDescription;
 
 use crate::Error;
+use crate::settings::{check_owner, require_owner};
 use crate::supervisor::Supervisor;
 
 /// Manages topics, and writes and reads their records.
@@ -91,15 +92,18 @@ impl Topics {
     /// Durably changes the policy of a topic. Settings absent from `requested` are kept.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; [`Error::Invalid`] if the settings would conflict.
+    /// [`Error::UnknownTopic`]; [`Error::Invalid`] if the settings would conflict;
+    /// [`Error::InvalidParameter`] if it has an owner other than `owner`.
     pub async fn alter(
         &self,
         name: &TopicName,
         requested: &PolicyChange,
+        owner: Option<&Owner>,
     ) -> Result<TopicDescription, Error> {
         self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+                check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
                 let policy = topic.policy.changed(requested)?;
                 // Allowed on a full disk, since a shorter retention frees space.
                 let class = CommitClass::Housekeeping;
@@ -193,11 +197,13 @@ impl Topics {
     /// Deletes a topic and its records.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] while a deployment reads from or writes to it.
-    pub async fn delete(&self, name: &TopicName) -> Result<(), Error> {
+    /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] while a deployment reads from or writes to it;
+    /// [`Error::InvalidParameter`] if it does not have the given `owner`.
+    pub async fn delete(&self, name: &TopicName, owner: Option<&Owner>) -> Result<(), Error> {
         self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+                require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
                 if let Some(user) = catalog.users_of(name).first() {
                     let deployment = DeploymentName::clone(user);
                     return Err(Error::TopicInUse { topic: name.clone(), deployment });

@@ -141,7 +141,7 @@ async fn a_topic_is_compacted_as_soon_as_its_policy_requires_it() {
     while tokio::time::timeout(Duration::from_secs(1), stats.changed()).await.is_ok() {}
     assert_eq!(stats.borrow().files_removed, 0, "all records are needed");
     let compact = PolicyChange { compact: Some(true), ..PolicyChange::default() };
-    engine.topics().alter(&topic(), &compact).await.unwrap();
+    engine.topics().alter(&topic(), &compact, None).await.unwrap();
     wait(&engine, |stats| stats.segments > 0 && stats.reclaimed_bytes > 100_000).await;
     assert_eq!(read(&engine).await.0, expected(400));
     engine.shutdown().await.unwrap();
@@ -159,7 +159,7 @@ async fn the_space_of_a_deleted_topic_is_reclaimed() {
     produce(&engine, &topic(), 0..400).await;
     produce(&engine, &other, 20..60).await;
     let bytes = bytes_on(&storage);
-    engine.topics().delete(&topic()).await.unwrap();
+    engine.topics().delete(&topic(), None).await.unwrap();
     wait(&engine, |stats| stats.reclaimed_bytes > 150_000).await;
     shrinks_below(&storage, bytes - 150_000).await;
     engine.shutdown().await.unwrap();

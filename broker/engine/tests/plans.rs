@@ -200,7 +200,7 @@ async fn a_topic_is_compared_with_its_specification() {
     bench.engine.topics().create_in(None, &topic(), 2, policy, Some(owner("prod"))).await.unwrap();
     let plan = bench.plan_topic(&desired()).await.unwrap();
     assert!(changed(&plan) == ["webhook_secret"] && plan.confirmation.is_none(), "{plan:?}");
-    bench.engine.topics().set_webhook(&topic(), secret("first"), false).await.unwrap();
+    bench.engine.topics().set_webhook(&topic(), secret("first"), false, None).await.unwrap();
     bench.restart().await;
     assert!(bench.plan_topic(&desired()).await.unwrap().is_unchanged());
 
@@ -250,7 +250,7 @@ async fn a_token_is_compared_by_its_grants_and_changed_in_place() {
     assert!(tokens.plan(&desired("produce:topic:a", true)).unwrap().is_unchanged());
     let other = desired("consume:topic:a", false);
     assert_eq!(changed(&tokens.plan(&other).unwrap()), ["aws", "grants"]);
-    tokens.alter(&other.name, &other.rights, true).await.unwrap();
+    tokens.alter(&other.name, &other.rights, true, None).await.unwrap();
     assert!(tokens.plan(&other).unwrap().is_unchanged());
     assert!(tokens.grant(Some(&[1; 32])).is_some() && tokens.access_key("id").unwrap().is_none());
     assert_eq!(tokens.list()[0].owner, Some(owner("prod")));

@@ -207,14 +207,14 @@ async fn a_lease_of_a_last_attempt_does_not_expire_while_its_dead_letter_cannot_
         retention_bytes: Some(RetentionLimit::Of(1)),
         ..PolicyChange::default()
     };
-    bench.engine.topics().alter(&dlq, &full(OnFull::Reject)).await.unwrap();
+    bench.engine.topics().alter(&dlq, &full(OnFull::Reject), None).await.unwrap();
     bench.mock_clock.advance(LEASE_MS);
     assert_eq!(bench.receive(1).await, []);
     let reject = Disposition::Reject { reason: String::new() };
     let outcome = bench.answer(leased[0].0, reject).await;
     assert!(matches!(&outcome, SettleOutcome::Failed(why) if why.contains("q.dlq")), "{outcome:?}");
     assert_eq!(bench.answer(leased[0].0, Disposition::Ack).await, SettleOutcome::Done);
-    bench.engine.topics().alter(&dlq, &full(OnFull::DropOldest)).await.unwrap();
+    bench.engine.topics().alter(&dlq, &full(OnFull::DropOldest), None).await.unwrap();
     while bench.dead_letters() == 1 {
         tokio::task::yield_now().await;
     }
@@ -265,7 +265,7 @@ async fn no_worker_gets_an_expired_record() {
             on_expired: Some(on_expired),
             ..PolicyChange::default()
         };
-        bench.engine.topics().alter(&topic(), &change).await.unwrap();
+        bench.engine.topics().alter(&topic(), &change, None).await.unwrap();
         bench.produce(&["a", "b"]).await;
         bench.mock_clock.advance(1000);
         bench.produce(&["c"]).await;

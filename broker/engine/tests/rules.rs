@@ -218,7 +218,7 @@ async fn the_rules_of_a_topic_apply_to_cron_records() {
         until("the entry advances", || schedules.crons()[0].last_ts != last_ts).await;
         bench.expect_stored_and_copied(&["tick"; 2][..stored]).await;
     }
-    schedules.delete_cron(&"minutely".parse().unwrap()).await.unwrap();
+    schedules.delete_cron(&"minutely".parse().unwrap(), None).await.unwrap();
 
     bench.mock_clock.advance(TTL_MS);
     bench.expect_values("q.dlq", &["tick", "tick"]).await;

@@ -499,9 +499,9 @@ async fn a_webhook_continues_after_retention_has_removed_its_records() {
         retention_time_ms: Some(RetentionLimit::Of(ms)),
         ..PolicyChange::default()
     };
-    bench.engine.topics().alter(&topic(), &keep(1)).await.unwrap();
+    bench.engine.topics().alter(&topic(), &keep(1), None).await.unwrap();
     bench.described(|found| (found.counts.lost == 2).then_some(())).await;
-    bench.engine.topics().alter(&topic(), &keep(3_600_000)).await.unwrap();
+    bench.engine.topics().alter(&topic(), &keep(3_600_000), None).await.unwrap();
     bench.produce(&[("k", "new")]).await;
     assert_eq!(bench.outcomes(1).await, (1, 0));
     bench.engine.shutdown().await.unwrap();

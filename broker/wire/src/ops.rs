@@ -49,6 +49,8 @@ operations! {
         /// Whether the change may remove existing records.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
+        /// The project and environment of the request; another owner is an error.
+        pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
     /// Sets the secret that verifies the signatures of webhooks sent to a topic over HTTP.
     "topic.webhook" TopicWebhook {
@@ -59,6 +61,8 @@ operations! {
         /// Whether it may replace or remove another secret.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
+        /// The project and environment of the request; another owner is an error.
+        pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
     /// Compares a topic with its whole specification, without changing it.
     "topic.plan" TopicPlan {
@@ -87,6 +91,8 @@ operations! {
     "topic.delete" TopicDelete {
         /// The topic name.
         pub topic: TopicName,
+        /// If present, the owner that it must have.
+        pub owner: Option<Owner>,
     } -> (), Admin;
     /// Runs one step of moving a topic to another shard.
     "topic.move" TopicMove {
@@ -224,6 +230,8 @@ operations! {
     "module.delete" ModuleDelete {
         /// The deployment name.
         pub name: DeploymentName,
+        /// If present, the owner that it must have.
+        pub owner: Option<Owner>,
     } -> (), Admin;
     /// Reads a deployment's module state by lane and key, at most
     /// [`STATE_ENTRIES_MAX`](crate::limits::STATE_ENTRIES_MAX) keys.
@@ -348,6 +356,8 @@ operations! {
         /// Whether to also revoke its AWS access key, if it has one.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub remove_aws: bool,
+        /// The project and environment of the request; another owner is an error.
+        pub owner: Option<Owner>,
     } -> (), Admin;
     /// Compares a token with its whole specification, without changing it.
     "token.plan" TokenPlan {
@@ -368,6 +378,8 @@ operations! {
     "token.revoke" TokenRevoke {
         /// The token name.
         pub name: TokenName,
+        /// If present, the owner that it must have.
+        pub owner: Option<Owner>,
     } -> (), Admin;
     /// Delays a record.
     "schedule.create" ScheduleCreate(pub Box<ScheduleRequest>) -> ScheduleDescription, Write,
@@ -401,6 +413,8 @@ operations! {
     "cron.delete" CronDelete {
         /// The cron entry's name.
         pub name: CronName,
+        /// If present, the owner that it must have.
+        pub owner: Option<Owner>,
     } -> (), Admin;
     /// Creates a webhook.
     "webhook.create" WebhookCreate(pub Box<CreateWebhook>) -> WebhookSecret, Admin;

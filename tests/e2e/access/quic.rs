@@ -42,6 +42,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         topic: "acme.new".parse().unwrap(),
         webhook: Some((WebhookScheme::GitHub, Secret::new("secret"))),
         confirmed: false,
+        owner: None,
     };
     let none = || json!({});
     let rights = |right: &str| json!({"name": "new", "allow": [right], "topic": "*"});

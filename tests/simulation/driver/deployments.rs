@@ -182,9 +182,9 @@ impl Driver {
         self.broker.call(ops::WebhookCreate(webhook(name, spec, owner(via == Via::Apply)))).await?;
         let version = self.set_webhook_dlq(name, spec).await;
         if version.is_err() {
-            self.broker.call(ops::ModuleDelete { name: parsed(name) }).await?;
+            self.broker.call(ops::ModuleDelete { name: parsed(name), owner: None }).await?;
         }
-        self.broker.call(ops::TopicDelete { topic: default }).await?;
+        self.broker.call(ops::TopicDelete { topic: default, owner: None }).await?;
         version
     }
 
@@ -312,7 +312,7 @@ impl Driver {
         ensure!(again == version, "an unchanged specification creates no version", "{name}");
         let version = self.set_webhook_dlq(name, spec).await?;
         self.deployment(name).activate(version, revision);
-        self.broker.call(ops::TopicDelete { topic: default }).await?;
+        self.broker.call(ops::TopicDelete { topic: default, owner: None }).await?;
         self.settle().await?;
         if is_paused { Ok(()) } else { self.resume(name).await }
     }
@@ -376,7 +376,7 @@ impl Driver {
 
     pub(super) async fn delete(&mut self, name: &str) -> Checked {
         let Some(spec) = self.spec(name) else { return Ok(()) };
-        self.broker.call(ops::ModuleDelete { name: parsed(name) }).await?;
+        self.broker.call(ops::ModuleDelete { name: parsed(name), owner: None }).await?;
         self.model.deployments.remove(name);
         self.model.forget_requests(name);
         self.mark(spec.on, Feature::Recreate);

@@ -197,7 +197,7 @@ impl Driver {
         }
         if self.model.timers.crons.remove(&topic).is_some() {
             let name = format!("cron{topic}").parse().unwrap();
-            self.broker.call(ops::CronDelete { name }).await?;
+            self.broker.call(ops::CronDelete { name, owner: None }).await?;
         }
         match input {
             Some(input) => self.create_cron(topic, input, false).await,
@@ -297,14 +297,21 @@ impl Driver {
         confirmed: bool,
     ) -> Checked {
         let topic = topic_name(topic);
-        let alter =
-            ops::TopicAlter { topic, change, partitions, accepts_moved_keys: confirmed, confirmed };
+        let alter = ops::TopicAlter {
+            topic,
+            change,
+            partitions,
+            accepts_moved_keys: confirmed,
+            confirmed,
+            owner: None,
+        };
         self.broker.call(alter).await?;
         Ok(())
     }
 
     pub(super) async fn recreate(&mut self, topic: usize, via: Via) -> Checked {
-        let deleted = self.broker.call(ops::TopicDelete { topic: topic_name(topic) }).await;
+        let deleted =
+            self.broker.call(ops::TopicDelete { topic: topic_name(topic), owner: None }).await;
         if self.model.deployments.values().any(|deployment| deployment.uses(topic)) {
             let is_rejected =
                 deleted.as_ref().is_err_and(|fault| fault.code == ErrorCode::TopicInUse);
@@ -326,7 +333,7 @@ impl Driver {
         for _ in 0..3 {
             self.broker.produce(&barrier, std::slice::from_ref(&filler)).await?;
         }
-        self.broker.call(ops::TopicDelete { topic: barrier.clone() }).await?;
+        self.broker.call(ops::TopicDelete { topic: barrier.clone(), owner: None }).await?;
         self.create_topic(barrier).await?;
         for _ in 0..CLEAN_ROUNDS_MAX {
             if !self.model.topics.iter().any(Topic::is_compactable) {

@@ -179,6 +179,7 @@ impl Commands {
                     name: name.clone(),
                     rights: rights.into(),
                     remove_aws: false,
+                    owner: None,
                 };
                 let grants = format_grants(&alter.rights);
                 let quotas = format_quotas(&alter.rights.quotas);

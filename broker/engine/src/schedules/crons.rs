@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{BatchBuilder, CommitClass, CronName, RecordBatch, Timestamp, TopicName};
+use logmill_model::{
+    BatchBuilder, CommitClass, CronName, Owner, RecordBatch, Timestamp, TopicName,
+};
 use logmill_state::internal::{CronRecord, SchedulesRecord};
 use logmill_wire::{CronDescription, CronEntry, Plan, SettingChange};
 
 use crate::Error;
 use crate::limits::{CRON_RECORD_BYTES_MAX, CRONS_MAX};
 use crate::schedules::{Expression, Schedules};
-use crate::settings::check_owner;
 use crate::settings::previous::{changes, present};
+use crate::settings::{check_owner, require_owner};
 
 /// Number of upcoming run times in a description.
 const NEXT_TIMES: usize = 3;
@@ -111,14 +113,15 @@ impl Schedules {
     /// Deletes a cron entry.
     ///
     /// # Errors
-    /// [`Error::ScheduleRejected`] if there is none of this name; [`Error::Quarantined`].
-    pub async fn delete_cron(&self, name: &CronName) -> Result<(), Error> {
+    /// [`Error::ScheduleRejected`] if there is none of this name; [`Error::Quarantined`];
+    /// [`Error::InvalidParameter`] if it does not have the given `owner`.
+    pub async fn delete_cron(&self, name: &CronName, owner: Option<&Owner>) -> Result<(), Error> {
         self.require_schedules()?;
         let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(name)).await;
-        if !self.db.views.schedules().crons().contains_key(name) {
-            return Err(unknown(name));
-        }
+        let cron = self.db.views.schedules().crons().get(name).cloned();
+        let cron = cron.ok_or_else(|| unknown(name))?;
+        require_owner(format_args!("cron entry {name}"), cron.entry.owner.as_ref(), owner)?;
         let record = SchedulesRecord::Cron(name.clone(), None).encode();
         self.change_schedules(record, CommitClass::Housekeeping, lock).await
     }

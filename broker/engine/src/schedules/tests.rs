@@ -192,7 +192,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
     delay(&engine, "full", "b", MINUTE).await;
     delay(&engine, "gone", "c", 1000 * MINUTE).await;
     delay(&engine, "t", "d", MINUTE).await;
-    engine.topics().delete(&topic("gone")).await.unwrap();
+    engine.topics().delete(&topic("gone"), None).await.unwrap();
     machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["d"]);
     assert_eq!(delivered(&engine, "full").await.len(), 1);
@@ -200,7 +200,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
         retention_bytes: Some(logmill_model::RetentionLimit::Of(1 << 20)),
         ..Default::default()
     };
-    engine.topics().alter(&topic("full"), &more).await.unwrap();
+    engine.topics().alter(&topic("full"), &more, None).await.unwrap();
     machine.mock_clock.advance(SCHEDULE_RETRY_MS);
     assert_eq!(wait_for(&engine, "full", 2).await, ["a", "b"]);
     assert_eq!(engine.topics().db.views.schedules().len(), 0);
@@ -237,7 +237,7 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
     let cron = engine.schedules().crons().remove(0);
     assert_eq!(cron.last_ts, Some(first.plus_ms(102 * MINUTE)));
     assert_eq!(cron.next[0], first.plus_ms(103 * MINUTE));
-    engine.schedules().delete_cron(&cron.entry.name).await.unwrap();
+    engine.schedules().delete_cron(&cron.entry.name, None).await.unwrap();
     machine.mock_clock.advance(5 * MINUTE);
     delay(&engine, "t", "last", 0).await;
     assert_eq!(wait_for(&engine, "t", 5).await[4], "last");
@@ -276,7 +276,7 @@ async fn a_replaced_cron_entry_keeps_its_owner_and_misses_no_occurrence() {
     assert_eq!(schedules.replace_cron(second).await.unwrap().next[0], due);
     // Without its topic, the occurrence stays due until after the next replacement.
     create(&engine, "u").await;
-    engine.topics().delete(&topic("t")).await.unwrap();
+    engine.topics().delete(&topic("t"), None).await.unwrap();
     machine.mock_clock.advance(MINUTE);
     let yearly = CronEntry { topic: topic("u"), ..entry("c", "0 0 1 1 *", Some("shop")) };
     schedules.replace_cron(yearly).await.unwrap();

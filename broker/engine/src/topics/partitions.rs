@@ -1,11 +1,12 @@
 //! Adds partitions to a topic, with the lanes of the consumers that read it.
 
-use logmill_model::{DeploymentName, Offset, Order, PartitionId, TopicName, limits};
+use logmill_model::{DeploymentName, Offset, Order, Owner, PartitionId, TopicName, limits};
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, TopicRecord};
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;
+use crate::settings::check_owner;
 use crate::topics::Topics;
 
 impl Topics {
@@ -14,12 +15,14 @@ impl Topics {
     /// error names only the consumers that are `visible`.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::PartitionCount`], [`Error::FewerPartitions`], [`Error::KeysRemapped`].
+    /// [`Error::UnknownTopic`], [`Error::PartitionCount`], [`Error::FewerPartitions`], [`Error::KeysRemapped`];
+    /// [`Error::InvalidParameter`] if it has an owner other than `owner`.
     pub async fn add_partitions(
         &self,
         name: &TopicName,
         partitions: u32,
         accepts_moved_keys: bool,
+        owner: Option<&Owner>,
         visible: impl Fn(&DeploymentName) -> bool,
     ) -> Result<(), Error> {
         if partitions > limits::PARTITIONS_MAX {
@@ -29,6 +32,7 @@ impl Topics {
         self.db.init_group_offsets(topic.id, topic.partitions..partitions).await?;
         let change = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+            check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
             if partitions < topic.partitions {
                 let has = topic.partitions;
                 let topic = name.clone();

@@ -1,11 +1,12 @@
 //! Stores the secrets that verify incoming webhooks.
 
-use logmill_model::{Secret, TopicName, WebhookScheme};
+use logmill_model::{Owner, Secret, TopicName, WebhookScheme};
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, TopicRecord, WebhookRecord};
 use logmill_wire::TopicDescription;
 
 use crate::Error;
+use crate::settings::check_owner;
 use crate::topics::Topics;
 
 impl Topics {
@@ -13,16 +14,19 @@ impl Topics {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::Invalid`] if it is invalid for this scheme; [`Error::Secret`];
-    /// [`Error::ConfirmationRequired`] if another secret is set and the change is not `confirmed`.
+    /// [`Error::ConfirmationRequired`] if another secret is set and the change is not `confirmed`;
+    /// [`Error::InvalidParameter`] if it has an owner other than `owner`.
     pub async fn set_webhook(
         &self,
         name: &TopicName,
         webhook: Option<(WebhookScheme, Secret)>,
         confirmed: bool,
+        owner: Option<&Owner>,
     ) -> Result<TopicDescription, Error> {
         let sealed = self.seal_webhook(name, webhook.as_ref())?;
         let change = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+            check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
             if !confirmed
                 && let Some(consequence) = self.webhook_loss(name, topic, webhook.as_ref())
             {

@@ -49,8 +49,8 @@ async fn a_dead_letter_is_not_redriven_into_a_later_topic_of_the_same_name() {
     let engine = &bench.engine;
     bench.produce(&["old"]).await;
     fail(&bench, &queue()).await;
-    engine.deployments().delete(&queue()).await.unwrap();
-    engine.topics().delete(&topic()).await.unwrap();
+    engine.deployments().delete(&queue(), None).await.unwrap();
+    engine.topics().delete(&topic(), None).await.unwrap();
     engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
     engine.deployments().deploy(&Principal::Operator, settings()).await.unwrap();
     let redrive = async |offset| {

@@ -34,7 +34,7 @@ async fn new_and_parked_records_expire_without_a_worker() {
             on_expired: Some(on_expired),
             ..PolicyChange::default()
         };
-        bench.engine.topics().alter(&topic(), &change).await.unwrap();
+        bench.engine.topics().alter(&topic(), &change, None).await.unwrap();
         bench.produce(&["leased", "parked", "new"]).await;
         let leased = bench.receive(2).await;
         let later = Disposition::Retry { after_ms: Some(3_600_000), reason: String::new() };
@@ -78,7 +78,7 @@ async fn removed_records_are_counted_unless_their_worker_acks_them() {
         ..PolicyChange::default()
     };
     bench.mock_clock.advance(2000);
-    bench.engine.topics().alter(&topic(), &change).await.unwrap();
+    bench.engine.topics().alter(&topic(), &change, None).await.unwrap();
     described(&bench, |found| found.counts.lost == 2).await;
     bench.produce(&["acked"]).await;
     assert_eq!(bench.receive(1).await, [], "its key is still leased");

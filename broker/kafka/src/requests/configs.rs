@@ -264,6 +264,7 @@ async fn alter(
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
+        owner: None,
     };
     caller.call(alter).await.map(drop).map_err(reject(INVALID_CONFIG))
 }

@@ -82,7 +82,7 @@ pub(crate) async fn delete_topics(
         let deleted = match parse_topic(&name) {
             Ok(topic) => session
                 .caller()
-                .call(ops::TopicDelete { topic })
+                .call(ops::TopicDelete { topic, owner: None })
                 .await
                 .map_err(reject(INVALID_REQUEST)),
             Err(error) => Err(error),
@@ -147,6 +147,7 @@ pub(crate) async fn create_partitions(
                     partitions: Some(index(requested.partitions)),
                     accepts_moved_keys: false,
                     confirmed: false,
+                    owner: None,
                 };
                 session.caller().call(alter).await.map(drop).map_err(reject(INVALID_PARTITIONS))
             }

@@ -28,7 +28,9 @@ async fn topics_are_created_listed_described_and_deleted() {
     let described =
         client.call(Request::TopicDescribe(ops::TopicDescribe { topic: topic("a") })).await;
     assert_eq!(described, Ok(Response::Topic(created)));
-    let deleted = client.call(Request::TopicDelete(ops::TopicDelete { topic: topic("a") })).await;
+    let deleted = client
+        .call(Request::TopicDelete(ops::TopicDelete { topic: topic("a"), owner: None }))
+        .await;
     assert_eq!(deleted, Ok(Response::Done));
     match client.call(Request::Status(ops::Status)).await {
         Ok(Response::Status(status)) => {
@@ -56,6 +58,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
+        owner: None,
     })
 }
 
@@ -90,13 +93,13 @@ async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
         (altered("b", unlimited), 11),
         (altered("a", zero), 2),
         (Request::TopicDescribe(ops::TopicDescribe { topic: topic("b") }), 11),
-        (Request::TopicDelete(ops::TopicDelete { topic: topic("b") }), 11),
+        (Request::TopicDelete(ops::TopicDelete { topic: topic("b"), owner: None }), 11),
         (Request::ModuleDescribe(ops::ModuleDescribe { name: name() }), 30),
         (Request::ModulePause(ops::ModulePause { name: name() }), 30),
         (Request::ModuleResume(ops::ModuleResume { name: name(), skip_lost: false }), 30),
         (Request::ModuleResume(ops::ModuleResume { name: name(), skip_lost: true }), 30),
         (Request::ModuleReset(ops::ModuleReset(reset)), 30),
-        (Request::ModuleDelete(ops::ModuleDelete { name: name() }), 30),
+        (Request::ModuleDelete(ops::ModuleDelete { name: name(), owner: None }), 30),
         (
             Request::ModuleLogs(ops::ModuleLogs {
                 name: name(),

@@ -83,7 +83,11 @@ async fn a_revoked_token_is_denied_on_its_open_handles() {
     let writer = fixture.tenant.writer(&topic()).unwrap();
     assert_eq!(fixture.reads().await, [None; 4]);
 
-    fixture.operator.call(ops::TokenRevoke { name: "tenant".parse().unwrap() }).await.unwrap();
+    fixture
+        .operator
+        .call(ops::TokenRevoke { name: "tenant".parse().unwrap(), owner: None })
+        .await
+        .unwrap();
 
     let denied = Some(ErrorCode::Unauthenticated);
     assert_eq!(fixture.reads().await, [denied; 4]);

@@ -23,6 +23,7 @@ fn altered(change: PolicyChange) -> Request {
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
+        owner: None,
     })
 }
 

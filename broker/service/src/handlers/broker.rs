@@ -124,7 +124,10 @@ impl Handler for ops::TokenAlter {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().tokens().alter(&self.name, &self.rights, self.remove_aws).await
+        cx.engine()
+            .tokens()
+            .alter(&self.name, &self.rights, self.remove_aws, self.owner.as_ref())
+            .await
     }
 }
 
@@ -166,7 +169,7 @@ impl Handler for ops::TokenRevoke {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().tokens().revoke(&self.name).await
+        cx.engine().tokens().revoke(&self.name, self.owner.as_ref()).await
     }
 }
 

@@ -243,7 +243,7 @@ impl Handler for ops::ModuleDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().delete(&self.name).await
+        cx.engine().deployments().delete(&self.name, self.owner.as_ref()).await
     }
 }
 

@@ -154,6 +154,6 @@ impl Handler for ops::CronDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().schedules().delete_cron(&self.name).await
+        cx.engine().schedules().delete_cron(&self.name, self.owner.as_ref()).await
     }
 }

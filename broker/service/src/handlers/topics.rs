@@ -56,10 +56,16 @@ impl Handler for ops::TopicAlter {
         checked?;
         if let Some(partitions) = self.partitions {
             topics
-                .add_partitions(&self.topic, partitions, self.accepts_moved_keys, visible)
+                .add_partitions(
+                    &self.topic,
+                    partitions,
+                    self.accepts_moved_keys,
+                    self.owner.as_ref(),
+                    visible,
+                )
                 .await?;
         }
-        topics.alter(&self.topic, &self.change).await
+        topics.alter(&self.topic, &self.change, self.owner.as_ref()).await
     }
 }
 
@@ -73,7 +79,10 @@ impl Handler for ops::TopicWebhook {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topics().set_webhook(&self.topic, self.webhook, self.confirmed).await
+        cx.engine()
+            .topics()
+            .set_webhook(&self.topic, self.webhook, self.confirmed, self.owner.as_ref())
+            .await
     }
 }
 
@@ -108,7 +117,7 @@ impl Handler for ops::TopicDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topics().delete(&self.topic).await
+        cx.engine().topics().delete(&self.topic, self.owner.as_ref()).await
     }
 }
 

@@ -114,7 +114,8 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     request.patch.from = from;
     if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
         // Otherwise a later queue of this name would not own the topic.
-        if is_created && let Err(fault) = caller.call(ops::TopicDelete { topic }).await {
+        if is_created && let Err(fault) = caller.call(ops::TopicDelete { topic, owner: None }).await
+        {
             tracing::warn!(%name, error = fault.text, "failed to delete the topic of a rejected queue");
         }
         return Err(error.into());
@@ -256,6 +257,7 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
             partitions: None,
             accepts_moved_keys: false,
             confirmed: true,
+            owner: None,
         };
         client.caller.call(alter).await?;
     }
@@ -276,7 +278,7 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
         // First, since the topic also outlives the queue if this request is interrupted.
         caller.call(ops::TopicMarkQueueDeleted { topic }).await?;
     }
-    caller.call(ops::ModuleDelete { name: queue.name.clone() }).await?;
+    caller.call(ops::ModuleDelete { name: queue.name.clone(), owner: None }).await?;
     let Some(own) = own else { return Ok(()) };
     let created_ts = caller.call(ops::TopicDescribe { topic: own.clone() }).await?.created_ts;
     let dlq = queue.name.dead_letter_topic();
@@ -291,7 +293,7 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
         if handle.shares(&topic) {
             continue;
         }
-        match caller.call(ops::TopicDelete { topic }).await {
+        match caller.call(ops::TopicDelete { topic, owner: None }).await {
             Ok(()) | Err(Fault { code: ErrorCode::TopicInUse | ErrorCode::UnknownTopic, .. }) => {}
             Err(error) => return Err(error.into()),
         }

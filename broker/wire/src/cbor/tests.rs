@@ -149,6 +149,7 @@ fn alter(change: PolicyChange) -> Request {
         partitions,
         accepts_moved_keys,
         confirmed: true,
+        owner: None,
     })
 }
 
@@ -160,11 +161,13 @@ fn every_request_round_trips() {
             confirmed: true,
             topic: name("t"),
             webhook: Some((WebhookScheme::GitHub, Secret::new("s"))),
+            owner: None,
         }),
         Request::TopicWebhook(ops::TopicWebhook {
             topic: name("t"),
             webhook: None,
             confirmed: false,
+            owner: None,
         }),
         Request::TopicCreate(ops::TopicCreate {
             topic: name("t"),
@@ -195,7 +198,7 @@ fn every_request_round_trips() {
         Request::ProducerRegister(ops::ProducerRegister { name: Some("billing".parse().unwrap()) }),
         Request::TopicLs(ops::TopicLs),
         Request::TopicDescribe(ops::TopicDescribe { topic: name("t") }),
-        Request::TopicDelete(ops::TopicDelete { topic: name("t") }),
+        Request::TopicDelete(ops::TopicDelete { topic: name("t"), owner: None }),
         Request::Status(ops::Status),
         Request::ClockAccept(ops::ClockAccept { confirmed: false }),
         Request::Backup(ops::Backup { to: "/var/backups/logmill".into() }),
@@ -216,7 +219,7 @@ fn every_request_round_trips() {
             forget_state: true,
         })),
         Request::Trace(ops::Trace { topic: name("t"), partition: 1, offset: Offset(2) }),
-        Request::ModuleDelete(ops::ModuleDelete { name: deployment() }),
+        Request::ModuleDelete(ops::ModuleDelete { name: deployment(), owner: None }),
         Request::ModuleState(ops::ModuleState(StateQuery::all(deployment()))),
         Request::ModuleState(ops::ModuleState(StateQuery {
             topic: Some(name("t")),
@@ -457,7 +460,7 @@ fn messages_about_time_round_trip() {
         Request::ScheduleCancel(ops::ScheduleCancel { id }),
         Request::CronCreate(ops::CronCreate(cron.clone().into())),
         Request::CronLs(ops::CronLs),
-        Request::CronDelete(ops::CronDelete { name: name("c") }),
+        Request::CronDelete(ops::CronDelete { name: name("c"), owner: None }),
     ] {
         round_trip(request);
     }

@@ -105,7 +105,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment.
     pub async fn delete_deployment(&self, name: DeploymentName) -> Result<(), Error> {
-        self.call(ops::ModuleDelete { name }).await
+        self.call(ops::ModuleDelete { name, owner: None }).await
     }
 
     /// Reads a page of module state, by lane and key; an empty page is the end. The next page

@@ -91,6 +91,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: bad request if the token does not exist.
     pub async fn revoke_token(&self, name: TokenName) -> Result<(), Error> {
-        self.call(ops::TokenRevoke { name }).await
+        self.call(ops::TokenRevoke { name, owner: None }).await
     }
 }

@@ -72,7 +72,14 @@ impl Admin {
         change: TopicChange,
     ) -> Result<TopicDescription, Error> {
         let TopicChange { policy: change, partitions, accepts_moved_keys, confirmed } = change;
-        let request = ops::TopicAlter { topic, change, partitions, accepts_moved_keys, confirmed };
+        let request = ops::TopicAlter {
+            topic,
+            change,
+            partitions,
+            accepts_moved_keys,
+            confirmed,
+            owner: None,
+        };
         self.call(request).await
     }
 
@@ -87,7 +94,7 @@ impl Admin {
         webhook: Option<(WebhookScheme, Secret)>,
         confirmed: bool,
     ) -> Result<TopicDescription, Error> {
-        self.call(ops::TopicWebhook { topic, webhook, confirmed }).await
+        self.call(ops::TopicWebhook { topic, webhook, confirmed, owner: None }).await
     }
 
     /// Lists all topics, by name.
@@ -108,6 +115,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown topic, topic in use.
     pub async fn delete_topic(&self, topic: TopicName) -> Result<(), Error> {
-        self.call(ops::TopicDelete { topic }).await
+        self.call(ops::TopicDelete { topic, owner: None }).await
     }
 }

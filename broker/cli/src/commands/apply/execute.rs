@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use logmill_client::{Admin, TopicChange};
+use logmill_client::Admin;
 use logmill_model::{DeploymentName, Owner};
 use logmill_wire::{
     CreateWebhook, CronEntry, DeployRequest, Deployed, DeploymentStatus, Plan, ops,
@@ -60,7 +60,7 @@ async fn apply(
     };
     let mut done = Done { text: format!("{verb} {kind} {name}"), object: report::step_json(step) };
     match step.resource {
-        None => Box::pin(delete(admin, *kind, name)).await?,
+        None => Box::pin(delete(admin, owner, *kind, name)).await?,
         Some(_) if step.plan.is_unchanged() => {}
         Some(resource) => Box::pin(send(admin, owner, resource, step, &mut done)).await?,
     }
@@ -125,7 +125,7 @@ async fn send(
         }
         Request::Token(token) if plan.exists => {
             let ops::TokenCreate { name, rights, aws, .. } = *token.clone();
-            admin.call(ops::TokenAlter { name, rights, remove_aws: !aws }).await?;
+            admin.call(ops::TokenAlter { name, rights, remove_aws: !aws, owner }).await?;
         }
         Request::Token(token) => {
             let created = admin.call(ops::TokenCreate { owner, ..*token.clone() }).await?;
@@ -150,31 +150,34 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, plan: &Plan) -> Resu
     let is_secret = plan.changed.iter().map(|change| change.setting == "webhook_secret");
     let is_secret: Vec<_> = is_secret.collect();
     if !plan.exists {
-        let topic = topic.clone();
+        let (topic, owner) = (topic.clone(), owner.clone());
         admin.call(ops::TopicCreate { topic, partitions, policy, shard, owner }).await?;
     } else if is_secret.contains(&false) {
-        let change = TopicChange {
-            policy: policy.as_change(),
+        let change = ops::TopicAlter {
+            topic: topic.clone(),
+            owner: owner.clone(),
+            change: policy.as_change(),
             partitions: Some(partitions),
             accepts_moved_keys: confirmed,
             confirmed,
         };
-        admin.alter_topic(topic.clone(), change).await?;
+        admin.call(change).await?;
     }
     if is_secret.contains(&true) || (!plan.exists && webhook.is_some()) {
-        admin.set_webhook(topic, webhook, confirmed).await?;
+        admin.call(ops::TopicWebhook { topic, webhook, confirmed, owner }).await?;
     }
     Ok(())
 }
 
-async fn delete(admin: &Admin, kind: Kind, name: &str) -> Result<()> {
+/// The broker checks the owner, since the resource may have been replaced after the plan.
+async fn delete(admin: &Admin, owner: Option<Owner>, kind: Kind, name: &str) -> Result<()> {
     match kind {
-        Kind::Topic => admin.delete_topic(name.parse()?).await?,
+        Kind::Topic => admin.call(ops::TopicDelete { topic: name.parse()?, owner }).await?,
         Kind::Module | Kind::Queue | Kind::Binding | Kind::Webhook => {
-            admin.delete_deployment(name.parse()?).await?;
+            admin.call(ops::ModuleDelete { name: name.parse()?, owner }).await?;
         }
-        Kind::Cron => admin.delete_cron(name.parse()?).await?,
-        Kind::Token => admin.revoke_token(name.parse()?).await?,
+        Kind::Cron => admin.delete_cron_of(name.parse()?, owner).await?,
+        Kind::Token => admin.call(ops::TokenRevoke { name: name.parse()?, owner }).await?,
     }
     Ok(())
 }

@@ -313,9 +313,9 @@ async fn consume(
     }
     let elapsed = started.elapsed();
     progress.finish_and_clear();
-    engine.deployments().delete(&name).await?;
+    engine.deployments().delete(&name, None).await?;
     for topic in [topic, out, name.dead_letter_topic()] {
-        engine.topics().delete(&topic).await?;
+        engine.topics().delete(&topic, None).await?;
     }
     Ok(elapsed)
 }
