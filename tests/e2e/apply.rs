@@ -130,6 +130,10 @@ fn steps(result: &CommandResult) -> Vec<String> {
     objects.iter().map(words).collect()
 }
 
+fn token(name: &str, right: &str, keys: &str) -> String {
+    format!("[[token]]\nname = '{name}'\ngrants = ['{right}:topic:*']\n{keys}\n")
+}
+
 fn module(name: &str, world: &str, deploy: &str) -> String {
     format!(
         "[[module]]\nname = '{name}'\nworld = '{world}'\ncomponent = 'scripted.wasm'\n\
@@ -266,6 +270,9 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
         (queue("leese = '1s'"), "logmill.toml:7:1: "),
         (queue("lease = '${UNSET}'"), "logmill.toml:7:"),
         (queue("lease = '20h'"), "logmill.toml:5:8: queue q: "),
+        (queue("from = 999"), "queue q: offset out of range"),
+        (token("anonymous", "produce", "aws = true"), "cannot have an AWS access key"),
+        (token("brief", "produce", "expires = '0s'"), "would expire immediately"),
         (queue("filter = 'none'"), "logmill.toml:5:8: queue q: none must be a filter"),
         (queue(&router), "queue q: no deployment may write to a topic with a router"),
         (module("m", "consumer", "on = ['t'], config = { init = 'fail' }"), "init failed"),
@@ -276,6 +283,11 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
         project.run(&broker, "apply --yes").await.rejected(1, expected);
         assert_eq!(state(&broker).await, empty);
     }
+    broker.run("token create anonymous --allow produce --aws").await.rejected(1, "access key");
+    broker.run("token create brief --allow produce --expires 0s").await.rejected(1, "immediately");
+    broker.create_topic("t", 1).await;
+    project.declare(&queue("from = 1"));
+    project.run(&broker, "plan").await.rejected(1, "offset out of range");
 }
 
 #[tokio::test]
@@ -526,4 +538,30 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         assert!(error.to_string().contains("does not belong to environment other"), "{error}");
     }
     assert_eq!(state(&broker).await, before);
+}
+
+#[tokio::test]
+async fn changes_that_may_lose_records_or_reject_clients_need_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    let keyed = "idempotency = 'key', idempotency_window = '2h'";
+    let resources = EVERYTHING.to_owned()
+        + &module("once", "consumer", &format!("on = ['jobs'], {keyed}"))
+        + &module("split", "router", "on = ['in'], out = ['x', 'y']");
+    let project = Project::new(&resources).await;
+    project.run(&broker, "apply").await.ok();
+    for (old, new, consequence) in [
+        ("partitions = 2", "partitions = 2\nttl = '1h'\non_expired = 'dead-letter'", "the new ttl"),
+        ("'key'", "'header:id'", "idempotency source key"),
+        (", idempotency = 'key', idempotency_window = '2h'", "", "idempotency source key"),
+        ("'2h'", "'1h'", "shorten the idempotency window"),
+        ("'x', 'y']", "'x']", "remove the output y"),
+        ("'y']", "'y'], unrouted = 'refuse'", "does not route"),
+        ("headers = {", "# headers = {", "remove secret headers"),
+        ("127.0.0.1:9/", "127.0.0.1:10/", "another scheme, host or port"),
+    ] {
+        project.declare(&resources.replace(old, new));
+        project.run(&broker, "apply").await.rejected(2, consequence);
+    }
+    project.declare(&resources.replace("/hook", "/other").replace("'2h'", "'3h'"));
+    project.run(&broker, "apply").await.ok();
 }

@@ -71,10 +71,12 @@ impl Tokens {
     /// Creates a token, or replaces that of the same name.
     ///
     /// # Errors
-    /// [`Error::TokenRejected`] if there are too many; [`Error::Quarantined`]; [`Error::Secret`] if its access key cannot be
+    /// [`Error::TokenRejected`] if there are too many, if it would expire at once, or if it is the anonymous one with an
+    /// access key; [`Error::Quarantined`]; [`Error::Secret`] if its access key cannot be
     /// stored; [`Error::ConfirmationRequired`].
     pub async fn create(&self, new: NewToken) -> Result<TokenDescription, Error> {
         let NewToken { name, hash, rights, ttl_ms, access_key, replace, owner } = new;
+        check_new(&name, access_key.is_some(), ttl_ms)?;
         let seal = |AccessKey { id, secret }: AccessKey| {
             let secret = self.secrets.seal(&purpose(&id), &secret)?;
             Ok::<_, Error>(AccessKeyRecord { id, secret })
@@ -145,13 +147,14 @@ impl Tokens {
     /// [`Error::TokenRejected`] if the rights are invalid, or an existing token would need an access key;
     /// [`Error::InvalidParameter`] if it has another owner; [`Error::Secret`]; [`Error::Quarantined`].
     pub fn plan(&self, request: &TokenPlan) -> Result<Plan, Error> {
-        let TokenPlan { name, rights, aws, owner } = request;
+        let TokenPlan { name, rights, ttl_ms, aws, owner } = request;
         if let Some(why) = self.db.quarantine.tokens() {
             return Err(Error::Quarantined(why.to_owned()));
         }
         check(rights)?;
         let tokens = self.db.views.tokens();
         let Some(token) = tokens.by_name.get(name) else {
+            check_new(name, *aws, *ttl_ms)?;
             if *aws {
                 self.secrets.key()?;
             }
@@ -300,6 +303,21 @@ impl Tokens {
             }
         }
     }
+}
+
+/// Checks the settings that apply only when a token is created.
+fn check_new(name: &TokenName, aws: bool, ttl_ms: Option<u64>) -> Result<(), Error> {
+    if aws && *name == TokenName::anonymous() {
+        return Err(Error::TokenRejected(format!(
+            "token {name} applies to clients without credentials, so it cannot have an AWS access key; use another name"
+        )));
+    }
+    if ttl_ms == Some(0) {
+        return Err(Error::TokenRejected(format!(
+            "token {name} would expire immediately; its lifetime must be greater than 0"
+        )));
+    }
+    Ok(())
 }
 
 /// The purpose that an access key's secret is sealed for.

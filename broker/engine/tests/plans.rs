@@ -234,6 +234,7 @@ async fn a_token_is_compared_by_its_grants_and_changed_in_place() {
             grants: vec![grant.parse().unwrap()],
             ..Rights::new([], "*".parse().unwrap())
         },
+        ttl_ms: None,
         aws,
         owner: Some(owner("prod")),
     };

@@ -366,6 +366,9 @@ operations! {
         /// Its grants and quotas. Grants are compared as a set.
         #[serde(flatten)]
         pub rights: Rights,
+        /// The time to live of a new token, in milliseconds. It is checked, and not compared.
+        #[serde(rename = "lasts_ms", default)]
+        pub ttl_ms: Option<u64>,
         /// Whether it has an AWS access key; adding one to an existing token is an error.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub aws: bool,

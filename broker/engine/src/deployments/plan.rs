@@ -2,14 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{DeploymentName, DeploymentSpec, TopicName};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Idempotency, Offset, PartitionId, StartPosition, TopicName,
+    Unrouted, World,
+};
 use logmill_state::internal::PlacedName;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{DeployRequest, Plan};
 
 use crate::deployments::Deployments;
 use crate::deployments::cleanup::replacement;
-use crate::deployments::webhooks::check_filter_users;
+use crate::deployments::webhooks::{check_filter_users, secret_header_effects};
 use crate::rules::routers;
 use crate::settings::{ResolvedSettings, rejected};
 use crate::{Error, Principal};
@@ -48,6 +51,9 @@ impl Deployments {
             ResolvedSettings::resolve_for_worlds(principal, request, worlds.as_deref(), &catalog)?;
         let settings = &resolved.settings;
         let missing = self.missing_topics(name, settings, &catalog)?;
+        if resolved.previous.is_none() {
+            self.check_start(settings, &catalog)?;
+        }
         let mut conflict = match self.check_dependencies(name, settings) {
             Ok(()) => None,
             Err(
@@ -77,6 +83,26 @@ impl Deployments {
             required_topics: if self.create_topics { Vec::new() } else { missing },
             conflict: conflict.map(|error| error.to_string()),
         })
+    }
+
+    /// Checks that each source of a new deployment has its start offset. A missing source will be empty.
+    fn check_start(&self, settings: &DeploymentSpec, catalog: &Catalog) -> Result<(), Error> {
+        let from = settings.delivery().map(|delivery| delivery.from);
+        let Some(from @ StartPosition::Offset(asked)) = from else { return Ok(()) };
+        for source in &settings.on {
+            if let Some(topic) = catalog.topic(source) {
+                for partition in topic.partition_ids() {
+                    self.db.untimed_position(partition, from)?;
+                }
+            } else if asked != Offset::ZERO {
+                return Err(Error::OffsetOutOfRange {
+                    asked,
+                    start: Offset::ZERO,
+                    end: Offset::ZERO,
+                });
+            }
+        }
+        Ok(())
     }
 
     /// The topics of a version that do not exist. Fails if one is in another shard.
@@ -118,8 +144,60 @@ impl Deployments {
         if !removed.is_empty() && self.source_loss(name, record.id, &settings.on).await?.is_none() {
             effects.push(format!("remove the source {removed} from {name}"));
         }
+        let has_claims = PartitionId::claims_of(record.id)
+            .is_some_and(|claims| !self.db.log.ends(claims).is_empty());
+        effects.extend(idempotency_loss(name, &active.settings, settings, has_claims));
+        effects.extend(routing_effects(name, &active.settings, settings));
+        if let Some((before, after)) = active.settings.webhook().zip(settings.webhook()) {
+            effects.extend(secret_header_effects(name, before, after));
+        }
         Ok((!effects.is_empty()).then(|| effects.join(", and ")))
     }
+}
+
+/// Describes how a consumer may handle duplicates that it skipped before. If it `has_claims`, a shorter
+/// window is already among the losses of the version.
+fn idempotency_loss(
+    name: &DeploymentName,
+    before: &DeploymentSpec,
+    after: &DeploymentSpec,
+    has_claims: bool,
+) -> Option<String> {
+    let before = before.consumer().filter(|before| before.idempotency != Idempotency::None)?;
+    let after = after.consumer()?;
+    if after.idempotency != before.idempotency {
+        return Some(format!(
+            "stop skipping the duplicates that {name} detects by the idempotency source {}",
+            before.idempotency
+        ));
+    }
+    (!has_claims && after.idempotency_window_ms < before.idempotency_window_ms)
+        .then(|| format!("shorten the idempotency window of {name}"))
+}
+
+/// Describes the records that a router no longer delivers or accepts.
+fn routing_effects(
+    name: &DeploymentName,
+    before: &DeploymentSpec,
+    after: &DeploymentSpec,
+) -> Vec<String> {
+    let mut effects = Vec::new();
+    if after.world() != World::Router {
+        return effects;
+    }
+    let granted = before.out.iter().map(|grant| &grant.topic);
+    let removed = granted.filter(|topic| after.out.iter().all(|kept| kept.topic != **topic));
+    let alternate = before.unrouted().and_then(Unrouted::alternate);
+    let alternate = alternate.filter(|_| after.unrouted() != before.unrouted());
+    let removed = removed.chain(alternate).map(TopicName::as_str).collect::<Vec<_>>().join(", ");
+    if !removed.is_empty() {
+        effects.push(format!("remove the output {removed} from router {name}"));
+    }
+    let refuses = |settings: &DeploymentSpec| settings.unrouted() == Some(&Unrouted::Refuse);
+    if refuses(after) && !refuses(before) {
+        effects.push(format!("reject the produced records that router {name} does not route"));
+    }
+    effects
 }
 
 /// The names of the sources that only `before` has, separated by commas.

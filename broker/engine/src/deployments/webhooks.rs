@@ -74,13 +74,36 @@ pub(super) fn rollback_effects(
             "set secret headers of {name} ({restored}) to their values in version {to}"
         ));
     }
+    effects.extend(header_removal(name, active, target));
+    effects
+}
+
+/// Describes the secret headers that new settings remove, or send to another origin.
+pub(super) fn secret_header_effects(
+    name: &DeploymentName,
+    active: &WebhookSettings,
+    target: &WebhookSettings,
+) -> Vec<String> {
+    let mut effects = Vec::from_iter(header_removal(name, active, target));
+    let origin = |settings: &WebhookSettings| parse_url(&settings.url).ok().map(|url| url.origin());
+    let sent = secret_header_names(target, |_| true);
+    if !active.secret_headers.is_empty() && !sent.is_empty() && origin(active) != origin(target) {
+        effects.push(format!(
+            "send secret headers of {name} ({sent}) to another scheme, host or port"
+        ));
+    }
+    effects
+}
+
+fn header_removal(
+    name: &DeploymentName,
+    active: &WebhookSettings,
+    target: &WebhookSettings,
+) -> Option<String> {
     let removed = secret_header_names(active, |header| {
         target.secret_headers.iter().all(|kept| kept.name != header.name)
     });
-    if !removed.is_empty() {
-        effects.push(format!("remove secret headers of {name} ({removed})"));
-    }
-    effects
+    (!removed.is_empty()).then(|| format!("remove secret headers of {name} ({removed})"))
 }
 
 /// Sets the URL. Private-network access and secret headers were granted for one origin, so another one

@@ -55,6 +55,11 @@ impl Topics {
             Err(Error::ConfirmationRequired { consequence, .. }) => effects.push(consequence),
             Err(error) => return Err(error),
         }
+        if policy.on_expired == OnExpired::DeadLetter
+            && policy.ttl_ms.unwrap_or(u64::MAX) < topic.policy.ttl_ms.unwrap_or(u64::MAX)
+        {
+            effects.push(format!("dead-letter the unprocessed records of topic {name} that are older than the new ttl"));
+        }
         effects.extend(self.remapping(name, *partitions, visible));
         let mut changed =
             changes(&by_name(topic.partitions, &topic.policy), &by_name(*partitions, policy));

@@ -111,8 +111,8 @@ impl Resource {
                 admin.call(ops::CronPlan(Box::new(CronEntry { owner, ..*entry.clone() }))).await?
             }
             Request::Token(token) => {
-                let ops::TokenCreate { name, rights, aws, .. } = *token.clone();
-                admin.call(ops::TokenPlan { name, rights, aws, owner }).await?
+                let ops::TokenCreate { name, rights, ttl_ms, aws, .. } = *token.clone();
+                admin.call(ops::TokenPlan { name, rights, ttl_ms, aws, owner }).await?
             }
         })
     }
