@@ -185,7 +185,9 @@ async fn github_deliveries_need_only_a_signature_and_are_deduplicated() {
     let data = DataDir::new();
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.run("topic create github.events --dedupe-window 1h").await.ok();
-    deliver(&broker, &lines[0], "s3cret").await.rejected(401, "--webhook-secret");
+    for advice in ["--webhook-secret", "project file"] {
+        deliver(&broker, &lines[0], "s3cret").await.rejected(401, advice);
+    }
     std::fs::write(data.path().join("secret"), "s3cret\n").unwrap();
     let secret = format!("github:file:{}", data.path().join("secret").display());
     broker.run(&format!("topic alter github.events --webhook-secret {secret}")).await.ok();

@@ -120,7 +120,7 @@ pub(super) enum InvalidDelivery {
     #[error("header {header} has no item of the form {prefix}{placeholder}")]
     Malformed { header: &'static str, prefix: &'static str, placeholder: &'static str },
     #[error(
-        "it does not match the topic's secret; set the sender's secret again with `logmill topic alter --webhook-secret`"
+        "it does not match the topic's secret; set the sender's secret again, as `webhook_secret` in the topic's project file if it has one, or else with `logmill topic alter --webhook-secret`"
     )]
     Mismatch,
     #[error("the timestamp must be in seconds since 1970, got {0:?}")]

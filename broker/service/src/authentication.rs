@@ -162,7 +162,7 @@ impl Peer {
                 .map_err(|error| invalid(Some(format!("topic {topic}")), &error))?,
             Ok(None) | Err(Error::UnknownTopic(_)) => {
                 let reason = format!(
-                    "the topic does not exist or has no webhook secret; set one with `logmill topic alter {topic} --webhook-secret`"
+                    "the topic does not exist or has no webhook secret; set one as `webhook_secret` in its project file if it has one, or else with `logmill topic alter {topic} --webhook-secret`"
                 );
                 return Err(invalid(None, &reason));
             }
