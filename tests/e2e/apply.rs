@@ -565,3 +565,25 @@ async fn changes_that_may_lose_records_or_reject_clients_need_confirmation() {
     project.declare(&resources.replace("/hook", "/other").replace("'2h'", "'3h'"));
     project.run(&broker, "apply").await.ok();
 }
+
+#[tokio::test]
+async fn a_token_changes_and_deletes_itself_last() {
+    let broker = Broker::start(PROGRAM).await;
+    let project =
+        Project::new(&(token("ci", "consume", "") + &token("other", "produce", ""))).await;
+    let own = broker.with_token("ci", "--allow admin").await;
+    let applied = project.run(&own, "apply --yes -o json").await.ok();
+    assert_eq!(steps(&applied), ["create token other", "change token ci"]);
+    project.assert_applied(&broker, "").await;
+
+    project.declare(&(token("admin", "admin", "") + &token("other", "produce", "")));
+    let created: Vec<Value> = project.run(&broker, "apply -o json").await.ok().json();
+    let path = &own.connection().path;
+    let mut file: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    file["token"] = created[0]["token"].clone();
+    std::fs::write(path, file.to_string()).unwrap();
+    project.declare("");
+    let pruned = project.run(&own, "apply --prune --yes -o json").await.ok();
+    assert_eq!(steps(&pruned), ["delete token other", "delete token admin"]);
+    project.assert_applied(&broker, "--prune").await;
+}

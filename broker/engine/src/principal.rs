@@ -47,6 +47,15 @@ impl Principal {
         }
     }
 
+    /// The name of its token; None for the operator.
+    #[must_use]
+    pub fn token_name(&self) -> Option<&TokenName> {
+        match self {
+            Self::Operator => None,
+            Self::Token(token) => Some(token.name()),
+        }
+    }
+
     /// Whether it has any right on a topic, and may therefore know its name.
     #[must_use]
     pub fn sees(&self, topic: &TopicName) -> bool {

@@ -85,7 +85,9 @@ async fn authenticate(hello: &Hello, peer: &Peer, shard: Arc<Shard>) -> Result<C
 
 /// Builds the response to an accepted hello.
 pub(crate) fn welcome(caller: &Caller) -> Welcome {
-    build_welcome(&caller.peer().service, caller.home().id(), caller.home().epoch(), None)
+    let home = caller.home();
+    let token_name = caller.principal().token_name().cloned();
+    Welcome { token_name, ..build_welcome(&caller.peer().service, home.id(), home.epoch(), None) }
 }
 
 /// Builds the response that redirects a client to the broker that owns its shard.
@@ -123,6 +125,7 @@ fn build_welcome(
         epoch,
         owner,
         shards: service.known_shards().into_iter().filter(|other| *other != shard).collect(),
+        token_name: None,
         brokers: others.map(broker_name).collect(),
         limits: Limits {
             record_bytes_max: model::RECORD_BYTES_MAX as u64,

@@ -98,6 +98,7 @@ fn welcome() -> Welcome {
         },
         owner: None,
         shards: vec![],
+        token_name: None,
         brokers: Vec::new(),
     }
 }

@@ -1,6 +1,6 @@
 //! The first exchange of a connection.
 
-use logmill_model::{Epoch, ShardId};
+use logmill_model::{Epoch, ShardId, TokenName};
 use serde::{Deserialize, Serialize};
 
 /// A client's first message. The broker serves no other stream before it has accepted it.
@@ -42,6 +42,9 @@ pub struct Welcome {
     /// The other brokers of the cluster, for failover.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub brokers: Vec<BrokerName>,
+    /// The name of the client's token. None for an operator, and in a redirection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_name: Option<TokenName>,
 }
 
 /// A broker's address and certificate fingerprint.

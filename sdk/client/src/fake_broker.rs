@@ -172,6 +172,7 @@ pub(crate) fn welcome() -> Welcome {
         },
         owner: None,
         shards: Vec::new(),
+        token_name: None,
         brokers: Vec::new(),
     }
 }

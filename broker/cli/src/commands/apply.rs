@@ -186,6 +186,8 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
         plans.push(Box::pin(compare).await.with_context(|| resource.to_string())?);
     }
     let mut changes = steps::decide(desired, plans, &live, options, Clock::machine().now())?;
+    // Last, because the client may lose the rights that the other steps need.
+    changes.steps.sort_by_key(|step| execute::is_own_token(admin, step));
     for step in &mut changes.steps {
         let Some(resource) = step.resource else {
             add_delayed_records(admin, step).await?;

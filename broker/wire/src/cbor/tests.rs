@@ -501,6 +501,7 @@ fn stream_messages_round_trip() {
         limits,
         owner: None,
         shards: vec![],
+        token_name: None,
         brokers: Vec::new(),
     });
     round_trip(ProduceOpen { topic: name("t"), partition: None, producer: None });

@@ -86,6 +86,12 @@ impl Admin {
         self.call(ops::ClusterStatus).await
     }
 
+    /// The name of the token that this client uses; None for an operator.
+    #[must_use]
+    pub fn token_name(&self) -> Option<&TokenName> {
+        self.client.welcome().token_name.as_ref()
+    }
+
     /// Revokes a token immediately.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use logmill_client::Admin;
 use logmill_model::{DeploymentName, Owner};
 use logmill_wire::{
-    CreateWebhook, CronEntry, DeployRequest, Deployed, DeploymentStatus, Plan, ops,
+    CreateWebhook, CronEntry, DeployRequest, Deployed, DeploymentStatus, ErrorCode, Plan, ops,
 };
 use serde_json::{Value, json};
 
@@ -59,10 +59,18 @@ async fn apply(
         Action::Delete => "deleted",
     };
     let mut done = Done { text: format!("{verb} {kind} {name}"), object: report::step_json(step) };
-    match step.resource {
-        None => Box::pin(delete(admin, owner, *kind, name)).await?,
-        Some(_) if step.plan.is_unchanged() => {}
-        Some(resource) => Box::pin(send(admin, owner, resource, step, &mut done)).await?,
+    let sent = match step.resource {
+        None => Box::pin(delete(admin, owner, *kind, name)).await,
+        Some(_) if step.plan.is_unchanged() => Ok(()),
+        Some(resource) => Box::pin(send(admin, owner, resource, step, &mut done)).await,
+    };
+    if let Err(error) = sent {
+        // The broker disconnects the clients of a changed token, possibly before it has responded.
+        let is_unknown =
+            matches!(error.downcast_ref(), Some(logmill_client::Error::OutcomeUnknown { .. }));
+        if !(is_unknown && is_own_token(admin, step) && Box::pin(took_effect(admin, step)).await) {
+            return Err(error);
+        }
     }
     if step.resume.is_some() {
         admin.resume(name.parse()?).await?;
@@ -73,6 +81,30 @@ async fn apply(
         Box::pin(wait_until_started(admin, name.parse()?)).await?;
     }
     Ok(())
+}
+
+/// Whether a step concerns the token that this client uses.
+pub(super) fn is_own_token(admin: &Admin, step: &Step<'_>) -> bool {
+    step.kind == Kind::Token && admin.token_name().is_some_and(|own| own.as_str() == step.name)
+}
+
+/// Whether the client's own token is known to be as a step leaves it. Lists the tokens, because it may
+/// have lost the right to plan them.
+async fn took_effect(admin: &Admin, step: &Step<'_>) -> bool {
+    let tokens = match admin.tokens().await {
+        Ok(tokens) => tokens,
+        Err(error) => {
+            return step.resource.is_none() && error.code() == Some(ErrorCode::Unauthenticated);
+        }
+    };
+    let found = tokens.iter().find(|token| token.name.as_str() == step.name);
+    match (step.resource.map(|resource| &resource.request), found) {
+        (Some(Request::Token(declared)), Some(found)) => {
+            found.rights == declared.rights && found.aws == declared.aws
+        }
+        (None, None) => true,
+        _ => false,
+    }
 }
 
 /// Creates or changes a resource. Confirms only a step whose plan has shown a consequence.
