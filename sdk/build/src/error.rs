@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::World;
-use crate::project::Location;
+use crate::project::{DEFAULT_ENVIRONMENT, Location};
 
 /// An error from loading or building a project. The message suggests a fix.
 #[derive(Debug, thiserror::Error)]
@@ -80,8 +80,9 @@ pub enum Error {
     },
     /// The project file does not declare the selected environment.
     #[error(
-        "{} has no environment {name:?}; add [env.{name}], or use a declared one: {declared:?}",
-        file.display()
+        "{} has no environment {name:?}; add [env.{name}], or use one of: {}",
+        file.display(),
+        environments(declared)
     )]
     UnknownEnvironment {
         /// The project file.
@@ -101,6 +102,12 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
+}
+
+/// Lists the environments that can be selected.
+fn environments(declared: &[String]) -> String {
+    let others = declared.iter().map(String::as_str).filter(|name| *name != DEFAULT_ENVIRONMENT);
+    std::iter::once(DEFAULT_ENVIRONMENT).chain(others).collect::<Vec<_>>().join(", ")
 }
 
 impl Error {

@@ -7,6 +7,7 @@ mod convert;
 mod file;
 mod form;
 mod scalars;
+mod settings;
 mod tables;
 mod tree;
 mod variables;
@@ -145,10 +146,20 @@ impl Declarations {
 
 fn read(dir: &Path) -> Result<String, Error> {
     let path = dir.join(FILE);
-    std::fs::read(&path).and_then(logmill_model::decode_text).map_err(|error| match error.kind() {
+    let failed = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::NotFound => Error::NoProjectFile { dir: dir.to_owned() },
-        _ => Error::io("failed to read", path, error),
-    })
+        _ => Error::io("failed to read", &path, error),
+    };
+    let bytes = std::fs::read(&path).map_err(failed)?;
+    let first = logmill_model::strip_bom(&bytes).ok().and_then(|text| text.utf8_chunks().next());
+    if let Some(chunk) = first.filter(|chunk| !chunk.invalid().is_empty()) {
+        let lines = chunk.valid().split('\n');
+        let column = lines.clone().next_back().unwrap_or_default().chars().count() + 1;
+        let location = Location { line: lines.count(), column };
+        let what = "invalid UTF-8; save the file as UTF-8".to_owned();
+        return Err(Error::ProjectFile { file: dir.join(FILE), location, what });
+    }
+    logmill_model::decode_text(bytes).map_err(failed)
 }
 
 fn variable(name: &str) -> Option<String> {

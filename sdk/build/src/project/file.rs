@@ -13,7 +13,8 @@ use super::{DEFAULT_ENVIRONMENT, Declarations, FILE, Variables};
 use crate::Error;
 
 /// The keys of the resources. Modules come first.
-const KINDS: [&str; 7] = ["module", "topic", "queue", "binding", "webhook", "cron", "token"];
+pub(super) const KINDS: [&str; 7] =
+    ["module", "topic", "queue", "binding", "webhook", "cron", "token"];
 /// The keys of a module that a file with only one may have at the top level.
 const MODULE_KEYS: [&str; 6] = ["name", "world", "build", "component", "deploy", "expect"];
 

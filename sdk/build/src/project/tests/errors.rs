@@ -185,5 +185,15 @@ fn an_environment_must_be_declared() {
     assert!(declare(&text, "staging").is_ok());
     let error = declare(&text, "prod").unwrap_err();
     assert!(matches!(error, Error::UnknownEnvironment { .. }), "{error}");
-    assert!(error.to_string().contains("staging"), "{error}");
+    assert!(error.to_string().ends_with("one of: default, staging"), "{error}");
+    let error = declare(TOPIC, "prod").unwrap_err();
+    assert!(error.to_string().ends_with("one of: default"), "{error}");
+}
+
+#[test]
+fn invalid_utf8_has_a_line_and_a_column() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("logmill.toml"), b"project = 'a'\n# \xC3\xA9\xE9").unwrap();
+    let error = crate::project::Project::load(dir.path()).unwrap_err();
+    assert!(error.to_string().contains("logmill.toml:2:4: invalid UTF-8"), "{error}");
 }
