@@ -100,6 +100,13 @@ impl Project {
         run_in(self.0.path(), broker, line).await
     }
 
+    /// Runs a plan that finds differences, which are not an error.
+    async fn differences(&self, broker: &Connector, flags: &str) -> CommandResult {
+        let plan = self.run(broker, &format!("plan {flags}")).await;
+        assert!(plan.code == Some(3) && plan.stderr.is_empty(), "{plan}");
+        plan
+    }
+
     /// Checks that the broker has the declared state.
     async fn assert_applied(&self, broker: &Connector, flags: &str) {
         let plan = self.run(broker, &format!("plan {flags}")).await.ok();
@@ -146,8 +153,21 @@ async fn a_plan_and_a_second_apply_change_nothing() {
     let broker = Broker::start(PROGRAM).await;
     let project = Project::new(EVERYTHING).await;
     let empty = state(&broker).await;
-    let plan = project.run(&broker, "plan").await.rejected(3, "by 10 steps");
-    assert!(plan.stdout.contains("+ create queue mails\n"), "{plan}");
+    let plan = project.differences(&broker, "").await;
+    for line in [
+        "+ create queue mails\n    on = [\"orders\"], filter = \"wanted\", lease = \"1m\"\n",
+        r#"url = "http://127.0.0.1:9/…", headers = {"authorization":"…"}"#,
+        r#"memory = "32MiB", config = {"tag":"a"}"#,
+        "Plan: 10 to create",
+    ] {
+        assert!(plan.stdout.contains(line), "{line}: {plan}");
+    }
+    let plan = project.differences(&broker, "-o json").await;
+    assert_eq!(
+        plan.json::<Value>()[0]["settings"],
+        json!({"partitions": 2, "retention_time": "7d"})
+    );
+    assert!(!plan.stdout.contains("/hook") && !plan.stdout.contains("hunter"), "{plan}");
     assert_eq!(state(&broker).await, empty);
 
     let applied = project.run(&broker, "apply").await.ok();
@@ -191,8 +211,9 @@ async fn every_kind_changes_in_place_and_an_omitted_key_is_its_default() {
         text = text.replace(key, "");
     }
     project.declare(&text);
-    let plan = project.run(&broker, "plan").await.rejected(3, "by 8 steps");
+    let plan = project.differences(&broker, "").await;
     for line in [
+        "Plan: 0 to create, 8 to change",
         "~ change topic orders\n    retention_time: 7d → unlimited\n",
         "webhook_secret: github → off\n    ! destructive",
         "lease: 1m → 30s",
@@ -317,7 +338,11 @@ async fn prune_deletes_only_what_this_project_and_environment_created() {
     project.declare("[[queue]]\nname = 'new'\non = ['jobs']");
     project.run(&broker, "apply --prune --yes").await.rejected(1, "queue new still uses it");
     project.declare("");
-    project.run(&broker, "apply --prune").await.rejected(2, "topic jobs and its 2 records");
+    broker.run("consume jobs --group readers").await.ok();
+    let losses =
+        "topic jobs and its 2 records, and discard the offsets of 1 consumer group (readers)";
+    let refused = project.run(&broker, "apply --prune").await.rejected(2, losses);
+    assert!(refused.stdout.contains("this will delete queue mails\n"), "{refused}");
     let pruned = project.run(&broker, "apply --prune --yes -o json").await.ok();
     assert_eq!(steps(&pruned).len(), 10, "{pruned}");
     project.assert_applied(&broker, "--prune").await;
@@ -343,6 +368,51 @@ async fn a_step_waits_for_the_steps_that_make_it_possible() {
     project.run(&broker, "apply --yes").await.rejected(1, "add --prune");
     let applied = project.run(&broker, "apply --prune --yes -o json").await.ok();
     assert_eq!(steps(&applied), ["delete module writer", "change module router"]);
+}
+
+#[tokio::test]
+async fn a_filter_is_paused_after_its_users_are_deployed() {
+    let broker = Broker::start(PROGRAM).await;
+    let filter = module("f", "filter", "on = ['t'], config = { keep = 'done' }, paused = true");
+    let queue = |name: &str| format!("[[queue]]\nname = '{name}'\non = ['t']\nfilter = 'f'\n");
+    let project = Project::new(&(queue("a") + &filter)).await;
+    let applied = project.run(&broker, "apply -o json").await.ok();
+    assert_eq!(steps(&applied), ["create module f", "create queue a", "change module f"]);
+    assert_eq!(broker.describe("f").await.state, DeploymentStatus::Paused);
+    project.assert_applied(&broker, "").await;
+
+    broker.run("module resume f").await.ok();
+    project.declare(&(queue("a") + &queue("b") + &filter));
+    let applied = project.run(&broker, "apply -o json").await.ok();
+    assert_eq!(steps(&applied), ["create queue b", "change module f"]);
+    project.assert_applied(&broker, "").await;
+}
+
+#[tokio::test]
+async fn more_partitions_need_confirmation_if_the_topic_has_records() {
+    let broker = Broker::start(PROGRAM).await;
+    let topic = |partitions: u32| format!("[[topic]]\nname = 't'\npartitions = {partitions}\n");
+    let project = Project::new(&topic(1)).await;
+    project.run(&broker, "apply").await.ok();
+    project.declare(&topic(2));
+    project.run(&broker, "apply").await.ok();
+    broker.produce("t", &["a"]).await;
+    project.declare(&(topic(4) + "[[queue]]\nname = 'q'\non = ['t']\norder = 'key'"));
+    project.run(&broker, "apply").await.rejected(2, "remap the keys of topic t");
+    project.run(&broker, "apply --yes").await.ok();
+    project.assert_applied(&broker, "").await;
+}
+
+#[tokio::test]
+async fn an_apply_stops_at_the_step_that_exceeds_a_quota() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("tenant", "--allow admin --topic a.* --max-deployments 1").await;
+    let queue = |name: &str| format!("[[queue]]\nname = '{name}'\non = ['a.in']\n");
+    let first = format!("[[topic]]\nname = 'a.in'\n{}", queue("a.first"));
+    let project = Project::new(&format!("{first}{}", queue("a.second"))).await;
+    project.run(&tenant, "apply").await.rejected(1, "stopped at step 3 of 3");
+    project.declare(&first);
+    project.assert_applied(&tenant, "--prune").await;
 }
 
 /// The state after an interruption is that of a project with only the first steps.
@@ -445,7 +515,13 @@ async fn changed_outcomes_need_confirmation() {
     project.declare(&consumer(", max_attempts = 9"));
     project.run(&broker, "apply --check-last 1h").await.ok();
     project.declare(&consumer(", config = { tag = 'z' }"));
-    let plan = project.run(&broker, "plan --check-last 1h -o json").await.rejected(3, "1 step");
+    let plan = project.differences(&broker, "--check-last 1h").await;
+    assert!(
+        plan.stdout.contains("\n    replay ") && plan.stdout.contains("\n    BEFORE"),
+        "{plan}"
+    );
+    let plan = project.differences(&broker, "--check-last 1h -o json").await;
+    assert_eq!(steps(&plan), ["change module m"]);
     assert_eq!(plan.json::<Value>()[0]["replay"]["differences"], 2);
     project.run(&broker, "apply --check-last 1h").await.rejected(2, "2 replayed records");
     assert_eq!(broker.describe("m").await.active_version, 2);
@@ -467,6 +543,10 @@ async fn a_project_spans_the_shards_of_a_cluster() {
     let project =
         Project::new(&format!("{text}[[queue]]\nname = 'q'\non = ['orders', 'jobs']")).await;
     project.run(broker, "apply").await.rejected(1, "its topics must be in one shard");
+    let queue = |on: &str| format!("[[queue]]\nname = '{on}'\non = ['{on}']\ndlq = 'shared'\n");
+    project.declare(&format!("{text}{}{}", queue("orders"), queue("jobs")));
+    project.run(broker, "apply").await.rejected(1, "queue jobs: its topics must be in one shard");
+    assert!(!broker.has_topic("orders").await);
     project.declare(&text);
     project.run(broker, "apply").await.ok();
     project.assert_applied(broker, "--prune").await;

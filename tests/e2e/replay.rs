@@ -85,7 +85,7 @@ async fn a_dry_run_shows_the_differences_of_a_fixed_version() {
     broker
         .run("replay m --from earliest")
         .await
-        .rejected(3, "it would give 2 records another verdict and 1 record another output");
+        .rejected(3, "the verdict differs for 2 records, and the output differs for 1 record");
     // The previous version reproduces its verdicts.
     let (differences, _) = replay(&broker, "--from earliest --version 1").await;
     assert_eq!(differences.len(), 0);

@@ -95,7 +95,7 @@ async fn a_deploy_that_would_change_outcomes_is_rejected_when_it_is_checked() {
     let rejected = deploy("--config tag=z --check-last 1h").await;
     rejected.rejected(
         3,
-        "m was not deployed; --yes deploys it anyway: it would give 2 records another output",
+        "m was not deployed; --yes deploys it anyway: in the replay, the output differs for 2 records",
     );
     assert_eq!(versions(&broker).await.len(), 2);
     deploy("--max-attempts 7 --config tag=x --check-last 1h --yes").await.ok();

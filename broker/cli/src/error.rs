@@ -15,6 +15,9 @@ pub(crate) enum Failure {
     /// The command ran, and the result is negative.
     #[error("{0}")]
     Negative(String),
+    /// The result is negative, and the output has already said so.
+    #[error("the result is negative")]
+    NegativeShown,
     /// Help or the version was printed, and this is clap's exit code.
     #[error("help was printed")]
     HelpShown(u8),
@@ -36,7 +39,7 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
         None if code == Some(ErrorCode::ConfirmationRequired) => 2,
         None => 1,
         Some(Failure::Usage(_)) => 2,
-        Some(Failure::Negative(_)) => 3,
+        Some(Failure::Negative(_) | Failure::NegativeShown) => 3,
         Some(Failure::HelpShown(code)) => *code,
         Some(Failure::StdoutClosed) => 0,
     }
@@ -45,7 +48,9 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
 /// Returns the line for stderr, if any: the error and those causes that its text does not already
 /// include.
 pub(crate) fn message(error: &anyhow::Error) -> Option<String> {
-    if let Some(Failure::HelpShown(_) | Failure::StdoutClosed) = error.downcast_ref() {
+    if let Some(Failure::HelpShown(_) | Failure::NegativeShown | Failure::StdoutClosed) =
+        error.downcast_ref()
+    {
         return None;
     }
     let mut text = String::new();

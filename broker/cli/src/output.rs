@@ -32,12 +32,14 @@ pub(crate) enum OutputFormat {
 pub(crate) struct Output {
     format: OutputFormat,
     out: Box<dyn Write + Send>,
+    /// The prefix of each line.
+    indent: &'static str,
 }
 
 impl Output {
     /// The process's stdout.
     pub(crate) fn stdout(format: OutputFormat) -> Self {
-        Self { format, out: Box::new(BufWriter::new(io::stdout())) }
+        Self { format, out: Box::new(BufWriter::new(io::stdout())), indent: "" }
     }
 
     /// Whether the format is JSON.
@@ -115,13 +117,21 @@ impl Output {
         Ok(())
     }
 
+    /// Indents the lines that `print` prints.
+    pub(crate) fn indented(&mut self, print: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let outer = std::mem::replace(&mut self.indent, "    ");
+        let printed = print(self);
+        self.indent = outer;
+        printed
+    }
+
     /// Flushes the output. Call it before each wait, so that the reader sees everything so far.
     pub(crate) fn flush(&mut self) -> Result<()> {
         self.out.flush().map_err(closed_or_failed)
     }
 
     fn raw(&mut self, line: impl Display) -> Result<()> {
-        writeln!(self.out, "{line}").map_err(closed_or_failed)
+        writeln!(self.out, "{}{line}", self.indent).map_err(closed_or_failed)
     }
 }
 
@@ -153,7 +163,7 @@ mod tests {
 
     fn written(format: OutputFormat) -> String {
         let shared = Shared::default();
-        let mut output = Output { format, out: Box::new(shared.clone()) };
+        let mut output = Output { format, out: Box::new(shared.clone()), indent: "" };
         output.text("for people").unwrap();
         output.json(&serde_json::json!({"for": "scripts"})).unwrap();
         output.table(&["name", "end"], vec![vec!["orders".into(), "3".into()]]).unwrap();
@@ -171,7 +181,8 @@ mod tests {
     #[test]
     fn untrusted_text_stays_on_one_line() {
         let shared = Shared::default();
-        let mut output = Output { format: OutputFormat::Text, out: Box::new(shared.clone()) };
+        let mut output =
+            Output { format: OutputFormat::Text, out: Box::new(shared.clone()), indent: "" };
         output.text("reason: \u{1b}[2J\nfailed: other").unwrap();
         output.table(&["reason"], vec![vec!["a\nb".into()]]).unwrap();
         output.lines("of\nours").unwrap();

@@ -17,7 +17,7 @@ use logmill_build::project::{Declarations, FILE};
 use logmill_client::Admin;
 use logmill_engine::clock::Clock;
 use logmill_model::{EnvironmentName, World};
-use logmill_wire::ReplayState;
+use logmill_wire::{ReplayState, ops};
 
 use crate::commands::module::deploy::dry_run;
 use crate::commands::replay;
@@ -43,9 +43,11 @@ pub(crate) struct PlanArgs {
 
 /// Create and change the resources that a project declares
 ///
-/// Shows the plan, then applies it. Nothing changes unless the whole plan is valid and its destructive
-/// steps are confirmed. Resources are changed in place, so they keep their records, positions and
-/// secrets. A key that logmill.toml omits returns to its default. If interrupted, run it again.
+/// Shows the plan, then applies it. Nothing changes unless the broker accepts each resource and the
+/// destructive steps are confirmed. Limits on totals, such as a token's quotas, are checked for each
+/// resource alone, so several new resources can still exceed one partway. Resources are changed in
+/// place, so they keep their records, positions and secrets. A key that logmill.toml omits returns to
+/// its default. If interrupted, run it again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill apply\n  logmill apply shop --env prod --prune --yes")]
 pub(crate) struct Args {
@@ -105,8 +107,8 @@ impl PlanArgs {
         if changes.steps.is_empty() {
             return Ok(());
         }
-        let steps = counted(changes.steps.len() as u64, "step");
-        Err(Failure::Negative(format!("the broker differs from the project by {steps}")).into())
+        session.output.flush()?;
+        Err(Failure::NegativeShown.into())
     }
 }
 
@@ -190,7 +192,7 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
     changes.steps.sort_by_key(|step| execute::is_own_token(admin, step));
     for step in &mut changes.steps {
         let Some(resource) = step.resource else {
-            add_delayed_records(admin, step).await?;
+            Box::pin(add_topic_losses(admin, step)).await?;
             continue;
         };
         if let (Request::Deployment(request), Some(last_ms)) =
@@ -213,13 +215,22 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
     Ok(changes)
 }
 
-/// Adds the records that await delivery to the consequence of deleting their topic.
-async fn add_delayed_records(admin: &Admin, step: &mut Step<'_>) -> Result<()> {
-    if step.kind == Kind::Topic
-        && let Some(consequence) = &mut step.plan.confirmation
-        && let count @ 1.. = admin.schedules(Some(step.name.parse()?), 0).await?.total
-    {
+/// Adds the delayed records and the group offsets of a topic to the consequence of deleting it.
+async fn add_topic_losses(admin: &Admin, step: &mut Step<'_>) -> Result<()> {
+    let (Kind::Topic, Some(consequence)) = (step.kind, &mut step.plan.confirmation) else {
+        return Ok(());
+    };
+    if let count @ 1.. = admin.schedules(Some(step.name.parse()?), 0).await?.total {
         consequence.push_str(&format!(", and cancel {}", counted(count, "delayed record")));
+    }
+    let mut groups = admin.call(ops::GroupLs).await?;
+    groups.retain(|group| {
+        group.partitions.iter().any(|at| at.topic.as_str() == step.name && at.committed.is_some())
+    });
+    if !groups.is_empty() {
+        let count = counted(groups.len() as u64, "consumer group");
+        let names = groups.iter().map(|group| &group.group).join(", ");
+        consequence.push_str(&format!(", and discard the offsets of {count} ({names})"));
     }
     Ok(())
 }

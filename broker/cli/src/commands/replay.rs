@@ -218,10 +218,11 @@ fn differences(replay: &ReplayDescription) -> String {
     let verdicts = counts.changes.iter().filter(|change| change.before != change.after);
     let verdicts: u64 = verdicts.map(|change| change.records).sum();
     let outputs = counts.differences.saturating_sub(verdicts);
-    let describe =
-        |count, what| (count > 0).then(|| format!("{} another {what}", counted(count, "record")));
+    let describe = |count, what| {
+        (count > 0).then(|| format!("the {what} differs for {}", counted(count, "record")))
+    };
     let parts = [describe(verdicts, "verdict"), describe(outputs, "output")];
-    format!("it would give {}", parts.iter().flatten().join(" and "))
+    format!("in the replay, {}", parts.iter().flatten().join(", and "))
 }
 
 /// The last line of `-o json`.
@@ -299,12 +300,13 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     }
     let verdicts = &counts.verdicts;
     output.text(format_args!(
-        "{} done, {} dropped, {} dead-lettered, {} duplicates, {} retries; {}",
+        "{} done, {} dropped, {} dead-lettered, {}, {} {}; {}",
         verdicts.done,
         verdicts.drop,
         verdicts.dead_letter,
-        verdicts.duplicate,
+        counted(verdicts.duplicate, "duplicate"),
         verdicts.retry,
+        if verdicts.retry == 1 { "retry" } else { "retries" },
         counted(counts.differences, "difference"),
     ))?;
     if counts.skipped > 0 {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::report;
 use super::resources::{Desired, Kind, Request, Resource};
 use super::steps::{Action, Step};
-use crate::commands::module::deploy::summary;
+use crate::commands::module::deploy::summary_with_arrow;
 use crate::commands::token::format_secrets;
 use crate::{Output, Result};
 
@@ -124,12 +124,13 @@ async fn send(
         Request::Deployment(request) => {
             // The broker removes an unused component after a while, which a prompt may outlast.
             resource.upload(admin, plan).await?;
-            let request = DeployRequest { owner, confirmed, ..*request.clone() };
+            let paused = request.paused && !step.defers_pause;
+            let request = DeployRequest { owner, confirmed, paused, ..*request.clone() };
             let deployed = admin.deploy(request).await?;
             done.object["version"] = json!(deployed.version);
             if step.kind == Kind::Module {
                 let changed = report::changed_keys(step);
-                done.text = summary(&Deployed { changed, ..deployed }, "deployed");
+                done.text = summary_with_arrow(&Deployed { changed, ..deployed }, "deployed", "→");
             } else {
                 done.text
                     .extend(deployed.created.iter().map(|new| format!("\n  created topic {new}")));

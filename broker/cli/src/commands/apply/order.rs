@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use anyhow::bail;
 use logmill_model::{DeploymentSpec, TopicName, World};
-use logmill_wire::DeploymentStatus;
+use logmill_wire::{DeploymentStatus, Plan, SettingChange};
 
 use super::resources::{Kind, Live, Request};
 use super::steps::Step;
@@ -22,6 +22,7 @@ pub(super) fn sort<'a>(
     undeclared: &[(Kind, String)],
 ) -> Result<Vec<Step<'a>>> {
     let mut deployments = Deployments::new(live);
+    let pauses = defer_pauses(&mut changes, &deployments);
     for step in changes.iter().filter(|step| deployments.obstacle(step).is_none()) {
         // No step resolves it: the cause is a replay, or a deployment that the client may not see.
         if let (Some(resource), Some(conflict)) = (step.resource, &step.plan.conflict) {
@@ -55,6 +56,8 @@ pub(super) fn sort<'a>(
         };
         sorted.push(deployments.apply(step));
     }
+    let end = sorted.iter().rposition(|step| step.kind.is_deployment()).map_or(0, |at| at + 1);
+    sorted.splice(end..end, pauses);
     let is_filter =
         |name: &str| live.deployment(name).is_some_and(|found| found.world == World::Filter);
     deletions.sort_by_key(|step| match step.kind {
@@ -80,6 +83,35 @@ pub(super) fn sort<'a>(
         sorted.push(deployments.apply(step));
     }
     Ok(sorted)
+}
+
+/// Takes the pause out of the step of each filter that another step uses, since a filter must run when it
+/// gets a user. Returns the pauses as steps of their own.
+fn defer_pauses<'a>(changes: &mut Vec<Step<'a>>, deployments: &Deployments) -> Vec<Step<'a>> {
+    let used: Vec<_> = changes
+        .iter()
+        .filter_map(|step| step.resource?.settings.as_ref()?.selection().filter)
+        .collect();
+    let mut pauses = Vec::new();
+    changes.retain_mut(|step| {
+        step.defers_pause = step.kind == Kind::Module
+            && step.resource.is_some_and(|resource| resource.paused == Some(true))
+            && used.iter().any(|filter| filter.as_str() == step.name)
+            && deployments.0.get(&step.name).is_none_or(|before| before.is_running);
+        if !step.defers_pause {
+            return true;
+        }
+        let pause = SettingChange {
+            setting: "state".into(),
+            before: Some("running".into()),
+            after: Some("paused".into()),
+        };
+        let plan = Plan { exists: true, changed: vec![pause], ..Plan::default() };
+        pauses.push(Step::new(step.kind, step.name.clone(), step.resource, plan));
+        step.plan.changed.retain(|change| change.setting != "state");
+        !step.plan.is_unchanged()
+    });
+    pauses
 }
 
 /// A cron entry that produces to a topic after these steps.
@@ -129,7 +161,7 @@ impl Deployments {
         if let Some(resource) = step.resource
             && let Some(settings) = resource.settings.clone()
         {
-            let is_running = resource.paused != Some(true)
+            let is_running = (resource.paused != Some(true) || step.defers_pause)
                 && (step.resume.is_some() || before.is_none_or(|before| before.is_running));
             self.0.insert(step.name.clone(), Deployment { settings, is_running });
         }

@@ -1,5 +1,6 @@
 //! Shows a plan, in the keys and units of the project file.
 
+use itertools::Itertools as _;
 use logmill_build::format_size;
 use logmill_model::{OutputGrant, Unrouted, format_duration};
 use logmill_wire::{DeploymentStatus, SettingChange};
@@ -19,6 +20,10 @@ pub(super) fn show_plan(output: &mut Output, changes: &Changes<'_>) -> Result<()
     for step in &changes.steps {
         let (sign, verb) = sign_and_verb(step.action());
         output.text(format_args!("{sign} {verb} {} {}", step.kind, step.name))?;
+        if let Some(keys) = new_keys(step).filter(|keys| !keys.is_empty()) {
+            let keys = keys.iter().map(|(key, value)| format!("{key} = {value}")).join(", ");
+            output.text(format_args!("    {keys}"))?;
+        }
         for SettingChange { setting, before, after } in changed_keys(step) {
             let [before, after] =
                 [before, after].map(|value| value.unwrap_or_else(|| "(none)".to_owned()));
@@ -28,7 +33,7 @@ pub(super) fn show_plan(output: &mut Output, changes: &Changes<'_>) -> Result<()
             output.text(format_args!("    ! destructive: this will {consequence}"))?;
         }
         if let Some(replayed) = &step.replay {
-            replay::show(output, replayed, replay::EXAMPLES_SHOWN)?;
+            output.indented(|output| replay::show(output, replayed, replay::EXAMPLES_SHOWN))?;
         }
     }
     let [create, change, delete] = counts(changes);
@@ -67,6 +72,7 @@ pub(super) fn step_json(step: &Step<'_>) -> Value {
         "changed": changed_keys(step),
         "destructive": step.consequences(),
         "replay": replay,
+        "settings": new_keys(step).map(Value::from_iter),
     })
 }
 
@@ -100,6 +106,12 @@ fn counts(changes: &Changes<'_>) -> [usize; 3] {
 
 fn destructive(changes: &Changes<'_>) -> usize {
     changes.steps.iter().filter(|step| !step.consequences().is_empty()).count()
+}
+
+/// The declared keys of the resource, if the step creates it.
+fn new_keys(step: &Step<'_>) -> Option<Vec<(String, Value)>> {
+    let keys = step.resource.filter(|_| !step.plan.exists)?.keys.iter();
+    Some(keys.filter(|(key, _)| !step.defers_pause || key != "paused").cloned().collect())
 }
 
 /// The changes of a step, as the project file would have them.

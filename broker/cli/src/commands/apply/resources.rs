@@ -83,6 +83,8 @@ pub(super) struct Resource {
     pub(super) settings: Option<DeploymentSpec>,
     /// The key `paused` of a deployment.
     pub(super) paused: Option<bool>,
+    /// Its keys and values in the file, without secrets.
+    pub(super) keys: Vec<(String, serde_json::Value)>,
     /// The component of a module.
     component: Option<Bytes>,
 }
@@ -147,13 +149,24 @@ impl Desired {
         let project = declared.project.as_deref().map(str::parse::<ProjectName>).transpose()?;
         let owner = project.map(|project| Owner { project, environment });
         let mut resources = Vec::new();
+        let mut all_keys = declared.settings();
         let mut add = |kind: Kind, name: &str, location: Location, converted: Result<Converted>| {
             let place = format!("{}:{location}", dir.join(FILE).display());
             let context = || format!("{place}: {kind} {name}");
             let (request, paused, component) = converted.with_context(context)?;
             let settings = settings(&request).with_context(context)?;
             let name = name.to_owned();
-            resources.push(Resource { kind, name, place, request, settings, paused, component });
+            let keys = all_keys.remove(&format!("{kind} {name}")).unwrap_or_default();
+            resources.push(Resource {
+                kind,
+                name,
+                place,
+                request,
+                settings,
+                paused,
+                keys,
+                component,
+            });
             anyhow::Ok(())
         };
         for each in &declared.topics {

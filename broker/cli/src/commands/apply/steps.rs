@@ -41,11 +41,22 @@ pub(super) struct Step<'a> {
     pub(super) plan: Plan,
     /// The state that the deployment is resumed from, if it is.
     pub(super) resume: Option<DeploymentStatus>,
+    /// Whether a filter that the file pauses is deployed running, and paused by a later step.
+    pub(super) defers_pause: bool,
     /// The dry run of a changed consumer.
     pub(super) replay: Option<ReplayDescription>,
 }
 
-impl Step<'_> {
+impl<'a> Step<'a> {
+    pub(super) fn new(
+        kind: Kind,
+        name: String,
+        resource: Option<&'a Resource>,
+        plan: Plan,
+    ) -> Self {
+        Self { kind, name, resource, plan, resume: None, defers_pause: false, replay: None }
+    }
+
     pub(super) fn action(&self) -> Action {
         match (self.resource, self.plan.exists) {
             (None, _) => Action::Delete,
@@ -88,7 +99,7 @@ pub(super) fn decide<'a>(
     let mut steps = Vec::new();
     let mut notes = Vec::new();
     let mut shared = BTreeMap::<String, u64>::new();
-    for (resource, plan) in desired.resources.iter().zip(plans) {
+    for (resource, mut plan) in desired.resources.iter().zip(plans) {
         let resume = resume(resource, &plan, live, options);
         notes.extend(note(resource, live, now).filter(|_| resume.is_none()));
         let other_owner = desired.other_owner(resource, live);
@@ -104,9 +115,9 @@ pub(super) fn decide<'a>(
             );
         }
         check(resource, &plan, desired, live).with_context(|| resource.to_string())?;
-        let kind = resource.kind;
-        let name = resource.name.clone();
-        steps.push(Step { kind, name, resource: Some(resource), plan, resume, replay: None });
+        confirm_moved_keys(resource, &mut plan, live);
+        let step = Step::new(resource.kind, resource.name.clone(), Some(resource), plan);
+        steps.push(Step { resume, ..step });
     }
     notes.extend(shared.iter().map(|(owner, count)| {
         let resources = counted(*count, "declared resource");
@@ -125,6 +136,7 @@ pub(super) fn decide<'a>(
     }));
     let deletions = pruned.into_iter().map(|(kind, name)| deletion(kind, name, live)).collect();
     let steps = order::sort(steps, deletions, live, &undeclared)?;
+    check_shards(&steps, desired, live)?;
     Ok(Changes { steps, unchanged, undeclared, notes })
 }
 
@@ -161,7 +173,21 @@ fn note(resource: &Resource, live: &Live, now: Timestamp) -> Option<String> {
         .then(|| format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
 }
 
-/// Checks that the topics of a resource will exist, in one shard.
+/// Requires confirmation for more partitions on a topic with records. The broker requires it only for the
+/// deployments that it has, but this plan or a later one may add one that relies on the order of keys.
+fn confirm_moved_keys(resource: &Resource, plan: &mut Plan, live: &Live) {
+    let remap = format!("remap the keys of topic {} to other partitions", resource.name);
+    if resource.kind == Kind::Topic
+        && plan.changed.iter().any(|change| change.setting == "partitions")
+        && live.topic(&resource.name).is_some_and(|topic| topic.records() > 0)
+        && !plan.confirmation.as_ref().is_some_and(|effects| effects.contains(&remap))
+    {
+        let all = plan.confirmation.iter().chain([&remap]).join(", and ");
+        plan.confirmation = Some(all);
+    }
+}
+
+/// Checks that the topics of a resource will exist.
 fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Result<()> {
     let is_cron = resource.kind == Kind::Cron;
     let deployments = || desired.resources.iter().filter_map(|other| other.settings.as_ref());
@@ -176,13 +202,29 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
     if is_cron && !plan.exists && exists() {
         bail!("an entry cannot move to a topic in another shard; use another name");
     }
-    let topics = resource.settings.iter().flat_map(|settings| settings.topics());
-    let placed = topics.filter_map(|topic| Some((topic, shard(topic, desired, live)?)));
-    let placed: Vec<_> = placed.unique_by(|(_, shard)| *shard).collect();
-    if let [(first, first_shard), (second, second_shard), ..] = placed.as_slice() {
-        bail!(
-            "its topics must be in one shard, but {first} is in shard {first_shard} and {second} in shard {second_shard}"
-        );
+    Ok(())
+}
+
+/// Checks that the topics of each deployment will be in one shard. The first step that uses a missing topic
+/// creates it in its own shard.
+fn check_shards(steps: &[Step<'_>], desired: &Desired, live: &Live) -> Result<()> {
+    let mut created = BTreeMap::<&TopicName, ShardId>::new();
+    for resource in steps.iter().filter_map(|step| step.resource) {
+        let Some(settings) = &resource.settings else { continue };
+        let find =
+            |topic: &TopicName| shard(topic, desired, live).or_else(|| created.get(topic).copied());
+        let placed = settings.topics().filter_map(|topic| Some((topic, find(topic)?)));
+        let placed: Vec<_> = placed.unique_by(|(_, shard)| *shard).collect();
+        let home = match placed.as_slice() {
+            [(first, first_shard), (second, second_shard), ..] => bail!(
+                "{resource}: its topics must be in one shard, but {first} would be in shard {first_shard} and {second} in shard {second_shard}"
+            ),
+            [(_, only)] => Some(*only),
+            [] => live
+                .deployment(&resource.name)
+                .and_then(|before| before.settings.topics().find_map(find)),
+        };
+        created.extend(settings.topics().map(|topic| (topic, home.unwrap_or(ShardId::FIRST))));
     }
     Ok(())
 }
@@ -210,12 +252,18 @@ fn deletion<'a>(kind: Kind, name: String, live: &Live) -> Step<'a> {
         }
         Kind::Queue | Kind::Webhook => {
             let lag = live.deployment(&name).map_or(0, |deployment| deployment.lag());
-            format!("delete {kind} {name} and abandon {}", counted(lag, "unprocessed record"))
+            match lag {
+                0 => format!("delete {kind} {name}"),
+                _ => format!(
+                    "delete {kind} {name} and abandon {}",
+                    counted(lag, "unprocessed record")
+                ),
+            }
         }
         Kind::Binding => format!("delete binding {name}"),
         Kind::Cron => format!("delete cron entry {name}"),
         Kind::Token => format!("revoke token {name} and disconnect its clients"),
     };
     let plan = Plan { exists: true, confirmation: Some(consequence), ..Plan::default() };
-    Step { kind, name, resource: None, plan, resume: None, replay: None }
+    Step::new(kind, name, None, plan)
 }

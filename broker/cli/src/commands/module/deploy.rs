@@ -299,6 +299,11 @@ async fn check_last(
 
 /// Returns a human-readable summary. `done` is the past-tense verb, such as "deployed".
 pub(crate) fn summary(deployed: &Deployed, done: &str) -> String {
+    summary_with_arrow(deployed, done, "->")
+}
+
+/// Like [`summary`], with this arrow between the old and the new value of a setting.
+pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -> String {
     let Deployed { name, version, digest, start, created, previous_version, changed } = deployed;
     let digest = optional_digest::to_text(*digest);
     let label = format!("{name} version {version} ({})", &digest[..12]);
@@ -309,7 +314,7 @@ pub(crate) fn summary(deployed: &Deployed, done: &str) -> String {
         Some(previous) if previous == version => format!("kept {label}"),
         _ => format!("{done} {label}"),
     };
-    text.push_str(&format_changes(changed));
+    text.push_str(&changes_with_arrow(changed, arrow));
     for topic in created {
         text.push_str(&format!("\n  created topic {topic}"));
     }
@@ -340,11 +345,15 @@ pub(crate) fn summary(deployed: &Deployed, done: &str) -> String {
 
 /// A new, indented line for each changed setting.
 pub(crate) fn format_changes(changed: &[SettingChange]) -> String {
+    changes_with_arrow(changed, "->")
+}
+
+fn changes_with_arrow(changed: &[SettingChange], arrow: &str) -> String {
     let mut text = String::new();
     for SettingChange { setting, before, after } in changed {
         let before = format_value(before.as_deref());
         let after = format_value(after.as_deref());
-        text.push_str(&format!("\n  {}: {before} -> {after}", escaped(setting)));
+        text.push_str(&format!("\n  {}: {before} {arrow} {after}", escaped(setting)));
     }
     text
 }
