@@ -270,13 +270,35 @@ async fn one_unconfirmed_step_prevents_all_changes() {
     project.run(&broker, "apply").await.ok();
     let before = state(&broker).await;
     for (resources, consequence) in [
-        (topic.replace("7d", "1d") + queue, "for less time"),
+        (topic.replace("7d", "1d") + queue, "shorten the retention time of topic a"),
         (topic.to_owned() + &queue.replace(", 'b'", ""), "remove the source b"),
         (topic.to_owned(), "delete queue q"),
     ] {
         project.declare(&format!("[[topic]]\nname = 'new'\n{resources}"));
         project.run(&broker, "apply --prune").await.rejected(2, consequence);
         assert_eq!(state(&broker).await, before);
+    }
+}
+
+#[tokio::test]
+async fn a_plan_names_each_loss_of_a_topic_once() {
+    let broker = Broker::start(PROGRAM).await;
+    let topic = |keys: &str| format!("[[topic]]\nname = 't'\n{keys}");
+    let project = Project::new(&topic("retention_time = '30d'\ndedupe_window = '1h'")).await;
+    project.run(&broker, "apply").await.ok();
+    broker.run("produce t a --idempotency-key k").await.ok();
+    let (time, window) = ("shorten the retention time", "shorten the dedupe window");
+    for (keys, losses) in [
+        ("retention_time = '2h'\ndedupe_window = '10m'", [time, window]),
+        ("retention_bytes = '1GiB'\non_full = 'drop-oldest'", ["retain fewer bytes", window]),
+        ("ttl = '1h'\non_expired = 'drop'", ["older than the ttl", window]),
+        ("compact = true", ["the latest record of each key", window]),
+    ] {
+        project.declare(&topic(keys));
+        let refused = project.run(&broker, "apply").await.rejected(2, window);
+        for loss in losses {
+            assert_eq!(refused.stdout.matches(loss).count(), 1, "{refused}");
+        }
     }
 }
 

@@ -158,14 +158,12 @@ impl Topics {
         let has_records = topic.partition_ids().any(|id| !db.log.ends(id).is_empty());
         let consequence = match retention::removed_by(db, &topic, &policy).await {
             0 if policy.compact && !topic.policy.compact && has_records => {
-                format!("delete all but the latest record of each key in topic {name}")
+                plan::compaction_loss(name)
             }
             0 if has_records && policy.dedupe_window_ms < topic.policy.dedupe_window_ms => {
-                format!("shorten the dedupe window of topic {name} and forget its older keys")
+                plan::dedupe_loss(name)
             }
-            0 if self.drops_backlog(&topic, &policy).await => {
-                format!("drop the unprocessed records of topic {name} that are older than the ttl")
-            }
+            0 if self.drops_backlog(&topic, &policy).await => plan::ttl_loss(name),
             0 => return Ok(()),
             records => format!("delete the oldest records of topic {name} ({records})"),
         };

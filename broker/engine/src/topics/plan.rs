@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{DeploymentName, OnExpired, OnFull, TopicPolicy};
+use logmill_model::{DeploymentName, OnExpired, OnFull, TopicName, TopicPolicy};
 use logmill_wire::ops::TopicPlan;
 use logmill_wire::{Plan, SettingChange};
 
@@ -46,13 +46,14 @@ impl Topics {
         if *partitions < topic.partitions {
             return Err(Error::FewerPartitions { topic: name.clone(), has: topic.partitions });
         }
-        let mut effects = Vec::new();
+        let mut effects = losses(name, policy, &topic.policy);
         match self.check_policy_change(name, &policy.as_change(), false).await {
-            Ok(()) if keeps_less(policy, &topic.policy) => {
-                effects.push(format!("keep the records or keys of topic {name} for less time"));
-            }
             Ok(()) => {}
-            Err(Error::ConfirmationRequired { consequence, .. }) => effects.push(consequence),
+            Err(Error::ConfirmationRequired { consequence, .. }) => {
+                if !effects.contains(&consequence) {
+                    effects.push(consequence);
+                }
+            }
             Err(error) => return Err(error),
         }
         if policy.on_expired == OnExpired::DeadLetter
@@ -103,17 +104,41 @@ fn by_name(partitions: u32, policy: &TopicPolicy) -> BTreeMap<String, String> {
     ])
 }
 
-/// Whether a policy discards records or idempotency keys sooner than the one `before` it.
-fn keeps_less(policy: &TopicPolicy, before: &TopicPolicy) -> bool {
-    let kept = |policy: &TopicPolicy| {
-        [
-            policy.retention_time_ms,
-            policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
-            policy.ttl_ms.filter(|_| policy.on_expired == OnExpired::Drop),
-        ]
-        .map(|limit| limit.unwrap_or(u64::MAX))
+/// Each way in which a policy discards records or idempotency keys sooner than the one `before` it.
+fn losses(name: &TopicName, policy: &TopicPolicy, before: &TopicPolicy) -> Vec<String> {
+    let is_lower = |limit: fn(&TopicPolicy) -> Option<u64>| {
+        limit(policy).unwrap_or(u64::MAX) < limit(before).unwrap_or(u64::MAX)
     };
-    kept(policy).into_iter().zip(kept(before)).any(|(after, before)| after < before)
-        || policy.dedupe_window_ms < before.dedupe_window_ms
-        || (policy.compact && !before.compact)
+    let mut effects = Vec::new();
+    if is_lower(|policy| policy.retention_time_ms) {
+        effects.push(format!("shorten the retention time of topic {name}"));
+    }
+    if is_lower(|policy| policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest)) {
+        effects.push(format!("retain fewer bytes of topic {name}"));
+    }
+    if is_lower(|policy| policy.ttl_ms.filter(|_| policy.on_expired == OnExpired::Drop)) {
+        effects.push(ttl_loss(name));
+    }
+    if policy.dedupe_window_ms < before.dedupe_window_ms {
+        effects.push(dedupe_loss(name));
+    }
+    if policy.compact && !before.compact {
+        effects.push(compaction_loss(name));
+    }
+    effects
+}
+
+/// The consequence of a shorter ttl that drops records.
+pub(super) fn ttl_loss(name: &TopicName) -> String {
+    format!("drop the unprocessed records of topic {name} that are older than the ttl")
+}
+
+/// The consequence of a shorter dedupe window.
+pub(super) fn dedupe_loss(name: &TopicName) -> String {
+    format!("shorten the dedupe window of topic {name} and forget its older keys")
+}
+
+/// The consequence of enabling compaction.
+pub(super) fn compaction_loss(name: &TopicName) -> String {
+    format!("delete all but the latest record of each key in topic {name}")
 }
