@@ -336,9 +336,14 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
 #[tokio::test]
 async fn prune_deletes_only_what_this_project_and_environment_created() {
     let broker = Broker::start(PROGRAM).await;
-    let project = Project::new("[[topic]]\nname = 'staged'\n[env.staging]").await;
+    let project =
+        Project::new("[[topic]]\nname = 'staged'\n[env.staging.topic.staged]\npartitions = 2")
+            .await;
     project.run(&broker, "apply --env staging").await.ok();
-    project.declare("[[topic]]\nname = 'staged'\npartitions = 2");
+    let fewer =
+        "topic staged, which belongs to shop/staging: bad request: cannot remove partitions";
+    project.run(&broker, "apply").await.rejected(1, fewer);
+    project.declare("[[topic]]\nname = 'staged'\npartitions = 3");
     project.run(&broker, "apply").await.rejected(1, "belongs to shop/staging");
     let other = "project = 'other'\n[[topic]]\nname = 'foreign'";
     std::fs::write(project.0.path().join("logmill.toml"), other).unwrap();
@@ -489,9 +494,10 @@ async fn an_export_matches_its_broker_and_reproduces_it() {
     for absent in ["hunter", "whsec_", ".replay-"] {
         assert!(!printed.stdout.contains(absent), "{printed}");
     }
-    for note in ["SECRET_EVENTS", "SECRET_BILLING_AUTHORIZATION", "--dir"] {
+    for note in ["SECRET_EVENTS", "SECRET_BILLING_AUTHORIZATION", "--dir", "--env prod"] {
         assert!(printed.stderr.contains(note), "{printed}");
     }
+    assert!(printed.stdout.contains("# The environment prod owns resources"), "{printed}");
     let exported = Project(tempfile::tempdir().unwrap());
     exported.run(&broker, "export --dir .").await.ok();
     exported.run(&broker, "export --dir .").await.rejected(2, "overwrite");

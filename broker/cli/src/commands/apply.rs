@@ -175,8 +175,8 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
     let mut plans = Vec::with_capacity(desired.resources.len());
     for resource in &desired.resources {
         // Without an owner, the broker also compares a resource of another project.
-        let owner =
-            desired.owner.as_ref().filter(|_| desired.other_owner(resource, &live).is_none());
+        let other_owner = desired.other_owner(resource, &live);
+        let owner = desired.owner.as_ref().filter(|_| other_owner.is_none());
         let compare = async {
             let plan = resource.plan(admin, owner).await?;
             // The broker runs a module's `init` only if it has the component.
@@ -185,7 +185,11 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
                 false => Ok(plan),
             }
         };
-        plans.push(Box::pin(compare).await.with_context(|| resource.to_string())?);
+        let context = || match other_owner {
+            Some(other) => format!("{resource}, which belongs to {other}"),
+            None => resource.to_string(),
+        };
+        plans.push(Box::pin(compare).await.with_context(context)?);
     }
     let mut changes = steps::decide(desired, plans, &live, options, Clock::machine().now())?;
     // Last, because the client may lose the rights that the other steps need.

@@ -133,7 +133,11 @@ impl Export {
         let owners = live.owners().filter(|owner| Some(&owner.project) == project.as_ref());
         let environments = owners.map(|owner| owner.environment.as_str()).sorted().dedup();
         for name in environments.filter(|name| *name != DEFAULT_ENVIRONMENT) {
-            text.push_str(&format!("\n[env.{name:?}]\n"));
+            let why = format!(
+                "environment {name} owns resources of this broker; `logmill apply --env {name}` keeps that owner"
+            );
+            text.push_str(&format!("\n# The {why}.\n[env.{name:?}]\n"));
+            self.notes.push(format!("the {why}"));
         }
         if let Err(error) =
             Declarations::parse(&text, Path::new(""), DEFAULT_ENVIRONMENT, &|_| None)
