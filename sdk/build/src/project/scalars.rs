@@ -86,8 +86,6 @@ scalars! {
     StartPosition => Self, INTEGER, "earliest, latest, an offset, @TIME or -DURATION",
         str::parse, ToString::to_string;
     OutputGrant => Self, TEXT, "[ALIAS=]TOPIC", str::parse, format_output;
-    WebhookHeaderValue => Self, TEXT, "text, which may end with env:VARIABLE or file:PATH",
-        str::parse, ToString::to_string;
     Label => String, TEXT, "1 to 64 characters from A-Z a-z 0-9 . _ -", label, ToString::to_string;
     ConfigValue => String, ANY, "text, a number or a boolean", str::parse, ToString::to_string;
     TopicText => String, TEXT, "a topic name",
@@ -116,6 +114,31 @@ scalars! {
             Some((scheme, source)) => format!("{scheme}:{source}"),
             None => "off".to_owned(),
         };
+}
+
+impl Form for WebhookHeaderValue {
+    type Value = Self;
+
+    /// Only the file itself may name a secret source: a variable may hold untrusted text.
+    fn read(node: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
+        let expected = "text, which may end with env:VARIABLE or file:PATH";
+        let value: Self = read_scalar(node, variables, TEXT, expected, str::parse)?;
+        let literal = written(node, TEXT, expected)?.parse::<Self>();
+        let kind = |value: &Self| value.secret.as_ref().map(std::mem::discriminant);
+        if !literal.is_ok_and(|literal| kind(&literal) == kind(&value)) {
+            let what = "a variable changes the source of a secret; write env: or file: in the file";
+            return Err(node.location.invalid(what));
+        }
+        Ok(value)
+    }
+
+    fn write(value: &Self) -> Item {
+        write_scalar(&value.to_string(), TEXT)
+    }
+
+    fn schema(_: &mut SchemaGenerator) -> Json {
+        scalar_schema(TEXT)
+    }
 }
 
 fn read_scalar<T, E: Display>(

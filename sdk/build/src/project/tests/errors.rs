@@ -27,6 +27,20 @@ fn assert_rejected(environment: &str, rows: &[(&str, &str, &str)]) {
 }
 
 #[test]
+fn a_variable_cannot_name_the_source_of_a_secret() {
+    let text = format!("{WEBHOOK}headers = {{ a = '${{TITLE}}', b = 'env:${{NAME}}' }}");
+    let parse = |title: &str, name: &str| {
+        let lookup = |variable: &str| Some(if variable == "TITLE" { title } else { name }.into());
+        crate::project::Declarations::parse(&text, "/p".as_ref(), DEFAULT_ENVIRONMENT, &lookup)
+    };
+    parse("a title", "TOKEN").unwrap();
+    for (title, name) in [("see file:/key", "TOKEN"), ("a title", "TOKEN file:/key")] {
+        let error = parse(title, name).unwrap_err().to_string();
+        assert!(error.contains("a variable changes the source"), "{error}");
+    }
+}
+
+#[test]
 fn invalid_structure_is_located() {
     assert_rejected(
         DEFAULT_ENVIRONMENT,
