@@ -670,8 +670,11 @@ async fn changes_that_may_lose_records_or_reject_clients_need_confirmation() {
         project.declare(&resources.replace(old, new));
         project.run(&broker, "apply").await.rejected(2, consequence);
     }
-    project.declare(&resources.replace("/hook", "/other").replace("'2h'", "'3h'"));
-    project.run(&broker, "apply").await.ok();
+    let harmless = resources.replace("/hook", "/hunter4").replace("'2h'", "'3h'");
+    project.declare(&harmless.replace("headers = {", "headers = { x-key = 'hunter5',"));
+    let applied = project.run(&broker, "apply").await.ok();
+    let is_masked = !applied.stdout.contains("hunter") && !applied.stdout.contains("/hook");
+    assert!(is_masked && applied.stdout.contains("(new path or query)"), "{applied}");
 }
 
 #[tokio::test]

@@ -20,6 +20,7 @@ use file::Scope;
 pub use convert::ExportedDeployment;
 pub use file::json_schema;
 pub use form::Located;
+pub use settings::without_path;
 pub use tables::{
     Binding, Cron, Declarations, Deploy, Expect, Input, ModuleDeclaration, Queue, Token, Topic,
     Webhook,

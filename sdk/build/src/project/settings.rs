@@ -41,8 +41,9 @@ impl Declarations {
     }
 }
 
-/// Keeps only the scheme, host and port of a URL.
-fn without_path(url: &str) -> String {
+/// Keeps only the scheme, host and port of a URL, since the rest may be a credential.
+#[must_use]
+pub fn without_path(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return "…".to_owned() };
     let authority = rest.split(['/', '\\', '?', '#']).next().unwrap_or_default();
     format!("{scheme}://{}/…", authority.rsplit('@').next().unwrap_or_default())

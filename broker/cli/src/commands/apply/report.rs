@@ -2,6 +2,7 @@
 
 use itertools::Itertools as _;
 use logmill_build::format_size;
+use logmill_build::project::without_path;
 use logmill_model::{OutputGrant, Unrouted, format_duration};
 use logmill_wire::{DeploymentStatus, SettingChange};
 use serde_json::{Value, json};
@@ -133,12 +134,10 @@ pub(super) fn changed_keys(step: &Step<'_>) -> Vec<SettingChange> {
 /// Converts the broker's name and values of a setting.
 fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
     let SettingChange { setting, before, after } = change;
-    if let Some(name) = setting.strip_prefix("secret_header.") {
-        return SettingChange {
-            setting: format!("headers.{name}"),
-            before: before.as_ref().map(|_| "(secret)".to_owned()),
-            after: after.as_ref().map(|_| "(new secret)".to_owned()),
-        };
+    if kind == Kind::Webhook
+        && let Some(masked) = mask(change)
+    {
+        return masked;
     }
     let is_alternate = |value: &Option<String>| value.as_deref().and_then(alternate).is_some();
     let (key, format): (&str, fn(&str) -> Option<String>) = match setting.as_str() {
@@ -177,6 +176,25 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
     });
     let header = key.strip_prefix("header.").map(|name| format!("headers.{name}"));
     SettingChange { setting: header.unwrap_or_else(|| key.to_owned()), before, after }
+}
+
+/// Hides the values of a webhook's setting that may hold credentials.
+fn mask(SettingChange { setting, before, after }: &SettingChange) -> Option<SettingChange> {
+    let (name, old, new) = match setting.split_once('.') {
+        Some(("secret_header", name)) => (name, "(secret)", "(new secret)"),
+        Some(("header", name)) => (name, "…", "(new value)"),
+        None if setting == "url" => {
+            let [before, after] = [before, after].map(|url| url.as_deref().map(without_path));
+            let after = if before == after { Some("(new path or query)".into()) } else { after };
+            return Some(SettingChange { setting: setting.clone(), before, after });
+        }
+        _ => return None,
+    };
+    Some(SettingChange {
+        setting: format!("headers.{name}"),
+        before: before.as_ref().map(|_| old.to_owned()),
+        after: after.as_ref().map(|_| new.to_owned()),
+    })
 }
 
 fn duration(ms: &str) -> Option<String> {
@@ -223,8 +241,8 @@ mod tests {
             ("secret_header.x", Some("ab"), Some("cd"), "headers.x (secret) (new secret)"),
         ] {
             let [before, after] = [before, after].map(|value| value.map(str::to_owned));
-            let key =
-                to_key(Kind::Module, &SettingChange { setting: setting.into(), before, after });
+            let kind = if setting.starts_with("secret_") { Kind::Webhook } else { Kind::Module };
+            let key = to_key(kind, &SettingChange { setting: setting.into(), before, after });
             let [before, after] =
                 [&key.before, &key.after].map(|value| value.as_deref().unwrap_or("-"));
             assert_eq!(format!("{} {before} {after}", key.setting), expected);
