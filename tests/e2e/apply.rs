@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use logmill_client::{DeploymentStatus, Owner, PolicyChange, Right, Rights, ShardId, ops};
+use logmill_client::{
+    CreateWebhook, DeploymentStatus, Owner, PolicyChange, Right, Rights, Secret, ShardId,
+    WebhookHeader, ops,
+};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, DataDir, ObjectStore, guest, http, sqs, until,
 };
@@ -512,6 +515,24 @@ async fn an_export_matches_its_broker_and_reproduces_it() {
     assert_eq!(copy.describe("charge").await.digest, broker.describe("charge").await.digest);
     let delay = ("sqs.DelaySeconds".to_owned(), "5".to_owned());
     assert!(copy.describe("legacy").await.settings.config.contains(&delay));
+}
+
+#[tokio::test]
+async fn an_export_never_turns_a_plain_header_into_the_source_of_a_secret() {
+    let broker = Broker::start(PROGRAM).await;
+    let header = |name: &str, value: &str| WebhookHeader {
+        name: name.to_owned(),
+        value: Some(Secret::new(value.to_owned())),
+        is_secret: false,
+    };
+    let webhook =
+        json!({"name": "w", "on": ["t"], "url": "http://127.0.0.1:9/", "allow_private": true});
+    let headers = vec![header("x-a", "see file:/key"), header("x-b", "plain")];
+    let webhook = CreateWebhook { headers, ..serde_json::from_value(webhook).unwrap() };
+    broker.admin().await.create_webhook(webhook).await.unwrap();
+    let exported = broker.run("export").await.ok();
+    assert!(exported.stdout.contains("plain") && !exported.stdout.contains("file:"), "{exported}");
+    assert!(exported.stderr.contains("not exported: header x-a"), "{exported}");
 }
 
 #[tokio::test]

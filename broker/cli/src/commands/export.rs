@@ -8,11 +8,11 @@ use itertools::Itertools as _;
 use logmill_build::project::{
     Cron, DEFAULT_ENVIRONMENT, Declarations, ExportedDeployment, FILE, Token, Topic,
 };
-use logmill_build::values::SecretSource;
+use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_engine::clock::Clock;
 use logmill_model::{
-    DeploymentPatch, DeploymentSpec, HeaderRole, ProjectName, ShardId, StartPosition, Timestamp,
-    TokenDescription, World,
+    DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, ProjectName, ShardId,
+    StartPosition, Timestamp, TokenDescription, World,
 };
 use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, TopicDescription};
 
@@ -182,6 +182,20 @@ impl Export {
                 DeploymentPatch { from, ..DeploymentPatch::default() }
                     .apply(&mut spec, &mut limits)?;
             }
+        }
+        if let DeploymentKind::Webhook { target, .. } = &mut spec.kind {
+            // Any client may have set such a value, and `apply` would send it a local secret.
+            let names_source = |(_, value): &mut (String, String)| {
+                !value.parse::<WebhookHeaderValue>().is_ok_and(|value| value.secret.is_none())
+            };
+            for (header, _) in target.headers.extract_if(.., names_source) {
+                self.omit(&format!(
+                    "header {header} of webhook {name}, whose value would read as the source of a secret"
+                ));
+            }
+            self.notes.push(format!(
+                "the file has the whole URL and the plain headers of webhook {name}; check that they hold no credentials"
+            ));
         }
         let mut secrets = BTreeMap::new();
         for header in spec.webhook().into_iter().flat_map(|target| &target.secret_headers) {
