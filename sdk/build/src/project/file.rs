@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use logmill_model::EnvironmentName;
 use serde_json::{Value as Json, json};
 use toml_edit::DocumentMut;
 
 use super::form::{Form as _, Located};
-use super::scalars::label;
 use super::tree::{Content, Entry, Invalid, Location, Node};
 use super::{DEFAULT_ENVIRONMENT, Declarations, FILE, Variables};
 use crate::Error;
@@ -60,8 +60,7 @@ pub(super) fn parse(
     let mut declarations = Declarations::read(&root, variables).map_err(in_file)?;
     check_names(&declarations).map_err(in_file)?;
     if is_single && declarations.project.is_none() {
-        let name = declarations.modules.first().map(|module| module.name.as_str());
-        declarations.project = name.and_then(|name| label(name).ok());
+        declarations.project = declarations.modules.first().map(|module| module.name.to_string());
     }
     Ok(declarations)
 }
@@ -106,7 +105,7 @@ fn normalize(root: &mut Node) -> Result<Vec<Entry>, Invalid> {
 
 /// Applies the overrides of an environment, and checks the result.
 fn merge(mut root: Node, environment: &Entry) -> Result<Node, Invalid> {
-    label(&environment.key).map_err(|what| environment.location.invalid(what))?;
+    environment.key.parse::<EnvironmentName>().map_err(|why| environment.location.invalid(why))?;
     environment.node.check_keys(&KINDS)?;
     for Entry { key: kind, node: resources, .. } in environment.node.entries()? {
         for Entry { key: name, location, node: overrides } in resources.entries()? {

@@ -3,12 +3,13 @@
 use std::fmt::Display;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
     Backoff, CronName, DedupeWindow, DeploymentName, Grant, Idempotency, OnExpired, OnFull, Order,
-    OutputGrant, Pointer, RetentionLimit, ShardId, StartPosition, TokenName, TopicName, Unrouted,
-    WebhookScheme, World, format_duration, limits,
+    OutputGrant, Pointer, ProjectName, RetentionLimit, ShardId, StartPosition, TokenName,
+    TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
 };
 use schemars::SchemaGenerator;
 use serde_json::{Value as Json, json};
@@ -48,7 +49,7 @@ macro_rules! scalars {
     )*};
 }
 
-pub(super) enum Label {}
+pub(super) enum ProjectText {}
 pub(super) enum ConfigValue {}
 pub(super) enum TopicText {}
 pub(super) enum PointerText {}
@@ -86,12 +87,10 @@ scalars! {
     StartPosition => Self, INTEGER, "earliest, latest, an offset, @TIME or -DURATION",
         str::parse, ToString::to_string;
     OutputGrant => Self, TEXT, "[ALIAS=]TOPIC", str::parse, format_output;
-    Label => String, TEXT, "1 to 64 characters from A-Z a-z 0-9 . _ -", label, ToString::to_string;
+    ProjectText => String, TEXT, "a project name", checked::<ProjectName>, ToString::to_string;
     ConfigValue => String, ANY, "text, a number or a boolean", str::parse, ToString::to_string;
-    TopicText => String, TEXT, "a topic name",
-        |text| text.parse::<TopicName>().map(|_| text.to_owned()), ToString::to_string;
-    PointerText => String, TEXT, "a JSON pointer such as /id",
-        |text| text.parse::<Pointer>().map(|_| text.to_owned()), ToString::to_string;
+    TopicText => String, TEXT, "a topic name", checked::<TopicName>, ToString::to_string;
+    PointerText => String, TEXT, "a JSON pointer such as /id", checked::<Pointer>, ToString::to_string;
     Partitions => u32, INTEGER, "a number of partitions",
         |text| number(text, 1, limits::PARTITIONS_MAX), ToString::to_string;
     Millis => u64, TEXT, "a duration such as 30s", parse_ms, |ms| format_duration(*ms);
@@ -149,8 +148,7 @@ fn read_scalar<T, E: Display>(
     parse: fn(&str) -> Result<T, E>,
 ) -> Result<T, Invalid> {
     let written = written(node, types, expected)?;
-    let text =
-        substitute(written, variables).map_err(|error| node.location.invalid(error.to_string()))?;
+    let text = substitute(written, variables).map_err(|error| node.location.invalid(error))?;
     parse(&text).map_err(|error| {
         // Parsers quote their input, and a variable may hold a secret.
         node.location.invalid(if node.has_variables() {
@@ -186,7 +184,7 @@ fn scalar_schema(types: &[&str]) -> Json {
     }
 }
 
-fn number<T: std::str::FromStr + PartialOrd + Display + Copy>(
+fn number<T: FromStr + PartialOrd + Display + Copy>(
     text: &str,
     min: T,
     max: T,
@@ -195,13 +193,9 @@ fn number<T: std::str::FromStr + PartialOrd + Display + Copy>(
     number.ok_or_else(|| format!("must be a whole number between {min} and {max}, got {text:?}"))
 }
 
-/// Parses the name of a project or environment.
-pub(super) fn label(text: &str) -> Result<String, String> {
-    let is_valid = (1..=64).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    is_valid.then(|| text.to_owned()).ok_or_else(|| {
-        format!("invalid name {text:?}; must be 1 to 64 characters from A-Z a-z 0-9 . _ -")
-    })
+/// Keeps a text that is a valid `T`.
+fn checked<T: FromStr>(text: &str) -> Result<String, T::Err> {
+    text.parse::<T>().map(|_| text.to_owned())
 }
 
 fn format_output(OutputGrant { alias, topic }: &OutputGrant) -> String {

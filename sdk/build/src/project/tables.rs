@@ -11,7 +11,7 @@ use logmill_model::{
 
 use super::form::{self, Form, Located, table};
 use super::scalars::{
-    Binary, ByteRate, Command, ConfigValue, Label, Millis, Partitions, PointerText, Size,
+    Binary, ByteRate, Command, ConfigValue, Millis, Partitions, PointerText, ProjectText, Size,
     SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret, Window,
 };
 use super::tree::{Invalid, Node};
@@ -23,9 +23,9 @@ table! {
     /// are relative to the file. `${VARIABLE}` or `${VARIABLE:-default}` in a string is replaced by an
     /// environment variable, and `$${` is a literal `${`. A number or boolean may be such a string.
     Declarations: Default {
-        /// The project that owns the resources: 1 to 64 characters from `A-Z a-z 0-9 . _ -`. Required by
+        /// The project that owns the resources: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Required by
         /// `logmill plan` and `logmill apply`. Default: the top-level `name` of a file with one module.
-        "project" project: Option<String> as Option<Label> = None;
+        "project" project: Option<String> as Option<ProjectText> = None;
         /// The records that `logmill dev` produces and `logmill module test` passes to the modules.
         "input" input: Option<Input> = None;
         /// The topics, each in a `[[topic]]` table.

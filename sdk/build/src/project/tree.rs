@@ -22,8 +22,8 @@ pub(super) struct Invalid {
 }
 
 impl Location {
-    pub(super) fn invalid(self, what: impl Into<String>) -> Invalid {
-        Invalid { location: self, what: what.into() }
+    pub(super) fn invalid(self, what: impl ToString) -> Invalid {
+        Invalid { location: self, what: what.to_string() }
     }
 }
 

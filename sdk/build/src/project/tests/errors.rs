@@ -73,7 +73,7 @@ fn invalid_values_are_located() {
     assert_rejected(
         DEFAULT_ENVIRONMENT,
         &[
-            ("", "project = »'a b'", "1 to 64 characters"),
+            ("", "project = »'a b'", "1 to 100 characters"),
             ("", "name = »'a/b'", "invalid deployment name"),
             (MODULE, "world = »'sink'", "invalid world \"sink\""),
             (MODULE, "world = »'queue'", "use consumer, router or filter"),
@@ -156,7 +156,7 @@ fn errors_never_contain_the_value_of_a_variable() {
             (TOPIC, "ttl = »'${SECRET}'", "expected a duration"),
             (TOKEN, "grants = ['admin:topic:a', »'admin:topic:${SECRET}']", "RIGHT:KIND:PATTERN"),
             (CRON, "key.base64 = »'?${SECRET}'", "expected base64"),
-            ("", "project = »'${SECRET}'", "1 to 64 characters"),
+            ("", "project = »'${SECRET}'", "expected a project name"),
         ],
     );
 }
@@ -174,7 +174,7 @@ fn every_environment_is_checked_whichever_is_selected() {
                 (TOPIC, "[env.prod.queue.»t]", "no queue \"t\""),
                 (TOPIC, "[env.prod.»topics]", "unknown key `topics`"),
                 (TOPIC, "[env.prod.topic]\nt = »1", "expected a table"),
-                (TOPIC, "[env.»'a b']", "1 to 64 characters"),
+                (TOPIC, "[env.»'a b']", "1 to 100 characters"),
                 (MODULE, "[env.prod.module.a.deploy]\n»colour = 1", "unknown key `colour`"),
             ],
         );

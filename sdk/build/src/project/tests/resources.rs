@@ -75,6 +75,17 @@ fn the_project_defaults_to_the_name_of_a_top_level_module() {
 }
 
 #[test]
+fn projects_and_environments_have_the_longest_names_that_a_broker_accepts() {
+    let name = "a".repeat(logmill_model::limits::OWNER_NAME_BYTES_MAX);
+    for key in ["project", "name"] {
+        let all = declare(&format!("{key} = '{name}'\n[env.{name}]"), &name).unwrap();
+        assert_eq!(all.project.as_ref(), Some(&name), "{key}");
+    }
+    assert!(declare(&format!("project = '{name}a'"), DEFAULT_ENVIRONMENT).is_err());
+    assert!(declare(&format!("project = 'p'\n[env.{name}a]"), DEFAULT_ENVIRONMENT).is_err());
+}
+
+#[test]
 fn overrides_merge_tables_and_replace_lists() {
     let text = r#"
 name = "m"
