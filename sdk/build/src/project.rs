@@ -15,7 +15,6 @@ mod variables;
 use std::path::{Path, PathBuf};
 
 use crate::{DeploymentPatch, Error, World};
-use file::Scope;
 
 pub use convert::ExportedDeployment;
 pub use file::json_schema;
@@ -99,9 +98,10 @@ impl Project {
     /// # Errors
     /// Those of `load`, and [`Error::UnknownEnvironment`].
     pub fn load_environment(dir: &Path, environment: &str) -> Result<Self, Error> {
-        let text = read(dir)?;
-        let modules = file::parse(&text, dir, environment, &variable, Scope::Modules)?;
-        let has_other_resources = file::has_other_resources(&text);
+        let mut root = file::select(&read(dir)?, dir, environment)?;
+        root.take(&["project"]);
+        let has_other_resources = !root.take(&file::KINDS[1..]).is_empty();
+        let modules = file::declare(&root, &variable).map_err(|invalid| invalid.in_project(dir))?;
         Ok(Self { has_other_resources, ..Self::new(dir, &modules) })
     }
 
@@ -141,7 +141,8 @@ impl Declarations {
         environment: &str,
         variables: Variables<'_>,
     ) -> Result<Self, Error> {
-        file::parse(text, dir, environment, variables, Scope::All)
+        let root = file::select(text, dir, environment)?;
+        file::declare(&root, variables).map_err(|invalid| invalid.in_project(dir))
     }
 }
 
@@ -157,8 +158,7 @@ fn read(dir: &Path) -> Result<String, Error> {
         let lines = chunk.valid().split('\n');
         let column = lines.clone().next_back().unwrap_or_default().chars().count() + 1;
         let location = Location { line: lines.count(), column };
-        let what = "invalid UTF-8; save the file as UTF-8".to_owned();
-        return Err(Error::ProjectFile { file: dir.join(FILE), location, what });
+        return Err(location.invalid("invalid UTF-8; save the file as UTF-8").in_project(dir));
     }
     logmill_model::decode_text(bytes).map_err(failed)
 }

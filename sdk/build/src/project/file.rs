@@ -7,8 +7,8 @@ use logmill_model::EnvironmentName;
 use serde_json::{Value as Json, json};
 use toml_edit::DocumentMut;
 
-use super::form::{Form as _, Located};
-use super::tree::{Content, Entry, Invalid, Location, Node};
+use super::form::Form as _;
+use super::tree::{Content, Entry, Invalid, Node};
 use super::{DEFAULT_ENVIRONMENT, Declarations, FILE, Variables};
 use crate::Error;
 
@@ -18,56 +18,30 @@ pub(super) const KINDS: [&str; 7] =
 /// The keys of a module that a file with only one may have at the top level.
 const MODULE_KEYS: [&str; 6] = ["name", "world", "build", "component", "deploy", "expect"];
 
-/// The resources to read. The others are checked, as far as that needs no variables.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
-    All,
-    Modules,
-}
-
-/// Parses the project file of `dir` without accessing the file system.
-pub(super) fn parse(
-    text: &str,
-    dir: &Path,
-    environment: &str,
-    variables: Variables<'_>,
-    scope: Scope,
-) -> Result<Declarations, Error> {
-    let file = dir.join(FILE);
-    let in_file = |Invalid { location, what }: Invalid| Error::ProjectFile {
-        file: file.clone(),
-        location,
-        what,
-    };
-    let mut root = Node::parse(text).map_err(in_file)?;
-    let is_single = root.get("name").is_some();
-    let environments = normalize(&mut root).map_err(in_file)?;
+/// Checks the project file of `dir` as far as that needs no variables, and applies an environment.
+pub(super) fn select(text: &str, dir: &Path, environment: &str) -> Result<Node, Error> {
+    let in_project = |invalid: Invalid| invalid.in_project(dir);
+    let mut root = Node::parse(text).map_err(in_project)?;
+    let environments = normalize(&mut root).map_err(in_project)?;
     let mut selected = (environment == DEFAULT_ENVIRONMENT).then(|| root.clone());
     for overrides in &environments {
-        let merged = merge(root.clone(), overrides).map_err(in_file)?;
+        let merged = merge(root.clone(), overrides).map_err(in_project)?;
         if overrides.key == environment {
             selected = Some(merged);
         }
     }
-    let Some(mut root) = selected else {
-        let declared = environments.into_iter().map(|entry| entry.key).collect();
-        return Err(Error::UnknownEnvironment { file, name: environment.to_owned(), declared });
-    };
-    if scope == Scope::Modules {
-        root.take(&KINDS[1..]);
-        root.take(&["project"]);
-    }
-    let mut declarations = Declarations::read(&root, variables).map_err(in_file)?;
-    check_names(&declarations).map_err(in_file)?;
-    if is_single && declarations.project.is_none() {
-        declarations.project = declarations.modules.first().map(|module| module.name.to_string());
-    }
-    Ok(declarations)
+    selected.ok_or_else(|| Error::UnknownEnvironment {
+        file: dir.join(FILE),
+        name: environment.to_owned(),
+        declared: environments.into_iter().map(|entry| entry.key).collect(),
+    })
 }
 
-/// Whether a valid project file declares resources that [`Scope::Modules`] leaves out.
-pub(super) fn has_other_resources(text: &str) -> bool {
-    Node::parse(text).is_ok_and(|root| KINDS[1..].iter().any(|kind| root.get(kind).is_some()))
+/// Reads the result of [`select`], and replaces its variables.
+pub(super) fn declare(root: &Node, variables: Variables<'_>) -> Result<Declarations, Invalid> {
+    let declarations = Declarations::read(root, variables)?;
+    check_names(root, variables)?;
+    Ok(declarations)
 }
 
 /// Turns a top-level module into a `[[module]]`, checks the file, and takes out its environments.
@@ -83,6 +57,7 @@ fn normalize(root: &mut Node) -> Result<Vec<Entry>, Invalid> {
         let what = "the file is empty; add a `project`, or the `name` of a module";
         return Err(root.location.invalid(what));
     }
+    let project = root.entry("project").or_else(|| root.entry("name")).cloned();
     let mut keys = root.take(&MODULE_KEYS);
     if let Some(first) = keys.first() {
         let location = first.location;
@@ -100,6 +75,10 @@ fn normalize(root: &mut Node) -> Result<Vec<Entry>, Invalid> {
     }
     let environments = root.take(&["env"]);
     Declarations::check(root)?;
+    // After the check, so that an invalid `name` is reported as that of a module.
+    if let Some(project) = project {
+        root.merge(Entry { key: "project".to_owned(), ..project });
+    }
     environments.first().map_or_else(|| Ok(Vec::new()), |env| env.node.entries().map(Vec::from))
 }
 
@@ -115,10 +94,8 @@ fn merge(mut root: Node, environment: &Entry) -> Result<Node, Invalid> {
                      in quotes if it contains a dot"
                 ))
             })?;
-            if let Some(name) = overrides.entry("name") {
-                return Err(name
-                    .location
-                    .invalid("`name` cannot be overridden; use a variable in it"));
+            if let Some(Entry { location, .. }) = overrides.entry("name") {
+                return Err(location.invalid("`name` cannot be overridden; use a variable in it"));
             }
             overrides.entries()?.iter().for_each(|entry| resource.merge(entry.clone()));
         }
@@ -128,37 +105,23 @@ fn merge(mut root: Node, environment: &Entry) -> Result<Node, Invalid> {
 }
 
 /// Rejects the second use of a name. The message leaves the name out, since it may come from a variable.
-fn check_names(all: &Declarations) -> Result<(), Invalid> {
-    fn names<'a, T>(
-        kind: &'static str,
-        resources: &'a [Located<T>],
-        name: fn(&T) -> &str,
-    ) -> Vec<(Location, &'static str, &'a str)> {
-        resources
-            .iter()
-            .map(|resource| (resource.location, kind, name(&resource.declaration)))
-            .collect()
+fn check_names(root: &Node, variables: Variables<'_>) -> Result<(), Invalid> {
+    let mut names = Vec::new();
+    for kind in KINDS {
+        let tables = root.get(kind).map(Node::elements).transpose()?.unwrap_or_default();
+        for name in tables.iter().filter_map(|table| table.get("name")) {
+            let kind = if kind == "cron" { "cron entry" } else { kind };
+            names.push((name.location, kind, String::read(name, variables)?));
+        }
     }
-    let deployments = [
-        names("module", &all.modules, |module| module.name.as_str()),
-        names("queue", &all.queues, |queue| queue.name.as_str()),
-        names("binding", &all.bindings, |binding| binding.name.as_str()),
-        names("webhook", &all.webhooks, |webhook| webhook.name.as_str()),
-    ];
-    for mut namespace in [
-        deployments.concat(),
-        names("topic", &all.topics, |topic| topic.name.as_str()),
-        names("cron entry", &all.crons, |cron| cron.name.as_str()),
-        names("token", &all.tokens, |token| token.name.as_str()),
-    ] {
-        namespace.sort_unstable();
-        let mut seen = HashMap::new();
-        for (location, kind, name) in namespace {
-            if let Some((other, line)) = seen.insert(name, (kind, location.line)) {
-                return Err(location.invalid(format!(
-                    "this {kind} has the same name as the {other} on line {line}; rename one"
-                )));
-            }
+    names.sort_unstable();
+    let mut seen = HashMap::new();
+    for (location, kind, name) in names {
+        let is_deployment = matches!(kind, "module" | "queue" | "binding" | "webhook");
+        let namespace = if is_deployment { "deployment" } else { kind };
+        if let Some((other, line)) = seen.insert((namespace, name), (kind, location.line)) {
+            let what = format!("this {kind} has the same name as the {other} on line {line}");
+            return Err(location.invalid(what + "; rename one"));
         }
     }
     Ok(())

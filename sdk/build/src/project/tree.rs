@@ -1,9 +1,12 @@
 //! The syntax of a project file: a TOML tree that keeps its locations when overrides are merged into it.
 
 use std::ops::Range;
+use std::path::Path;
 
 use derive_more::Display;
-use toml_edit::{ImDocument, Item, TableLike, Value};
+use toml_edit::{ImDocument, Item, Key, Value};
+
+use crate::Error;
 
 /// A place in a project file. The default, `0:0`, is for declarations that were not read from a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Display)]
@@ -17,8 +20,14 @@ pub struct Location {
 
 /// A problem in a project file. It never contains the value of a variable.
 pub(super) struct Invalid {
-    pub(super) location: Location,
-    pub(super) what: String,
+    location: Location,
+    what: String,
+}
+
+impl Invalid {
+    pub(super) fn in_project(self, dir: &Path) -> Error {
+        Error::ProjectFile { file: dir.join(super::FILE), location: self.location, what: self.what }
+    }
 }
 
 impl Location {
@@ -59,7 +68,7 @@ impl Node {
             let message = error.message().trim().replace('\n', "; ");
             source.locate(error.span(), start).invalid(format!("invalid TOML: {message}"))
         })?;
-        Ok(source.table(document.as_table(), start))
+        Ok(source.node(document.as_item(), start))
     }
 
     /// The entries of a table.
@@ -124,13 +133,9 @@ impl Node {
 
     /// Checks that this is a table without other keys.
     pub(super) fn check_keys(&self, keys: &[&str]) -> Result<(), Invalid> {
-        match self.entries()?.iter().find(|entry| !keys.contains(&entry.key.as_str())) {
-            Some(Entry { key, location, .. }) => {
-                Err(location
-                    .invalid(format!("unknown key `{key}`; the keys are {}", keys.join(", "))))
-            }
-            None => Ok(()),
-        }
+        let unknown = self.entries()?.iter().find(|entry| !keys.contains(&entry.key.as_str()));
+        let Some(Entry { key, location, .. }) = unknown else { return Ok(()) };
+        Err(location.invalid(format!("unknown key `{key}`; the keys are {}", keys.join(", "))))
     }
 
     pub(super) fn has_variables(&self) -> bool {
@@ -157,42 +162,27 @@ impl Text<'_> {
         Location { line, column: before.chars().count() + 1 }
     }
 
-    fn table(&self, table: &dyn TableLike, location: Location) -> Node {
-        let entries = table.iter().map(|(key, item)| {
-            let location = self.locate(table.key(key).and_then(toml_edit::Key::span), location);
-            Entry { key: key.to_owned(), location, node: self.item(item, location) }
-        });
-        Node { location, content: Content::Table(entries.collect()) }
-    }
-
-    fn item(&self, item: &Item, key: Location) -> Node {
+    fn node(&self, item: &Item, key: Location) -> Node {
         let location = self.locate(item.span(), key);
-        let tables = match item {
-            Item::Value(value) => return self.value(value, key),
-            Item::Table(table) => return self.table(table, location),
-            Item::ArrayOfTables(tables) => tables
-                .iter()
-                .map(|table| self.table(table, self.locate(table.span(), key)))
-                .collect(),
-            Item::None => Vec::new(),
-        };
-        Node { location, content: Content::List(tables) }
-    }
-
-    fn value(&self, value: &Value, key: Location) -> Node {
-        let location = self.locate(value.span(), key);
+        if let Some(table) = item.as_table_like() {
+            let entries = table.iter().map(|(key, item)| {
+                let location = self.locate(table.key(key).and_then(Key::span), location);
+                Entry { key: key.to_owned(), location, node: self.node(item, location) }
+            });
+            return Node { location, content: Content::Table(entries.collect()) };
+        }
         // A float keeps its digits: `1.10` may be a version.
-        let written = || self.text[value.span().unwrap_or_default()].replace('_', "");
-        let content = match value {
-            Value::String(text) => Content::Scalar("string", text.value().clone()),
-            Value::Integer(number) => Content::Scalar("integer", number.value().to_string()),
-            Value::Float(_) => Content::Scalar("number", written()),
-            Value::Boolean(_) => Content::Scalar("boolean", written()),
-            Value::Datetime(_) => Content::Scalar("string", written()),
-            Value::Array(list) => {
-                Content::List(list.iter().map(|element| self.value(element, key)).collect())
+        let written = || self.text[item.span().unwrap_or_default()].replace('_', "");
+        let content = match item.as_value() {
+            Some(Value::String(text)) => Content::Scalar("string", text.value().clone()),
+            Some(Value::Integer(number)) => Content::Scalar("integer", number.value().to_string()),
+            Some(Value::Float(_)) => Content::Scalar("number", written()),
+            Some(Value::Boolean(_)) => Content::Scalar("boolean", written()),
+            Some(Value::Datetime(_)) => Content::Scalar("string", written()),
+            _ => {
+                let elements = (0_usize..).map_while(|index| item.get(index));
+                Content::List(elements.map(|element| self.node(element, key)).collect())
             }
-            Value::InlineTable(table) => return self.table(table, location),
         };
         Node { location, content }
     }
