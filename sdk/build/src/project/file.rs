@@ -7,7 +7,7 @@ use logmill_model::EnvironmentName;
 use serde_json::{Value as Json, json};
 use toml_edit::DocumentMut;
 
-use super::form::Form as _;
+use super::form::{Definitions, Form as _};
 use super::tree::{Content, Entry, Invalid, Node};
 use super::{DEFAULT_ENVIRONMENT, Declarations, FILE, Variables};
 use crate::Error;
@@ -136,7 +136,11 @@ impl Declarations {
 
 /// The JSON Schema (draft 2020-12) of a project file. Every key has a `description`.
 pub fn json_schema() -> Json {
-    let mut schema = schemars::schema_for!(Declarations).to_value();
+    let mut definitions = Definitions::new();
+    Declarations::schema(&mut definitions);
+    let mut schema = definitions.remove("Declarations").unwrap_or_default();
+    schema["$schema"] = "https://json-schema.org/draft/2020-12/schema".into();
+    schema["$defs"] = definitions.into();
     schema["title"] = FILE.into();
     for key in MODULE_KEYS {
         schema["properties"][key] = schema["$defs"]["ModuleDeclaration"]["properties"][key].clone();

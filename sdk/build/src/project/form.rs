@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use derive_more::Deref;
-use schemars::SchemaGenerator;
 use serde_json::{Value as Json, json};
 use toml_edit::{Item, Table, Value};
 
 use super::tree::{Content, Entry, Invalid, Location, Node};
 use super::variables::Variables;
+
+/// The `$defs` of a JSON Schema.
+pub(super) type Definitions = serde_json::Map<String, Json>;
 
 /// A way to write a value. Most types are their own form; a `u64` has one for each unit.
 pub(super) trait Form {
@@ -25,18 +27,21 @@ pub(super) trait Form {
 
     fn write(value: &Self::Value) -> Item;
 
-    fn schema(generator: &mut SchemaGenerator) -> Json;
+    /// Its JSON Schema; by default, that of a string.
+    fn schema(_: &mut Definitions) -> Json {
+        json!({"type": "string"})
+    }
+}
+
+/// Expands to the tokens in the brackets, or to the default after them if there are none.
+macro_rules! or {
+    ([] $($default:tt)+) => { $($default)+ };
+    ([$($given:tt)+] $($default:tt)+) => { $($given)+ };
 }
 
 /// Defines a public struct and its [`Form`]. A row is `"key" field: Type [as Form] [= default];`, and a key
 /// without a default is required. The comment of a row is its description in the schema.
 macro_rules! table {
-    (@form $type:ty) => { $type };
-    (@form $type:ty, $form:ty) => { $form };
-    (@default) => { None };
-    (@default $default:expr) => { Some($default) };
-    (@required) => { true };
-    (@required $default:expr) => { false };
     (
         $(#[doc = $doc:literal])+
         $name:ident $(: $derive:ident)? $(checked by $conflict:path)? {$(
@@ -55,11 +60,9 @@ macro_rules! table {
 
             fn read(node: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
                 let read = |node: &Node| -> Result<Self, Invalid> {
-                    Ok(Self {$(
-                        $field: form::read_key::<table!(@form $type $(, $form)?)>(
-                            node, $key, table!(@default $($default)?), variables,
-                        )?,
-                    )+})
+                    Ok(Self {$($field: form::read_key::<or!([$($form)?] $type)>(
+                        node, $key, or!([$(Some($default))?] None), variables,
+                    )?,)+})
                 };
                 $(form::check_conflict::<Self>(node, &read, $conflict)?;)?
                 read(node)
@@ -67,41 +70,31 @@ macro_rules! table {
 
             fn check(node: &Node) -> Result<(), Invalid> {
                 node.check_keys(&[$($key),+])?;
-                $(form::check_key::<table!(@form $type $(, $form)?)>(node, $key)?;)+
+                $(node.get($key).map_or(Ok(()), <or!([$($form)?] $type) as Form>::check)?;)+
                 Ok(())
             }
 
             fn write(value: &Self) -> toml_edit::Item {
                 let mut table = toml_edit::Table::new();
-                $(form::write_key::<table!(@form $type $(, $form)?)>(
-                    &mut table, $key, &value.$field, table!(@default $($default)?),
+                $(form::write_key::<or!([$($form)?] $type)>(
+                    &mut table, $key, &value.$field, or!([$(Some($default))?] None),
                 );)+
                 toml_edit::Item::Table(table)
             }
 
-            fn schema(generator: &mut schemars::SchemaGenerator) -> serde_json::Value {
-                generator.subschema_for::<Self>().to_value()
-            }
-        }
-
-        impl schemars::JsonSchema for $name {
-            fn schema_name() -> std::borrow::Cow<'static, str> {
-                stringify!($name).into()
-            }
-
-            fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
-                form::table_schema(&[$($doc),+], vec![$(form::KeySchema {
-                    key: $key,
-                    doc: &[$($key_doc),+],
-                    is_required: table!(@required $($default)?),
-                    value: <table!(@form $type $(, $form)?) as Form>::schema(generator),
-                }),+])
+            fn schema(definitions: &mut form::Definitions) -> serde_json::Value {
+                let mut table = form::table_schema(concat!($($doc),+));
+                $(form::describe_key::<or!([$($form)?] $type)>(
+                    &mut table, $key, concat!($($key_doc),+), or!([$(Some($default))?] None), definitions,
+                );)+
+                definitions.insert(stringify!($name).to_owned(), table);
+                serde_json::json!({"$ref": concat!("#/$defs/", stringify!($name))})
             }
         }
     };
 }
 
-pub(super) use table;
+pub(super) use {or, table};
 
 pub(super) fn read_key<F: Form>(
     table: &Node,
@@ -116,10 +109,6 @@ pub(super) fn read_key<F: Form>(
         return Err(node.location.invalid(format!("`{key}` must not be empty")));
     }
     F::read(node, variables)
-}
-
-pub(super) fn check_key<F: Form>(table: &Node, key: &str) -> Result<(), Invalid> {
-    table.get(key).map_or(Ok(()), F::check)
 }
 
 pub(super) fn write_key<F: Form>(
@@ -149,28 +138,23 @@ pub(super) fn check_conflict<T>(
     Err(last.unwrap_or(table.location).invalid(what))
 }
 
-pub(super) struct KeySchema {
-    pub(super) key: &'static str,
-    pub(super) doc: &'static [&'static str],
-    pub(super) is_required: bool,
-    pub(super) value: Json,
+/// The schema of a table to which no key was added yet.
+pub(super) fn table_schema(doc: &str) -> Json {
+    json!({"type": "object", "description": doc.trim(), "required": [], "additionalProperties": false})
 }
 
-pub(super) fn table_schema(doc: &[&str], keys: Vec<KeySchema>) -> schemars::Schema {
-    let required: Vec<_> = keys.iter().filter(|key| key.is_required).map(|key| key.key).collect();
-    let mut properties = serde_json::Map::new();
-    for mut key in keys {
-        key.value["description"] = key.doc.concat().trim().into();
-        properties.insert(key.key.to_owned(), key.value);
+pub(super) fn describe_key<F: Form>(
+    table: &mut Json,
+    key: &str,
+    doc: &str,
+    default: Option<F::Value>,
+    definitions: &mut Definitions,
+) {
+    table["properties"][key] = F::schema(definitions);
+    table["properties"][key]["description"] = doc.trim().into();
+    if let (None, Json::Array(required)) = (default, &mut table["required"]) {
+        required.push(key.into());
     }
-    let description = doc.concat().trim().to_owned();
-    schemars::json_schema!({
-        "type": "object",
-        "description": description,
-        "properties": properties,
-        "required": required,
-        "additionalProperties": false
-    })
 }
 
 /// A declaration and the location of its name. Comparisons ignore the location.
@@ -211,8 +195,8 @@ impl<F: Form> Form for Located<F> {
         F::write(&located.declaration)
     }
 
-    fn schema(generator: &mut SchemaGenerator) -> Json {
-        F::schema(generator)
+    fn schema(definitions: &mut Definitions) -> Json {
+        F::schema(definitions)
     }
 }
 
@@ -231,8 +215,8 @@ impl<F: Form> Form for Option<F> {
         value.as_ref().map_or(Item::None, F::write)
     }
 
-    fn schema(generator: &mut SchemaGenerator) -> Json {
-        F::schema(generator)
+    fn schema(definitions: &mut Definitions) -> Json {
+        F::schema(definitions)
     }
 }
 
@@ -256,8 +240,8 @@ impl<F: Form> Form for Vec<F> {
         }
     }
 
-    fn schema(generator: &mut SchemaGenerator) -> Json {
-        json!({"type": "array", "items": F::schema(generator)})
+    fn schema(definitions: &mut Definitions) -> Json {
+        json!({"type": "array", "items": F::schema(definitions)})
     }
 }
 
@@ -273,8 +257,8 @@ impl<F: Form> Form for BTreeMap<String, F> {
         inline_table(values.iter().map(|(name, value)| (name, F::write(value))))
     }
 
-    fn schema(generator: &mut SchemaGenerator) -> Json {
-        json!({"type": "object", "additionalProperties": F::schema(generator)})
+    fn schema(definitions: &mut Definitions) -> Json {
+        json!({"type": "object", "additionalProperties": F::schema(definitions)})
     }
 }
 
@@ -307,8 +291,8 @@ impl<F: Form> Form for Vec<(String, F)> {
         Item::Value(Value::Array(pairs.collect()))
     }
 
-    fn schema(generator: &mut SchemaGenerator) -> Json {
-        let value = F::schema(generator);
+    fn schema(definitions: &mut Definitions) -> Json {
+        let value = F::schema(definitions);
         let parts = json!([{"type": "string"}, value]);
         let pair = json!({"type": "array", "prefixItems": parts, "minItems": 2, "maxItems": 2});
         json!({"type": ["object", "array"], "additionalProperties": value, "items": pair})

@@ -11,11 +11,10 @@ use logmill_model::{
     OutputGrant, Pointer, ProjectName, RetentionLimit, ShardId, StartPosition, TokenName,
     TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
 };
-use schemars::SchemaGenerator;
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
 
-use super::form::{Form, inline_table};
+use super::form::{Definitions, Form, inline_table, or};
 use super::tree::{Content, Invalid, Node};
 use super::variables::{Variables, escape, substitute};
 use crate::values::{self, SecretSource, WebhookHeaderValue};
@@ -27,72 +26,60 @@ const INTEGER: &[&str] = &["integer", "string"];
 const BOOLEAN: &[&str] = &["boolean", "string"];
 const ANY: &[&str] = &["string", "integer", "number", "boolean"];
 
-/// A row is `Form => Value, types, "what is expected", parse, format;`.
+/// A row is `Form [=> Value], types, "what is expected" [, parse [, format]];`. With a `Value`, it also
+/// defines the type `Form`. The defaults of `parse` and `format` are `FromStr` and `Display`.
 macro_rules! scalars {
-    ($($form:ty => $value:ty, $types:ident, $expected:literal, $parse:expr, $format:expr;)*) => {$(
-        impl Form for $form {
-            type Value = $value;
+    ($(
+        $form:ident $(=> $value:ty)?, $types:ident, $expected:literal $(, $parse:expr $(, $format:expr)?)?;
+    )*) => {$(
+        $(#[doc = concat!("A form of `", stringify!($value), "`.")] pub(super) enum $form {})?
 
-            fn read(node: &Node, variables: Variables<'_>) -> Result<$value, Invalid> {
-                read_scalar::<$value, _>(node, variables, $types, $expected, $parse)
+        impl Form for $form {
+            type Value = or!([$($value)?] Self);
+
+            fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
+                read_scalar::<Self::Value, _>(node, variables, $types, $expected, or!([$($parse)?] str::parse))
             }
 
-            fn write(value: &$value) -> Item {
-                let format: fn(&$value) -> String = $format;
+            fn write(value: &Self::Value) -> Item {
+                let format: fn(&Self::Value) -> String = or!([$($($format)?)?] ToString::to_string);
                 write_scalar(&format(value), $types)
             }
 
-            fn schema(_: &mut SchemaGenerator) -> Json {
+            fn schema(_: &mut Definitions) -> Json {
                 scalar_schema($types)
             }
         }
     )*};
 }
 
-pub(super) enum ProjectText {}
-pub(super) enum ConfigValue {}
-pub(super) enum TopicText {}
-pub(super) enum PointerText {}
-pub(super) enum Partitions {}
-pub(super) enum Millis {}
-pub(super) enum Size {}
-pub(super) enum ByteRate {}
-pub(super) enum TimeLimit {}
-pub(super) enum SizeLimit {}
-pub(super) enum Window {}
-pub(super) enum WebhookOrder {}
-pub(super) enum WebhookSecret {}
-
 scalars! {
-    String => Self, TEXT, "text", str::parse, ToString::to_string;
-    PathBuf => Self, TEXT, "a path", str::parse, |path| path.display().to_string();
-    bool => Self, BOOLEAN, "true or false", str::parse, ToString::to_string;
-    u32 => Self, INTEGER, "a whole number", |text| number(text, 0, u32::MAX), ToString::to_string;
-    u64 => Self, INTEGER, "a whole number", |text| number(text, 0, u64::MAX), ToString::to_string;
-    ShardId => Self, INTEGER, "a shard number",
+    String, TEXT, "text";
+    PathBuf, TEXT, "a path", str::parse, |path| path.display().to_string();
+    bool, BOOLEAN, "true or false";
+    u32, INTEGER, "a whole number", |text| number(text, 0, u32::MAX);
+    u64, INTEGER, "a whole number", |text| number(text, 0, u64::MAX);
+    ShardId, INTEGER, "a shard number",
         |text| number(text, 0, u16::MAX).map(ShardId), |shard| shard.0.to_string();
-    TopicName => Self, TEXT, "a topic name", str::parse, ToString::to_string;
-    DeploymentName => Self, TEXT, "a deployment name", str::parse, ToString::to_string;
-    CronName => Self, TEXT, "the name of a cron entry", str::parse, ToString::to_string;
-    TokenName => Self, TEXT, "a token name", str::parse, ToString::to_string;
-    World => Self, TEXT, "consumer, router or filter", str::parse, ToString::to_string;
-    Order => Self, TEXT, "partition, key or none", str::parse, ToString::to_string;
-    OnFull => Self, TEXT, "drop-oldest or reject", str::parse, ToString::to_string;
-    OnExpired => Self, TEXT, "drop or dead-letter", str::parse, ToString::to_string;
-    Unrouted => Self, TEXT, "keep or refuse", values::parse_unrouted, ToString::to_string;
-    Backoff => Self, TEXT, "a backoff such as fixed:1s", str::parse, ToString::to_string;
-    Grant => Self, TEXT, "RIGHT:KIND:PATTERN", str::parse, ToString::to_string;
-    Idempotency => Self, TEXT, "header:NAME, key, json:/pointer or none",
-        str::parse, ToString::to_string;
-    StartPosition => Self, INTEGER, "earliest, latest, an offset, @TIME or -DURATION",
-        str::parse, ToString::to_string;
-    OutputGrant => Self, TEXT, "[ALIAS=]TOPIC", str::parse, format_output;
-    ProjectText => String, TEXT, "a project name", checked::<ProjectName>, ToString::to_string;
-    ConfigValue => String, ANY, "text, a number or a boolean", str::parse, ToString::to_string;
-    TopicText => String, TEXT, "a topic name", checked::<TopicName>, ToString::to_string;
-    PointerText => String, TEXT, "a JSON pointer such as /id", checked::<Pointer>, ToString::to_string;
-    Partitions => u32, INTEGER, "a number of partitions",
-        |text| number(text, 1, limits::PARTITIONS_MAX), ToString::to_string;
+    TopicName, TEXT, "a topic name";
+    DeploymentName, TEXT, "a deployment name";
+    CronName, TEXT, "the name of a cron entry";
+    TokenName, TEXT, "a token name";
+    World, TEXT, "consumer, router or filter";
+    Order, TEXT, "partition, key or none";
+    OnFull, TEXT, "drop-oldest or reject";
+    OnExpired, TEXT, "drop or dead-letter";
+    Unrouted, TEXT, "keep or refuse", values::parse_unrouted;
+    Backoff, TEXT, "a backoff such as fixed:1s";
+    Grant, TEXT, "RIGHT:KIND:PATTERN";
+    Idempotency, TEXT, "header:NAME, key, json:/pointer or none";
+    StartPosition, INTEGER, "earliest, latest, an offset, @TIME or -DURATION";
+    OutputGrant, TEXT, "[ALIAS=]TOPIC", str::parse, format_output;
+    ConfigValue => String, ANY, "text, a number or a boolean";
+    ProjectText => String, TEXT, "a project name", checked::<ProjectName>;
+    TopicText => String, TEXT, "a topic name", checked::<TopicName>;
+    PointerText => String, TEXT, "a JSON pointer such as /id", checked::<Pointer>;
+    Partitions => u32, INTEGER, "a number of partitions", |text| number(text, 1, limits::PARTITIONS_MAX);
     Millis => u64, TEXT, "a duration such as 30s", parse_ms, |ms| format_duration(*ms);
     Size => u64, INTEGER, "a size such as 64MiB", parse_bytes, |bytes| format_size(*bytes);
     ByteRate => NonZeroU64, INTEGER, "a positive size such as 10MiB",
@@ -106,7 +93,7 @@ scalars! {
     Window => Option<u64>, TEXT, "a duration such as 5m, or off",
         |text| values::parse_window(text).map(DedupeWindow::value),
         |ms| ms.map_or_else(|| "off".to_owned(), format_duration);
-    WebhookOrder => Order, TEXT, "partition or key", values::parse_webhook_order, ToString::to_string;
+    WebhookOrder => Order, TEXT, "partition or key", values::parse_webhook_order;
     WebhookSecret => Option<(WebhookScheme, SecretSource)>, TEXT,
         "SCHEME:env:VARIABLE, SCHEME:file:PATH or off", values::parse_webhook_secret,
         |secret| match secret {
@@ -133,10 +120,6 @@ impl Form for WebhookHeaderValue {
 
     fn write(value: &Self) -> Item {
         write_scalar(&value.to_string(), TEXT)
-    }
-
-    fn schema(_: &mut SchemaGenerator) -> Json {
-        scalar_schema(TEXT)
     }
 }
 
@@ -215,10 +198,6 @@ impl Form for Command {
     fn write(command: &String) -> Item {
         toml_edit::value(command)
     }
-
-    fn schema(_: &mut SchemaGenerator) -> Json {
-        scalar_schema(TEXT)
-    }
 }
 
 /// Any bytes: text, or `{ base64 = "…" }`.
@@ -246,7 +225,7 @@ impl Form for Binary {
         }
     }
 
-    fn schema(_: &mut SchemaGenerator) -> Json {
+    fn schema(_: &mut Definitions) -> Json {
         json!({
             "type": ["string", "object"],
             "properties": {

@@ -9,7 +9,7 @@ use logmill_model::{
     ShardId, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
 };
 
-use super::form::{self, Form, Located, table};
+use super::form::{self, Form, Located, or, table};
 use super::scalars::{
     Binary, ByteRate, Command, ConfigValue, Millis, Partitions, PointerText, ProjectText, Size,
     SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret, Window,
