@@ -143,6 +143,20 @@ fn record() -> ObjectBuilder {
         .property("append_ts", long().description(Some(appended)))
 }
 
+/// An example of [`RECORD`].
+pub(crate) fn record_example() -> serde_json::Value {
+    json!({
+        "topic": "orders",
+        "partition": 0,
+        "offset": 7,
+        "key": "4711",
+        "value": "paid",
+        "headers": [["source", "shop"]],
+        "create_ts": 1_798_280_511_445_u64,
+        "append_ts": 1_798_280_511_446_u64,
+    })
+}
+
 /// What `logmill_wire::record_from_json` reads.
 fn new_record() -> ObjectBuilder {
     let created = create_time()

@@ -10,7 +10,9 @@ use super::{Settled, TAG};
 use crate::openapi::describe::{
     Cause, JSON, NDJSON, content, guarded, operation, path, query, response,
 };
-use crate::openapi::schemas::{DURATION, LEASED_RECORD, array, integer, named, reference, string};
+use crate::openapi::schemas::{
+    DURATION, LEASED_RECORD, array, integer, named, record_example, reference, string,
+};
 
 const LEASE_EXAMPLE: &str =
     "AAAAAAAAAAIAAAAAAAAAEAAAAAAAAAAAAAAAADRWO9__AAgAAAAAAY3a_6X4lL3zHPcHZEb_szM";
@@ -45,19 +47,12 @@ pub(super) fn receive() -> OperationBuilder {
     );
     let name = string().min_length(Some(1)).max_length(Some(QueuePoll::WORKER_BYTES_MAX));
     let worker = "The worker's name in `logmill queue pending`. By default, the client's address.";
-    let example = json!([{
-        "topic": "orders",
-        "partition": 0,
-        "offset": 7,
-        "key": "4711",
-        "value": "paid",
-        "headers": [],
-        "create_ts": 1_798_280_511_445_u64,
-        "append_ts": 1_798_280_511_446_u64,
-        "lease": {"id": LEASE_EXAMPLE, "attempt": 1, "until_ts": 1_798_280_541_480_u64},
-    }]);
+    let mut example = record_example();
+    example["headers"] = json!([]);
+    example["lease"] =
+        json!({"id": LEASE_EXAMPLE, "attempt": 1, "until_ts": 1_798_280_541_480_u64});
     let records = response("The leased records. The body is empty if none is available.")
-        .content(NDJSON, content(array(named(LEASED_RECORD)), Some(example)));
+        .content(NDJSON, content(array(named(LEASED_RECORD)), Some(json!([example]))));
     let operation = operation(TAG, "receiveRecords", "Receive records", &text)
         .parameter(queue())
         .parameter(query("max", max, 10, "The maximum number of records."))

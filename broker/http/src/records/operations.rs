@@ -19,7 +19,7 @@ use crate::openapi::describe::{
 };
 use crate::openapi::schemas::{
     CLOUD_EVENT, DURATION, NEW_RECORD, RECORD, SCHEDULED, any, array, integer, long, named,
-    reference, string, typed,
+    record_example, reference, string, typed,
 };
 use crate::signature;
 
@@ -196,18 +196,8 @@ pub(super) fn read() -> OperationBuilder {
          request does not wait.",
         format_duration(HTTP_WAIT_MAX.as_secs() * 1000),
     );
-    let example = json!([{
-        "topic": "orders",
-        "partition": 0,
-        "offset": 7,
-        "key": "4711",
-        "value": "paid",
-        "headers": [["source", "shop"]],
-        "create_ts": 1_798_280_511_445_u64,
-        "append_ts": 1_798_280_511_446_u64,
-    }]);
     let records = response("The records in order of their offsets; possibly none.")
-        .content(NDJSON, content(array(named(RECORD)), Some(example)))
+        .content(NDJSON, content(array(named(RECORD)), Some(json!([record_example()]))))
         .header(NEXT, response_header(long(), "The offset at which to continue."))
         .header(END, response_header(long(), "The offset after the partition's last record."));
     let operation = operation(TAG, "readRecords", "Read records", text)
