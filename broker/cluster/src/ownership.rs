@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use logmill_log::Error;
-use logmill_model::Csn;
+use logmill_model::{Csn, as_ms};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Notify, watch};
@@ -96,7 +96,7 @@ impl Ownership {
 
     /// Extends the lease to `valid` after `begin`, a time since boot.
     pub(crate) fn confirm(&self, begin: Duration, valid: Duration) {
-        let until = u64::try_from((begin + valid).as_millis()).unwrap_or(u64::MAX);
+        let until = as_ms(begin + valid);
         self.change(|lease| match lease {
             Lease::Until(0) => Lease::Until(until),
             Lease::Until(last) if boot_ms() < last => Lease::Until(until.max(last)),

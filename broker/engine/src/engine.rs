@@ -8,7 +8,7 @@ use std::time::Instant;
 use logmill_log::{CleanerStats, Corruption, LogMaintenance, Recovered};
 use logmill_model::{
     CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage, Epoch, ShardId,
-    Timestamp, TopicName,
+    Timestamp, TopicName, as_ms,
 };
 use logmill_state::Outcome;
 use logmill_state::database::directory::follow;
@@ -382,7 +382,7 @@ impl Engine {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: self.recovered().cluster.to_string(),
             epoch: self.epoch().0,
-            uptime_ms: u64::try_from(self.0.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            uptime_ms: as_ms(self.0.started.elapsed()),
             journal_bytes: stats.journal_bytes,
             disk_free_bytes: self.disk_free_bytes().unwrap_or_default(),
             disk: DiskUsage {

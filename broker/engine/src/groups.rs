@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use logmill_model::{CommitClass, GroupName, Offset, PartitionId, RecordBatch};
+use logmill_model::{CommitClass, GroupName, Offset, PartitionId, RecordBatch, as_ms};
 use logmill_state::database::Database;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
 use logmill_state::{Append, Commit, Outcome};
@@ -227,7 +227,7 @@ impl Groups {
             let offset = committed.map(|offset| offset.min(end));
             Some((TopicPartition { topic, partition: id.index }, offset))
         });
-        let session_ms = u64::try_from(session.as_millis()).unwrap_or(u64::MAX);
+        let session_ms = as_ms(session);
         Ok(GroupAssignment { partitions: named.collect(), is_settling, session_ms })
     }
 

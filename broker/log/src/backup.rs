@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use logmill_model::{BackupReport, ClusterId, Csn, Timestamp};
+use logmill_model::{BackupReport, ClusterId, Csn, Timestamp, as_ms};
 
 use crate::files::{FileSnapshot, LogFile, index_file};
 use crate::format::index_path;
@@ -102,7 +102,7 @@ impl JournalLog {
             files: copied.files.len() as u64,
             bytes: copied.files.iter().map(|(_, bytes)| bytes).sum(),
             copied_bytes: copied.copied_bytes,
-            elapsed_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            elapsed_ms: as_ms(started.elapsed()),
         })
     }
 

@@ -1,8 +1,15 @@
-//! Durations as text: `250ms`, `1s`, `5m`, `2h`, `7d`.
+//! Durations in milliseconds, and as text: `250ms`, `1s`, `5m`, `2h`, `7d`.
+
+use std::time::Duration;
 
 /// Longest first.
 const UNITS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
+
+/// The whole milliseconds of a duration, as they are stored and sent. Saturates at `u64::MAX`.
+pub fn as_ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
 
 /// Parses a duration to milliseconds; None if the text is invalid.
 pub fn parse_duration(text: &str) -> Option<u64> {
@@ -22,6 +29,11 @@ pub fn format_duration(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn milliseconds_round_down_and_saturate() {
+        assert_eq!([Duration::from_micros(1999), Duration::MAX].map(as_ms), [1, u64::MAX]);
+    }
 
     #[test]
     fn a_duration_round_trips_through_text() {

@@ -56,7 +56,7 @@ pub use deployment::{
     OutputGrant, Unrouted, optional_digest,
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
-pub use duration::{format_duration, parse_duration};
+pub use duration::{as_ms, format_duration, parse_duration};
 pub use envelope::{ENVELOPE_BYTES, Envelope, ProducerStamp};
 pub use error::Error;
 pub use expiry::{TTL_HEADER, expiry};

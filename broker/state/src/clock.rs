@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use logmill_model::Timestamp;
+use logmill_model::{Timestamp, as_ms};
 use logmill_wire::{ClockJump, UnconfirmedClock};
 use parking_lot::Mutex;
 
@@ -42,7 +42,7 @@ pub type BootId = [u8; 16];
 #[expect(clippy::disallowed_methods, reason = "the only permitted read of the system clock")]
 pub fn now() -> Timestamp {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
+    Timestamp(as_ms(elapsed))
 }
 
 /// Returns the ID of the current boot, if known.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered, StoredBatch};
 use logmill_model::{
     CommitClass, DiskLevel, Envelope, Epoch, Offset, PartitionId, Record, RecordBatch, ShardId,
-    Timestamp,
+    Timestamp, as_ms,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -150,7 +150,7 @@ impl Database {
 
     /// The earliest time for which module state history is retained.
     pub fn state_since(&self) -> Timestamp {
-        let kept_ms = u64::try_from(self.state_history.as_millis()).unwrap_or(u64::MAX);
+        let kept_ms = as_ms(self.state_history);
         self.clock.confirmed_now().minus_ms(kept_ms)
     }
 

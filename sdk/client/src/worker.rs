@@ -5,12 +5,11 @@ use std::future::{Future, pending};
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use logmill_model::{DeploymentName, Offset, Record, RecordBatch, Timestamp};
+use logmill_model::{DeploymentName, Offset, Record, RecordBatch, Timestamp, as_ms};
 use logmill_wire::{Disposition, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
 
-use crate::clock::as_ms;
 use crate::{Admin, Error};
 
 /// Long-poll timeout of a request for records.

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use logmill_engine::clock::{Clock, TimeSource};
-use logmill_model::Timestamp;
+use logmill_model::{Timestamp, as_ms};
 
 fn main() -> ExitCode {
     logmill_tests::lifeline::hold();
@@ -32,6 +32,6 @@ impl TimeSource for ShiftedClock {
     }
 
     fn since_boot_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        as_ms(self.started.elapsed())
     }
 }

@@ -16,7 +16,7 @@ use logmill_log::{
     StoredBatch, open,
 };
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{BackupReport, Csn, Envelope, Offset, PartitionId, Timestamp};
+use logmill_model::{BackupReport, Csn, Envelope, Offset, PartitionId, Timestamp, as_ms};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
@@ -99,7 +99,7 @@ pub(super) async fn export(
         files: files + 1,
         bytes,
         copied_bytes: bytes,
-        elapsed_ms: u64::try_from(begin.elapsed().as_millis()).unwrap_or(u64::MAX),
+        elapsed_ms: as_ms(begin.elapsed()),
     })
 }
 

@@ -13,7 +13,7 @@
 //! | [`Health::Inconclusive`], on a first attempt | briefly; longer only after many such probes | as before |
 //! | [`Health::Inconclusive`], on a retry | as before | twice as long each time |
 
-use logmill_model::Timestamp;
+use logmill_model::{Timestamp, as_ms};
 
 use crate::limits::{
     BREAKER_FAILURES, BREAKER_MS, BREAKER_UNTRIED_MS, BREAKER_UNTRIED_PROBES, SEND_TIME_MAX,
@@ -151,7 +151,7 @@ impl Breaker {
         {
             return Err(PROBE_POLL_MS);
         }
-        let time_max = u64::try_from(SEND_TIME_MAX.as_millis()).unwrap_or(u64::MAX);
+        let time_max = as_ms(SEND_TIME_MAX);
         self.state = State::HalfOpen { until: now.plus_ms(time_max), is_retry };
         self.probes += 1;
         self.candidate = None;
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(breaker.waits(now), Waits::all(*BREAKER_MS.start()));
         let now = now.plus_ms(*BREAKER_MS.start());
         breaker.admit(now, None).unwrap();
-        let time_max = u64::try_from(SEND_TIME_MAX.as_millis()).unwrap();
+        let time_max = as_ms(SEND_TIME_MAX);
         assert!(breaker.admit(now.plus_ms(time_max), None).is_ok());
     }
 

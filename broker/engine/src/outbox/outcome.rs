@@ -15,7 +15,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use http::HeaderMap;
 use http::header::RETRY_AFTER;
-use logmill_model::{Backoff, FailureReason, Timestamp};
+use logmill_model::{Backoff, FailureReason, Timestamp, as_ms};
 use logmill_state::delivery::AttemptResult;
 
 use super::breaker::Health;
@@ -95,7 +95,7 @@ fn retry_after_ms(headers: &HeaderMap, now: Timestamp) -> Option<u64> {
             let at = httpdate::parse_http_date(text).ok()?;
             let now = UNIX_EPOCH + Duration::from_millis(now.0);
             let wait = at.duration_since(now).unwrap_or_default();
-            u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)
+            as_ms(wait)
         }
     };
     Some(ms.min(Backoff::MS_MAX))

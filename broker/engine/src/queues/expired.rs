@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Timestamp};
+use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Timestamp, as_ms};
 use logmill_state::delivery::{AttemptResult, ExpiryPolicy};
 
 use super::lane::QueueLane;
@@ -50,7 +50,7 @@ impl QueueLane {
             if self.settle_expired(policy, leased.id, *offset, failure).await != SettleOutcome::Done
             {
                 // If it were only released, the next receive would lease it again at once.
-                let after_ms = u64::try_from(LANE_RETRY_WAIT.as_millis()).unwrap_or(u64::MAX);
+                let after_ms = as_ms(LANE_RETRY_WAIT);
                 let result = AttemptResult::Postponed { at: now, after_ms };
                 self.driver.delivery.settle_leased(leased.id, *offset, result);
             }

@@ -1,7 +1,7 @@
 //! The documentation of the operations on records.
 
 use logmill_model::limits::{RECORD_BYTES_MAX, TOPIC_NAME_BYTES_MAX};
-use logmill_model::{DeliverAt, TTL_HEADER, format_duration};
+use logmill_model::{DeliverAt, TTL_HEADER, as_ms, format_duration};
 use logmill_wire::ErrorCode;
 use serde_json::json;
 use utoipa::openapi::path::{OperationBuilder, ParameterBuilder};
@@ -194,7 +194,7 @@ pub(super) fn read() -> OperationBuilder {
     let wait = format!(
         "How long to wait if there is no record. A longer time is reduced to `{}`. By default, the \
          request does not wait.",
-        format_duration(HTTP_WAIT_MAX.as_secs() * 1000),
+        format_duration(as_ms(HTTP_WAIT_MAX)),
     );
     let records = response("The records in order of their offsets; possibly none.")
         .content(NDJSON, content(array(named(RECORD)), Some(json!([record_example()]))))

@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use logmill_model::{
-    Csn, Envelope, PartitionId, PlainBatch, RecordBatch, RecordRef, Timestamp, TopicId, limits,
+    Csn, Envelope, PartitionId, PlainBatch, RecordBatch, RecordRef, Timestamp, TopicId, as_ms,
+    limits,
 };
 
 use super::keys::KeyMap;
@@ -40,7 +41,7 @@ impl Horizon {
         times: &TimeCorrections,
     ) -> Self {
         let before = |ms: u64| Timestamp(now.0.saturating_sub(ms));
-        let kept = u64::try_from(tombstones_kept.as_millis()).unwrap_or(u64::MAX);
+        let kept = as_ms(tombstones_kept);
         let tombstones = before(kept);
         let producers = before(limits::PRODUCER_IDLE_MS);
         let corrected = (times.all_before(tombstones), times.all_before(producers));

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use logmill_model::DiskLevel;
+use logmill_model::{DiskLevel, as_ms};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -222,7 +222,7 @@ impl Work {
             stats.segments += u64::from(segment_bytes > 0);
         });
         if files > 0 {
-            let ms = u64::try_from(begin.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let ms = as_ms(begin.elapsed());
             tracing::info!(files, reclaimed_bytes, segment_bytes, ms, "cleaned the log");
         }
     }

@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::{Buf, BufMut, Bytes};
 use logmill_model::{
-    DeploymentId, DeploymentName, Error, LaneId, Offset, PartitionId, Timestamp, TopicId,
+    DeploymentId, DeploymentName, Error, LaneId, Offset, PartitionId, Timestamp, TopicId, as_ms,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
@@ -86,11 +86,6 @@ impl QueuePoll {
     pub fn lease(self, lease: Duration) -> Self {
         Self { lease_ms: Some(as_ms(lease)), ..self }
     }
-}
-
-/// Saturates, so that the broker sees a duration that is too long.
-fn as_ms(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// How a worker settles a leased record.

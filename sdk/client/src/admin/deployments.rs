@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use logmill_model::limits::MODULE_BYTES_MAX;
-use logmill_model::{DeploymentName, LimitsChange, ModuleDigest, ModuleLimits};
+use logmill_model::{DeploymentName, LimitsChange, ModuleDigest, ModuleLimits, as_ms};
 use logmill_wire::{
     AlterWebhook, CreateWebhook, DeployRequest, Deployed, DeploymentDescription, ModuleLogLine,
     MovedLane, QueuePoll, QueueReply, ResetRequest, SettingChange, SkippedLane, StateEntry,
@@ -10,7 +10,6 @@ use logmill_wire::{
 };
 use sha2::{Digest as _, Sha256};
 
-use crate::clock::as_ms;
 use crate::{Admin, Error, LogQuery};
 
 impl Admin {

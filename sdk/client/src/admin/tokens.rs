@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use logmill_model::{Rights, TokenDescription, TokenName};
+use logmill_model::{Rights, TokenDescription, TokenName, as_ms};
 use logmill_wire::{ClusterDescription, ops};
 
-use crate::clock::as_ms;
 use crate::{Admin, Error};
 
 /// The secrets of a new token with an access key.

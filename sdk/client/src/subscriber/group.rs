@@ -12,7 +12,7 @@ use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{GroupName, Offset, StartPosition, TopicName};
+use logmill_model::{GroupName, Offset, StartPosition, TopicName, as_ms};
 use logmill_wire::{ErrorCode, GroupAssignment, GroupPoll, TopicPartition, ops};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SetOnce, mpsc};
@@ -21,7 +21,6 @@ use tokio::time::timeout;
 
 use super::SubscribeOptions;
 use super::partition_reader::{Event, ReturnedCredit};
-use crate::clock::as_ms;
 use crate::retry::Retry;
 use crate::{Client, Error};
 use reading::Reading;

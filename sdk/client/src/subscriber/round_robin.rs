@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use logmill_model::{Offset, StartPosition};
+use logmill_model::{Offset, StartPosition, as_ms};
 use logmill_wire::{PartitionDescription, TopicDescription};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep};
 
 use super::partition_reader::Event;
 use super::{SubscribeOptions, open_reader};
-use crate::clock::as_ms;
 use crate::retry::Retry;
 use crate::{Client, Error};
 

@@ -1,6 +1,6 @@
 //! The report of a run, as JSON or a table, including the bottleneck.
 
-use logmill_model::StartPosition;
+use logmill_model::{StartPosition, as_ms};
 use serde::Serialize;
 
 use super::latency::{Percentiles, Tail};
@@ -119,7 +119,7 @@ impl Report {
             from: work.from(),
             plan,
             broker: target.name(),
-            elapsed_ms: u64::try_from(done.elapsed.as_millis()).unwrap_or(u64::MAX),
+            elapsed_ms: as_ms(done.elapsed),
             records_per_s: rounded(plan.records as f64 / seconds, 10.0),
             mb_per_s: round(mb_per_s),
             latency_us: done.latencies.p50_and_p99().map(|_| done.latencies.percentiles()),
