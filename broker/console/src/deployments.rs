@@ -151,7 +151,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     ];
     if let Some(delivery) = settings.delivery() {
         all.extend([
-            ("attempts", format!("{}, backoff {}", delivery.max_attempts, delivery.backoff)),
+            ("attempts", format!("{}, backoff {:#}", delivery.max_attempts, delivery.backoff)),
             ("order", delivery.order.to_string()),
             ("dead letters", delivery.dlq.to_string()),
         ]);

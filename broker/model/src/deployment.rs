@@ -12,7 +12,7 @@ use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
-use crate::duration::parse_duration;
+use crate::duration::{format_duration, parse_duration};
 use crate::{Error, TopicName, named_enum};
 
 pub use patch::{DeploymentPatch, InapplicableSetting};
@@ -154,7 +154,8 @@ pub enum DesiredState {
 /// How long a failed record waits for its next attempt.
 ///
 /// Text: `fixed:1s`, `exp:100ms..30s` (doubling, with jitter), `list:1s,10s,1m` (the last one
-/// repeats). Units are `ms`, `s`, `m`, `h`, `d`.
+/// repeats). Units are `ms`, `s`, `m`, `h`, `d`. It is stored and displayed in `ms`; `{:#}`
+/// displays each wait in the longest unit that is exact.
 #[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
 pub enum Backoff {
     /// A constant wait, in ms.
@@ -227,11 +228,15 @@ impl FromStr for Backoff {
 
 impl fmt::Display for Backoff {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_short = f.alternate();
+        let text = |ms: &u64| if is_short { format_duration(*ms) } else { format!("{ms}ms") };
         match self {
-            Self::Fixed(ms) => write!(f, "fixed:{ms}ms"),
-            Self::Exponential { first_ms, max_ms } => write!(f, "exp:{first_ms}ms..{max_ms}ms"),
+            Self::Fixed(ms) => write!(f, "fixed:{}", text(ms)),
+            Self::Exponential { first_ms, max_ms } => {
+                write!(f, "exp:{}..{}", text(first_ms), text(max_ms))
+            }
             Self::List(waits) => {
-                let waits: Vec<_> = waits.iter().map(|ms| format!("{ms}ms")).collect();
+                let waits: Vec<_> = waits.iter().map(text).collect();
                 write!(f, "list:{}", waits.join(","))
             }
         }
@@ -304,6 +309,7 @@ mod tests {
         ] {
             let backoff: Backoff = text.parse().unwrap();
             assert_eq!(backoff.to_string(), printed);
+            assert_eq!(format!("{backoff:#}"), text);
             assert_eq!(printed.parse::<Backoff>().unwrap(), backoff);
         }
         for bad in [

@@ -70,7 +70,7 @@ scalars! {
     OnFull, TEXT, "drop-oldest or reject";
     OnExpired, TEXT, "drop or dead-letter";
     Unrouted, TEXT, "keep or refuse", values::parse_unrouted;
-    Backoff, TEXT, "a backoff such as fixed:1s";
+    Backoff, TEXT, "a backoff such as fixed:1s", str::parse, |backoff| format!("{backoff:#}");
     Grant, TEXT, "RIGHT:KIND:PATTERN";
     Idempotency, TEXT, "header:NAME, key, json:/pointer or none";
     StartPosition, INTEGER, "earliest, latest, an offset, @TIME or -DURATION";

@@ -81,7 +81,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         };
         all.extend([
             ("max-attempts", delivery.max_attempts.to_string()),
-            ("backoff", delivery.backoff.to_string()),
+            ("backoff", format!("{:#}", delivery.backoff)),
             ("order", order),
             ("dlq", delivery.dlq.to_string()),
         ]);
