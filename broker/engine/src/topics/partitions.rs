@@ -8,6 +8,7 @@ use logmill_state::views::catalog::Catalog;
 use crate::Error;
 use crate::settings::check_owner;
 use crate::topics::Topics;
+use crate::topics::plan::key_remapping;
 
 impl Topics {
     /// Durably grows a topic to this many partitions. Keys may then map to other partitions, so the
@@ -85,7 +86,8 @@ impl Topics {
         let by_key = by_key.collect::<Vec<_>>().join(", ");
         (!by_key.is_empty()).then(|| {
             format!(
-                "remap the keys of topic {name} to other partitions, although these deployments rely on keyed state or per-key order: {by_key}"
+                "{}, although these deployments rely on keyed state or per-key order: {by_key}",
+                key_remapping(name)
             )
         })
     }

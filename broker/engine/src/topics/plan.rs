@@ -61,7 +61,11 @@ impl Topics {
         {
             effects.push(format!("dead-letter the unprocessed records of topic {name} that are older than the new ttl"));
         }
-        effects.extend(self.remapping(name, *partitions, visible));
+        // A deployment that relies on the order of the existing records may still be added.
+        let moves_keys =
+            *partitions > topic.partitions && self.db.describe(name, &topic).records() > 0;
+        let remapping = self.remapping(name, *partitions, visible);
+        effects.extend(remapping.or_else(|| moves_keys.then(|| key_remapping(name))));
         let mut changed =
             changes(&by_name(topic.partitions, &topic.policy), &by_name(*partitions, policy));
         let loss = self.webhook_loss(name, &topic, webhook.as_ref());
@@ -126,6 +130,11 @@ fn losses(name: &TopicName, policy: &TopicPolicy, before: &TopicPolicy) -> Vec<S
         effects.push(compaction_loss(name));
     }
     effects
+}
+
+/// The consequence of more partitions.
+pub(super) fn key_remapping(name: &TopicName) -> String {
+    format!("remap the keys of topic {name} to other partitions")
 }
 
 /// The consequence of a shorter ttl that drops records.

@@ -99,7 +99,7 @@ pub(super) fn decide<'a>(
     let mut steps = Vec::new();
     let mut notes = Vec::new();
     let mut shared = BTreeMap::<String, u64>::new();
-    for (resource, mut plan) in desired.resources.iter().zip(plans) {
+    for (resource, plan) in desired.resources.iter().zip(plans) {
         let resume = resume(resource, &plan, live, options);
         notes.extend(note(resource, live, now).filter(|_| resume.is_none()));
         let other_owner = desired.other_owner(resource, live);
@@ -115,7 +115,6 @@ pub(super) fn decide<'a>(
             );
         }
         check(resource, &plan, desired, live).with_context(|| resource.to_string())?;
-        confirm_moved_keys(resource, &mut plan, live);
         let step = Step::new(resource.kind, resource.name.clone(), Some(resource), plan);
         steps.push(Step { resume, ..step });
     }
@@ -171,20 +170,6 @@ fn note(resource: &Resource, live: &Live, now: Timestamp) -> Option<String> {
     let reason = deployment.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
     (deployment.state == DeploymentStatus::Paused && resource.paused.is_none())
         .then(|| format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
-}
-
-/// Requires confirmation for more partitions on a topic with records. The broker requires it only for the
-/// deployments that it has, but this plan or a later one may add one that relies on the order of keys.
-fn confirm_moved_keys(resource: &Resource, plan: &mut Plan, live: &Live) {
-    let remap = format!("remap the keys of topic {} to other partitions", resource.name);
-    if resource.kind == Kind::Topic
-        && plan.changed.iter().any(|change| change.setting == "partitions")
-        && live.topic(&resource.name).is_some_and(|topic| topic.records() > 0)
-        && !plan.confirmation.as_ref().is_some_and(|effects| effects.contains(&remap))
-    {
-        let all = plan.confirmation.iter().chain([&remap]).join(", and ");
-        plan.confirmation = Some(all);
-    }
 }
 
 /// Checks that the topics of a resource will exist.
