@@ -19,7 +19,6 @@ use crate::{DeploymentPatch, Error, World};
 pub use convert::ExportedDeployment;
 pub use file::json_schema;
 pub use form::Located;
-pub use settings::without_path;
 pub use tables::{
     Binding, Cron, Declarations, Deploy, Expect, Input, ModuleDeclaration, Queue, Token, Topic,
     Webhook,

@@ -8,21 +8,13 @@ use toml_edit::{ArrayOfTables, Item, Table, Value};
 use super::Declarations;
 use super::file::KINDS;
 use super::form::Form as _;
-use crate::values::WebhookHeaderValue;
 
 impl Declarations {
     /// The keys and values of each resource as [`to_toml`](Self::to_toml) writes them, by `KIND NAME`, such as
-    /// `topic orders`. A module has its `world` and the keys of its `deploy` table. The header values and the
-    /// URL path of a webhook are replaced by `…`, since they may be secret.
+    /// `topic orders`. A module has its `world` and the keys of its `deploy` table. The URL and the headers of a
+    /// webhook may hold credentials.
     pub fn settings(&self) -> BTreeMap<String, Vec<(String, Json)>> {
-        let mut shown = self.clone();
-        for webhook in shown.webhooks.iter_mut().map(|webhook| &mut webhook.declaration) {
-            webhook.url = without_path(&webhook.url);
-            for (_, value) in &mut webhook.headers {
-                *value = WebhookHeaderValue { text: "…".to_owned(), secret: None };
-            }
-        }
-        let root = Self::write(&shown);
+        let root = Self::write(self);
         let mut all = BTreeMap::new();
         for kind in KINDS {
             let tables = root.get(kind).and_then(Item::as_array_of_tables);
@@ -39,14 +31,6 @@ impl Declarations {
         }
         all
     }
-}
-
-/// Keeps only the scheme, host and port of a URL, since the rest may be a credential.
-#[must_use]
-pub fn without_path(url: &str) -> String {
-    let Some((scheme, rest)) = url.split_once("://") else { return "…".to_owned() };
-    let authority = rest.split(['/', '\\', '?', '#']).next().unwrap_or_default();
-    format!("{scheme}://{}/…", authority.rsplit('@').next().unwrap_or_default())
 }
 
 fn to_json(value: &Value) -> Json {

@@ -2,7 +2,6 @@
 
 use itertools::Itertools as _;
 use logmill_build::format_size;
-use logmill_build::project::without_path;
 use logmill_model::{OutputGrant, Unrouted, format_duration};
 use logmill_wire::{DeploymentStatus, SettingChange};
 use serde_json::{Value, json};
@@ -111,8 +110,12 @@ fn destructive(changes: &Changes<'_>) -> usize {
 
 /// The declared keys of the resource, if the step creates it.
 fn new_keys(step: &Step<'_>) -> Option<Vec<(String, Value)>> {
-    let keys = step.resource.filter(|_| !step.plan.exists)?.keys.iter();
-    Some(keys.filter(|(key, _)| !step.defers_pause || key != "paused").cloned().collect())
+    let mut keys = step.resource.filter(|_| !step.plan.exists)?.keys.clone();
+    keys.retain(|(key, _)| !step.defers_pause || key != "paused");
+    for (key, value) in keys.iter_mut().filter(|_| step.kind == Kind::Webhook) {
+        mask(key, value);
+    }
+    Some(keys)
 }
 
 /// The changes of a step, as the project file would have them.
@@ -134,11 +137,6 @@ pub(super) fn changed_keys(step: &Step<'_>) -> Vec<SettingChange> {
 /// Converts the broker's name and values of a setting.
 fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
     let SettingChange { setting, before, after } = change;
-    if kind == Kind::Webhook
-        && let Some(masked) = mask(change)
-    {
-        return masked;
-    }
     let is_alternate = |value: &Option<String>| value.as_deref().and_then(alternate).is_some();
     let (key, format): (&str, fn(&str) -> Option<String>) = match setting.as_str() {
         "retention_time_ms" => ("retention_time", duration),
@@ -170,31 +168,57 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "any" | "allow_private" => Some("false"),
         _ => None,
     };
-    let [before, after] = [before, after].map(|value| match value {
-        Some(value) => Some(format(value).unwrap_or_else(|| value.clone())),
+    let header = key.strip_prefix("header.").or_else(|| key.strip_prefix("secret_header."));
+    let setting = header.map_or_else(|| key.to_owned(), |name| format!("headers.{name}"));
+    let [before, mut after] = [before, after].map(|value| match value {
+        Some(_) if key.starts_with("secret_header.") => Some("(secret)".to_owned()),
+        Some(value) => {
+            let hidden = masked(&setting, value).filter(|_| kind == Kind::Webhook);
+            Some(hidden.or_else(|| format(value)).unwrap_or_else(|| value.clone()))
+        }
         None => unset.map(str::to_owned),
     });
-    let header = key.strip_prefix("header.").map(|name| format!("headers.{name}"));
-    SettingChange { setting: header.unwrap_or_else(|| key.to_owned()), before, after }
+    if kind == Kind::Webhook && after.is_some() {
+        match key.split_once('.') {
+            Some(("secret_header", _)) => after = Some("(new secret)".to_owned()),
+            Some(("header", _)) => after = Some("(new value)".to_owned()),
+            None if key == "url" && before == after => {
+                after = Some("(new path or query)".to_owned())
+            }
+            _ => {}
+        }
+    }
+    SettingChange { setting, before, after }
 }
 
-/// Hides the values of a webhook's setting that may hold credentials.
-fn mask(SettingChange { setting, before, after }: &SettingChange) -> Option<SettingChange> {
-    let (name, old, new) = match setting.split_once('.') {
-        Some(("secret_header", name)) => (name, "(secret)", "(new secret)"),
-        Some(("header", name)) => (name, "…", "(new value)"),
-        None if setting == "url" => {
-            let [before, after] = [before, after].map(|url| url.as_deref().map(without_path));
-            let after = if before == after { Some("(new path or query)".into()) } else { after };
-            return Some(SettingChange { setting: setting.clone(), before, after });
+/// Replaces the values of a webhook's key that may hold credentials.
+fn mask(key: &str, value: &mut Value) {
+    match value {
+        Value::Object(table) => {
+            for (name, value) in table {
+                mask(&format!("{key}.{name}"), value);
+            }
         }
-        _ => return None,
-    };
-    Some(SettingChange {
-        setting: format!("headers.{name}"),
-        before: before.as_ref().map(|_| old.to_owned()),
-        after: after.as_ref().map(|_| new.to_owned()),
-    })
+        Value::Array(list) => list.iter_mut().for_each(|value| mask(key, value)),
+        Value::String(text) => {
+            if let Some(hidden) = masked(key, text) {
+                *text = hidden;
+            }
+        }
+        _ => {}
+    }
+}
+
+/// What is shown of a webhook's key that may hold credentials: nothing of a header, and only the scheme,
+/// host and port of the URL. None for other keys.
+fn masked(key: &str, value: &str) -> Option<String> {
+    match (key, value.split_once("://")) {
+        ("url", Some((scheme, rest))) => {
+            let authority = rest.split(['/', '\\', '?', '#']).next().unwrap_or_default();
+            Some(format!("{scheme}://{}/…", authority.rsplit('@').next().unwrap_or_default()))
+        }
+        _ => (key == "url" || key.starts_with("headers")).then(|| "…".to_owned()),
+    }
 }
 
 fn duration(ms: &str) -> Option<String> {
