@@ -22,9 +22,11 @@ mod replays;
 mod schedules;
 pub(crate) mod topics;
 
-use logmill_engine::Error;
+use logmill_engine::{Error, WaitReason};
 use logmill_model::{DeploymentName, Right};
+use logmill_wire::DeploymentDescription;
 use serde_json::Value;
+use tokio::runtime::Handle;
 
 use crate::caller::Context;
 
@@ -36,6 +38,12 @@ async fn list<T: Send + 'static>(cx: &Context, list: fn(&Context) -> T) -> Resul
     let _permit = cx.service().listing.acquire().await;
     let cx = cx.clone();
     tokio::task::spawn_blocking(move || list(&cx)).await.map_err(|_| Error::ShuttingDown)
+}
+
+/// Describes all deployments, including those that the caller may not see. It blocks, so it runs in [`list`].
+fn report_all(cx: &Context) -> Vec<DeploymentDescription> {
+    let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+    Handle::current().block_on(cx.engine().deployments().report_all(&format))
 }
 
 /// Removes the topic's name from a denial: the caller may not know the topics of an earlier version.

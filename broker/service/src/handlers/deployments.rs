@@ -11,10 +11,9 @@ use logmill_model::{
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
 use logmill_wire::{AlterWebhook, CreateWebhook, DeployRequest, WebhookHeader, ops};
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::{Result, list, parameters, redact_topic};
+use super::{Result, list, parameters, redact_topic, report_all};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
@@ -119,9 +118,7 @@ impl Handler for ops::ModuleLs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         list(cx, |cx| {
-            let format = |reason: &WaitReason| cx.format_wait_reason(reason);
-            let mut deployments =
-                Handle::current().block_on(cx.engine().deployments().report_all(&format));
+            let mut deployments = report_all(cx);
             deployments.retain(|deployment| cx.allows(Permission::Deployment(&deployment.name)));
             deployments
         })

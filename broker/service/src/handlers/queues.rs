@@ -10,9 +10,8 @@ use logmill_wire::{
     QueueReply, ResetRequest, ops,
 };
 use serde_json::json;
-use tokio::runtime::Handle;
 
-use super::{Result, list, parameters};
+use super::{Result, list, parameters, report_all};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
@@ -70,11 +69,8 @@ impl Handler for ops::QueueLs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         list(cx, |cx| {
-            let format = |reason: &WaitReason| cx.format_wait_reason(reason);
-            let all = Handle::current().block_on(cx.engine().deployments().report_all(&format));
-            all.into_iter()
-                .filter_map(|deployment| visible_queue(cx, deployment))
-                .collect::<Vec<_>>()
+            let all = report_all(cx).into_iter();
+            all.filter_map(|deployment| visible_queue(cx, deployment)).collect::<Vec<_>>()
         })
         .await
     }

@@ -3,6 +3,7 @@
 use logmill_engine::Error;
 use logmill_model::{BatchBuilder, Right};
 use logmill_wire::{CronEntry, ops};
+use tokio::sync::MutexGuard;
 
 use super::Result;
 use crate::caller::{Context, Handler};
@@ -61,11 +62,7 @@ impl Handler for ops::CronCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let _lock = match cx.caller.throttle() {
-            Some(throttle) => Some(throttle.crons.lock().await),
-            None => None,
-        };
-        check_cron_quota(cx, &self.0)?;
+        let _quota = reserve_cron_quota(cx, &self.0).await?;
         cx.engine().schedules().create_cron(*self.0).await
     }
 }
@@ -80,11 +77,8 @@ impl Handler for ops::CronReplace {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let _lock = match cx.caller.throttle() {
-            Some(throttle) => Some(throttle.crons.lock().await),
-            None => None,
-        };
-        check_cron_replacement(cx, &self.0)?;
+        authorize_replacement(cx, &self.0)?;
+        let _quota = reserve_cron_quota(cx, &self.0).await?;
         cx.engine().schedules().replace_cron(*self.0).await
     }
 }
@@ -95,7 +89,8 @@ impl Handler for ops::CronPlan {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        check_cron_replacement(cx, &self.0)?;
+        authorize_replacement(cx, &self.0)?;
+        check_cron_quota(cx, &self.0)?;
         cx.engine().schedules().plan_cron(&self.0)
     }
 }
@@ -105,9 +100,19 @@ fn cron_detail(entry: &CronEntry) -> String {
 }
 
 /// The entry that is replaced may be on another topic.
-fn check_cron_replacement(cx: &Context, new: &CronEntry) -> Result<()> {
-    Permission::Cron(&new.name).check(cx.principal(), cx.engine())?;
-    check_cron_quota(cx, new)
+fn authorize_replacement(cx: &Context, new: &CronEntry) -> Result<()> {
+    Permission::Cron(&new.name).check(cx.principal(), cx.engine())
+}
+
+/// Checks the quota, and keeps the token's other requests from using it until the guard is dropped.
+async fn reserve_cron_quota<'a>(
+    cx: &'a Context,
+    new: &CronEntry,
+) -> Result<Option<MutexGuard<'a, ()>>> {
+    let Some(throttle) = cx.caller.throttle() else { return Ok(None) };
+    let lock = throttle.crons.lock().await;
+    check_cron_quota(cx, new)?;
+    Ok(Some(lock))
 }
 
 /// Cron entries outlive their token and cannot be throttled, so the highest rate of those that the token
