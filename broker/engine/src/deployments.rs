@@ -31,6 +31,7 @@ use logmill_wire::{DeployRequest, Deployed};
 
 use crate::backup::Backups;
 use crate::dead_letters::DeadLetters;
+use crate::dependencies::keeps_selection;
 use crate::matching::Expression;
 use crate::modules::handler::Guest;
 use crate::modules::seed::SeedKey;
@@ -146,8 +147,7 @@ impl Deployments {
         self.check_selection(name, settings)
     }
 
-    /// Checks the expression and the filter of a queue or webhook, unless its active version has the same
-    /// selection and sources: a paused filter must not prevent other changes.
+    /// Checks the expression and the filter of a queue or webhook, if they or its sources change.
     fn check_selection(
         &self,
         name: &DeploymentName,
@@ -156,8 +156,7 @@ impl Deployments {
         let selection = settings.selection();
         let catalog = self.db.views.catalog();
         let active = catalog.active_version(name).map(|version| &version.settings);
-        if active.is_some_and(|active| active.on == settings.on && active.selection() == selection)
-        {
+        if keeps_selection(active, settings) {
             return Ok(());
         }
         if let Some(expression) = &selection.expression {

@@ -10,6 +10,7 @@
 mod audit;
 mod backup;
 mod dead_letters;
+pub mod dependencies;
 mod deployments;
 mod egress;
 mod engine;

@@ -3,13 +3,14 @@
 use http::header::{AUTHORIZATION, COOKIE};
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, SecretHeader, TopicName, WebhookKey,
-    WebhookSettings, World,
+    WebhookSettings,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
     AlterWebhook, CreateWebhook, DeployRequest, Deployed, Plan, WebhookHeader, WebhookSecret,
 };
 
+use crate::dependencies::unfiltered_topic;
 use crate::deployments::Deployments;
 use crate::egress::url::parse as parse_url;
 use crate::egress::webhook_headers::{check_names, parse_name, parse_value};
@@ -29,16 +30,11 @@ pub(super) fn check_filter_users(
     name: &DeploymentName,
     on: &[TopicName],
 ) -> Result<(), Error> {
-    let active = catalog.active_version(name).map(|version| &version.settings);
-    let Some(filter) = active.filter(|active| active.world() == World::Filter) else {
-        return Ok(());
-    };
-    let needed = catalog
-        .deployments()
-        .filter_map(|(other, _)| Some(&catalog.active_version(other)?.settings))
-        .filter(|other| other.selection().filter.as_ref() == Some(name))
-        .flat_map(|user| user.on.iter().map(move |topic| (user.world(), topic)))
-        .find(|(_, topic)| filter.on.contains(topic) && !on.contains(topic));
+    let Some(filter) = catalog.active_version(name) else { return Ok(()) };
+    let needed = catalog.deployments().find_map(|(other, _)| {
+        let user = &catalog.active_version(other)?.settings;
+        Some((user.world(), unfiltered_topic(name.as_str(), &filter.settings, on, user)?))
+    });
     match needed {
         Some((world, topic)) => Err(Error::DeploymentRejected(format!(
             "a {world} uses filter {name} on topic {topic}; delete the {world} first"

@@ -3,28 +3,11 @@
 //! A router runs while a producer waits, and reports its failures to that producer. It sees no output, copy
 //! or dead letter, so a deploy or replay that would let such records bypass it is rejected.
 
-use logmill_model::{DeploymentName, DeploymentSpec, TopicName, World};
+use logmill_model::{DeploymentName, DeploymentSpec, TopicName};
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;
-
-/// The topics that a deployment writes to: those of its outputs or copies, and of its dead letters.
-pub(super) fn written_topics(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
-    settings.outputs().chain(settings.dlq())
-}
-
-/// The topics that a deployment routes.
-fn routed_topics(settings: &DeploymentSpec) -> &[TopicName] {
-    if settings.world() == World::Router { &settings.on } else { &[] }
-}
-
-fn writes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    written_topics(settings).any(|written| written == topic)
-}
-
-fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    routed_topics(settings).contains(topic)
-}
+use crate::dependencies::{bypassed_topic, routed_topics, routes, writes, written_topics};
 
 fn active_settings(catalog: &Catalog) -> impl Iterator<Item = (&DeploymentName, &DeploymentSpec)> {
     let names = catalog.deployments().map(|(name, _)| name);
@@ -44,24 +27,18 @@ pub(crate) fn check_deploy(
     is_replayed_to: impl Fn(&TopicName) -> bool,
 ) -> Result<(), Error> {
     let before = catalog.active_version(name).map(|version| &version.settings);
-    let all = || {
-        let others = active_settings(catalog).filter(move |(other, _)| *other != name);
-        others.map(|(_, settings)| settings).chain([settings])
-    };
-    for topic in written_topics(settings) {
-        let is_new = !before.is_some_and(|before| writes(before, topic));
-        if is_new && all().any(|other| routes(other, topic)) {
-            return Err(Error::DeploymentRejected(format!(
+    let others = active_settings(catalog).filter(|(other, _)| *other != name);
+    let mut all = others.map(|(_, other)| other).chain([settings]);
+    if let Some(topic) = all.find_map(|other| bypassed_topic(before, settings, other)) {
+        return Err(Error::DeploymentRejected(match writes(settings, topic) {
+            true => format!(
                 "topic {topic} has a router, which sees only produced records, not those of {name}; write to another topic, or replace the router with a binding or a consumer"
-            )));
-        }
+            ),
+            false => bypassed(topic),
+        }));
     }
     for topic in routed_topics(settings) {
-        let is_new = !before.is_some_and(|before| routes(before, topic));
-        if is_new && all().any(|other| writes(other, topic)) {
-            return Err(Error::DeploymentRejected(bypassed(topic)));
-        }
-        if is_new && is_replayed_to(topic) {
+        if !before.is_some_and(|before| routes(before, topic)) && is_replayed_to(topic) {
             return Err(Error::DeploymentRejected(bypassed_by_replay(topic)));
         }
     }
@@ -120,7 +97,7 @@ fn bypassed(topic: &TopicName) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
-    use logmill_model::{DeploymentId, DesiredState, ModuleLimits, OutputGrant, Timestamp};
+    use logmill_model::{DeploymentId, DesiredState, ModuleLimits, OutputGrant, Timestamp, World};
     use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 
     use super::*;

@@ -10,8 +10,8 @@ use logmill_state::internal::VersionRecord;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::ExpressionFailures;
 
-use super::routers::written_topics;
 use crate::Error;
+use crate::dependencies::written_topics;
 use crate::limits::HOPS_MAX;
 use crate::matching::bindings::{Binding, Bindings, NamedBinding};
 use crate::matching::{FailureCounter, InvalidBinding};

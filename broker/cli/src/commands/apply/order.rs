@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::bail;
+use logmill_engine::dependencies::{bypassed_topic, keeps_selection, unfiltered_topic};
 use logmill_model::{DeploymentSpec, TopicName, World};
 use logmill_wire::{DeploymentStatus, Plan, SettingChange};
 
@@ -176,17 +177,10 @@ impl Deployments {
         let name = step.name.as_str();
         let after = step.resource?.settings.as_ref()?;
         let before = self.0.get(name).map(|deployment| &deployment.settings);
-        let starts = |does: fn(&DeploymentSpec, &TopicName) -> bool, topic: &TopicName| {
-            does(after, topic) && !before.is_some_and(|before| does(before, topic))
-        };
         for (other, settings) in
             self.all().filter(|(other, _)| *other != name).chain([(name, after)])
         {
-            let is_contested = |topic: &&TopicName| {
-                (starts(writes, topic) && routes(settings, topic))
-                    || (starts(routes, topic) && writes(settings, topic))
-            };
-            if let Some(topic) = after.topics().find(is_contested) {
+            if let Some(topic) = bypassed_topic(before, after, settings) {
                 let why = format!(
                     "no deployment may write to a topic with a router, so on topic {topic} it conflicts with {other}"
                 );
@@ -198,11 +192,7 @@ impl Deployments {
                 format!("it must stay on topic {topic} as long as it is the filter of {user}");
             return Some(Obstacle { deployment: Some(user.to_owned()), why });
         }
-        let selection = after.selection();
-        if before.is_some_and(|before| before.on == after.on && before.selection() == selection) {
-            return None;
-        }
-        let filter = selection.filter?;
+        let filter = after.selection().filter.filter(|_| !keeps_selection(before, after))?;
         let is_usable = match self.0.get(filter.as_str()) {
             Some(Deployment { settings, is_running }) => {
                 *is_running
@@ -218,13 +208,9 @@ impl Deployments {
 
     /// A queue or webhook that needs this filter on a topic that is not `kept`.
     fn filter_user(&self, filter: &str, kept: &[TopicName]) -> Option<(&str, &TopicName)> {
-        let on = &self.0.get(filter)?.settings.on;
-        self.all().find_map(|(user, settings)| {
-            settings.selection().filter.filter(|used| used.as_str() == filter)?;
-            let topic =
-                settings.on.iter().find(|topic| on.contains(topic) && !kept.contains(topic));
-            Some((user, topic?))
-        })
+        let active = &self.0.get(filter)?.settings;
+        self.all()
+            .find_map(|(name, user)| Some((name, unfiltered_topic(filter, active, kept, user)?)))
     }
 
     fn topic_user(&self, topic: &str) -> Option<String> {
@@ -233,12 +219,4 @@ impl Deployments {
             .find(|(_, settings)| settings.topics().any(|used| used.as_str() == topic))?;
         Some(format!("{} {user}", Kind::from(settings.world())))
     }
-}
-
-fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    settings.world() == World::Router && settings.on.contains(topic)
-}
-
-fn writes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    settings.outputs().chain(settings.dlq()).any(|written| written == topic)
 }

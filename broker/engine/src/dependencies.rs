@@ -1,0 +1,61 @@
+//! The rules between the settings of two deployments. Pure.
+//!
+//! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
+
+use logmill_model::{DeploymentSpec, TopicName, World};
+
+/// The topics that a deployment writes to: those of its outputs or copies, and of its dead letters.
+pub(crate) fn written_topics(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
+    settings.outputs().chain(settings.dlq())
+}
+
+/// The topics that a deployment routes.
+pub(crate) fn routed_topics(settings: &DeploymentSpec) -> &[TopicName] {
+    if settings.world() == World::Router { &settings.on } else { &[] }
+}
+
+pub(crate) fn writes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    written_topics(settings).any(|written| written == topic)
+}
+
+pub(crate) fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    routed_topics(settings).contains(topic)
+}
+
+/// A topic on which records would bypass a router if a deployment changed from `before` to `after`: it starts
+/// to write to a topic that `other` routes, or the reverse. `other` may be `after` itself.
+#[must_use]
+pub fn bypassed_topic<'a>(
+    before: Option<&DeploymentSpec>,
+    after: &'a DeploymentSpec,
+    other: &DeploymentSpec,
+) -> Option<&'a TopicName> {
+    let written = written_topics(after)
+        .find(|topic| routes(other, topic) && !before.is_some_and(|before| writes(before, topic)));
+    written.or_else(|| {
+        routed_topics(after).iter().find(|topic| {
+            writes(other, topic) && !before.is_some_and(|before| routes(before, topic))
+        })
+    })
+}
+
+/// A topic on which `user` would lose its filter if the deployment `name`, whose settings are `filter`, ran only on
+/// the topics `kept`.
+#[must_use]
+pub fn unfiltered_topic<'a>(
+    name: &str,
+    filter: &DeploymentSpec,
+    kept: &[TopicName],
+    user: &'a DeploymentSpec,
+) -> Option<&'a TopicName> {
+    let is_used = filter.world() == World::Filter
+        && user.selection().filter.is_some_and(|used| used.as_str() == name);
+    user.on.iter().find(|topic| is_used && filter.on.contains(topic) && !kept.contains(topic))
+}
+
+/// Whether a change keeps the sources and the selection. Its filter then need not run, so that a paused filter
+/// does not prevent other changes.
+#[must_use]
+pub fn keeps_selection(before: Option<&DeploymentSpec>, after: &DeploymentSpec) -> bool {
+    before.is_some_and(|before| before.on == after.on && before.selection() == after.selection())
+}
