@@ -434,6 +434,31 @@ async fn more_partitions_need_confirmation_if_the_topic_has_records() {
 }
 
 #[tokio::test]
+async fn a_start_offset_is_rejected_if_the_plan_adds_partitions() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    broker.produce("t", &["a", "b"]).await;
+    let before = state(&broker).await;
+    let topic = "[[topic]]\nname = 't'\npartitions = 2\n";
+    let queue = "[[queue]]\nname = 'q'\non = ['t']\nfrom = 1\n";
+    let webhook = "[[webhook]]\nname = 'w'\non = ['t']\nfrom = 1\n\
+                   url = 'http://127.0.0.1:9/'\nallow_private = true";
+    let project = Project::new("").await;
+    for reader in [queue, webhook] {
+        project.declare(&format!("{topic}{reader}"));
+        for line in ["plan", "apply --yes"] {
+            project.run(&broker, line).await.rejected(1, "that this plan adds to topic t");
+        }
+        assert_eq!(state(&broker).await, before);
+    }
+    // The offset applies only to a new deployment.
+    project.declare(queue);
+    project.run(&broker, "apply").await.ok();
+    project.declare(&format!("{topic}{queue}lease = '1m'"));
+    project.run(&broker, "apply --yes").await.ok();
+}
+
+#[tokio::test]
 async fn an_apply_stops_at_the_step_that_exceeds_a_quota() {
     let broker = Broker::start(PROGRAM).await;
     let tenant = broker.with_token("tenant", "--allow admin --topic a.* --max-deployments 1").await;

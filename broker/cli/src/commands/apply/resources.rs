@@ -10,7 +10,7 @@ use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::Admin;
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, EnvironmentName, ModuleLimits, Owner, ProjectName,
-    RecordConditions, Secret, TokenDescription, WebhookSettings, World,
+    RecordConditions, Secret, TokenDescription, TopicName, WebhookSettings, World,
 };
 use logmill_wire::{
     CreateWebhook, CronEntry, DeployRequest, DeploymentDescription, Plan, TopicDescription, ops,
@@ -199,6 +199,13 @@ impl Desired {
         self.resources.iter().any(|resource| resource.kind == kind && resource.name == name)
     }
 
+    pub(super) fn topic(&self, name: &TopicName) -> Option<&ops::TopicPlan> {
+        self.resources.iter().find_map(|resource| match &resource.request {
+            Request::Topic(request) if request.topic == *name => Some(&**request),
+            _ => None,
+        })
+    }
+
     /// The owner of a declared resource, if that is another project or environment.
     pub(super) fn other_owner<'a>(&self, resource: &Resource, live: &'a Live) -> Option<&'a Owner> {
         let own = self.owner.as_ref()?;
@@ -311,14 +318,14 @@ fn in_project(dir: &Path, source: &SecretSource) -> SecretSource {
     }
 }
 
-/// The settings of a deployment. Those of a webhook are only its sources and its selection.
+/// The settings of a deployment. Those of a webhook are only its sources, its selection and its start.
 fn settings(request: &Request) -> Result<Option<DeploymentSpec>> {
     let request = match request {
         Request::Deployment(request) => *request.clone(),
         Request::Webhook(webhook) => {
-            let CreateWebhook { name, on, filter, expression, .. } = *webhook.clone();
+            let CreateWebhook { name, on, filter, expression, from, .. } = *webhook.clone();
             let target = WebhookSettings { filter, expression, ..WebhookSettings::default() };
-            let patch = DeploymentPatch { on: Some(on), ..DeploymentPatch::default() };
+            let patch = DeploymentPatch { on: Some(on), from, ..DeploymentPatch::default() };
             DeployRequest::webhook(name, target, patch)
         }
         Request::Topic(_) | Request::Cron(_) | Request::Token(_) => return Ok(None),

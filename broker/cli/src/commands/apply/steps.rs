@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 use itertools::Itertools as _;
-use logmill_model::{ShardId, Timestamp, TopicName};
+use logmill_model::{Offset, ShardId, StartPosition, Timestamp, TopicName};
 use logmill_wire::{DeploymentStatus, Plan, ReplayDescription, TopicDescription};
 
 use super::order;
-use super::resources::{Desired, Kind, Live, Request, Resource};
+use super::resources::{Desired, Kind, Live, Resource};
 use crate::Result;
 use crate::quantity::{counted, format_time};
 
@@ -172,7 +172,7 @@ fn note(resource: &Resource, live: &Live, now: Timestamp) -> Option<String> {
         .then(|| format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
 }
 
-/// Checks that the topics of a resource will exist.
+/// Checks that the topics of a resource will exist, and will have its start offset.
 fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Result<()> {
     let is_cron = resource.kind == Kind::Cron;
     let deployments = || desired.resources.iter().filter_map(|other| other.settings.as_ref());
@@ -186,6 +186,20 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
     let exists = || live.crons.iter().any(|entry| entry.name.as_str() == resource.name);
     if is_cron && !plan.exists && exists() {
         bail!("an entry cannot move to a topic in another shard; use another name");
+    }
+    // The broker has checked the partitions that exist now.
+    let grows = |topic: &&TopicName| {
+        let both = desired.topic(topic).zip(live.topic(topic.as_str()));
+        both.is_some_and(|(declared, found)| declared.partitions as usize > found.partitions.len())
+    };
+    if let Some(settings) = resource.settings.as_ref().filter(|_| !plan.exists)
+        && let Some(StartPosition::Offset(from)) = settings.delivery().map(|delivery| delivery.from)
+        && from != Offset::ZERO
+        && let Some(topic) = settings.on.iter().find(grows)
+    {
+        bail!(
+            "offset {from} is out of range in the partitions that this plan adds to topic {topic}; start from a time, or add them in a later run"
+        );
     }
     Ok(())
 }
@@ -216,12 +230,7 @@ fn check_shards(steps: &[Step<'_>], desired: &Desired, live: &Live) -> Result<()
 
 /// The shard of a topic that exists or is declared.
 fn shard(topic: &TopicName, desired: &Desired, live: &Live) -> Option<ShardId> {
-    let declared = || {
-        desired.resources.iter().find_map(|resource| match &resource.request {
-            Request::Topic(request) if request.topic == *topic => Some(request.shard),
-            _ => None,
-        })
-    };
+    let declared = || Some(desired.topic(topic)?.shard);
     let shard = live.topic(topic.as_str()).map(|found| found.shard).or_else(declared)?;
     Some(shard.unwrap_or(ShardId::FIRST))
 }
