@@ -19,7 +19,7 @@ use logmill_state::maintenance::{expired, retention};
 use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::upgrade::add_secrets;
-use logmill_wire::BrokerStatus;
+use logmill_wire::{BrokerStatus, Usage};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -35,8 +35,8 @@ use crate::options::runtime_of;
 use crate::rules::wait::WaitReason;
 use crate::supervisor::{LaneServices, Supervisor};
 use crate::{
-    AuditLog, Backups, DeadLetters, Deployments, Error, Groups, Options, Queues, Replays,
-    Schedules, Tokens, Topics, Traces, groups, schedules,
+    AuditLog, Backups, DeadLetters, Deployments, Error, Groups, Options, Principal, Queues,
+    Replays, Schedules, Tokens, Topics, Traces, groups, schedules, usage,
 };
 
 /// Why an engine no longer accepts work.
@@ -286,6 +286,12 @@ impl Engine {
     #[must_use]
     pub fn shard(&self) -> ShardId {
         self.0.recovered.shard
+    }
+
+    /// The totals of this shard that have a limit for the principal.
+    #[must_use]
+    pub fn usage(&self, principal: &Principal) -> Vec<Usage> {
+        usage::list(&self.0.db, principal)
     }
 
     /// The newest durable commit.

@@ -33,6 +33,7 @@ mod supervisor;
 mod tokens;
 mod topics;
 mod trace;
+mod usage;
 
 pub use logmill_log::{BrokerAddress, BrokerView, Cluster, Contents};
 pub use logmill_state::corrupt::CorruptRange;

@@ -12,6 +12,7 @@ use logmill_model::{
 };
 use logmill_state::internal::TokenRecord;
 use logmill_state::views::catalog::Catalog;
+use logmill_wire::CronEntry;
 
 use crate::Error;
 use crate::egress::access::HttpAccess;
@@ -109,6 +110,34 @@ impl Principal {
         }
     }
 
+    /// The number of deployments that it manages, other than `except`, and the sum of their memory limits.
+    pub(crate) fn deployment_usage(
+        &self,
+        catalog: &Catalog,
+        except: Option<&DeploymentName>,
+    ) -> (u64, u64) {
+        let manages = |name: &DeploymentName| {
+            self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
+                && catalog.active_version(name).is_some_and(|version| {
+                    version
+                        .settings
+                        .sources_and_outputs()
+                        .all(|topic| self.allows(Right::Deploy, topic))
+                })
+        };
+        let managed =
+            catalog.deployments().filter(|(name, _)| Some(*name) != except && manages(name));
+        managed.fold((0, 0), |(count, bytes), (_, record)| {
+            (count + 1, bytes + record.limits.memory_bytes)
+        })
+    }
+
+    /// The highest rate of the cron entries among these that it manages, in bytes per minute.
+    pub fn cron_usage<'a>(&self, entries: impl Iterator<Item = &'a CronEntry>) -> u64 {
+        let managed = entries.filter(|entry| self.allows(Right::Deploy, &entry.topic));
+        managed.map(CronEntry::bytes_per_minute).sum()
+    }
+
     /// Checks the quotas for a deployment that is created, or gets this memory limit.
     pub(crate) fn check_quotas(
         &self,
@@ -119,16 +148,7 @@ impl Principal {
         if self.quotas.is_unlimited() {
             return Ok(());
         }
-        let manages = |name: &DeploymentName| {
-            self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
-                && catalog.active_version(name).is_some_and(|version| {
-                    version
-                        .settings
-                        .sources_and_outputs()
-                        .all(|topic| self.allows(Right::Deploy, topic))
-                })
-        };
-        let others = || catalog.deployments().filter(|(other, _)| *other != name && manages(other));
+        let (others, used) = self.deployment_usage(catalog, Some(name));
         let check = |quota, max: Option<u64>, needed| match max {
             Some(max) if needed > max => {
                 Err(Error::QuotaExceeded { token: self.name().to_owned(), quota, max, needed })
@@ -138,10 +158,9 @@ impl Principal {
         // A token above its quota can still make changes that need no more.
         let before = catalog.deployment(name).map(|record| record.limits.memory_bytes);
         if before.is_none() {
-            check("deployments", self.quotas.deployments, others().count() as u64 + 1)?;
+            check("deployments", self.quotas.deployments, others + 1)?;
         }
         if memory_bytes > before.unwrap_or(0) {
-            let used: u64 = others().map(|(_, record)| record.limits.memory_bytes).sum();
             check("bytes of module memory", self.quotas.module_memory_bytes, used + memory_bytes)?;
         }
         Ok(())

@@ -85,10 +85,13 @@ impl ResolvedSettings {
         catalog: &Catalog,
     ) -> Result<Self, Error> {
         let worlds = module.map(|module| module.description().worlds.as_slice());
-        Self::resolve_for_worlds(principal, request, worlds, catalog)
+        let resolved = Self::resolve_for_worlds(principal, request, worlds, catalog)?;
+        principal.check_quotas(catalog, &request.name, resolved.limits.memory_bytes)?;
+        Ok(resolved)
     }
 
     /// Like [`resolve`](Self::resolve), for a module that exports these worlds; None without a module.
+    /// It does not check quotas.
     pub(crate) fn resolve_for_worlds(
         principal: &Principal,
         request: &DeployRequest,
@@ -140,7 +143,6 @@ impl ResolvedSettings {
                 limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0, ..ModuleLimits::default() }
             }
         }
-        principal.check_quotas(catalog, name, limits.memory_bytes)?;
         let requested = match request.paused {
             true => DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() },
             false => DesiredState::Running,

@@ -16,7 +16,8 @@ use crate::{
     GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, Plan, QueueReply,
     ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest,
     ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane, StateEntry,
-    StateQuery, TopicDescription, TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
+    StateQuery, TopicDescription, TopicPartition, Usage, VersionDescription, WebhookHeader,
+    WebhookSecret,
 };
 
 operations! {
@@ -110,6 +111,8 @@ operations! {
     } -> ProducerIdentity, Write;
     /// Returns the broker's status.
     "status" Status -> BrokerStatus, Read;
+    /// Lists the limited totals that the client's changes count toward.
+    "usage.ls" UsageLs -> Vec<Usage>, Read;
     /// Accepts the system clock after a jump.
     "clock.accept" ClockAccept {
         /// Confirms that retention and expiry may act on that time. Required.
@@ -558,6 +561,8 @@ responses! {
     Audit(Vec<AuditEntry>),
     /// The difference between a resource and its specification.
     Plan(Plan),
+    /// Totals with their limits.
+    Usage(Vec<Usage>),
     /// A part of a component.
     Component(ComponentChunk),
     /// The uploaded module: the reply to an [`Upload`](crate::Upload).
@@ -669,6 +674,12 @@ impl Sharded for CronLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.extend(more);
         all.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
+    }
+}
+
+impl Sharded for UsageLs {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        all.extend(more);
     }
 }
 

@@ -38,7 +38,7 @@ pub use group::{
 };
 pub use module_state::{StateEntry, StateKey, StateQuery};
 pub use outgoing_webhook::{AlterWebhook, CreateWebhook, WebhookHeader, WebhookSecret};
-pub use plan::Plan;
+pub use plan::{Plan, Total, Usage};
 pub use problem::{Problem, ProblemKind};
 pub use queue::{
     Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,

@@ -103,9 +103,10 @@ pub use logmill_wire::{
     ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayVerdict, ReplayVerdicts,
     RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage,
     SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, StartOffset,
-    StateEntry, StateKey, StateQuery, TopicDescription, TopicPartition, Trace, TracedAttempt,
-    TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict, UnconfirmedClock,
-    VersionDescription, Waiting, WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
+    StateEntry, StateKey, StateQuery, TopicDescription, TopicPartition, Total, Trace,
+    TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict,
+    UnconfirmedClock, Usage, VersionDescription, Waiting, WaitingReplay, WebhookHeader,
+    WebhookSecret, Welcome, ops,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};

@@ -149,6 +149,7 @@ fn plan_rows(fixture: &Fixture) -> Vec<Row> {
         control("webhook.replace", json!({"webhook": webhook()})).audited(),
         typed(ops::CronPlan(entry())).shows("acme-payload"),
         typed(ops::CronReplace(entry())).audited(),
+        control("usage.ls", json!({})).access(Authenticated).shows("Crons"),
         control("token.plan", json!({"name": "new", "allow": ["produce"], "topic": "*"}))
             .access(Administrator),
     ]

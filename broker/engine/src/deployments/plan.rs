@@ -22,7 +22,7 @@ impl Deployments {
     /// the world of the request or deployment, and its `init` is not tried.
     ///
     /// # Errors
-    /// As `deploy`, except for those that the plan reports.
+    /// As `deploy`, except for those that the plan reports, and for quotas that other changes can make room in.
     pub async fn plan(
         &self,
         principal: &Principal,
@@ -49,6 +49,12 @@ impl Deployments {
         };
         let resolved =
             ResolvedSettings::resolve_for_worlds(principal, request, worlds.as_deref(), &catalog)?;
+        // Earlier steps of a project may make room, but not for a module that exceeds the quota by itself.
+        // Its `init` must not run.
+        let memory_bytes = resolved.limits.memory_bytes;
+        if principal.quotas.module_memory_bytes.is_some_and(|max| memory_bytes > max) {
+            principal.check_quotas(&catalog, name, memory_bytes)?;
+        }
         let settings = &resolved.settings;
         let missing = self.missing_topics(name, settings, &catalog)?;
         if resolved.previous.is_none() {

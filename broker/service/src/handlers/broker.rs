@@ -1,7 +1,7 @@
 //! The broker itself: status, backups, tokens and the audit log.
 
 use logmill_engine::{Error, NewToken, Principal};
-use logmill_model::{Rights, Secret, TokenName};
+use logmill_model::{Right, Rights, Secret, TokenName};
 use logmill_wire::ops;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -29,6 +29,16 @@ impl Handler for ops::Status {
             status.unreadable_access_keys.clear();
         }
         Ok(status)
+    }
+}
+
+impl Handler for ops::UsageLs {
+    fn permission(&self) -> Permission<'_> {
+        Permission::AnyTopic(Right::Deploy)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        Ok(cx.engine().usage(cx.principal()))
     }
 }
 

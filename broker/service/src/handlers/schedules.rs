@@ -90,7 +90,6 @@ impl Handler for ops::CronPlan {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         authorize_replacement(cx, &self.0)?;
-        check_cron_quota(cx, &self.0)?;
         cx.engine().schedules().plan_cron(&self.0)
     }
 }
@@ -105,31 +104,24 @@ fn authorize_replacement(cx: &Context, new: &CronEntry) -> Result<()> {
 }
 
 /// Checks the quota, and keeps the token's other requests from using it until the guard is dropped.
+///
+/// Cron entries outlive their token and cannot be throttled, so the highest rate of those that the token
+/// may manage must be within its quota. A token above its quota can still make changes that need no more.
 async fn reserve_cron_quota<'a>(
     cx: &'a Context,
     new: &CronEntry,
 ) -> Result<Option<MutexGuard<'a, ()>>> {
-    let Some(throttle) = cx.caller.throttle() else { return Ok(None) };
-    let lock = throttle.crons.lock().await;
-    check_cron_quota(cx, new)?;
-    Ok(Some(lock))
-}
-
-/// Cron entries outlive their token and cannot be throttled, so the highest rate of those that the token
-/// may manage must be within its quota.
-fn check_cron_quota(cx: &Context, new: &CronEntry) -> Result<()> {
     let principal = cx.principal();
-    let Some(max) = principal.quotas.bytes_per_second else { return Ok(()) };
-    let bytes_per_minute = |entry: &CronEntry| {
-        let has_seconds = entry.expression.split_whitespace().count() > 5;
-        BatchBuilder::encoded_bytes(&entry.record) as u64 * if has_seconds { 60 } else { 1 }
+    let Some((throttle, max)) = cx.caller.throttle().zip(principal.quotas.bytes_per_second) else {
+        return Ok(None);
     };
+    let lock = throttle.crons.lock().await;
     let crons = cx.engine().schedules().crons();
-    let entries = crons.iter().map(|cron| &cron.entry).filter(|entry| entry.name != new.name);
-    let managed = entries.filter(|entry| principal.allows(Right::Deploy, &entry.topic));
-    let needed = managed.chain([new]).map(bytes_per_minute).sum::<u64>().div_ceil(60);
-    if needed <= max.get() {
-        return Ok(());
+    let entries = || crons.iter().map(|cron| &cron.entry);
+    let after = principal.cron_usage(entries().filter(|entry| entry.name != new.name).chain([new]));
+    let needed = after.div_ceil(60);
+    if needed <= max.get() || after <= principal.cron_usage(entries()) {
+        return Ok(Some(lock));
     }
     let token = principal.name().to_owned();
     let quota = "bytes per second for cron entries";

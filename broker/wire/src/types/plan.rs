@@ -1,6 +1,6 @@
-//! The result of comparing a resource with its desired specification.
+//! The result of comparing a resource with its desired specification, and the limits on several resources.
 
-use logmill_model::TopicName;
+use logmill_model::{ShardId, TopicName};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -31,4 +31,36 @@ impl Plan {
     pub fn is_unchanged(&self) -> bool {
         self.exists && self.changed.is_empty()
     }
+}
+
+/// A total over several resources that the broker limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Total {
+    /// The number of deployments that the client's token manages.
+    Deployments,
+    /// The sum of their memory limits, in bytes.
+    ModuleMemory,
+    /// The sum of the memory limits of all deployments, in bytes.
+    MachineMemory,
+    /// The number of cron entries.
+    Crons,
+    /// The sum of [`bytes_per_minute`](crate::CronEntry::bytes_per_minute) of the cron entries that the
+    /// client's token manages.
+    CronBytes,
+    /// The number of tokens.
+    Tokens,
+}
+
+/// The value and the limit of a total in one shard. A change that raises it above the limit is rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    /// The shard.
+    pub shard: ShardId,
+    /// What is counted.
+    pub total: Total,
+    /// Its current value, which may be above a lowered limit.
+    pub used: u64,
+    /// Its limit.
+    pub max: u64,
 }

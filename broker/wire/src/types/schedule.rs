@@ -1,7 +1,7 @@
 //! Requests and descriptions of delayed records and cron entries.
 
 use logmill_model::{
-    CronName, DeliverAt, Owner, Record, ScheduleId, Timestamp, TopicName, record_form,
+    BatchBuilder, CronName, DeliverAt, Owner, Record, ScheduleId, Timestamp, TopicName, record_form,
 };
 use serde::{Deserialize, Serialize};
 
@@ -74,6 +74,16 @@ pub struct CronEntry {
     /// The project and environment that created it, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
+}
+
+impl CronEntry {
+    /// The highest rate that its expression's format allows, in bytes per minute: one record each second
+    /// if it has a field for seconds, otherwise one each minute.
+    #[must_use]
+    pub fn bytes_per_minute(&self) -> u64 {
+        let has_seconds = self.expression.split_whitespace().count() > 5;
+        BatchBuilder::encoded_bytes(&self.record) as u64 * if has_seconds { 60 } else { 1 }
+    }
 }
 
 /// A cron entry and its times.
