@@ -458,16 +458,75 @@ async fn a_start_offset_is_rejected_if_the_plan_adds_partitions() {
     project.run(&broker, "apply --yes").await.ok();
 }
 
+/// Queues on the topic `a.in`.
+fn queues(names: &[&str]) -> String {
+    let queue = |name: &&str| format!("[[queue]]\nname = 'a.{name}'\non = ['a.in']\n");
+    names.iter().map(queue).collect::<Vec<_>>().concat()
+}
+
+/// Cron entries on the topic `a.in`, which they declare, each with a value of this many bytes.
+fn crons(count: usize, bytes: usize) -> String {
+    let keys = format!("schedule = '0 3 1 1 *'\non = 'a.in'\nvalue = '{}'", "v".repeat(bytes));
+    let crons = (0..count).map(|number| format!("[[cron]]\nname = 'c{number}'\n{keys}\n"));
+    format!("[[topic]]\nname = 'a.in'\n{}", crons.collect::<Vec<_>>().concat())
+}
+
 #[tokio::test]
-async fn an_apply_stops_at_the_step_that_exceeds_a_quota() {
+async fn a_plan_that_exceeds_a_limit_as_a_whole_changes_nothing() {
     let broker = Broker::start(PROGRAM).await;
-    let tenant = broker.with_token("tenant", "--allow admin --topic a.* --max-deployments 1").await;
-    let queue = |name: &str| format!("[[queue]]\nname = '{name}'\non = ['a.in']\n");
-    let first = format!("[[topic]]\nname = 'a.in'\n{}", queue("a.first"));
-    let project = Project::new(&format!("{first}{}", queue("a.second"))).await;
-    project.run(&tenant, "apply").await.rejected(1, "stopped at step 3 of 3");
-    project.declare(&first);
-    project.assert_applied(&tenant, "--prune").await;
+    let quotas = "--max-deployments 2 --max-module-memory 100MiB --max-bytes-per-second 100";
+    let tenant = broker.with_token("tenant", &format!("--allow admin --topic a.* {quotas}")).await;
+    let consumer = |name: &str| module(name, "consumer", "on = ['a.in']");
+    let tokens =
+        Vec::from_iter((0..1000).map(|number| token(&format!("t{number}"), "produce", "")));
+    let operator: &Connector = &broker;
+    let project = Project::new("").await;
+    let before = state(&broker).await;
+    for (client, resources, expected) in [
+        (&tenant, queues(&["x", "y", "z"]), "queue a.z: this step needs a total of 3 deployments"),
+        (&tenant, consumer("a.x") + &consumer("a.y"), "a.y: this step needs a total of 128MiB"),
+        (&tenant, crons(2, 4000), "per minute for cron entries"),
+        (operator, crons(1001, 1), "1001 cron entries, but the limit is 1000"),
+        (operator, tokens.concat(), "1001 tokens, but the limit is 1000"),
+    ] {
+        project.declare(&resources);
+        for line in ["plan", "apply --yes"] {
+            project.run(client, line).await.rejected(1, expected);
+        }
+        assert_eq!(state(&broker).await, before);
+    }
+}
+
+#[tokio::test]
+async fn only_earlier_steps_make_room_in_a_quota() {
+    let broker = Broker::start(PROGRAM).await;
+    let flags = "--allow admin --topic a.* --max-deployments 2 --max-module-memory 64MiB";
+    let tenant = broker.with_token("tenant", flags).await;
+    let writer = |memory: &str| {
+        module(
+            "a.writer",
+            "consumer",
+            &format!("on = ['a.in'], out = ['a.b'], memory = '{memory}'"),
+        )
+    };
+    let filter =
+        module("a.f", "filter", "on = ['a.in'], config = { keep = 'x' }, memory = '32MiB'");
+    let project = Project::new(&writer("64MiB")).await;
+    project.run(&tenant, "apply").await.ok();
+    project.declare(&format!("{filter}{}", writer("32MiB")));
+    project.run(&tenant, "apply").await.rejected(1, "a total of 96MiB");
+    project.declare(&(writer("32MiB") + &filter));
+    project.run(&tenant, "apply").await.ok();
+
+    let before = state(&broker).await;
+    project.declare(&(queues(&["q"]) + &filter));
+    project.run(&tenant, "apply --prune --yes").await.rejected(1, "deletions come last");
+    assert_eq!(state(&broker).await, before);
+    // The writer blocks the router, so it is deleted first.
+    let router = module("a.r", "router", "on = ['a.b'], out = ['a.c'], memory = '32MiB'");
+    project.declare(&(router + &filter));
+    let applied = project.run(&tenant, "apply --prune --yes -o json").await.ok();
+    assert_eq!(steps(&applied), ["delete module a.writer", "create module a.r"]);
 }
 
 /// The state after an interruption is that of a project with only the first steps.
@@ -628,6 +687,19 @@ async fn a_project_spans_the_shards_of_a_cluster() {
     assert_eq!(topic.shard, Some(ShardId(1)));
     project.declare("");
     assert_eq!(steps(&project.run(broker, "apply --prune --yes -o json").await.ok()).len(), 10);
+
+    // A quota applies to each shard, also for topics that do not exist yet.
+    let tenant = broker.with_token("tenant", "--allow admin --topic a.* --max-deployments 1").await;
+    until("each shard has the token", async || {
+        (tenant.run("topic ls").await.code == Some(0)).then_some(())
+    })
+    .await;
+    let far = "[[topic]]\nname = 'a.in'\nshard = 1\n";
+    let near = "[[queue]]\nname = 'a.near'\non = ['a.near.in']\n";
+    project.declare(&format!("{far}{near}{}", queues(&["x", "y"])));
+    project.run(&tenant, "apply").await.rejected(1, "queue a.y: this step needs a total of 2");
+    project.declare(&format!("{far}{near}{}", queues(&["x"])));
+    project.run(&tenant, "apply").await.ok();
 }
 
 #[tokio::test]

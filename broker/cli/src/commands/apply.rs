@@ -1,13 +1,15 @@
 //! `logmill plan` and `logmill apply`: bring a broker to the state that a project file declares.
 //!
 //! `resources` turns the file into requests, and the broker compares each with what it has. `steps` and
-//! `order` decide what to do, `report` shows it, and `execute` does it. Only `execute` changes a resource.
+//! `order` decide what to do, `totals` checks it against the broker's limits, `report` shows it, and `execute`
+//! does it. Only `execute` changes a resource.
 
 mod execute;
 mod order;
 mod report;
 mod resources;
 mod steps;
+mod totals;
 
 use std::path::{Path, PathBuf};
 
@@ -43,11 +45,10 @@ pub(crate) struct PlanArgs {
 
 /// Create and change the resources that a project declares
 ///
-/// Shows the plan, then applies it. Nothing changes unless the broker accepts each resource and the
-/// destructive steps are confirmed. Limits on totals, such as a token's quotas, are checked for each
-/// resource alone, so several new resources can still exceed one partway. Resources are changed in
-/// place, so they keep their records, positions and secrets. A key that logmill.toml omits returns to
-/// its default. If interrupted, run it again.
+/// Shows the plan, then applies it. Nothing changes unless the broker accepts each resource, the plan
+/// stays within all quotas, and the destructive steps are confirmed. Resources are changed in place,
+/// so they keep their records, positions and secrets. A key that logmill.toml omits returns to its
+/// default. If interrupted, run it again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill apply\n  logmill apply shop --env prod --prune --yes")]
 pub(crate) struct Args {
@@ -194,6 +195,10 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
     let mut changes = steps::decide(desired, plans, &live, options, Clock::machine().now())?;
     // Last, because the client may lose the rights that the other steps need.
     changes.steps.sort_by_key(|step| execute::is_own_token(admin, step));
+    if !changes.steps.is_empty() {
+        let usage = Box::pin(admin.call_all(ops::UsageLs)).await?;
+        totals::check(&changes.steps, &live, usage)?;
+    }
     for step in &mut changes.steps {
         let Some(resource) = step.resource else {
             Box::pin(add_topic_losses(admin, step)).await?;

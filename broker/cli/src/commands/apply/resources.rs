@@ -20,7 +20,7 @@ use crate::commands::webhook::header;
 use crate::{Result, project, secret_source};
 
 /// The kind of a resource: the name of its table in a project file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Kind {
     Topic,
     Module,
@@ -377,6 +377,10 @@ impl Live {
 
     pub(super) fn deployment(&self, name: &str) -> Option<&DeploymentDescription> {
         self.deployments.iter().find(|deployment| deployment.name.as_str() == name)
+    }
+
+    pub(super) fn cron(&self, name: &str) -> Option<&CronEntry> {
+        self.crons.iter().find(|entry| entry.name.as_str() == name)
     }
 
     pub(super) fn topic(&self, name: &str) -> Option<&TopicDescription> {

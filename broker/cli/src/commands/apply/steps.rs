@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 use itertools::Itertools as _;
-use logmill_model::{Offset, ShardId, StartPosition, Timestamp, TopicName};
+use logmill_model::{DeploymentSpec, Offset, ShardId, StartPosition, Timestamp, TopicName};
 use logmill_wire::{DeploymentStatus, Plan, ReplayDescription, TopicDescription};
 
 use super::order;
-use super::resources::{Desired, Kind, Live, Resource};
+use super::resources::{Desired, Kind, Live, Request, Resource};
 use crate::Result;
 use crate::quantity::{counted, format_time};
 
@@ -39,6 +39,8 @@ pub(super) struct Step<'a> {
     /// None for a deletion.
     pub(super) resource: Option<&'a Resource>,
     pub(super) plan: Plan,
+    /// The shard of a deployment or cron entry; the first one for other kinds.
+    pub(super) shard: ShardId,
     /// The state that the deployment is resumed from, if it is.
     pub(super) resume: Option<DeploymentStatus>,
     /// Whether a filter that the file pauses is deployed running, and paused by a later step.
@@ -54,7 +56,8 @@ impl<'a> Step<'a> {
         resource: Option<&'a Resource>,
         plan: Plan,
     ) -> Self {
-        Self { kind, name, resource, plan, resume: None, defers_pause: false, replay: None }
+        let shard = ShardId::FIRST;
+        Self { kind, name, resource, plan, shard, resume: None, defers_pause: false, replay: None }
     }
 
     pub(super) fn action(&self) -> Action {
@@ -134,8 +137,8 @@ pub(super) fn decide<'a>(
         format!("{kind} {name} is no longer declared; `logmill apply --prune` deletes it")
     }));
     let deletions = pruned.into_iter().map(|(kind, name)| deletion(kind, name, live)).collect();
-    let steps = order::sort(steps, deletions, live, &undeclared)?;
-    check_shards(&steps, desired, live)?;
+    let mut steps = order::sort(steps, deletions, live, &undeclared)?;
+    place(&mut steps, desired, live)?;
     Ok(Changes { steps, unchanged, undeclared, notes })
 }
 
@@ -183,8 +186,7 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
     if let Some(topic) = plan.required_topics.iter().find(|topic| !will_exist(topic)) {
         bail!("topic {topic} does not exist; declare it in a [[topic]] table");
     }
-    let exists = || live.crons.iter().any(|entry| entry.name.as_str() == resource.name);
-    if is_cron && !plan.exists && exists() {
+    if is_cron && !plan.exists && live.cron(&resource.name).is_some() {
         bail!("an entry cannot move to a topic in another shard; use another name");
     }
     // The broker has checked the partitions that exist now.
@@ -204,26 +206,35 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
     Ok(())
 }
 
-/// Checks that the topics of each deployment will be in one shard. The first step that uses a missing topic
-/// creates it in its own shard.
-fn check_shards(steps: &[Step<'_>], desired: &Desired, live: &Live) -> Result<()> {
+/// Sets the shard of each step, and checks that the old and new topics of a deployment will be in one. The
+/// first step that uses a missing topic creates it in its own shard.
+fn place(steps: &mut [Step<'_>], desired: &Desired, live: &Live) -> Result<()> {
     let mut created = BTreeMap::<&TopicName, ShardId>::new();
-    for resource in steps.iter().filter_map(|step| step.resource) {
-        let Some(settings) = &resource.settings else { continue };
+    for step in steps {
+        let mut topics: Vec<&TopicName> = Vec::new();
+        if step.kind.is_deployment() {
+            let after = step.resource.and_then(|resource| resource.settings.as_ref());
+            let before = live.deployment(&step.name).map(|found| &found.settings);
+            topics.extend(after.into_iter().chain(before).flat_map(DeploymentSpec::topics));
+        } else if let Some(Request::Cron(entry)) = step.resource.map(|resource| &resource.request) {
+            topics.push(&entry.topic);
+        } else if step.kind == Kind::Cron {
+            topics.extend(live.cron(&step.name).map(|entry| &entry.topic));
+        }
         let find =
             |topic: &TopicName| shard(topic, desired, live).or_else(|| created.get(topic).copied());
-        let placed = settings.topics().filter_map(|topic| Some((topic, find(topic)?)));
+        let placed = topics.iter().filter_map(|&topic| Some((topic, find(topic)?)));
         let placed: Vec<_> = placed.unique_by(|(_, shard)| *shard).collect();
-        let home = match placed.as_slice() {
-            [(first, first_shard), (second, second_shard), ..] => bail!(
+        if let (Some(resource), [(first, first_shard), (second, second_shard), ..]) =
+            (step.resource, placed.as_slice())
+        {
+            bail!(
                 "{resource}: its topics must be in one shard, but {first} would be in shard {first_shard} and {second} in shard {second_shard}"
-            ),
-            [(_, only)] => Some(*only),
-            [] => live
-                .deployment(&resource.name)
-                .and_then(|before| before.settings.topics().find_map(find)),
-        };
-        created.extend(settings.topics().map(|topic| (topic, home.unwrap_or(ShardId::FIRST))));
+            );
+        }
+        let home = placed.first().map_or(ShardId::FIRST, |(_, shard)| *shard);
+        created.extend(topics.into_iter().map(|topic| (topic, home)));
+        step.shard = home;
     }
     Ok(())
 }
