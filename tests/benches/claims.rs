@@ -108,7 +108,7 @@ impl Fixture {
 
     /// Processes all pending records and returns the elapsed time.
     async fn handle(&self) -> Duration {
-        self.engine.deployments().resume(&self.name).await.unwrap();
+        self.engine.deployments().resume(&self.name, None).await.unwrap();
         let started = Instant::now();
         let mut ticks = tokio::time::interval(Duration::from_millis(2));
         let counts = loop {

@@ -149,7 +149,7 @@ async fn deployments() {
         }
         let started = Instant::now();
         for name in &names {
-            engine.deployments().resume(name).await.unwrap();
+            engine.deployments().resume(name, None).await.unwrap();
         }
         let mut ticks = tokio::time::interval(Duration::from_millis(2));
         for name in &names {

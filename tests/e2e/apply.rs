@@ -1,6 +1,8 @@
 //! `logmill plan`, `apply` and `export`: a project file is the whole truth for its resources.
 
 use std::path::Path;
+use std::process::Stdio;
+use std::time::Instant;
 
 use logmill_client::{
     CreateWebhook, DeploymentStatus, Owner, PolicyChange, Right, Rights, Secret, ShardId,
@@ -8,9 +10,12 @@ use logmill_client::{
 };
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, DataDir, ObjectStore, guest, http, sqs, until,
+    within,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::Command;
 
 use super::first_minutes::{Terminal, run};
 use crate::PROGRAM;
@@ -100,7 +105,31 @@ impl Project {
     }
 
     async fn run(&self, broker: &Connector, line: &str) -> CommandResult {
-        run_in(self.0.path(), broker, line).await
+        CommandResult::run(&mut command_in(self.0.path(), broker, line), b"").await
+    }
+
+    /// Applies these resources with `--prune`, and runs `meanwhile` between the plan and the first step.
+    /// Cron entries make the plan longer than a pipe holds, so `apply` waits until it is read, as at a prompt.
+    async fn apply_around(
+        &self,
+        broker: &Connector,
+        resources: &str,
+        meanwhile: impl Future<Output = ()>,
+    ) -> CommandResult {
+        self.declare(&(crons(72, 16_000) + resources));
+        let started = Instant::now();
+        let mut command = command_in(self.0.path(), broker, "apply --prune --yes");
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        within("the plan is shown", child.stdout.as_mut().unwrap().read_u8()).await.unwrap();
+        meanwhile.await;
+        let output = within("the command exits", child.wait_with_output()).await.unwrap();
+        CommandResult {
+            command: format!("apply {resources}"),
+            code: output.status.code(),
+            stdout: String::new(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+            took: started.elapsed(),
+        }
     }
 
     /// Runs a plan that finds differences, which are not an error.
@@ -117,10 +146,11 @@ impl Project {
     }
 }
 
-async fn run_in(dir: &Path, broker: &Connector, line: &str) -> CommandResult {
+fn command_in(dir: &Path, broker: &Connector, line: &str) -> Command {
     let mut command = PROGRAM.command();
     command.env("LOGMILL_CONNECT", &broker.connection().path).envs(VARIABLES);
-    CommandResult::run(command.current_dir(dir).args(line.split_whitespace()), b"").await
+    command.current_dir(dir).args(line.split_whitespace());
+    command
 }
 
 /// All resources with their settings, and the versions of the deployments.
@@ -764,6 +794,52 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         assert!(error.to_string().contains("does not belong to environment other"), "{error}");
     }
     assert_eq!(state(&broker).await, before);
+}
+
+#[tokio::test]
+async fn prune_keeps_a_resource_that_was_recreated_by_hand_after_the_plan() {
+    let cron = "[[cron]]\nname = 'x'\nschedule = '@daily'\non = 'a.in'";
+    for (resource, delete, create) in [
+        ("[[topic]]\nname = 'x'", "topic delete x --yes", "topic create x"),
+        ("[[queue]]\nname = 'x'\non = ['t']", "queue delete x --yes", "queue create x --on t"),
+        (cron, "cron delete x --yes", "cron create x --on a.in @daily v"),
+        (
+            token("x", "produce", "").as_str(),
+            "token revoke x --yes",
+            "token create x --allow produce",
+        ),
+    ] {
+        let broker = Broker::start(PROGRAM).await;
+        let project = Project::new(&(crons(0, 0) + resource)).await;
+        project.run(&broker, "apply").await.ok();
+        let recreate = Box::pin(async {
+            broker.run(delete).await.ok();
+            broker.run(create).await.ok();
+        });
+        let pruned = project.apply_around(&broker, "", recreate).await;
+        pruned.rejected(1, "x does not belong to environment default");
+        assert!(state(&broker).await.0.contains("name = \"x\""), "{resource}");
+    }
+}
+
+#[tokio::test]
+async fn apply_neither_changes_nor_resumes_a_resource_that_got_another_owner_after_the_plan() {
+    let topic = "[[topic]]\nname = 'x'\npartitions = 1\n";
+    let queue = "[[queue]]\nname = 'x'\non = ['t']\npaused = true\nlease = '1m'\n";
+    for (resource, old, new) in [(topic, "1", "2"), (queue, "1m", "2m"), (queue, "true", "false")] {
+        let broker = Broker::start(PROGRAM).await;
+        let project = Project::new(resource).await;
+        project.run(&broker, "apply").await.ok();
+        let other = Project::new("").await;
+        let replace = Box::pin(async {
+            other.run(&broker, "apply --prune --yes").await.ok();
+            other.declare(&format!("{resource}[env.other]"));
+            other.run(&broker, "apply --env other").await.ok();
+        });
+        let applied = project.apply_around(&broker, &resource.replace(old, new), replace).await;
+        applied.rejected(1, "x belongs to environment other");
+        other.assert_applied(&broker, "--env other").await;
+    }
 }
 
 #[tokio::test]

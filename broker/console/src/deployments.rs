@@ -199,7 +199,7 @@ async fn change(
             format!("{target} is paused.")
         }
         "resume" => {
-            broker.call(ops::ModuleResume { name, skip_lost }).await?;
+            broker.call(ops::ModuleResume { name, skip_lost, owner: None }).await?;
             format!("{target} was resumed.")
         }
         "rollback" => {

@@ -39,7 +39,7 @@ use crate::outbox::SetupError;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::outbox::webhook::Webhook;
 use crate::replay::Replays;
-use crate::settings::{MANUAL_PAUSE_REASON, rejected, require_owner};
+use crate::settings::{MANUAL_PAUSE_REASON, check_owner, rejected, require_owner};
 use crate::supervisor::Supervisor;
 use crate::supervisor::deployment::ModuleStatus;
 use crate::{Error, Principal};
@@ -286,29 +286,37 @@ impl Deployments {
     /// # Errors
     /// [`Error::UnknownDeployment`].
     pub async fn pause(&self, name: &DeploymentName) -> Result<(), Error> {
-        self.set_state(name, DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() }).await
+        let paused = DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() };
+        self.set_state(name, paused, None).await
     }
 
     /// Resumes a paused deployment, or retries a failed one. Lost lanes stay halted: see
     /// [`resume_skipping_lost`](Self::resume_skipping_lost).
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
-    pub async fn resume(&self, name: &DeploymentName) -> Result<(), Error> {
-        self.set_state(name, DesiredState::Running).await
+    /// [`Error::UnknownDeployment`]; [`Error::InvalidParameter`] if it has an owner other than `owner`.
+    pub async fn resume(&self, name: &DeploymentName, owner: Option<Owner>) -> Result<(), Error> {
+        self.set_state(name, DesiredState::Running, owner).await
     }
 
-    async fn set_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {
+    async fn set_state(
+        &self,
+        name: &DeploymentName,
+        state: DesiredState,
+        owner: Option<Owner>,
+    ) -> Result<(), Error> {
         let this = self.clone();
         let name = name.clone();
-        run_to_completion(async move { this.apply_state(&name, state).await }).await
-    }
-
-    async fn apply_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {
-        let _control = self.supervisor.control.lock(name).await;
-        self.commit_state(name, state).await?;
-        self.supervisor.activate(name).await;
-        Ok(())
+        run_to_completion(async move {
+            // No deploy or deletion can replace the deployment while this is held.
+            let _control = this.supervisor.control.lock(&name).await;
+            let found = this.db.views.catalog().existing(&name)?.owner.clone();
+            check_owner(format_args!("deployment {name}"), found.as_ref(), owner.as_ref())?;
+            this.commit_state(&name, state).await?;
+            this.supervisor.activate(&name).await;
+            Ok(())
+        })
+        .await
     }
 
     async fn commit_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {

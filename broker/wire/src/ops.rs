@@ -156,6 +156,8 @@ operations! {
         /// Whether lost lanes skip the lost records.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub skip_lost: bool,
+        /// The project and environment of the request; another owner is an error.
+        pub owner: Option<Owner>,
     } -> Option<Vec<SkippedLane>>, Admin;
     /// Lists the versions of a deployment, newest first.
     "module.versions" ModuleVersions {

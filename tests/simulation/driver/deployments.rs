@@ -363,7 +363,9 @@ impl Driver {
     pub(super) async fn resume(&mut self, name: &str) -> Checked {
         if self.spec(name).is_some() {
             let skip_lost = self.is_lost(name).await?;
-            self.broker.call(ops::ModuleResume { name: parsed(name), skip_lost }).await?;
+            self.broker
+                .call(ops::ModuleResume { name: parsed(name), skip_lost, owner: None })
+                .await?;
             self.deployment(name).is_paused = false;
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Skips the lost records of lanes whose next record was removed by retention.
 
-use logmill_model::{DeploymentName, DesiredState, LaneId};
+use logmill_model::{DeploymentName, DesiredState, LaneId, Owner};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::Delivery;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
@@ -12,25 +12,35 @@ use super::run_to_completion;
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::limits::PARKED_RECORDS_MAX;
+use crate::settings::check_owner;
 
 impl Deployments {
     /// Resumes like [`resume`](Self::resume), and moves each lost lane to the first available record. The
     /// skipped records are counted as `lost`, durably.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// As `resume`.
     pub async fn resume_skipping_lost(
         &self,
         name: &DeploymentName,
+        owner: Option<Owner>,
     ) -> Result<Vec<SkippedLane>, Error> {
         let this = self.clone();
         let name = name.clone();
-        run_to_completion(async move { this.while_stopped(&name, this.skip_all(&name)).await })
-            .await
+        run_to_completion(
+            async move { this.while_stopped(&name, this.skip_all(&name, owner)).await },
+        )
+        .await
     }
 
     /// Moves all lost lanes, as many in one commit as fit.
-    async fn skip_all(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
+    async fn skip_all(
+        &self,
+        name: &DeploymentName,
+        owner: Option<Owner>,
+    ) -> Result<Vec<SkippedLane>, Error> {
+        let found = self.db.views.catalog().existing(name)?.owner.clone();
+        check_owner(format_args!("deployment {name}"), found.as_ref(), owner.as_ref())?;
         let mut all = Vec::new();
         loop {
             let skipped = self.db.change_catalog(|catalog| self.plan_skip(name, catalog)).await?;

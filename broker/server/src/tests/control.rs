@@ -96,8 +96,18 @@ async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
         (Request::TopicDelete(ops::TopicDelete { topic: topic("b"), owner: None }), 11),
         (Request::ModuleDescribe(ops::ModuleDescribe { name: name() }), 30),
         (Request::ModulePause(ops::ModulePause { name: name() }), 30),
-        (Request::ModuleResume(ops::ModuleResume { name: name(), skip_lost: false }), 30),
-        (Request::ModuleResume(ops::ModuleResume { name: name(), skip_lost: true }), 30),
+        (
+            Request::ModuleResume(ops::ModuleResume {
+                name: name(),
+                skip_lost: false,
+                owner: None,
+            }),
+            30,
+        ),
+        (
+            Request::ModuleResume(ops::ModuleResume { name: name(), skip_lost: true, owner: None }),
+            30,
+        ),
         (Request::ModuleReset(ops::ModuleReset(reset)), 30),
         (Request::ModuleDelete(ops::ModuleDelete { name: name(), owner: None }), 30),
         (

@@ -157,9 +157,11 @@ impl Handler for ops::ModuleResume {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        match self.skip_lost {
-            true => cx.engine().deployments().resume_skipping_lost(&self.name).await.map(Some),
-            false => cx.engine().deployments().resume(&self.name).await.map(|()| None),
+        let Self { name, skip_lost, owner } = self;
+        let deployments = cx.engine().deployments();
+        match skip_lost {
+            true => deployments.resume_skipping_lost(&name, owner).await.map(Some),
+            false => deployments.resume(&name, owner).await.map(|()| None),
         }
     }
 }

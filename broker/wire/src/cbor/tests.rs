@@ -207,8 +207,16 @@ fn every_request_round_trips() {
         Request::QueueLs(ops::QueueLs),
         Request::ModuleDescribe(ops::ModuleDescribe { name: deployment() }),
         Request::ModulePause(ops::ModulePause { name: deployment() }),
-        Request::ModuleResume(ops::ModuleResume { name: deployment(), skip_lost: false }),
-        Request::ModuleResume(ops::ModuleResume { name: deployment(), skip_lost: true }),
+        Request::ModuleResume(ops::ModuleResume {
+            name: deployment(),
+            skip_lost: false,
+            owner: None,
+        }),
+        Request::ModuleResume(ops::ModuleResume {
+            name: deployment(),
+            skip_lost: true,
+            owner: None,
+        }),
         Request::ModuleReset(ops::ModuleReset(ResetRequest {
             confirmed: true,
             name: deployment(),

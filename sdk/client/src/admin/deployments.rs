@@ -76,7 +76,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment.
     pub async fn resume(&self, name: DeploymentName) -> Result<(), Error> {
-        self.call(ops::ModuleResume { name, skip_lost: false }).await.map(drop)
+        self.call(ops::ModuleResume { name, skip_lost: false, owner: None }).await.map(drop)
     }
 
     /// Resumes a deployment, and its lost lanes after the removed records. Returns these lanes.
@@ -87,7 +87,9 @@ impl Admin {
         &self,
         name: DeploymentName,
     ) -> Result<Vec<SkippedLane>, Error> {
-        self.call(ops::ModuleResume { name, skip_lost: true }).await.map(Option::unwrap_or_default)
+        self.call(ops::ModuleResume { name, skip_lost: true, owner: None })
+            .await
+            .map(Option::unwrap_or_default)
     }
 
     /// Resets cursors of a deployment. Parked records are cleared.

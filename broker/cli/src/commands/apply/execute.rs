@@ -60,9 +60,9 @@ async fn apply(
     };
     let mut done = Done { text: format!("{verb} {kind} {name}"), object: report::step_json(step) };
     let sent = match step.resource {
-        None => Box::pin(delete(admin, owner, *kind, name)).await,
+        None => Box::pin(delete(admin, owner.clone(), *kind, name)).await,
         Some(_) if step.plan.is_unchanged() => Ok(()),
-        Some(resource) => Box::pin(send(admin, owner, resource, step, &mut done)).await,
+        Some(resource) => Box::pin(send(admin, owner.clone(), resource, step, &mut done)).await,
     };
     if let Err(error) = sent {
         // The broker disconnects the clients of a changed token, possibly before it has responded.
@@ -73,7 +73,7 @@ async fn apply(
         }
     }
     if step.resume.is_some() {
-        admin.resume(name.parse()?).await?;
+        admin.call(ops::ModuleResume { name: name.parse()?, skip_lost: false, owner }).await?;
     }
     output.show_lines(&done.object, &done.text)?;
     output.flush()?;

@@ -298,7 +298,7 @@ async fn consume(
     };
     engine.deployments().deploy(&Principal::Operator, request).await?;
     let started = Instant::now();
-    engine.deployments().resume(&name).await?;
+    engine.deployments().resume(&name, None).await?;
     loop {
         tokio::time::sleep(POLL).await;
         let deployment = engine.deployments().describe(&name)?;

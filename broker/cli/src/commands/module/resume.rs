@@ -46,7 +46,8 @@ struct CorruptLane {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let admin = session.admin().await?;
-        let resume = ops::ModuleResume { name: self.name.clone(), skip_lost: self.skip_lost };
+        let resume =
+            ops::ModuleResume { name: self.name.clone(), skip_lost: self.skip_lost, owner: None };
         let skipped = admin.call(resume).await?.unwrap_or_default();
         let mut lost = Vec::new();
         let mut corrupt = Vec::new();
