@@ -9,8 +9,8 @@ use logmill_client::{
     WebhookHeader, ops,
 };
 use logmill_tests::{
-    Broker, Cluster, CommandResult, Connector, DataDir, ObjectStore, guest, http, sqs, until,
-    within,
+    Broker, Cluster, CommandResult, Connector, CountFrom, DataDir, KillAt, ObjectStore, Setup,
+    Step, guest, http, sqs, until, within,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -891,4 +891,30 @@ async fn a_token_changes_and_deletes_itself_last() {
     let pruned = project.run(&own, "apply --prune --yes -o json").await.ok();
     assert_eq!(steps(&pruned), ["delete token other", "delete token admin"]);
     project.assert_applied(&broker, "--prune").await;
+}
+
+#[tokio::test]
+async fn a_failed_check_of_an_unknown_outcome_is_reported() {
+    let setup = Setup::at_one_address();
+    let path = "journal/".to_owned();
+    let kill_at = Some(KillAt { step: Step::Write, path, nth: 1, from: CountFrom::Armed });
+    let broker = Broker::start_with(PROGRAM, Setup { kill_at, ..setup.clone() }).await;
+    let own = broker.with_token("ci", "--allow admin").await;
+    until("the token is audited", async || {
+        broker.run("audit").await.ok().stdout.contains("token.create").then_some(())
+    })
+    .await;
+    let project = Project::new(&token("ci", "consume", "")).await;
+    broker.arm();
+    // A broker with another certificate makes the check fail without retries.
+    let replace = Box::pin(async {
+        broker.exit().await;
+        Broker::start_with(PROGRAM, Setup { data: DataDir::new(), ..setup }).await
+    });
+    let (applied, _other) = tokio::join!(project.run(&own, "apply --yes"), replace);
+    let error = applied.stderr.lines().last().unwrap();
+    assert_eq!(applied.code, Some(1), "{applied}");
+    for part in ["the outcome is unknown", "checking the result failed too", "certificate"] {
+        assert!(error.contains(part), "{applied}");
+    }
 }

@@ -68,8 +68,13 @@ async fn apply(
         // The broker disconnects the clients of a changed token, possibly before it has responded.
         let is_unknown =
             matches!(error.downcast_ref(), Some(logmill_client::Error::OutcomeUnknown { .. }));
-        if !(is_unknown && is_own_token(admin, step) && Box::pin(took_effect(admin, step)).await) {
+        if !(is_unknown && is_own_token(admin, step)) {
             return Err(error);
+        }
+        match Box::pin(took_effect(admin, step)).await {
+            Ok(true) => {}
+            Ok(false) => return Err(error),
+            Err(check) => bail!("{error:#}; checking the result failed too: {check:#}"),
         }
     }
     if step.resume.is_some() {
@@ -88,23 +93,25 @@ pub(super) fn is_own_token(admin: &Admin, step: &Step<'_>) -> bool {
     step.kind == Kind::Token && admin.token_name().is_some_and(|own| own.as_str() == step.name)
 }
 
-/// Whether the client's own token is known to be as a step leaves it. Lists the tokens, because it may
-/// have lost the right to plan them.
-async fn took_effect(admin: &Admin, step: &Step<'_>) -> bool {
+/// Whether the client's own token is as a step leaves it. Lists the tokens, because it may have lost the
+/// right to plan them.
+async fn took_effect(admin: &Admin, step: &Step<'_>) -> Result<bool> {
     let tokens = match admin.tokens().await {
-        Ok(tokens) => tokens,
-        Err(error) => {
-            return step.resource.is_none() && error.code() == Some(ErrorCode::Unauthenticated);
+        Err(error)
+            if step.resource.is_none() && error.code() == Some(ErrorCode::Unauthenticated) =>
+        {
+            return Ok(true);
         }
+        tokens => tokens?,
     };
     let found = tokens.iter().find(|token| token.name.as_str() == step.name);
-    match (step.resource.map(|resource| &resource.request), found) {
+    Ok(match (step.resource.map(|resource| &resource.request), found) {
         (Some(Request::Token(declared)), Some(found)) => {
             found.rights == declared.rights && found.aws == declared.aws
         }
         (None, None) => true,
         _ => false,
-    }
+    })
 }
 
 /// Creates or changes a resource. Confirms only a step whose plan has shown a consequence.
