@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use logmill_model::FailureReason;
 use logmill_wire::TracedVerdict;
 
 use super::Model;
@@ -94,26 +95,33 @@ impl Model {
 
     pub(super) fn send(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
         let Attempt { name, spec, lane, offset, entry, decision } = attempt;
+        let turn = self.check_turn(name, *lane, *offset);
         let Host { responses, answered, blocked, .. } =
             self.hosts.entry(name.to_string()).or_default();
-        let fits = |exchange: &Exchange| match decision.verdict {
-            TracedVerdict::Done => exchange.status == 200,
-            TracedVerdict::Retry => exchange.status >= 500,
+        let fits = |exchange: &Exchange| match (decision.verdict, decision.reason) {
+            (TracedVerdict::Done, _) => exchange.status == 200,
+            (TracedVerdict::Retry, _) | (_, Some(FailureReason::Retry)) => exchange.status >= 500,
+            (_, Some(FailureReason::Rejected)) => exchange.status == 400,
             _ => exchange.status != 200,
         };
         // After a crash, a request may have several responses, and records may have the same body.
+        // A record that may not be sent now needs a response whose outcome was delayed. Others leave those.
         let found = (0..)
             .zip(responses.iter())
             .filter(|(_, exchange)| exchange.body == entry.content.value && fits(exchange))
             .max_by_key(|(_, exchange)| {
-                answered.contains(&exchange.idempotency_key) == entry.is_repeated
+                let key = &exchange.idempotency_key;
+                (
+                    answered.contains(key) == entry.is_repeated,
+                    blocked.contains(key) == turn.is_err(),
+                )
             });
         let (found, _) = found
             .ok_or_else(|| Violation::new("the receiver's response decides", attempt.describe()))?;
         let exchange = responses.remove(found);
         match blocked.remove(&exchange.idempotency_key) {
             true => self.check_order(name, *lane, *offset, true)?,
-            false => self.check_turn(name, *lane, *offset)?,
+            false => turn?,
         }
         self.check_key_is_new(entry, &exchange)?;
         let status = exchange.status;
