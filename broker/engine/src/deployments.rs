@@ -425,11 +425,16 @@ impl Deployments {
         let directory = &self.db.directory;
         let catalog = self.db.views.catalog();
         let placed = PlacedName::Deployment(name.clone());
+        let topics = Vec::from_iter(topics);
+        let shard_of =
+            |topic: &&TopicName| directory.place(&PlacedName::Topic((*topic).clone()), &catalog);
         let shard = match directory.place(&placed, &catalog) {
             _ if catalog.deployment(name).is_some() => return Ok(()),
             Some(shard) => shard,
+            None if topics.iter().any(|topic| catalog.topic(topic).is_some()) => return Ok(()),
+            // This shard's quotas and limits must not reject a deployment of another.
+            None if let Some(shard) = topics.iter().find_map(shard_of) => shard,
             None if !directory.needs_claims() => return Ok(()),
-            None if topics.into_iter().any(|topic| catalog.topic(topic).is_some()) => return Ok(()),
             None => ShardId::FIRST,
         };
         Err(Error::OtherShard { name: placed.to_string(), shard })
