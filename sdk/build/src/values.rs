@@ -126,7 +126,7 @@ pub enum SecretSource {
 
 impl SecretSource {
     /// Returns `None` if the text starts with neither `env:` nor `file:`.
-    fn parse(text: &str) -> Result<Option<Self>, InvalidValue> {
+    pub(crate) fn parse(text: &str) -> Result<Option<Self>, InvalidValue> {
         match text.split_once(':') {
             Some(("env" | "file", "")) => Err(InvalidValue::IncompleteSource(text.to_owned())),
             Some(("env", name)) => Ok(Some(Self::Variable(name.to_owned()))),

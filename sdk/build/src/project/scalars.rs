@@ -94,33 +94,72 @@ scalars! {
         |text| values::parse_window(text).map(DedupeWindow::value),
         |ms| ms.map_or_else(|| "off".to_owned(), format_duration);
     WebhookOrder => Order, TEXT, "partition or key", values::parse_webhook_order;
-    WebhookSecret => Option<(WebhookScheme, SecretSource)>, TEXT,
-        "SCHEME:env:VARIABLE, SCHEME:file:PATH or off", values::parse_webhook_secret,
-        |secret| match secret {
-            Some((scheme, source)) => format!("{scheme}:{source}"),
-            None => "off".to_owned(),
-        };
+}
+
+/// The form of a topic's `webhook_secret`.
+pub(super) enum WebhookSecret {}
+
+impl Form for WebhookSecret {
+    type Value = Option<(WebhookScheme, SecretSource)>;
+
+    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
+        let expected = "SCHEME:env:VARIABLE, SCHEME:file:PATH or off";
+        let source = |secret: Self::Value| Some(secret?.1);
+        read_with_source(node, variables, expected, values::parse_webhook_secret, source)
+    }
+
+    fn write(secret: &Self::Value) -> Item {
+        let text = secret.as_ref().map(|(scheme, source)| format!("{scheme}:{source}"));
+        write_scalar(text.as_deref().unwrap_or("off"), TEXT)
+    }
+}
+
+/// The form of a module's secret, whose source is on the broker's machine.
+pub(super) enum ModuleSecret {}
+
+impl Form for ModuleSecret {
+    type Value = String;
+
+    fn read(node: &Node, variables: Variables<'_>) -> Result<String, Invalid> {
+        let source = |text: String| SecretSource::parse(&text).ok()?;
+        read_with_source(node, variables, "env:VARIABLE or file:PATH", str::parse, source)
+    }
+
+    fn write(text: &String) -> Item {
+        write_scalar(text, TEXT)
+    }
 }
 
 impl Form for WebhookHeaderValue {
     type Value = Self;
 
-    /// Only the file itself may name a secret source: a variable may hold untrusted text.
     fn read(node: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
         let expected = "text, which may end with env:VARIABLE or file:PATH";
-        let value: Self = read_scalar(node, variables, TEXT, expected, str::parse)?;
-        let literal = written(node, TEXT, expected)?.parse::<Self>();
-        let kind = |value: &Self| value.secret.as_ref().map(std::mem::discriminant);
-        if !literal.is_ok_and(|literal| kind(&literal) == kind(&value)) {
-            let what = "a variable changes the source of a secret; write env: or file: in the file";
-            return Err(node.location.invalid(what));
-        }
-        Ok(value)
+        read_with_source(node, variables, expected, str::parse, |value: Self| value.secret)
     }
 
     fn write(value: &Self) -> Item {
         write_scalar(&value.to_string(), TEXT)
     }
+}
+
+/// Reads a value that may name the `source` of a secret. Only the file itself may say whether and where
+/// there is one: a variable may hold untrusted text.
+fn read_with_source<T: Clone, E: Display>(
+    node: &Node,
+    variables: Variables<'_>,
+    expected: &str,
+    parse: fn(&str) -> Result<T, E>,
+    source: fn(T) -> Option<SecretSource>,
+) -> Result<T, Invalid> {
+    let value = read_scalar(node, variables, TEXT, expected, parse)?;
+    let literal = read_scalar(node, &|_| Some("X".to_owned()), TEXT, expected, parse);
+    let kind = |value: T| source(value).as_ref().map(std::mem::discriminant);
+    if literal.ok().and_then(kind) != kind(value.clone()) {
+        let what = "a variable changes the source of a secret; write env: or file: in the file";
+        return Err(node.location.invalid(what));
+    }
+    Ok(value)
 }
 
 fn read_scalar<T, E: Display>(

@@ -11,8 +11,8 @@ use logmill_model::{
 
 use super::form::{self, Form, Located, or, table};
 use super::scalars::{
-    Binary, ByteRate, Command, ConfigValue, Millis, Partitions, PointerText, ProjectText, Size,
-    SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret, Window,
+    Binary, ByteRate, Command, ConfigValue, Millis, ModuleSecret, Partitions, PointerText,
+    ProjectText, Size, SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret, Window,
 };
 use super::tree::{Invalid, Node};
 use super::variables::Variables;
@@ -302,7 +302,7 @@ table! {
         "allow_private" allow_private: Option<bool> = None;
         /// Secrets for the headers of HTTP requests, such as `{ token = "env:API_TOKEN" }`: `env:VARIABLE` or
         /// `file:PATH` on the broker's machine. Consumers only. Default: none.
-        "secrets" secrets: Option<BTreeMap<String, String>> = None;
+        "secrets" secrets: Option<BTreeMap<String, String>> as Option<BTreeMap<String, ModuleSecret>> = None;
         /// The policy for a record without a route: `"keep"` it, or `"refuse"` its batch. Routers only.
         /// Default: `"keep"`.
         "unrouted" unrouted: Option<Unrouted> = None;

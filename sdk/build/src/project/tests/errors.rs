@@ -38,6 +38,19 @@ fn a_variable_cannot_name_the_source_of_a_secret() {
         let error = parse(title, name).unwrap_err().to_string();
         assert!(error.contains("a variable changes the source"), "{error}");
     }
+    for (table, line, value) in [
+        (TOPIC, "webhook_secret = '${V}'", "github:env:HOME"),
+        (TOPIC, "webhook_secret = 'github:${V}'", "file:/key"),
+        (DEPLOY, "on = ['t']\nsecrets = { token = '${V}' }", "file:/key"),
+        (WEBHOOK, "headers = { a = '${V:-Bearer file:/run/token}' }", "file:/key"),
+    ] {
+        let text = format!("{table}{line}");
+        let lookup = |_: &str| Some(value.to_owned());
+        let parsed =
+            crate::project::Declarations::parse(&text, "/p".as_ref(), DEFAULT_ENVIRONMENT, &lookup);
+        let error = parsed.unwrap_err().to_string();
+        assert!(error.contains("a variable changes the source"), "{line}: {error}");
+    }
 }
 
 #[test]
