@@ -40,6 +40,7 @@ pub mod record_form;
 mod rfc3339;
 mod schedule;
 mod secret;
+mod stream;
 mod text;
 mod topic;
 mod webhook;
@@ -80,7 +81,7 @@ pub use names::{
 };
 pub use outgoing_webhook::{SecretHeader, WebhookKey, WebhookSettings};
 pub use owner::Owner;
-pub use partitioner::{murmur2, partition_of_key};
+pub use partitioner::{Partitioner, murmur2, partition_of_key};
 pub use pointer::Pointer;
 pub use position::StartPosition;
 pub use producer::{
@@ -89,6 +90,10 @@ pub use producer::{
 pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use secret::{SealedSecret, Secret};
+pub use stream::{
+    Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,
+    StreamSpec, TimeDomain, Timer,
+};
 pub use text::{NotUtf8, decode_text, strip_bom};
 pub use topic::{
     DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,

@@ -56,6 +56,10 @@ pub const DEAD_LETTERS_PAGE_MAX: usize = 1000;
 pub const CLAIM_KEY_BYTES_MAX: usize = 1024;
 /// Longest key in a module's state, in bytes.
 pub const STATE_KEY_BYTES_MAX: usize = 1024;
+/// Longest record key that can have entries, or be looked up in a table, in bytes.
+pub const ENTRY_KEY_BYTES_MAX: usize = 4096;
+/// Maximum number of entries that one scan of a module returns.
+pub const SCAN_ENTRIES_MAX: u32 = 1000;
 /// Largest value in a module's state, in bytes.
 pub const STATE_VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// Largest uploaded module, in bytes.
@@ -65,10 +69,11 @@ pub const RESERVED_HEADER_PREFIXES: [&str; 2] = ["dlq-", "logmill-"];
 
 const _: () = assert!(RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX < BATCH_BYTES_MAX);
 const _: () = assert!(
-    STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX < RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX
+    2 * ENTRY_KEY_BYTES_MAX + STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX
+        < RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX
 );
 const _: () = assert!(BATCH_BYTES_MAX * 2 < COMMIT_BYTES_MAX);
-const _: () = assert!(DEPLOYMENT_NAME_BYTES_MAX + ".dlq".len() <= TOPIC_NAME_BYTES_MAX);
+const _: () = assert!(DEPLOYMENT_NAME_BYTES_MAX + ".timers".len() <= TOPIC_NAME_BYTES_MAX);
 
 /// Records that a lane may park: a change of all of them must fit one batch.
 pub const PARKED_RECORDS_MAX: usize = 40_000;

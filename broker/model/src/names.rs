@@ -143,6 +143,11 @@ impl DeploymentName {
     pub fn dead_letter_topic(&self) -> TopicName {
         TopicName(format!("{}.dlq", self.0).into())
     }
+
+    /// The topic in which a stream module records the timers that it fires: `NAME.timers`.
+    pub fn timers_topic(&self) -> TopicName {
+        TopicName(format!("{}.timers", self.0).into())
+    }
 }
 
 #[cfg(test)]

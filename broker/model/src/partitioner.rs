@@ -1,5 +1,37 @@
 //! Which partition a key belongs to: Kafka's rule, so that a topic moved from there keeps its
-//! placement.
+//! placement. Also the rules of other clients, to recognize their records.
+
+use crate::named_enum;
+
+named_enum! {
+    /// The hash with which a producer maps keys to partitions.
+    ///
+    /// Append new ones: cursors store sets of them by index.
+    Partitioner {
+        /// Logmill's own clients, and Kafka's Java client.
+        Murmur2 = "murmur2",
+        /// librdkafka's default, and so that of confluent-kafka for Python, Go and .NET.
+        Crc32 = "crc32",
+        /// Sarama's and kafka-go's default.
+        Fnv1a = "fnv1a",
+    }
+}
+
+impl Partitioner {
+    /// The partition of `key` in a topic of `partitions` (at least 1).
+    pub fn partition(self, key: &[u8], partitions: u32) -> u32 {
+        let hash = match self {
+            Self::Murmur2 => return partition_of_key(key, partitions),
+            Self::Crc32 => crc32fast::hash(key),
+            Self::Fnv1a => {
+                let step =
+                    |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+                key.iter().fold(0x811c_9dc5, step).cast_signed().unsigned_abs()
+            }
+        };
+        hash % partitions.max(1)
+    }
+}
 
 /// The 32-bit MurmurHash2 of Apache Kafka (`org.apache.kafka.common.utils.Utils.murmur2`).
 pub fn murmur2(data: &[u8]) -> u32 {
@@ -53,6 +85,16 @@ mod tests {
         ] {
             assert_eq!(murmur2(text.as_bytes()).cast_signed(), hash, "{text}");
         }
+    }
+
+    /// The check values of CRC-32/ISO-HDLC and of FNV-1a; Sarama takes the latter as signed.
+    #[test]
+    fn other_clients_use_their_standard_hashes() {
+        assert_eq!(Partitioner::Crc32.partition(b"123456789", u32::MAX), 0xcbf4_3926);
+        assert_eq!(
+            Partitioner::Fnv1a.partition(b"foobar", u32::MAX),
+            0xbf9c_f968_u32.wrapping_neg()
+        );
     }
 
     #[test]

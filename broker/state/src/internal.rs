@@ -20,7 +20,7 @@
 //! | 12 | [`ParkedRecord`] | `_cursors` | as of a cursor, and the offset u64 |
 //! | 13 | [`TimeRecord`] | `_segments` | `time/CSN` |
 //! | 20 | [`ClaimRecord`] | `_claims` | the claimed key |
-//! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and the module's key |
+//! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and a [`StateKey`] |
 //! | 22 | [`DeadLettersRecord`] | `_letters` | topic u64, partition u32, block u64, big-endian |
 //! | 23 | [`DecisionsRecord`] | `_decisions` | none |
 //! | 24 | [`ReplayRecord`] | `_replays` | `replay/ID` |
@@ -60,8 +60,8 @@ pub use logmill_model::internal::*;
 pub use audit::AuditRecord;
 pub use claims::ClaimRecord;
 pub use cursor::{
-    CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, Lease, LeasedRecord, Lessee,
-    ParkedRecord, RecordPosition,
+    Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, Lease, LeasedRecord, Lessee,
+    ParkedRecord, RecordPosition, StreamProgress,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{
@@ -73,7 +73,7 @@ pub use replays::{
     ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,
 };
 pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
-pub use state::StateRecord;
+pub use state::{StateKey, StateRecord, StoredEntry};
 
 /// Bytes of a partition in a key or value.
 const PARTITION_BYTES: usize = 12;

@@ -64,6 +64,15 @@ impl PlainBatch {
         Records { rest: &self.records }
     }
 
+    /// Like [`iter`](Self::iter), after the records whose [encoded](RecordRef::encoded) sizes add up to
+    /// `bytes`.
+    ///
+    /// # Panics
+    /// May panic if no record begins there.
+    pub fn iter_after(&self, bytes: usize) -> Records<'_> {
+        Records { rest: &self.records[bytes..] }
+    }
+
     /// Iterates over the records in order, as values that share the batch's bytes.
     pub fn to_records(&self) -> impl Iterator<Item = (u32, Record)> + '_ {
         self.iter().map(|record| (record.offset_delta, record.to_record(&self.records)))

@@ -6,7 +6,8 @@ use super::stored::StoredSpec;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
     Backoff, DeploymentName, HttpGrants, Idempotency, Order, OutputGrant, RecordConditions,
-    RecordSelection, StartPosition, Timestamp, TopicName, Unrouted, WebhookSettings, World,
+    RecordSelection, StartPosition, StreamSpec, Timestamp, TopicName, Unrouted, WebhookSettings,
+    World,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -73,6 +74,11 @@ pub struct ConsumerSpec {
     pub idempotency_window_ms: u64,
     /// Where its module may send HTTP requests.
     pub http: HttpGrants,
+    /// How long superseded values of its state are kept for replays and rebuilds, in milliseconds;
+    /// `None` for the broker's default.
+    pub state_history_ms: Option<u64>,
+    /// Present if its module is a stream module. A deployment cannot gain or lose it.
+    pub stream: Option<Box<StreamSpec>>,
 }
 
 /// How a deployment with lanes starts, retries and dead-letters records.
@@ -129,6 +135,8 @@ impl DeploymentSpec {
                 idempotency: Idempotency::None,
                 idempotency_window_ms: Idempotency::WINDOW_MS,
                 http: HttpGrants::default(),
+                state_history_ms: None,
+                stream: None,
             }),
             World::Router => DeploymentKind::Router { unrouted: Unrouted::Keep },
             World::Filter => DeploymentKind::Filter,
@@ -198,6 +206,11 @@ impl DeploymentSpec {
     /// The settings of a consumer.
     pub fn consumer_mut(&mut self) -> Option<&mut ConsumerSpec> {
         if let DeploymentKind::Consumer(consumer) = &mut self.kind { Some(consumer) } else { None }
+    }
+
+    /// The settings of a stream module.
+    pub fn stream(&self) -> Option<&StreamSpec> {
+        self.consumer()?.stream.as_deref()
     }
 
     /// The target of a webhook.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentName, DeploymentSpec,
     HttpGrants, Idempotency, InapplicableSetting, Order, OutputGrant, RecordConditions,
-    RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
+    RecordSelection, StartPosition, StreamSpec, TopicName, Unrouted, WebhookSettings, World,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -39,6 +39,10 @@ pub(super) struct StoredSpec {
     expression: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     filter: Option<DeploymentName>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    state_history_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stream: Option<Box<StreamSpec>>,
 }
 
 /// The settings of a deployment without a module, as they are stored and sent.
@@ -85,6 +89,8 @@ impl From<DeploymentSpec> for StoredSpec {
                 .map_or(Idempotency::WINDOW_MS, |consumer| consumer.idempotency_window_ms),
             unrouted: spec.unrouted().cloned().unwrap_or_default(),
             http: spec.http().clone(),
+            state_history_ms: consumer.and_then(|consumer| consumer.state_history_ms),
+            stream: consumer.and_then(|consumer| consumer.stream.clone()),
             built_in: match spec.kind {
                 DeploymentKind::Queue { lease_ms, .. } => Some(BuiltIn::Queue { lease_ms }),
                 DeploymentKind::Webhook { target, .. } => Some(BuiltIn::Webhook(target.into())),
@@ -116,6 +122,8 @@ impl TryFrom<StoredSpec> for DeploymentSpec {
                 idempotency,
                 idempotency_window_ms,
                 http,
+                state_history_ms: stored.state_history_ms,
+                stream: stored.stream,
             }),
             (World::Router, None) => DeploymentKind::Router { unrouted },
             (World::Filter, None) => DeploymentKind::Filter,

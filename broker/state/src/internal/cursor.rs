@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use logmill_model::{
-    Counts, DeploymentId, Error, LaneId, Offset, PartitionId, Record, Timestamp, TopicId,
+    Clocks, Counts, DeploymentId, Due, Error, LaneId, Offset, PartitionId, Record, Timestamp,
+    TopicId, is_default, serialize_as_array,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -48,7 +49,48 @@ pub struct CursorRecord {
     pub reset_ts: Option<Timestamp>,
     /// When a queue or webhook last skipped records that retention had removed.
     pub removed_ts: Option<Timestamp>,
+    /// In a source of a stream module: the partition's highest event time, or with `upstream` the
+    /// watermark of its writers as of `next`.
+    pub event_ts: Option<Timestamp>,
+    /// In the timers partition of a stream module's lane: the progress of the whole lane.
+    pub stream: Option<Box<StreamProgress>>,
 }
+
+/// The state of a stream module's lane besides its entries and cursors. Each commit of the lane has it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StreamProgress {
+    /// The lane's clocks.
+    pub clocks: Clocks,
+    /// No later output has an earlier event time, unless its cause was late.
+    pub output_watermark: Timestamp,
+    /// The number of records and timers that the lane has parked.
+    #[serde(skip_serializing_if = "is_default")]
+    pub arrivals: u64,
+    /// The next offset to copy of each partition of the lane's tables, in order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<(PartitionId, Offset)>,
+    /// The [`Partitioner`](logmill_model::Partitioner)s that the deployment's keys have ruled out, as
+    /// a bit for each index.
+    #[serde(skip_serializing_if = "is_default")]
+    pub excluded_partitioners: u8,
+    /// The number of records whose event time was too far ahead of their append time to move a watermark.
+    #[serde(skip_serializing_if = "is_default")]
+    pub future_records: u64,
+}
+
+/// When a record or timer was parked in a stream module's lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Arrival {
+    /// Orders the parked records of a key across the lane's partitions, from 1.
+    pub sequence: u64,
+    /// The clocks that each of its attempts sees.
+    pub clocks: Clocks,
+    /// The due time of a timer.
+    pub timer: Option<Due>,
+}
+
+serialize_as_array!(Arrival [sequence, clocks, timer]);
 
 /// A record before a lane's cursor without an outcome.
 #[skip_serializing_none]
@@ -61,12 +103,14 @@ pub struct ParkedRecord {
     /// Its failed attempts. None if it only waits for an earlier record with its key.
     pub failed: Option<Box<FailedAttempts>>,
     /// How often the process crashed while the record was handled in isolation.
-    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub crashes: u32,
     /// Where to read the record if not from its source: the dead letter of a redriven record.
     pub place: Option<Box<RecordPosition>>,
     /// Its leases that ended without an outcome, since it was last fetched or redriven.
     pub ended_leases: Option<Box<EndedLeases>>,
+    /// Set in the lanes of stream modules, unless the record was redriven.
+    pub arrival: Option<Box<Arrival>>,
 }
 
 /// The IDs of a record's first and latest ended lease. A lane's lease IDs grow, so a lease from
@@ -82,7 +126,15 @@ pub struct EndedLeases {
 impl ParkedRecord {
     /// Creates a record without attempts, from the hash of its key and its size.
     pub fn new(key: u64, bytes: u32) -> Self {
-        Self { key, bytes, failed: None, crashes: 0, place: None, ended_leases: None }
+        Self {
+            key,
+            bytes,
+            failed: None,
+            crashes: 0,
+            place: None,
+            ended_leases: None,
+            arrival: None,
+        }
     }
 
     /// Whether it has any state besides its key and size.
@@ -286,6 +338,8 @@ mod tests {
         let cursor = CursorRecord {
             reset_ts: None,
             removed_ts: None,
+            event_ts: None,
+            stream: None,
             generation: 1,
             revision: 2,
             next,
@@ -409,6 +463,8 @@ mod tests {
         let cursor = CursorRecord {
             reset_ts: None,
             removed_ts: Some(Timestamp(8)),
+            event_ts: None,
+            stream: None,
             generation: 1,
             revision: 2,
             next: Offset(3),

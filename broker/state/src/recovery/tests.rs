@@ -66,6 +66,8 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
     let record = CursorRecord {
         reset_ts: None,
         removed_ts: None,
+        event_ts: None,
+        stream: None,
         generation: 1,
         revision,
         next: Offset(revision),

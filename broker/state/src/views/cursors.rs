@@ -44,6 +44,8 @@ impl LaneCursor {
             counts,
             reset_ts: None,
             removed_ts: None,
+            event_ts: None,
+            stream: None,
         };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
@@ -60,6 +62,8 @@ impl LaneCursor {
             counts,
             reset_ts: None,
             removed_ts: None,
+            event_ts: None,
+            stream: None,
         };
         Self { record, parked_records, leases }
     }

@@ -59,6 +59,8 @@ fn cursor(revision: u64, condition: u64) -> Commit {
     let record = CursorRecord {
         reset_ts: None,
         removed_ts: None,
+        event_ts: None,
+        stream: None,
         generation: 1,
         revision,
         next: Offset(revision),

@@ -1,0 +1,142 @@
+//! Extracts the event time of a record.
+
+use std::str::FromStr;
+
+use derive_more::Display;
+use serde_with::{DeserializeFromStr, SerializeDisplay};
+
+use crate::{Pointer, Record, Timestamp};
+
+/// The longest part of an invalid time that an error quotes, in characters.
+const QUOTED_MAX: usize = 64;
+
+/// The source of a record's event time.
+///
+/// Text: `none`, `create-time`, `header:NAME`, `json:/POINTER` (into the value), or `upstream`. A header
+/// or JSON value has whole milliseconds since 1970, or a time in RFC 3339.
+#[derive(Debug, Clone, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr, Display)]
+pub enum EventTime {
+    /// Event time and watermark equal the processing time, so no record is late.
+    #[default]
+    #[display("none")]
+    None,
+    /// The record's create time.
+    #[display("create-time")]
+    CreateTime,
+    /// The value of the first header of this name.
+    #[display("header:{_0}")]
+    Header(String),
+    /// The value at this JSON pointer.
+    #[display("json:{_0}")]
+    Json(Pointer),
+    /// The record's create time, with the watermarks of the stream modules that write the sources.
+    #[display("upstream")]
+    Upstream,
+}
+
+/// A text that is not an [`EventTime`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid event time {0:?}; use create-time, header:NAME, json:/POINTER, upstream or none")]
+pub struct InvalidEventTime(String);
+
+/// Why a record has no event time.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NoEventTime {
+    /// The header or the JSON value does not exist.
+    #[error("the record has no event time at {0}")]
+    Missing(EventTime),
+    /// The record's value cannot be parsed. Has the parser's message.
+    #[error("the record has no event time: its value is not JSON: {0}")]
+    NotJson(String),
+    /// The start of the text that was found.
+    #[error("event time must be whole milliseconds since 1970, or RFC 3339, got {0:?}")]
+    Invalid(String),
+}
+
+impl EventTime {
+    /// Whether records have no event time of their own.
+    pub fn is_none(&self) -> bool {
+        *self == Self::None
+    }
+
+    /// Returns the event time of a record; `None` for [`EventTime::None`].
+    ///
+    /// # Errors
+    /// [`NoEventTime`].
+    pub fn extract(&self, record: &Record) -> Result<Option<Timestamp>, NoEventTime> {
+        let found = match self {
+            Self::None => return Ok(None),
+            Self::CreateTime | Self::Upstream => return Ok(Some(record.create_ts)),
+            Self::Header(name) => record.header(name).cloned(),
+            Self::Json(pointer) => match &record.value {
+                Some(value) => serde_json::from_slice(value)
+                    .and_then(|json| pointer.bytes(json))
+                    .map_err(|error| NoEventTime::NotJson(error.to_string()))?,
+                None => None,
+            },
+        };
+        let found = found.ok_or_else(|| NoEventTime::Missing(self.clone()))?;
+        let text = String::from_utf8_lossy(&found);
+        match text.parse().ok().map(Timestamp).or_else(|| Timestamp::from_rfc3339(&text)) {
+            None => Err(NoEventTime::Invalid(text.chars().take(QUOTED_MAX).collect())),
+            time => Ok(time),
+        }
+    }
+}
+
+impl FromStr for EventTime {
+    type Err = InvalidEventTime;
+
+    fn from_str(text: &str) -> Result<Self, InvalidEventTime> {
+        let invalid = || InvalidEventTime(text.to_owned());
+        match text.split_once(':') {
+            None if text == "none" => Ok(Self::None),
+            None if text == "create-time" => Ok(Self::CreateTime),
+            None if text == "upstream" => Ok(Self::Upstream),
+            Some(("header", name)) if !name.is_empty() => Ok(Self::Header(name.to_owned())),
+            Some(("json", pointer)) => pointer.parse().map(Self::Json).map_err(|_| invalid()),
+            _ => Err(invalid()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Header;
+
+    #[test]
+    fn an_event_time_is_read_from_its_source() {
+        let value = r#"{"ms":12,"text":"13","iso":"1970-01-01T00:00:01Z","float":1.5,"no":null}"#;
+        let record = Record {
+            value: Some(value.into()),
+            headers: vec![Header::new("time", "14"), Header::new("negative", "-1")],
+            create_ts: Timestamp(11),
+            ..Record::default()
+        };
+        for (source, expected) in [
+            ("none", Ok(None)),
+            ("create-time", Ok(Some(11))),
+            ("upstream", Ok(Some(11))),
+            ("json:/ms", Ok(Some(12))),
+            ("json:/text", Ok(Some(13))),
+            ("json:/iso", Ok(Some(1000))),
+            ("header:time", Ok(Some(14))),
+            ("json:/float", Err(r#"got "1.5""#)),
+            ("header:negative", Err(r#"got "-1""#)),
+            ("json:/no", Err("no event time at json:/no")),
+            ("header:other", Err("no event time at header:other")),
+        ] {
+            let parsed: EventTime = source.parse().unwrap();
+            assert_eq!(parsed.to_string(), source);
+            match (parsed.extract(&record), expected) {
+                (Ok(time), Ok(expected)) => assert_eq!(time, expected.map(Timestamp), "{source}"),
+                (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
+                (found, _) => unreachable!("{source}: {found:?}"),
+            }
+        }
+        for invalid in ["", "header:", "json:time", "append-time"] {
+            assert!(invalid.parse::<EventTime>().is_err(), "{invalid}");
+        }
+    }
+}
