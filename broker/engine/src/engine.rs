@@ -28,7 +28,7 @@ use tokio_util::task::TaskTracker;
 use crate::deployments::{self, handle_pause_requests};
 use crate::lanes::breaker::PauseRequest;
 use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX};
-use crate::modules::in_flight::InFlightFile;
+use crate::modules::in_flight::{InFlightFile, RUN_SLOTS};
 use crate::modules::workers::Workers;
 use crate::modules::{Modules, crash_reports};
 use crate::options::runtime_of;
@@ -105,7 +105,8 @@ impl Engine {
         let workers = Arc::new(Workers::start().map_err(spawn_error)?);
         // The open log holds the lock of the data directory.
         let in_flight =
-            InFlightFile::open(&options.data_dir, workers.pool.workers_max()).with_found(crashed);
+            InFlightFile::open(&options.data_dir, RUN_SLOTS * workers.pool.workers_max())
+                .with_found(crashed);
 
         let read_bytes = state.read_bytes;
         let clock = options.clock.clone();

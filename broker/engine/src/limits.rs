@@ -108,6 +108,29 @@ pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes of module state that one call may change: keys, values, and 128 for each.
 pub(crate) const STATE_CALL_BYTES_MAX: usize = 2 << 20;
+/// Reads of the state's disk cache per call. Their time does not count towards the call's deadline.
+pub(crate) const STATE_CALL_DISK_READS_MAX: u64 = 20_000;
+/// Bytes of entries after which a module's scan ends.
+pub(crate) const SCAN_PAGE_BYTES: usize = 1 << 20;
+/// Bytes of the index by due time that a lane keeps in memory for each clock.
+pub(crate) const DUE_WINDOW_BYTES: usize = 1 << 20;
+/// Bytes of the index that a lane keeps for due entries whose keys are parked. Then new records wait.
+pub(crate) const DUE_HELD_BYTES: usize = 4 << 20;
+/// Timers in a row that may each set the next to a time that has already passed.
+pub(crate) const TIMER_DEPTH_MAX: u32 = 65_536;
+/// An event time that is further ahead of its append time moves no watermark, in milliseconds.
+pub(crate) const EVENT_TIME_AHEAD_MS: u64 = 60_000;
+/// How often a lane checks for idle partitions and upstream watermarks, and for new table records.
+pub(crate) const WATERMARK_CHECK: Duration = Duration::from_millis(100);
+pub(crate) const TABLE_CHECK: Duration = Duration::from_secs(1);
+/// While all partitions are idle, the steps in which a watermark is committed for downstream lanes, in
+/// milliseconds.
+pub(crate) const IDLE_WATERMARK_STEP_MS: u64 = 1000;
+/// Upstream watermarks that a lane keeps for each partition until it has read up to them.
+pub(crate) const UPSTREAM_MARKS_MAX: usize = 256;
+/// Records, and their approximate bytes, that one batch call passes to a module.
+pub(crate) const BATCH_CALL_RECORDS_MAX: usize = 64;
+pub(crate) const BATCH_CALL_BYTES: usize = 32 << 10;
 /// Keys that a deployment may have claimed within its window, with those of records in flight: 236 MB.
 pub(crate) const CLAIMS_MAX: usize = 10_800_000;
 /// Keys that one call may claim, in bytes, with 64 for each.

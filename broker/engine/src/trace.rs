@@ -15,7 +15,9 @@ use logmill_model::{
     Timestamp, TopicId, TopicName,
 };
 use logmill_state::database::Database;
-use logmill_state::internal::{AttemptOutcome, DecisionsRecord, RecordPosition, StoredOutput};
+use logmill_state::internal::{
+    AttemptOutcome, DecisionsRecord, RecordPosition, RecordedAttempt, StoredOutput,
+};
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
     DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource,
@@ -146,8 +148,7 @@ impl Traces {
             for record in stored.iter().flatten() {
                 let decisions = DecisionsRecord::decode(record.value)?;
                 let found = decisions.source_of(partition, first.distance_to(offset));
-                if let Some(offset) = found {
-                    let source = decisions.source;
+                if let Some(RecordPosition { partition: source, offset }) = found {
                     let version = decisions.version;
                     let topic = catalog.display_topic(source.topic);
                     let deployment = name.clone();
@@ -192,25 +193,21 @@ impl Traces {
                 if query.version.is_some_and(|version| version != decisions.version) {
                     continue;
                 }
-                let source = decisions.source;
-                let version = decisions.version;
-                for range in &decisions.ranges {
-                    let reason = range.decision.reason();
-                    if query.reason.is_some() && query.reason != reason {
-                        continue;
-                    }
-                    let offsets = (range.from.0..).take(range.count as usize).map(Offset);
-                    page.decisions.extend(offsets.map(|offset| TracedDecision {
-                        topic: catalog.display_topic(source.topic),
-                        partition: source.index,
-                        offset,
-                        version,
-                        attempt: range.attempt,
-                        verdict: range.decision.into(),
-                        reason,
+                let is_selected = |found: &RecordedAttempt<'_>| {
+                    query.reason.is_none() || query.reason == found.decision.reason()
+                };
+                page.decisions.extend(decisions.attempts().filter(is_selected).map(|found| {
+                    TracedDecision {
+                        topic: catalog.display_topic(found.position.partition.topic),
+                        partition: found.position.partition.index,
+                        offset: found.position.offset,
+                        version: decisions.version,
+                        attempt: found.attempt,
+                        verdict: found.decision.into(),
+                        reason: found.decision.reason(),
                         ts,
-                    }));
-                }
+                    }
+                }));
             }
         }
         page.next = batches.last().map(|last| last.envelope.end_offset());
@@ -265,10 +262,11 @@ impl Search<'_> {
                 let Some(records) = stored.batch.plain() else { continue };
                 for record in &records {
                     let entry = DecisionsRecord::decode(record.value)?;
-                    if entry.source != self.source {
+                    if !entry.reads(self.source) {
                         continue;
                     }
-                    for found in entry.outcomes_at(self.offset) {
+                    let position = RecordPosition { partition: self.source, offset: self.offset };
+                    for found in entry.outcomes_at(position) {
                         let deployment = deployment.clone();
                         attempts.push(self.attempt(deployment, &entry, stored, found).await?);
                     }

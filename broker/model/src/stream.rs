@@ -37,6 +37,13 @@ pub struct StreamSpec {
     pub misplaced_keys: MisplacedKeys,
 }
 
+impl StreamSpec {
+    /// The lane that reads a partition of a source.
+    pub fn lane_of(&self, partition: u32) -> u32 {
+        partition % self.lanes.max(1)
+    }
+}
+
 named_enum! {
     /// The policy for a record that its producer has partitioned unlike the earlier records, so that
     /// its key would get a second state in another lane.

@@ -14,6 +14,7 @@ mod changes;
 mod dead_letter;
 mod expiry;
 mod key_runs;
+mod lane;
 mod leases;
 mod parked;
 mod redrive;
@@ -36,6 +37,7 @@ pub use changes::DeliveryChanges;
 pub use dead_letter::{DeadLetterOrigin, FailedRecord, RecordWrite};
 pub use expiry::ExpiryPolicy;
 pub use key_runs::NextOfKey;
+pub use lane::{InputOffset, LaneDelivery};
 pub use redrive::{RedriveCandidate, RedriveOutcome};
 
 /// How a consumer orders and retries records.
@@ -54,6 +56,16 @@ pub struct DeliveryPolicy {
 pub struct ParkedLimits {
     pub records: u64,
     pub bytes: u64,
+}
+
+impl ParkedLimits {
+    /// Whether new records may be handled while records of this number and size are parked or leased.
+    fn has_room(self, order: Order, (records, bytes): (u64, u64)) -> bool {
+        match order {
+            Order::Partition => records == 0,
+            Order::Key | Order::None => records < self.records && bytes < self.bytes,
+        }
+    }
 }
 
 /// The metadata needed to park a record.
@@ -151,16 +163,12 @@ impl Delivery {
         if self.parked.is_empty() {
             return Admission::Now;
         }
-        if !self.has_room() {
-            return Admission::Full;
-        }
         let info = info();
-        if !self.parked.blocks(info.key) {
-            return Admission::Now;
+        let admission = std::slice::from_ref(self).admission(info.key);
+        if admission == Admission::Later {
+            self.settle(offset, AttemptResult::Released, || info);
         }
-        self.cursor.next = offset.next();
-        self.park(offset, info.into());
-        Admission::Later
+        admission
     }
 
     /// Parks the next new record until `due`, to reach a later one. Returns `false` if there is no room.
@@ -304,14 +312,12 @@ impl Delivery {
 
     /// Whether new records may be handled.
     pub fn has_room(&self) -> bool {
-        self.parked.has_room(self.policy.limits)
+        std::slice::from_ref(self).has_room()
     }
 
-    /// Describes why new records are blocked. `None` if they are not, or if blocking is expected,
-    /// as with partition order.
+    /// See [`LaneDelivery::describe_limit`].
     pub fn describe_limit(&self) -> Option<String> {
-        let is_full = self.policy.order != Order::Partition && !self.has_room();
-        is_full.then(|| format!("{}; new records wait", self.parked.describe_limit()))
+        std::slice::from_ref(self).describe_limit()
     }
 
     fn park(&mut self, offset: Offset, record: ParkedRecord) {

@@ -65,7 +65,8 @@ pub use cursor::{
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{
-    AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, StoredOutput,
+    AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt, StoredOutput,
+    StreamDecisions,
 };
 pub use groups::{CommittedRecord, GroupsRecord};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{
-    Backoff, ConsumerSpec, DeadLetter, Envelope, FailureReason, Idempotency, LogLevel, Message,
-    NoIdempotencyKey, Offset, Record, RetryRequest, Timestamp, TopicName, Verdict,
+    Backoff, Clocks, ConsumerSpec, DeadLetter, Envelope, FailureReason, Idempotency, LogLevel,
+    Message, MisplacedKeys, NoIdempotencyKey, Offset, Record, RetryRequest, Timer, Timestamp,
+    TopicName, Verdict,
 };
 use logmill_state::clock::Clock;
-use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite};
-use logmill_state::internal::{FailedAttempts, VersionRecord};
+use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset, RecordWrite};
+use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
 use logmill_state::seed::mix;
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, Called, Failure, Seed};
@@ -20,7 +21,10 @@ use super::breaker::CircuitBreaker;
 use super::run::Blocker;
 use super::spec::LaneSpec;
 use super::store::{CallClaims, CallStore, ClaimCheck};
+use super::stream::watermarks::LaneActivities;
+use super::stream::{StreamCall, StreamContext, TIMERS, fingerprint};
 use crate::egress::key_of;
+use crate::egress::request_key::Origin;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::{Guest, Handler, HandlerFactory};
@@ -32,9 +36,12 @@ use crate::modules::workers::Workers;
 /// A hook that runs on each record before its consumer. A returned verdict replaces the call.
 pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;
 
-/// Context shared by all calls of a consumer version on one partition.
+/// Context shared by all calls of a consumer version in one lane.
 pub(crate) struct Consumer {
-    pub(crate) spec: LaneSpec,
+    /// One for each partition that the lane reads. A stream module's timers are the first.
+    pub(crate) inputs: Vec<LaneSpec>,
+    /// Set for a stream module.
+    pub(crate) stream: Option<StreamContext>,
     /// When the version was deployed. Passed to `init` as the current time.
     pub(crate) created_ts: Timestamp,
     pub(crate) grants: Grants,
@@ -64,6 +71,8 @@ pub(crate) struct LaneContext {
     /// Limits the workers that the deployment may use at once.
     pub(crate) slots: Arc<Semaphore>,
     pub(crate) deployment_store: Arc<DeploymentStore>,
+    /// Shared by the lanes of a stream module whose partitions can become idle.
+    pub(crate) activities: Option<Arc<LaneActivities>>,
 }
 
 impl Deref for LaneContext {
@@ -74,29 +83,31 @@ impl Deref for LaneContext {
     }
 }
 
-/// A record to handle.
-pub(crate) struct Call<'a> {
-    pub(crate) offset: Offset,
-    /// The envelope of the record's batch.
-    pub(crate) envelope: &'a Envelope,
-    /// The message passed to the module.
+/// A record or timer to handle.
+pub(crate) struct Call {
+    pub(crate) at: InputOffset,
+    /// Number of modules the record has passed through, excluding the hop of dead-lettering.
+    pub(crate) hops: u8,
+    /// The message passed to the module; for a timer, its record.
     pub(crate) message: Message,
     /// The dead letter that the record was read from, if it was redriven.
-    pub(crate) dead_letter: Option<Record>,
+    pub(crate) dead_letter: Option<Box<Record>>,
     pub(crate) now: Timestamp,
     /// The failed attempts before this one.
     pub(crate) failed: Option<FailedAttempts>,
+    /// Set for a stream module, by [`Consumer::with_clocks`].
+    pub(crate) stream: Option<StreamCall>,
 }
 
-impl Call<'_> {
+impl Call {
     /// Converts a call on a redriven dead letter so that the module gets the original record.
-    pub(super) fn into_redriven(mut self) -> Self {
+    pub(crate) fn into_redriven(mut self) -> Self {
         let original = DeadLetter::original(&self.message.record);
         let dead_letter = std::mem::replace(&mut self.message.record, original);
         // Dead letters written by older brokers lack the source append time.
         self.message.append_ts =
             DeadLetter::from_record(&dead_letter).and_then(|letter| letter.source_append_ts);
-        Self { dead_letter: Some(dead_letter), ..self }
+        Self { dead_letter: Some(Box::new(dead_letter)), hops: self.hops.saturating_sub(1), ..self }
     }
 
     /// Prepares the next attempt at the same record.
@@ -105,12 +116,18 @@ impl Call<'_> {
         self.message.attempt = failed.attempts.saturating_add(1);
         self.message.first_failed_ts = Some(failed.first_failed_ts);
         self.failed = Some(failed);
+        if let Some(stream) = &mut self.stream {
+            stream.is_firing = false;
+        }
     }
 
-    /// Number of modules the record has passed through, excluding the hop of dead-lettering.
-    fn hops(&self) -> u8 {
-        let hops = self.envelope.hops;
-        if self.dead_letter.is_some() { hops.saturating_sub(1) } else { hops }
+    pub(crate) fn timer(&self) -> Option<&Timer> {
+        self.stream.as_ref()?.timer.as_deref()
+    }
+
+    /// A number that tells the record from another one at its offset, as after a restore.
+    fn identity(&self) -> Option<Timestamp> {
+        self.timer().map(|timer| Timestamp(fingerprint(timer))).or(self.message.append_ts)
     }
 }
 
@@ -151,15 +168,17 @@ impl CallOutcome {
 }
 
 impl Consumer {
-    /// Creates the context for a deployment version on a partition.
+    /// Creates the context for a deployment version in the lane with these inputs.
     pub(crate) fn new(
-        spec: LaneSpec,
+        inputs: Vec<LaneSpec>,
+        stream: Option<StreamContext>,
         version: &VersionRecord,
         settings: &ConsumerSpec,
         guest: &Guest,
     ) -> Self {
         Self {
-            spec,
+            inputs,
+            stream,
             created_ts: version.created_ts,
             grants: Grants::from_settings(&version.settings),
             handlers: Arc::new(guest.clone()),
@@ -172,148 +191,275 @@ impl Consumer {
         }
     }
 
+    /// The first input, for the settings that all inputs share.
+    pub(crate) fn spec(&self) -> &LaneSpec {
+        &self.inputs[0]
+    }
+
+    pub(crate) fn position(&self, at: InputOffset) -> RecordPosition {
+        self.inputs[at.input].position(at.offset)
+    }
+
     /// Builds the call for the first attempt at a record.
-    pub(crate) fn first_attempt<'a>(
+    pub(crate) fn first_attempt(
         &self,
-        offset: Offset,
-        envelope: &'a Envelope,
+        at: InputOffset,
+        envelope: &Envelope,
         record: Record,
         now: Timestamp,
-    ) -> Call<'a> {
+    ) -> Call {
+        Call { hops: envelope.hops, ..self.new_call(at, record, envelope.append_ts, now) }
+    }
+
+    fn new_call(
+        &self,
+        at: InputOffset,
+        record: Record,
+        append_ts: Timestamp,
+        now: Timestamp,
+    ) -> Call {
+        let spec = &self.inputs[at.input];
         let message = Message {
-            topic: self.spec.topic.clone(),
-            partition: self.spec.partition,
-            offset: Some(offset),
+            topic: spec.topic.clone(),
+            partition: spec.source.index,
+            offset: Some(at.offset),
             record,
-            append_ts: Some(envelope.append_ts),
+            append_ts: Some(append_ts),
             attempt: 1,
             first_failed_ts: None,
         };
-        Call { offset, envelope, message, dead_letter: None, now, failed: None }
+        Call { at, hops: 0, message, dead_letter: None, now, failed: None, stream: None }
     }
 
-    /// Calls the module, unless the attempt has already failed, or the record is a duplicate or
-    /// exceeds the hop limit. An error does not count as an attempt.
+    /// Completes a call of a stream module on a stored record or timer. Other calls stay as they are.
+    pub(crate) fn with_clocks(&self, call: Call, clocks: Clocks) -> Call {
+        let Some(context) = &self.stream else { return call };
+        let stream = match call.at.input {
+            TIMERS => context.stored_timer_call(&call.message.record, clocks),
+            _ => context.record_call(&call.message.record, call.hops, clocks),
+        };
+        Call { hops: stream.hops, stream: Some(stream), ..call }
+    }
+
+    /// Builds the call for the first attempt at a timer, whose record gets this offset.
+    pub(crate) fn fire(
+        &self,
+        timer: Timer,
+        offset: Offset,
+        clocks: Clocks,
+        now: Timestamp,
+    ) -> Call {
+        let call =
+            self.new_call(InputOffset { input: TIMERS, offset }, timer.to_record(), now, now);
+        let hops = timer.hops;
+        let stream = self
+            .stream
+            .as_ref()
+            .map(|context| StreamCall { is_firing: true, ..context.timer_call(timer, clocks) });
+        Call { hops, stream, ..call }
+    }
+
+    /// The origin of a call's HTTP requests.
+    pub(crate) fn origin(&self, call: &Call, reset_ts: Option<Timestamp>) -> Origin {
+        Origin {
+            source: self.inputs[call.at.input].source,
+            offset: call.at.offset,
+            append_ts: call.identity(),
+            reset_ts,
+            edited_ts: call.dead_letter.as_deref().and_then(DeadLetter::edited_ts),
+        }
+    }
+
+    /// Makes one attempt: [`prepare`](Self::prepare), [`invoke`](Self::invoke) and
+    /// [`conclude`](Self::conclude). An error does not count as an attempt.
     pub(crate) fn call(
         &self,
         handler: &mut Option<Box<dyn Handler>>,
         store: &CallStore<impl CallClaims>,
-        call: &Call<'_>,
+        call: &Call,
         failure: Option<Failure>,
     ) -> Result<CallOutcome, Blocker> {
-        store.begin(call.offset, call.now);
-        if call.hops() > HOPS_MAX {
+        if let Some(outcome) = self.prepare(store, call, failure)? {
+            return Ok(outcome);
+        }
+        let result = self.invoke(handler, store, call)?;
+        self.conclude(store, call, result)
+    }
+
+    /// Begins an attempt. Returns its outcome if the module is not to be called: the attempt has already
+    /// failed, or the record is invalid, is a duplicate or exceeds the hop limit.
+    pub(crate) fn prepare(
+        &self,
+        store: &CallStore<impl CallClaims>,
+        call: &Call,
+        failure: Option<Failure>,
+    ) -> Result<Option<CallOutcome>, Blocker> {
+        store.begin(self.position(call.at), call.now, call.stream.as_ref())?;
+        if call.hops > HOPS_MAX {
             let text = format!(
                 "dropped: {}: record passed through more than {HOPS_MAX} modules; check for a loop",
                 FailureReason::Hops
             );
-            self.spec.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
-            return Ok(CallOutcome::TooManyHops);
+            self.log(call, LogLevel::Warn, &text);
+            return Ok(Some(CallOutcome::TooManyHops));
         }
         if let Some(failure) = failure {
-            return Ok(CallOutcome::Failed(failure, None));
+            return Ok(Some(CallOutcome::Failed(failure, None)));
         }
-        let result = match self.idempotency.key_of(&call.message.record) {
-            Ok(key) => match key.map_or(ClaimCheck::First, |key| store.claim(key)) {
-                ClaimCheck::First => self.call_module(handler, store, call)?,
-                ClaimCheck::Duplicate => return Ok(CallOutcome::Duplicate),
-                ClaimCheck::Waits(wait) => return Err(Blocker::Claim(wait)),
-            },
-            Err(no_key) => Err(key_failure(&no_key)),
+        let key = match self.find_invalid(call)? {
+            Some(failure) => Err(failure),
+            None if call.timer().is_some() => Ok(None),
+            None => {
+                self.idempotency.key_of(&call.message.record).map_err(|no_key| key_failure(&no_key))
+            }
         };
-        if let Ok(Verdict::Retry(retry)) = &result {
-            let text = format!("retry requested: {}", retry.reason);
-            self.spec.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
+        let result = match key.map(|key| key.map_or(ClaimCheck::First, |key| store.claim(key))) {
+            Ok(ClaimCheck::First) => {
+                self.before_call.as_ref().and_then(|before| before(&call.message)).map(Ok)
+            }
+            Ok(ClaimCheck::Duplicate) => return Ok(Some(CallOutcome::Duplicate)),
+            Ok(ClaimCheck::Waits(wait)) => return Err(Blocker::Claim(wait)),
+            Err(failure) => Some(Err(failure)),
+        };
+        result.map(|result| self.conclude(store, call, result)).transpose()
+    }
+
+    /// Returns why a stream module cannot get a record: it has no event time, or is in the wrong lane.
+    fn find_invalid(&self, call: &Call) -> Result<Option<Failure>, Blocker> {
+        let Some((context, stream)) = self.stream.as_ref().zip(call.stream.as_ref()) else {
+            return Ok(None);
+        };
+        let Message { topic, partition, .. } = &call.message;
+        if let Some((partitioners, key)) = context.partitioners.as_ref().zip(stream.key.as_ref())
+            && call.at.input != TIMERS
+            && let Err(why) = partitioners.check(key, *partition)
+        {
+            if context.spec.misplaced_keys == MisplacedKeys::Halt {
+                let record = format!("{topic}/{partition} offset {}", call.at.offset);
+                return Err(Blocker::MisplacedKey { record, why });
+            }
+            let reason = FailureReason::Rejected;
+            return Ok(Some(Failure { reason, detail: why.to_string(), instance_lost: false }));
         }
-        if let Ok(Verdict::DeadLetter(reason)) = &result {
-            let text = format!("rejected: {reason}");
-            self.spec.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
+        Ok(stream.invalid.as_deref().cloned())
+    }
+
+    pub(crate) fn log(&self, call: &Call, level: LogLevel, text: &str) {
+        self.spec().log.write(call.now, level, Some(&call.message), text);
+    }
+
+    /// Returns the instance, creating it if there is none.
+    pub(crate) fn instance<'h>(
+        &self,
+        handler: &'h mut Option<Box<dyn Handler>>,
+        call: &Call,
+    ) -> Result<&'h mut Box<dyn Handler>, Blocker> {
+        match handler {
+            Some(instance) => Ok(instance),
+            None => {
+                let mut log = |level: LogLevel, text: &str| self.log(call, level, text);
+                // Identical for every instance of the version, regardless of the record.
+                let now = self.created_ts;
+                let context =
+                    CallContext { now, seed: self.init_seed(), log: &mut log, state: None };
+                Ok(handler.insert(self.handlers.instantiate(context).map_err(Blocker::Init)?))
+            }
         }
-        if let Err(failure) = &result {
-            let text = format!("attempt failed: {failure}");
-            self.spec.log.write(call.now, LogLevel::Error, Some(&call.message), &text);
+    }
+
+    /// Calls the module for a prepared attempt.
+    pub(crate) fn invoke(
+        &self,
+        handler: &mut Option<Box<dyn Handler>>,
+        store: &CallStore<impl CallClaims>,
+        call: &Call,
+    ) -> Result<Result<Verdict, Failure>, Blocker> {
+        let instance = self.instance(handler, call)?;
+        let mut log = |level: LogLevel, text: &str| self.log(call, level, text);
+        let state = Some(store.shared());
+        let context =
+            CallContext { now: call.now, seed: self.call_seed(call), log: &mut log, state };
+        let called = match call.timer() {
+            Some(timer) => instance.on_timer(timer, call.message.attempt, context),
+            None => instance.handle(&call.message, context),
+        };
+        Self::returned(handler, store, called)
+    }
+
+    /// Separates a module's result from an aborted call, and drops the instance if it is lost.
+    pub(crate) fn returned(
+        handler: &mut Option<Box<dyn Handler>>,
+        store: &CallStore<impl CallClaims>,
+        called: Result<Called, Failure>,
+    ) -> Result<Result<Verdict, Failure>, Blocker> {
+        let result = match called {
+            Ok(Called::Verdict(verdict)) => return Ok(Ok(verdict)),
+            Err(failure) if !failure.instance_lost => return Ok(Err(failure)),
+            Err(failure) => Ok(Err(failure)),
+            Ok(Called::Busy) => Err(Blocker::Claim(store.take_wait())),
+            Ok(Called::Canceled) => Err(Blocker::Canceled),
+            Ok(Called::StateUnavailable) => Err(store.take_read_error().into()),
+        };
+        *handler = None;
+        result
+    }
+
+    /// Ends an attempt with the module's result: logs it, and checks its outputs and the state's size.
+    pub(crate) fn conclude(
+        &self,
+        store: &CallStore<impl CallClaims>,
+        call: &Call,
+        result: Result<Verdict, Failure>,
+    ) -> Result<CallOutcome, Blocker> {
+        match &result {
+            Ok(Verdict::Retry(retry)) => {
+                self.log(call, LogLevel::Warn, &format!("retry requested: {}", retry.reason));
+            }
+            Ok(Verdict::DeadLetter(reason)) => {
+                self.log(call, LogLevel::Warn, &format!("rejected: {reason}"));
+            }
+            Err(failure) => self.log(call, LogLevel::Error, &format!("attempt failed: {failure}")),
+            Ok(Verdict::Done(_) | Verdict::Drop(_)) => {}
         }
         match self.outcome(result, call) {
-            CallOutcome::Done(_) if store.exceeds(self.max_state_bytes) => {
-                Err(Blocker::StateFull {
-                    deployment: self.spec.deployment.clone(),
-                    bytes_max: self.max_state_bytes,
-                })
-            }
+            CallOutcome::Done(_) if store.exceeds(self.max_state_bytes) => Err(self.state_full()),
             outcome => Ok(outcome),
         }
     }
 
-    /// Calls the module, instantiating it if needed.
-    fn call_module(
-        &self,
-        handler: &mut Option<Box<dyn Handler>>,
-        store: &CallStore<impl CallClaims>,
-        call: &Call<'_>,
-    ) -> Result<Result<Verdict, Failure>, Blocker> {
-        let now = call.now;
-        let message = &call.message;
-        let seed = self.call_seed(call);
-        let mut log =
-            |level: LogLevel, text: &str| self.spec.log.write(now, level, Some(message), text);
-        let instance = match handler {
-            Some(instance) => instance,
-            None => {
-                // Identical for every instance of the version, regardless of the record.
-                let now = self.created_ts;
-                let seed = self.init_seed();
-                let context = CallContext { now, seed, log: &mut log, state: None };
-                handler.insert(self.handlers.instantiate(context).map_err(Blocker::Init)?)
-            }
-        };
-        if let Some(verdict) = self.before_call.as_ref().and_then(|before| before(message)) {
-            return Ok(Ok(verdict));
-        }
-        let state = Some(store.shared());
-        match instance.handle(message, CallContext { now, seed, log: &mut log, state }) {
-            Ok(Called::Verdict(verdict)) => Ok(Ok(verdict)),
-            Ok(Called::Busy) => {
-                *handler = None;
-                Err(Blocker::Claim(store.take_wait()))
-            }
-            Ok(Called::Canceled) => {
-                *handler = None;
-                Err(Blocker::Canceled)
-            }
-            Err(failure) => {
-                if failure.instance_lost {
-                    *handler = None;
-                }
-                Ok(Err(failure))
-            }
-        }
+    pub(crate) fn state_full(&self) -> Blocker {
+        let deployment = self.spec().deployment.clone();
+        Blocker::StateFull { deployment, bytes_max: self.max_state_bytes }
     }
 
     fn init_seed(&self) -> Seed {
         match self.uses_legacy_seeds {
-            true => Seed::Insecure(mix(0, self.spec.version.into(), 0)),
+            true => Seed::Insecure(mix(0, self.spec().version.into(), 0)),
             false => self.seed_key.for_init(self.created_ts),
         }
     }
 
-    fn call_seed(&self, Call { offset, message, .. }: &Call<'_>) -> Seed {
-        let appended = message.append_ts.unwrap_or_default();
+    pub(crate) fn call_seed(&self, call: &Call) -> Seed {
+        let lane = self.inputs[call.at.input].policy.seed;
+        let attempt = call.message.attempt;
+        // A replay of another version gives timers other offsets.
+        let offset = if call.timer().is_some() { 0 } else { call.at.offset.0 };
         match self.uses_legacy_seeds {
-            true => Seed::Insecure(mix(self.spec.policy.seed, offset.0, message.attempt)),
+            true => Seed::Insecure(mix(lane, offset, attempt)),
             false => {
-                self.seed_key.for_call(self.spec.policy.seed, offset.0, appended, message.attempt)
+                self.seed_key.for_call(lane, offset, call.identity().unwrap_or_default(), attempt)
             }
         }
     }
 
     /// Classifies a call's result. Invalid outputs or delays turn it into a failure.
-    fn outcome(&self, result: Result<Verdict, Failure>, call: &Call<'_>) -> CallOutcome {
+    fn outcome(&self, result: Result<Verdict, Failure>, call: &Call) -> CallOutcome {
         let failed = |reason, detail, after_ms| {
             CallOutcome::Failed(Failure { reason, detail, instance_lost: false }, after_ms)
         };
         match result {
             Ok(Verdict::Done(outputs)) => {
-                match self.grants.writes(outputs, call.hops().saturating_add(1), call.now) {
+                match self.grants.writes(outputs, call.hops.saturating_add(1), call.now) {
                     Ok(mut writes) => {
                         demote_inherited_keys(&mut writes, &call.message.record);
                         let key = call.message.record.key.as_ref();
@@ -321,6 +467,10 @@ impl Consumer {
                         requests.for_each(|write| {
                             write.record.key = key_of(write.record.key.take(), key)
                         });
+                        if let Some(event_ts) = self.output_time(call) {
+                            let records = writes.iter_mut().filter(|write| !write.is_request());
+                            records.for_each(|write| write.record.create_ts = event_ts);
+                        }
                         CallOutcome::Done(writes)
                     }
                     Err(failure) => CallOutcome::Failed(failure, None),
@@ -339,28 +489,34 @@ impl Consumer {
         }
     }
 
+    /// The create time of a call's outputs, if the deployment has event time.
+    fn output_time(&self, call: &Call) -> Option<Timestamp> {
+        self.stream.as_ref().filter(|context| !context.spec.event_time.is_none())?;
+        Some(call.stream.as_ref()?.event_ts)
+    }
+
     /// Builds a record's dead letter. A redriven record keeps its earlier history.
     pub(crate) fn dead_letter(
         &self,
-        call: &Call<'_>,
+        call: &Call,
         failure: &Failure,
         failed: &FailedAttempts,
     ) -> RecordWrite {
         let failed_record = FailedRecord {
-            offset: call.offset,
+            offset: call.at.offset,
             append_ts: call.message.append_ts,
-            hops: call.hops(),
-            record: call.dead_letter.as_ref().unwrap_or(&call.message.record),
+            hops: call.hops,
+            record: call.dead_letter.as_deref().unwrap_or(&call.message.record),
             is_redriven: call.dead_letter.is_some(),
         };
-        self.spec.dead_letter_origin().dead_letter(failed_record, failure, failed)
+        self.inputs[call.at.input].dead_letter_origin().dead_letter(failed_record, failure, failed)
     }
 }
 
 impl LaneContext {
     /// Returns the module's output and dead-letter topics that do not exist.
     pub(super) fn missing_topics(&self, catalog: &Catalog) -> Vec<TopicName> {
-        let topics = self.grants.topics().chain([&self.spec.dlq]);
+        let topics = self.grants.topics().chain([&self.spec().dlq]);
         topics.filter(|topic| catalog.topic(topic).is_none()).cloned().collect()
     }
 }

@@ -20,7 +20,7 @@ impl Lane {
             ClaimWait::Key(key) => return self.wait_for_key(key).await,
             ClaimWait::Read { record, position } => {
                 let read = self.store.read_claim(record, position);
-                let Some(Err(error)) = self.driver.stop.run_until_cancelled(read).await else {
+                let Some(Err(error)) = self.drivers[0].stop.run_until_cancelled(read).await else {
                     return;
                 };
                 format!("failed to read the claim of a key: {error}")
@@ -29,8 +29,8 @@ impl Lane {
                 "claim limit reached: {CLAIMS_MAX} keys within the idempotency-window; wait for claims to expire, or shorten the window"
             ),
         };
-        self.driver.status.report(Some(why.into()));
-        self.driver.wait_to_retry().await;
+        self.home().status.report(Some(why.into()));
+        self.home().wait_to_retry().await;
     }
 
     /// Waits until no other lane holds a key. This lane holds none meanwhile, so there is no deadlock.
@@ -38,16 +38,16 @@ impl Lane {
     /// Two lanes that claim two keys in opposite orders would livelock if both resumed at once, so
     /// each adds an exponential backoff with jitter.
     async fn wait_for_key(&mut self, key: Fingerprint) {
-        self.driver.status.report(None);
-        let next = self.driver.delivery.cursor().next;
-        let random = mix(self.context.spec.policy.seed, next.0, self.claim_waits);
+        self.home().status.report(None);
+        let next = self.home().delivery.cursor().next;
+        let random = mix(self.context.spec().policy.seed, next.0, self.claim_waits);
         let backoff_ms = random % (1 << self.claim_waits.min(BACKOFF_BITS_MAX));
         self.claim_waits += 1;
         let is_free = async {
-            self.store.claims.wait_until_free(key, self.driver.id.source).await;
+            self.store.claims.wait_until_free(key, self.home().id.source).await;
             tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
         };
-        self.driver.stop.run_until_cancelled(is_free).await;
+        self.home().stop.run_until_cancelled(is_free).await;
     }
 }
 

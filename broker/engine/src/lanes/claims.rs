@@ -16,7 +16,7 @@ use bytes::Bytes;
 use hashbrown::HashTable;
 use logmill_model::{DeploymentId, Offset, PartitionId, Record, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::internal::ClaimRecord;
+use logmill_state::internal::{ClaimRecord, RecordPosition};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
@@ -69,16 +69,16 @@ impl ClaimIndex {
 /// A record in flight that has claimed a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Holder {
-    /// The source partition of its lane.
-    pub(crate) source: PartitionId,
-    pub(crate) offset: Offset,
+    /// The first input of its lane.
+    pub(crate) lane: PartitionId,
+    pub(crate) record: RecordPosition,
     /// Whether a live replay handles the record instead of the lane.
     pub(crate) is_replayed: bool,
 }
 
 impl Holder {
     fn is_same_run(&self, other: &Self) -> bool {
-        (self.source, self.is_replayed) == (other.source, other.is_replayed)
+        (self.lane, self.is_replayed) == (other.lane, other.is_replayed)
     }
 }
 
@@ -90,7 +90,7 @@ pub(crate) enum ClaimLookup {
     /// The requesting record already holds it.
     Own,
     /// An earlier record of the lane holds it, in the same run or in a commit in flight.
-    Earlier(Offset),
+    Earlier(RecordPosition),
     /// A settled record has claimed it, with the claim at this offset of `_claims`.
     Seen(Offset),
     /// A record in flight of another lane holds it.
@@ -153,7 +153,7 @@ impl Claims {
         match known.holder(key) {
             Some(holder) if holder == by => return ClaimLookup::Own,
             Some(holder) if holder.is_same_run(&by) => {
-                return ClaimLookup::Earlier(holder.offset);
+                return ClaimLookup::Earlier(holder.record);
             }
             Some(_) => return ClaimLookup::Held,
             None => {}
@@ -177,12 +177,12 @@ impl Claims {
     }
 
     /// Waits until no other lane holds a key that was [held](ClaimLookup::Held).
-    pub(super) async fn wait_until_free(&self, key: Fingerprint, source: PartitionId) {
+    pub(super) async fn wait_until_free(&self, key: Fingerprint, lane: PartitionId) {
         let is_free = |_: &()| {
             self.known
                 .lock()
                 .holder(key)
-                .is_none_or(|holder| holder.source == source && !holder.is_replayed)
+                .is_none_or(|holder| holder.lane == lane && !holder.is_replayed)
         };
         let mut settled = self.settled.subscribe();
         // Cannot fail: `self` owns the sender.
@@ -212,7 +212,7 @@ pub(crate) const HELD_OVERHEAD_BYTES: usize = 64;
 struct Held {
     key: Bytes,
     fingerprint: Fingerprint,
-    offset: Offset,
+    record: RecordPosition,
 }
 
 /// Keys held for records of one lane: those of a run, and after them those of the current call.
@@ -220,7 +220,7 @@ struct Held {
 #[derive(Debug)]
 pub(crate) struct HeldKeys {
     claims: Arc<Claims>,
-    source: PartitionId,
+    lane: PartitionId,
     is_replayed: bool,
     keys: Vec<Held>,
     /// Number of keys that belong to the run.
@@ -230,13 +230,13 @@ pub(crate) struct HeldKeys {
 }
 
 impl HeldKeys {
-    pub(crate) fn none(claims: Arc<Claims>, source: PartitionId) -> Self {
-        Self { claims, source, is_replayed: false, keys: Vec::new(), kept: 0, call_bytes: 0 }
+    pub(crate) fn none(claims: Arc<Claims>, lane: PartitionId) -> Self {
+        Self { claims, lane, is_replayed: false, keys: Vec::new(), kept: 0, call_bytes: 0 }
     }
 
     /// Creates an empty set for a live replay.
-    pub(crate) fn for_replay(claims: Arc<Claims>, source: PartitionId) -> Self {
-        let mut held = Self::none(claims, source);
+    pub(crate) fn for_replay(claims: Arc<Claims>, lane: PartitionId) -> Self {
+        let mut held = Self::none(claims, lane);
         held.is_replayed = true;
         held
     }
@@ -250,19 +250,19 @@ impl HeldKeys {
         self.call_bytes
     }
 
-    /// Claims a key for the record at this offset.
+    /// Claims a key for a record.
     pub(crate) fn try_claim(
         &mut self,
         key: Bytes,
-        offset: Offset,
+        record: RecordPosition,
         now: Timestamp,
     ) -> (Fingerprint, ClaimLookup) {
         let fingerprint = Fingerprint::from_key(&key);
-        let by = Holder { source: self.source, offset, is_replayed: self.is_replayed };
+        let by = Holder { lane: self.lane, record, is_replayed: self.is_replayed };
         let lookup = self.claims.try_claim(fingerprint, by, now);
         if lookup == ClaimLookup::First {
             self.call_bytes += HELD_OVERHEAD_BYTES + key.len();
-            self.keys.push(Held { key, fingerprint, offset });
+            self.keys.push(Held { key, fingerprint, record });
         }
         (fingerprint, lookup)
     }
@@ -284,10 +284,9 @@ impl HeldKeys {
 
     /// The records of `_claims` that make the keys durable.
     pub(crate) fn records(&self) -> impl Iterator<Item = Record> + '_ {
-        let source = self.source;
-        self.keys
-            .iter()
-            .map(move |held| ClaimRecord { source, offset: held.offset }.encode(held.key.clone()))
+        self.keys.iter().map(|Held { key, record, .. }| {
+            ClaimRecord { source: record.partition, offset: record.offset }.encode(key.clone())
+        })
     }
 
     /// Marks the keys as durable since `time`. Their records begin at offset `base` of `_claims`.

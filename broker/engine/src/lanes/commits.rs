@@ -16,22 +16,25 @@ use std::sync::Arc;
 use logmill_model::{
     CommitClass, FailureReason, LaneId, PartitionId, Record, RecordBatch, TopicId,
 };
-use logmill_state::internal::StateRecord;
-use logmill_state::{Append, Commit, Committed, Rejection};
+use logmill_state::delivery::DeliveryChanges;
+use logmill_state::internal::{StateKey, StateRecord};
+use logmill_state::{Append, Commit, Committed, Precondition, Rejection};
 use logmill_wasm::Failure;
 use metrics::{counter, histogram};
 
 use super::run::{Blocker, RunResult};
-use super::store::{StateAhead, WriteSet};
+use super::store::WriteSet;
 use super::{Flow, Interrupt, Lane};
 use crate::lanes::claims::HeldKeys;
-use crate::lanes::pipeline::Completion;
+use crate::lanes::pipeline::{Completion, LaneCommit};
 use crate::rules::wait::is_permanent;
 
 pub(crate) struct InFlightCommit {
     class: CommitClass,
     /// The index of its first append of claims.
     claims_at: Option<usize>,
+    /// The index of its first append to `_state`, and the number of records there.
+    state_at: Option<(usize, u64)>,
     result: RunResult,
     revision: u64,
 }
@@ -39,7 +42,7 @@ pub(crate) struct InFlightCommit {
 impl Lane {
     /// Whether any run's result is not durable yet.
     pub(super) fn has_pending_commits(&self) -> bool {
-        self.unsent.is_some() || !self.driver.commits.is_empty()
+        self.unsent.is_some() || !self.commits.is_empty()
     }
 
     /// Commits the result of a run and the changes of the `Delivery`. Waits for the outcome, unless the next
@@ -49,10 +52,15 @@ impl Lane {
         let may_run_ahead = self.may_run_ahead(&result);
         let blocker = result.blocker.take();
         self.store.ahead.push(&result.write_set.state, result.write_set.state_bytes);
-        self.unsent = Some((result, self.driver.delivery.commit()));
+        // The first cursor is in every commit: its revision orders them.
+        let changed = self.drivers.iter_mut().enumerate();
+        let changed =
+            changed.filter(|(input, driver)| *input == 0 || driver.delivery.has_changes());
+        let cursors = changed.map(|(_, driver)| (driver.id, driver.delivery.commit())).collect();
+        self.unsent = Some((result, cursors));
         if !may_run_ahead {
             self.finish_commits().await?;
-        } else if !(self.has_next_run() && self.driver.commits.has_room()) {
+        } else if !(self.has_next_run() && self.commits.has_room()) {
             self.send_commit().await?;
         }
         match blocker {
@@ -61,11 +69,16 @@ impl Lane {
         }
     }
 
+    /// Whether any `Delivery` has changes to commit.
+    pub(super) fn has_changes(&self) -> bool {
+        self.drivers.iter().any(|driver| driver.delivery.has_changes())
+    }
+
     /// Whether the next run may start before this result is durable. That run sees what this one
     /// settled, parked, claimed and stored. In any unusual state, such as a failing module, the
     /// lane does not pipeline.
     fn may_run_ahead(&self, result: &RunResult) -> bool {
-        result.records > 0
+        (result.records > 0 || !result.write_set.state.is_empty())
             && result.blocker.is_none()
             && result.failures.after(self.context.breaker.length()) == 0
             && self.records_max == self.context.run_records
@@ -74,39 +87,50 @@ impl Lane {
 
     /// Builds and proposes the unsent commit. Breaks if it or an earlier one was rejected.
     pub(super) async fn send_commit(&mut self) -> Flow {
-        let Some((mut result, changes)) = self.unsent.take() else { return Continue(()) };
-        while !self.driver.commits.has_room() {
+        let Some((mut result, cursors)) = self.unsent.take() else { return Continue(()) };
+        while !self.commits.has_room() {
             self.next_outcome().await?;
         }
-        let commit = self.build(&mut result);
-        let is_claims = |append: &Append| append.partition.topic == TopicId::CLAIMS;
-        let claims_at = commit.appends.iter().position(is_claims);
-        let decisions = result.decisions.take();
+        let revision = cursors[0].1.after.revision;
+        let contents = self.build(&mut result, cursors);
+        let Commit { appends, class, .. } = &contents.commit;
+        let first = |topic| appends.iter().position(|append| append.partition.topic == topic);
+        let logged = result.write_set.state.keys().filter(|key| !StateKey::is_derived(key)).count();
         let payload = InFlightCommit {
-            class: commit.class,
-            claims_at,
+            class: *class,
+            claims_at: first(TopicId::CLAIMS),
+            state_at: first(TopicId::STATE).map(|index| (index, logged as u64)),
             result,
-            revision: changes.after.revision,
+            revision,
         };
-        match self.driver.commits.propose(commit, changes, decisions, payload).await {
+        match self.commits.propose(contents, payload).await {
             Ok(()) => Continue(()),
             Err(_) => Break(Interrupt::Shutdown),
         }
     }
 
-    fn build(&self, result: &mut RunResult) -> Commit {
+    fn build(&self, result: &mut RunResult, cursors: Vec<(LaneId, DeliveryChanges)>) -> LaneCommit {
         let outputs = std::mem::take(&mut result.outputs);
         let has_writes = outputs.batches() > 0 || !result.write_set.state.is_empty();
         let class = if has_writes { CommitClass::Produce } else { CommitClass::Progress };
-        let mut appends: Vec<Append> = outputs.into_appends(&self.driver.db.schedule_ids).collect();
-        appends.extend(self.append_write_set(&result.write_set));
-        Commit { appends, class, ..Commit::default() }
+        let mut commit = Commit { class, ..Commit::default() };
+        commit.appends.extend(outputs.into_appends(&self.db.schedule_ids));
+        commit.appends.extend(self.append_write_set(&result.write_set));
+        let (home, changes) = &cursors[0];
+        let timers = appends(Some(home.source), std::mem::take(&mut result.timers).into_iter());
+        if !timers.is_empty() {
+            // The run has given the timers their offsets.
+            let end = changes.before.next;
+            commit.preconditions.push(Precondition::EndOffset { partition: home.source, end });
+        }
+        LaneCommit { commit, timers, cursors, decisions: result.decisions.take() }
     }
 
     fn append_write_set(&self, write_set: &WriteSet) -> Vec<Append> {
-        let LaneId { deployment, source } = self.driver.id;
-        let state = write_set.state.iter().map(|(key, value)| {
-            StateRecord { source, key: key.clone(), value: value.clone() }.encode()
+        let LaneId { deployment, source } = self.home().id;
+        let logged = write_set.state.iter().filter(|(key, _)| !StateKey::is_derived(key));
+        let state = logged.map(|(key, change)| {
+            StateRecord { source, key: key.clone(), value: change.value.clone() }.encode()
         });
         let claims = write_set.claims.iter().flat_map(HeldKeys::records);
         let mut all = appends(PartitionId::state_of(deployment), state);
@@ -128,7 +152,7 @@ impl Lane {
 
     /// Waits for the outcomes of all commits in flight.
     pub(super) async fn outcomes(&mut self) -> Flow {
-        while !self.driver.commits.is_empty() {
+        while !self.commits.is_empty() {
             self.next_outcome().await?;
         }
         Continue(())
@@ -136,13 +160,13 @@ impl Lane {
 
     /// Waits for the oldest commit. If it was rejected, returns to the durable state and breaks.
     async fn next_outcome(&mut self) -> Flow {
-        match self.driver.next_completion().await {
+        match self.commits.next().await {
             None => {}
             Some(Completion::Committed(first, committed)) => self.complete(first, &committed),
             Some(Completion::Stopped) => return Break(Interrupt::Shutdown),
             Some(Completion::Rejected { rejection, first, .. }) => {
                 self.unsent = None;
-                self.store.ahead = StateAhead::default();
+                self.reload();
                 return Break(self.handle_rejection(rejection, &first));
             }
         }
@@ -150,16 +174,27 @@ impl Lane {
     }
 
     fn complete(&mut self, commit: InFlightCommit, committed: &Committed) {
-        let InFlightCommit { claims_at, result, revision, .. } = commit;
-        let labels = [("deployment", self.context.spec.deployment.to_string())];
+        let InFlightCommit { claims_at, state_at, result, revision, .. } = commit;
+        let labels = [("deployment", self.context.spec().deployment.to_string())];
         counter!("logmill_lane_calls_total", &labels).increment(result.times.calls);
         if let Some(call) = result.times.first_call {
             histogram!("logmill_lane_call_seconds", &labels).record(call);
             histogram!("logmill_lane_run_seconds", &labels).record(result.times.run);
         }
-        let WriteSet { state, claims, .. } = result.write_set;
+        let WriteSet { state, state_bytes, claims } = result.write_set;
         self.store.ahead.pop(&state);
-        self.store.state.apply(Arc::unwrap_or_clone(state), revision);
+        if !state.is_empty() {
+            let logged = state_at.and_then(|(at, records)| {
+                let base = *committed.base_offsets.get(at)?;
+                Some(base..base.checked_add(records)?)
+            });
+            self.store.state.apply(
+                Arc::unwrap_or_clone(state),
+                state_bytes,
+                logged.unwrap_or_default(),
+            );
+        }
+        self.store.state.set_revision(revision);
         // The claims have consecutive offsets.
         let base = claims_at.and_then(|at| committed.base_offsets.get(at));
         if let Some((claims, base)) = claims.zip(base) {
@@ -168,7 +203,7 @@ impl Lane {
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
         self.context.breaker.add(result.failures);
         self.claim_waits = 0;
-        self.driver.status.report_progress();
+        self.drivers.iter().for_each(|driver| driver.status.report_progress());
     }
 
     fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Interrupt {
@@ -185,11 +220,11 @@ impl Lane {
                     };
                     let detail = rejection.to_string();
                     let failure = Failure { reason, detail, instance_lost: false };
-                    self.failed = commit.result.last.map(|offset| (offset, failure));
+                    self.failed = commit.result.last.map(|at| (at, failure));
                 }
                 Interrupt::Restart
             }
-            rejection => Interrupt::Wait(self.driver.db.views.to_error(rejection).into()),
+            rejection => Interrupt::Wait(self.db.views.to_error(rejection).into()),
         }
     }
 }

@@ -1,15 +1,16 @@
 //! The part of a lane that modules, queues and webhooks share.
 //!
-//! The driver owns the lane's [`Delivery`] and keeps it consistent with the durable cursor. It also
-//! serves redrives, reports the lane's status, and waits. It never handles a record: a module's
-//! lane calls the module, and a queue's lane leases the record to a worker.
+//! A driver owns the [`Delivery`] of one partition and keeps it consistent with the durable cursor. It
+//! also serves redrives, reports the status, and waits. It never handles a record: a module's lane
+//! calls the module, and a queue's lane leases the record to a worker. A stream module's lane has a
+//! driver for each of its partitions, and any other lane has one.
 
 use std::future::pending;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{CommitClass, LaneId, Offset};
+use logmill_model::{LaneId, Offset};
 use logmill_state::database::Database;
 use logmill_state::delivery::Delivery;
 use logmill_state::internal::RecordPosition;
@@ -18,24 +19,20 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::pipeline::{CommitPipeline, Completion};
 use super::redrive::{Redrive, RedriveInbox, redrive};
 use super::source::SourceReader;
 use super::spec::LaneSpec;
 use super::status::SharedStatus;
 use crate::Error;
 use crate::limits::LANE_RETRY_WAIT;
-use crate::rules::Rules;
 
-/// `T` is the data that the lane needs to complete a commit.
-pub(crate) struct LaneDriver<T> {
+pub(crate) struct LaneDriver {
     pub(crate) db: Arc<Database>,
     pub(crate) id: LaneId,
     pub(crate) spec: LaneSpec,
     /// Includes all changes, durable or not.
     pub(crate) delivery: Delivery,
     pub(crate) source: SourceReader,
-    pub(crate) commits: CommitPipeline<T>,
     pub(crate) redrives: RedriveInbox,
     pub(crate) status: SharedStatus,
     pub(crate) stop: CancellationToken,
@@ -47,13 +44,10 @@ pub(crate) struct LaneChannels {
     pub(crate) redrives: mpsc::Receiver<Redrive>,
     pub(crate) status: SharedStatus,
     pub(crate) stop: CancellationToken,
-    pub(crate) rules: Arc<Rules>,
 }
 
 /// An event that wakes a lane, in order of priority.
 pub(crate) enum Event<E> {
-    /// The oldest commit has its outcome.
-    Outcome,
     /// An event that is specific to the kind of lane.
     Own(E),
     Redrive,
@@ -71,7 +65,13 @@ pub(crate) enum Redriven {
     Reloaded,
 }
 
-impl<T> LaneDriver<T> {
+impl AsRef<Delivery> for LaneDriver {
+    fn as_ref(&self) -> &Delivery {
+        &self.delivery
+    }
+}
+
+impl LaneDriver {
     pub(crate) fn new(
         db: Arc<Database>,
         id: LaneId,
@@ -83,7 +83,6 @@ impl<T> LaneDriver<T> {
             ends: db.views.watch(id.source),
             delivery: Delivery::load(spec.policy.clone(), cursor, db.clock.now()),
             source: SourceReader::new(&db, id.source),
-            commits: CommitPipeline::new(&db, channels.rules, id, &spec.deployment),
             redrives: RedriveInbox::new(channels.redrives),
             status: channels.status,
             stop: channels.stop,
@@ -98,14 +97,14 @@ impl<T> LaneDriver<T> {
         self.delivery.low_watermark() < self.source.start()
     }
 
-    /// Whether a new record may be handled, or a parked one is due.
-    pub(crate) fn has_available(&self) -> bool {
-        self.has_new() || self.next_due() == Some(Duration::ZERO)
-    }
-
     /// Whether a new record may be handled.
     pub(crate) fn has_new(&self) -> bool {
-        self.delivery.has_room() && self.delivery.cursor().next < self.source.end()
+        self.delivery.has_room() && self.has_unread()
+    }
+
+    /// Whether the partition has records from the cursor on.
+    pub(crate) fn has_unread(&self) -> bool {
+        self.delivery.cursor().next < self.source.end()
     }
 
     /// The time until the next parked record is due.
@@ -124,15 +123,6 @@ impl<T> LaneDriver<T> {
         if let Some(cursor) = self.db.views.cursor(self.id) {
             self.delivery = Delivery::load(self.spec.policy.clone(), &cursor, self.db.clock.now());
         }
-    }
-
-    /// Waits for the oldest commit, if there is one, and reloads if it was rejected. Cancel safe.
-    pub(crate) async fn next_completion(&mut self) -> Option<Completion<T>> {
-        let completion = self.commits.next().await;
-        if let Some(Completion::Rejected { .. }) = completion {
-            self.reload();
-        }
-        completion
     }
 
     /// Serves the next redrive request. No commit may be in flight. Breaks at shutdown.
@@ -172,7 +162,6 @@ impl<T> LaneDriver<T> {
         };
         tokio::select! {
             biased;
-            () = self.commits.ready() => Event::Outcome,
             event = own => Event::Own(event),
             () = self.redrives.ready() => Event::Redrive,
             () = self.stop.cancelled() => Event::Stop,
@@ -185,18 +174,8 @@ impl<T> LaneDriver<T> {
     }
 
     /// Waits until it is time to retry, or the lane is stopped.
-    pub(super) async fn wait_to_retry(&mut self) {
+    pub(super) async fn wait_to_retry(&self) {
         self.stop.run_until_cancelled(sleep(LANE_RETRY_WAIT)).await;
-    }
-
-    /// Waits until the disk has room for a commit, a redrive is requested, or the lane is stopped.
-    pub(super) async fn wait_for_space(&mut self, class: CommitClass) {
-        self.status.report(Some("disk full".to_owned().into()));
-        tokio::select! {
-            () = self.db.wait_for_space(class) => {}
-            () = self.redrives.ready() => {}
-            () = self.stop.cancelled() => {}
-        }
     }
 
     /// Rejects all redrives, and waits until the lane is stopped.
@@ -205,16 +184,7 @@ impl<T> LaneDriver<T> {
         self.stop.cancelled().await;
     }
 
-    /// Halts a lost lane. An operator must move its cursor, which starts a new lane.
-    pub(crate) async fn halt_lost(&mut self) {
-        let to = self.source.start();
-        tracing::error!(next = %self.delivery.cursor().next, %to, "the lane is lost: retention deleted an unprocessed record");
-        self.status.report(None);
-        self.halt().await;
-    }
-
-    pub(crate) async fn halt_deleted(&mut self) {
+    pub(crate) fn report_deleted(&self) {
         self.status.report(Some(format!("topic {} was deleted", self.spec.topic).into()));
-        self.halt().await;
     }
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use logmill_model::{DeploymentName, FailureReason, LaneId, PartitionId, Record, RecordBatch};
+use logmill_model::{Counts, DeploymentName, FailureReason, LaneId, PartitionId, RecordBatch};
 use logmill_state::commit::CommitHandle;
 use logmill_state::database::Database;
 use logmill_state::delivery::DeliveryChanges;
@@ -33,9 +33,22 @@ struct InFlight<T> {
     handle: CommitHandle,
     outcome: Option<Outcome>,
     proposed: Instant,
-    changes: DeliveryChanges,
+    /// The counts of its cursors, before and after it.
+    counts: [Counts; 2],
     too_many_hops: u64,
     payload: T,
+}
+
+/// The contents of a lane's commit.
+#[derive(Default)]
+pub(crate) struct LaneCommit {
+    /// The appends to which the rules of topics apply.
+    pub(crate) commit: Commit,
+    /// The records of fired timers, to which no rules apply.
+    pub(crate) timers: Vec<Append>,
+    /// The changes of each input that has any.
+    pub(crate) cursors: Vec<(LaneId, DeliveryChanges)>,
+    pub(crate) decisions: Option<DecisionsRecord>,
 }
 
 /// The outcome of the oldest commit.
@@ -52,7 +65,7 @@ pub(crate) enum Completion<T> {
 }
 
 impl<T> CommitPipeline<T> {
-    pub(super) fn new(
+    pub(crate) fn new(
         db: &Arc<Database>,
         rules: Arc<Rules>,
         lane: LaneId,
@@ -97,22 +110,24 @@ impl<T> CommitPipeline<T> {
     }
 
     /// Applies the rules of its topics to a commit, adds the cursor and the decisions, and proposes it.
-    pub(crate) async fn propose(
-        &mut self,
-        mut commit: Commit,
-        changes: DeliveryChanges,
-        decisions: Option<DecisionsRecord>,
-        payload: T,
-    ) -> Result<(), Error> {
+    pub(crate) async fn propose(&mut self, contents: LaneCommit, payload: T) -> Result<(), Error> {
+        let LaneCommit { mut commit, timers, cursors, decisions } = contents;
         let rejection = self.apply_rules(&mut commit).await?;
-        commit.appends.push(append_cursor(self.lane, &changes));
-        commit.preconditions.push(changes.precondition(self.lane));
+        commit.appends.extend(timers);
+        commit.appends.extend(append_cursors(&cursors));
+        let mut counts = [Counts::default(), Counts::default()];
+        for (lane, changes) in &cursors {
+            commit.preconditions.push(changes.precondition(*lane));
+            counts[0].add(&changes.before.counts);
+            counts[1].add(&changes.after.counts);
+        }
         let ranges = decisions.iter().flat_map(|decisions| &decisions.ranges);
         let too_many_hops = ranges
             .filter(|range| range.decision == Decision::TooManyHops)
             .map(|range| u64::from(range.count))
             .sum();
-        if let Some(decisions) = decisions.filter(|decisions| !decisions.ranges.is_empty())
+        if let Some(decisions) = decisions
+            && (!decisions.ranges.is_empty() || decisions.stream.is_some())
             && let Some(partition) = PartitionId::decisions_of(self.lane.deployment)
         {
             let batch = RecordBatch::from_records([&decisions.encode()])
@@ -129,7 +144,7 @@ impl<T> CommitPipeline<T> {
             handle,
             outcome: None,
             proposed,
-            changes,
+            counts,
             too_many_hops,
             payload,
         });
@@ -137,7 +152,7 @@ impl<T> CommitPipeline<T> {
     }
 
     /// Waits until the oldest commit has its outcome; forever if there is none. Cancel safe.
-    pub(super) async fn ready(&mut self) {
+    pub(crate) async fn ready(&mut self) {
         match self.in_flight.front_mut() {
             Some(InFlight { outcome: Some(_), .. }) => {}
             Some(InFlight { handle, outcome, .. }) => *outcome = Some(handle.await),
@@ -145,8 +160,9 @@ impl<T> CommitPipeline<T> {
         }
     }
 
-    /// Waits for the oldest commit and removes it; None if there is none. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Completion<T>> {
+    /// Waits for the oldest commit and removes it; None if there is none. If it was rejected, the caller
+    /// must reload its drivers. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Option<Completion<T>> {
         self.in_flight.front()?;
         self.ready().await;
         let mut first = self.in_flight.pop_front()?;
@@ -169,8 +185,7 @@ impl<T> CommitPipeline<T> {
         if self.lane.source.topic.is_internal() {
             return;
         }
-        let before = &commit.changes.before.counts;
-        let after = &commit.changes.after.counts;
+        let [before, after] = &commit.counts;
         let too_many_hops = commit.too_many_hops;
         let deployment = || self.deployment.to_string();
         for (outcome, count) in [
@@ -209,10 +224,12 @@ impl<T> CommitPipeline<T> {
     }
 }
 
-/// Writes the changes of a `Delivery` to `_cursors`.
-pub(super) fn append_cursor(lane: LaneId, changes: &DeliveryChanges) -> Append {
-    let records: Vec<Record> = changes.records(lane).map(|record| record.encode()).collect();
-    let batch =
-        RecordBatch::from_records(&records).expect("a run has few records, and they are small");
-    Append::new(PartitionId::CURSORS, batch)
+/// Writes the changes of deliveries to `_cursors`.
+pub(super) fn append_cursors(
+    cursors: &[(LaneId, DeliveryChanges)],
+) -> impl Iterator<Item = Append> + use<> {
+    let records = cursors.iter().flat_map(|(lane, changes)| changes.records(*lane));
+    let batches = RecordBatch::pack(records.map(|record| record.encode()));
+    let batches = batches.expect("cursors, parked records and leases are small");
+    batches.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch))
 }

@@ -1,10 +1,11 @@
-//! Reads the records of a run: the parked ones that are due, and new ones.
+//! Reads the records of a run: the parked ones that are due, new ones, and those of tables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::VecDeque;
 use std::ops::ControlFlow::{Break, Continue};
 
 use logmill_log::StoredBatch;
-use logmill_model::Offset;
+use logmill_model::{Csn, Offset, PartitionId};
+use logmill_state::delivery::{InputOffset, LaneDelivery as _};
 use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
 
@@ -16,24 +17,59 @@ use crate::limits::READ_BYTES_MAX;
 /// The records of a run.
 #[derive(Default)]
 pub(super) struct Batches {
-    pub(super) due: Vec<DueBatch>,
+    /// In the order in which to handle them.
+    pub(super) due: Vec<DueRecord>,
+    pub(super) due_batches: Vec<StoredBatch>,
     /// Parked records that are due and no longer exist.
-    pub(super) missing: Vec<Offset>,
-    pub(super) new: Vec<StoredBatch>,
+    pub(super) missing: Vec<InputOffset>,
+    /// `None` if the run is to handle only the due records.
+    pub(super) new: Option<NewBatches>,
+    pub(super) tables: TableBatches,
 }
 
-/// A batch with parked records that are due.
-pub(super) struct DueBatch {
-    pub(super) stored: StoredBatch,
-    /// Maps offsets in the batch's partition to source offsets. They differ for dead letters.
-    pub(super) records: BTreeMap<Offset, Offset>,
+/// A parked record that is due.
+#[derive(Clone, Copy)]
+pub(super) struct DueRecord {
+    pub(super) at: InputOffset,
+    /// An index into [`Batches::due_batches`].
+    pub(super) batch: usize,
+    /// Its offset in that batch's partition, which differs for a dead letter.
+    pub(super) stored_offset: Offset,
+}
+
+/// The first unread batches of a lane's inputs.
+pub(super) struct NewBatches {
+    pub(super) inputs: Vec<Unread>,
+    /// The `end` of each input includes all commits up to this one.
+    pub(super) cut: Csn,
+}
+
+pub(super) struct Unread {
+    pub(super) batches: VecDeque<StoredBatch>,
+    pub(super) end: Offset,
+}
+
+/// The table records that a stream module's lane has not copied yet.
+pub(super) struct TableBatches {
+    pub(super) batches: Vec<StoredBatch>,
+    /// Where partitions continue whose next records no longer exist.
+    pub(super) skipped: Vec<(PartitionId, Offset)>,
+    /// Whether the batches reach the ends of all tables.
+    pub(super) is_complete: bool,
+}
+
+impl Default for TableBatches {
+    fn default() -> Self {
+        Self { batches: Vec::new(), skipped: Vec::new(), is_complete: true }
+    }
 }
 
 impl Batches {
-    /// Returns the number of records, capped at `max`.
-    pub(super) fn records(&self, max: u64) -> u64 {
-        let due: usize = self.due.iter().map(|batch| batch.records.len()).sum();
-        let new: u64 = self.new.iter().map(|stored| u64::from(stored.envelope.records)).sum();
+    /// Returns the number of an input's records, capped at `max`.
+    pub(super) fn records(&self, input: usize, max: u64) -> u64 {
+        let due = self.due.iter().filter(|record| record.at.input == input).count();
+        let new = self.new.iter().flat_map(|new| &new.inputs[input].batches);
+        let new: u64 = new.map(|stored| u64::from(stored.envelope.records)).sum();
         (due as u64 + new).min(max)
     }
 
@@ -44,67 +80,84 @@ impl Batches {
 
 impl Lane {
     /// Reads the parked records that are due, and new ones if they may be handled.
-    pub(super) async fn read(&mut self, due: BTreeSet<Offset>) -> Flow<Batches> {
+    pub(super) async fn read(&mut self, due: &[InputOffset]) -> Flow<Batches> {
         let mut batches = self.read_due(due).await?;
         // A single-record run prefers the due record.
         let is_enough = self.records_max == 1 && batches.has_due();
         // Settling due records may make room.
-        if !is_enough && (self.driver.delivery.has_room() || batches.has_due()) {
-            batches.new = self.read_at(self.driver.delivery.cursor().next, READ_BYTES_MAX).await?;
+        if !is_enough && (self.drivers.has_room() || batches.has_due()) {
+            batches.new = Some(self.read_new().await?);
         }
+        // Last, so that a record finds the rows that were written before it.
+        batches.tables = self.read_tables().await?;
         Continue(batches)
     }
 
-    pub(super) async fn read_due(&mut self, due: BTreeSet<Offset>) -> Flow<Batches> {
+    async fn read_new(&self) -> Flow<NewBatches> {
+        let cut = match self.sources().count() {
+            1 => Csn(u64::MAX),
+            _ => self.db.log.durable_csn(),
+        };
+        let unread = |end| Unread { batches: VecDeque::new(), end };
+        let mut inputs: Vec<_> = self.drivers.iter().map(|_| unread(Offset::ZERO)).collect();
+        let mut behind = Vec::new();
+        for (input, driver) in self.sources() {
+            inputs[input].end = driver.source.end();
+            let next = driver.delivery.cursor().next;
+            behind
+                .extend((next < inputs[input].end).then_some(InputOffset { input, offset: next }));
+        }
+        for from in &behind {
+            inputs[from.input].batches =
+                self.read_at(*from, READ_BYTES_MAX / behind.len()).await?.into();
+        }
+        Continue(NewBatches { inputs, cut })
+    }
+
+    pub(super) async fn read_due(&self, due: &[InputOffset]) -> Flow<Batches> {
         let mut batches = Batches::default();
         let mut bytes = 0;
-        for offset in due {
-            let dead_letter = self.driver.dead_letter_of(offset);
-            let position = dead_letter.unwrap_or_else(|| self.driver.source.position(offset));
-            if let Some(due) = batches
-                .due
-                .iter_mut()
-                .find(|due| covers(due.stored.partition, &due.stored.envelope, position))
-            {
-                due.records.insert(position.offset, offset);
-                continue;
-            }
-            if bytes >= READ_BYTES_MAX {
-                break;
-            }
-            let read = match dead_letter {
-                Some(position) => self.read_dead_letter(position, offset).await?,
-                None => self.read_at(offset, 1).await?.into_iter().next(),
-            };
-            match read {
-                Some(stored) => {
-                    bytes += stored.bytes();
-                    let records = BTreeMap::from([(position.offset, offset)]);
-                    batches.due.push(DueBatch { stored, records });
+        for at in due.iter().copied() {
+            let driver = &self.drivers[at.input];
+            let dead_letter = driver.dead_letter_of(at.offset);
+            let position = dead_letter.unwrap_or_else(|| driver.source.position(at.offset));
+            let mut read = batches.due_batches.iter();
+            let known =
+                read.position(|stored| covers(stored.partition, &stored.envelope, position));
+            let batch = known.unwrap_or(batches.due_batches.len());
+            if known.is_none() {
+                if bytes >= READ_BYTES_MAX {
+                    break;
                 }
-                None => batches.missing.push(offset),
+                let read = match dead_letter {
+                    Some(position) => self.read_dead_letter(position, at).await?,
+                    None => self.read_at(at, 1).await?.into_iter().next(),
+                };
+                let Some(stored) = read else {
+                    batches.missing.push(at);
+                    continue;
+                };
+                bytes += stored.bytes();
+                batches.due_batches.push(stored);
             }
+            batches.due.push(DueRecord { at, batch, stored_offset: position.offset });
         }
         Continue(batches)
     }
 
     async fn read_dead_letter(
-        &mut self,
+        &self,
         position: RecordPosition,
-        source: Offset,
+        source: InputOffset,
     ) -> Flow<Option<StoredBatch>> {
-        match self.driver.source.batch_at(position).await {
+        match self.drivers[source.input].source.batch_at(position).await {
             Ok(batch) => Continue(batch),
             Err(error) => Break(interrupt(&error, source, true)),
         }
     }
 
-    pub(super) async fn read_at(
-        &mut self,
-        from: Offset,
-        bytes_max: usize,
-    ) -> Flow<Vec<StoredBatch>> {
-        match self.driver.source.read(from, bytes_max).await {
+    async fn read_at(&self, from: InputOffset, bytes_max: usize) -> Flow<Vec<StoredBatch>> {
+        match self.drivers[from.input].source.read(from.offset, bytes_max).await {
             Ok(batches) => Continue(batches),
             // The next step finds the lane lost.
             Err(Error::OffsetOutOfRange { .. }) => Break(Interrupt::Restart),
@@ -112,18 +165,44 @@ impl Lane {
         }
     }
 
-    /// Returns the lane's next unreadable offsets, if an operator has accepted their loss.
-    pub(super) fn accepted_loss(&self, due: &BTreeSet<Offset>) -> Option<LostOffsets> {
-        let driver = &self.driver;
-        let due = due.iter().copied().filter(|offset| driver.dead_letter_of(*offset).is_none());
-        let mut offsets = [driver.delivery.cursor().next].into_iter().chain(due);
-        offsets.find_map(|from| driver.source.accepted_loss(from))
+    async fn read_tables(&self) -> Flow<TableBatches> {
+        let mut tables = TableBatches::default();
+        let mut bytes = 0;
+        for (partition, unread) in self.unread_tables() {
+            let log = &self.db.log;
+            let from = log.after_accepted(partition, unread.start.max(log.start_offset(partition)));
+            tables.skipped.extend((from > unread.start).then_some((partition, from)));
+            let read = match READ_BYTES_MAX.checked_sub(bytes) {
+                Some(bytes_max) => self.db.read(partition, from, bytes_max).await,
+                None => Ok(Vec::new()),
+            };
+            let read = match read {
+                Ok(read) => read,
+                Err(Error::OffsetOutOfRange { .. }) => return Break(Interrupt::Restart),
+                Err(error) => return Break(Interrupt::Wait(error.into())),
+            };
+            let end = read.last().map_or(from, |last| last.envelope.end_offset());
+            tables.is_complete &= end >= unread.end;
+            bytes += read.iter().map(StoredBatch::bytes).sum::<usize>();
+            tables.batches.extend(read);
+        }
+        Continue(tables)
+    }
+
+    /// Returns an input's next unreadable offsets, if an operator has accepted their loss.
+    pub(super) fn accepted_loss(&self, due: &[InputOffset]) -> Option<(usize, LostOffsets)> {
+        let next = self.drivers.iter().map(|driver| driver.delivery.cursor().next).enumerate();
+        let due =
+            due.iter().filter(|at| self.drivers[at.input].dead_letter_of(at.offset).is_none());
+        next.chain(due.map(|at| (at.input, at.offset))).find_map(|(input, from)| {
+            Some((input, self.drivers[input].source.accepted_loss(from)?))
+        })
     }
 }
 
-fn interrupt(error: &Error, from: Offset, is_redriven: bool) -> Interrupt {
-    match corruption(error, from, is_redriven) {
-        Some((why, lost)) => Interrupt::Corrupt(why, lost),
+fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
+    match corruption(error, from.offset, is_redriven) {
+        Some((why, lost)) => Interrupt::Corrupt(from.input, why, lost),
         None => Interrupt::Wait(error.to_string().into()),
     }
 }

@@ -1,8 +1,6 @@
-//! Recovers the state and the claims of a lane before it starts.
+//! Recovers the state and the claims of a lane before it starts, and after the state's cache has failed.
 
 use std::ops::ControlFlow::{self, Break, Continue};
-
-use logmill_state::views::keyed_state::StateChanges;
 
 use super::Lane;
 use crate::Error;
@@ -12,10 +10,10 @@ impl Lane {
     pub(super) async fn recover(&mut self) -> ControlFlow<()> {
         loop {
             let recovery = async {
-                self.context.deployment_store.recover(&self.driver.db).await?;
-                self.store.claims.recover(&self.driver.db).await
+                self.context.deployment_store.recover(&self.db).await?;
+                self.store.claims.recover(&self.db).await
             };
-            match self.driver.stop.run_until_cancelled(recovery).await {
+            match self.home().stop.run_until_cancelled(recovery).await {
                 None => return Break(()),
                 Some(Ok(())) => {
                     self.publish_revision();
@@ -23,13 +21,13 @@ impl Lane {
                 }
                 // An accepted loss takes effect only after a restart.
                 Some(Err(Error::Quarantined(why))) => {
-                    self.driver.status.report_corrupt(why, None);
-                    self.driver.halt().await;
+                    self.home().status.report_corrupt(why, None);
+                    self.halt().await;
                 }
                 Some(Err(error)) => {
-                    self.driver.status.report(Some(error.into()));
-                    self.driver.redrives.reject_pending();
-                    self.driver.wait_to_retry().await;
+                    self.home().status.report(Some(error.into()));
+                    self.drivers.iter_mut().for_each(|driver| driver.redrives.reject_pending());
+                    self.home().wait_to_retry().await;
                 }
             }
         }
@@ -37,6 +35,6 @@ impl Lane {
 
     /// Marks the state as current for the cursor's revision, which must be durable.
     pub(super) fn publish_revision(&self) {
-        self.store.state.apply(StateChanges::new(), self.driver.delivery.cursor().revision);
+        self.store.state.set_revision(self.home().delivery.cursor().revision);
     }
 }

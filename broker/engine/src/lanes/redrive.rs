@@ -12,7 +12,7 @@ use logmill_state::delivery::{Delivery, RedriveCandidate, RedriveOutcome};
 use logmill_wire::DeadLetterStatus;
 use tokio::sync::{mpsc, oneshot};
 
-use super::pipeline::append_cursor;
+use super::pipeline::append_cursors;
 use crate::Error;
 
 /// A request to a running lane.
@@ -100,8 +100,8 @@ pub(crate) async fn redrive(
     };
     let changes = delivery.commit();
     let commit = Commit {
-        appends: [append_cursor(lane, &changes)].into_iter().chain(marking.appends).collect(),
         preconditions: vec![changes.precondition(lane), marking.precondition],
+        appends: append_cursors(&[(lane, changes)]).chain(marking.appends).collect(),
         class: CommitClass::Produce,
     };
     db.commit(commit).await?;

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use logmill_model::{DeploymentName, LogLevel, ModuleDigest, Offset, Timestamp, TopicName};
+use logmill_model::{
+    DeploymentName, LogLevel, ModuleDigest, Offset, PartitionId, Timestamp, TopicName,
+};
 use logmill_state::delivery::{DeadLetterOrigin, DeliveryPolicy};
 use logmill_state::internal::{RecordPosition, VersionRecord};
 use logmill_state::seed::seed;
@@ -20,7 +22,7 @@ pub(crate) struct LaneSpec {
     pub(crate) topic: TopicName,
     /// The identity of the topic, if it is in the catalog.
     pub(crate) topic_id: Option<u64>,
-    pub(crate) partition: u32,
+    pub(crate) source: PartitionId,
     pub(crate) policy: DeliveryPolicy,
     pub(crate) dlq: TopicName,
     pub(crate) log: Arc<ModuleLog>,
@@ -36,7 +38,7 @@ impl LaneSpec {
         version: &VersionRecord,
         topic: &TopicName,
         topic_id: Option<u64>,
-        partition: u32,
+        source: PartitionId,
         log: &Arc<ModuleLog>,
     ) -> Option<Self> {
         let delivery = version.settings.delivery()?;
@@ -46,12 +48,16 @@ impl LaneSpec {
             digest: version.digest,
             topic: topic.clone(),
             topic_id,
-            partition,
-            policy: DeliveryPolicy::new(delivery, seed(name, topic, partition)),
+            source,
+            policy: DeliveryPolicy::new(delivery, seed(name, topic, source.index)),
             dlq: delivery.dlq.clone(),
             log: Arc::clone(log),
             tracer: None,
         })
+    }
+
+    pub(crate) fn position(&self, offset: Offset) -> RecordPosition {
+        RecordPosition { partition: self.source, offset }
     }
 
     pub(crate) fn dead_letter_origin(&self) -> DeadLetterOrigin<'_> {
@@ -62,7 +68,7 @@ impl LaneSpec {
             topic: &self.topic,
             topic_id: self.topic_id,
             reset_ts: None,
-            partition: self.partition,
+            partition: self.source.index,
             dlq: &self.dlq,
         }
     }
@@ -74,7 +80,7 @@ impl LaneSpec {
             "offset {offset} was redriven and is lost: its dead letter, offset {dead_letter}, was removed before it was handled"
         );
         self.log.write(now, LogLevel::Error, None, &text);
-        let Self { deployment, topic, partition, .. } = self;
-        tracing::error!(%deployment, %topic, partition, %offset, %dead_letter, "redriven record lost: its dead letter was removed before it was handled");
+        let Self { deployment, topic, source, .. } = self;
+        tracing::error!(%deployment, %topic, partition = source.index, %offset, %dead_letter, "redriven record lost: its dead letter was removed before it was handled");
     }
 }

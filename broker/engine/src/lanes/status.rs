@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use logmill_model::{PartitionId, Timestamp};
 use logmill_wire::LostOffsets;
 use parking_lot::Mutex;
 
@@ -22,6 +23,19 @@ pub(crate) struct LaneStatus {
     pub(crate) lost: Option<LostOffsets>,
     /// Only [`SharedStatus::set_limit`] changes it, so retries do not reset it.
     pub(crate) limit: Option<ReachedLimit>,
+    /// In the timers partition of a stream module's lane. Only [`SharedStatus::set_stream`] changes it.
+    pub(crate) stream: Option<StreamStatus>,
+}
+
+/// The state of a stream module's lane that its cursors do not show.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StreamStatus {
+    /// The source partition that holds the watermark; `None` if all are idle or there is no event time.
+    pub(crate) watermark_holder: Option<PartitionId>,
+    /// The earliest due time, by `TimeDomain as usize`. If it is before its clock, timers have a backlog.
+    pub(crate) next_due: [Option<Timestamp>; 2],
+    /// The number of table records that are not copied yet.
+    pub(crate) table_lag: u64,
 }
 
 /// The limit of parked records, when it keeps a leased lane from reading new ones.
@@ -47,7 +61,8 @@ impl Tracked {
         {
             *applied = now;
         }
-        self.status = LaneStatus { limit: self.status.limit.take(), ..status };
+        let limit = self.status.limit.take();
+        self.status = LaneStatus { limit, stream: self.status.stream.take(), ..status };
     }
 
     /// Resets the status to a wait reason. Returns the reason if it begins a new wait.
@@ -77,6 +92,10 @@ impl SharedStatus {
     /// Sets or clears the limit that keeps a leased lane from reading new records.
     pub(crate) fn set_limit(&self, limit: Option<ReachedLimit>) {
         self.0.lock().status.limit = limit;
+    }
+
+    pub(super) fn set_stream(&self, stream: StreamStatus) {
+        self.0.lock().status.stream = Some(stream);
     }
 
     pub(super) fn set_in_flight(&self, in_flight: u64) {

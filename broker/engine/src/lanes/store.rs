@@ -4,31 +4,37 @@
 //! changes join the run's commit if its outcome allows. If a run fails or is rejected, its changes
 //! are discarded and its claimed keys are released.
 
+mod backend;
 mod claims;
+mod due;
 mod state;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{LaneId, Offset, Timestamp, TopicName};
+use logmill_model::{LaneId, Offset, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::views::keyed_state::{SharedKeyedState, StateChanges};
-use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
+use logmill_state::internal::{RecordPosition, StateKey};
+use logmill_state::store::{LaneState, StateChanges};
+use logmill_wasm::{Claim, SharedStateBackend, StateLimitExceeded};
 use logmill_wire::Decision;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::stream::StreamCall;
 use crate::Error;
 use crate::lanes::claims::{Claimants, Claims, HeldKeys, ReadClaims};
 use crate::lanes::deployment_store::DeploymentStore;
 use claims::ClaimBuffer;
+use state::Layer;
 
 pub(crate) use claims::{CALL_FULL, ClaimCheck, ClaimWait};
-pub(crate) use state::{StateAhead, StateBuffer};
+pub(crate) use due::{DueEntries, DueEntry};
+pub(crate) use state::{ReadError, StateAhead, StateBuffer};
 
 /// The claims that a module call sees.
 pub(crate) trait CallClaims: Send + 'static {
     /// Starts a record, releasing the keys of the previous one that were not kept.
-    fn begin(&mut self, offset: Offset, now: Timestamp);
+    fn begin(&mut self, record: RecordPosition, now: Timestamp);
 
     /// Claims the idempotency key of the record.
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck;
@@ -44,10 +50,11 @@ pub(crate) trait CallClaims: Send + 'static {
 pub(crate) struct LaneStore {
     db: Arc<Database>,
     id: LaneId,
-    topic: TopicName,
     /// The durable state.
-    pub(crate) state: Arc<SharedKeyedState>,
+    pub(crate) state: Arc<LaneState>,
     pub(crate) ahead: StateAhead,
+    /// Includes all changes, durable or not. A run borrows it.
+    pub(crate) due: DueEntries,
     pub(crate) claims: Arc<Claims>,
     read_claims: Arc<ReadClaims>,
 }
@@ -63,7 +70,7 @@ pub(crate) type RunStore = CallStore<ClaimBuffer>;
 pub(crate) struct WriteSet {
     pub(crate) state: Arc<StateChanges>,
     /// The size of the module's state after the changes.
-    pub(crate) state_bytes: usize,
+    pub(crate) state_bytes: u64,
     /// `None` if the run claimed no keys.
     pub(crate) claims: Option<HeldKeys>,
 }
@@ -71,6 +78,12 @@ pub(crate) struct WriteSet {
 pub(crate) struct Buffered<C> {
     pub(crate) state: StateBuffer,
     pub(crate) claims: C,
+    /// The key and clocks of the current call, in a stream module.
+    stream: Option<StreamCall>,
+    /// The removal of the entry whose timer is firing. It is kept whatever the outcome.
+    removal: Option<Layer>,
+    /// Why the current call was aborted at a read.
+    read_error: Option<ReadError>,
 }
 
 /// Which changes of a record are kept.
@@ -86,25 +99,27 @@ impl LaneStore {
         db: &Arc<Database>,
         deployment_store: &DeploymentStore,
         id: LaneId,
-        topic: TopicName,
         window_ms: u64,
     ) -> Self {
         let state = deployment_store.lane(id.source);
         let claims = deployment_store.claims(window_ms);
-        let db = Arc::clone(db);
-        let ahead = StateAhead::default();
-        let read_claims = Arc::default();
-        Self { db, id, topic, state, ahead, claims, read_claims }
+        let (ahead, due, read_claims) = Default::default();
+        Self { db: Arc::clone(db), id, state, ahead, due, claims, read_claims }
     }
 
-    pub(crate) fn run(&self) -> RunStore {
+    pub(crate) fn run(&mut self) -> RunStore {
         let read_claims = Arc::clone(&self.read_claims);
         let claimants = Claimants::new(Arc::clone(&self.db), self.id.deployment, read_claims);
-        let topic = self.topic.clone();
-        let source = self.id.source;
-        let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, topic, source);
-        let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone());
+        let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, self.id.source);
+        let due = std::mem::take(&mut self.due);
+        let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone(), due);
         RunStore::from_parts(state, claims)
+    }
+
+    /// Discards the changes that are not durable.
+    pub(crate) fn reload(&mut self) {
+        self.ahead = StateAhead::default();
+        self.due = DueEntries::default();
     }
 
     /// Reads a claim that the call of a record needs.
@@ -120,14 +135,33 @@ impl LaneStore {
 
 impl<C: CallClaims> CallStore<C> {
     pub(crate) fn from_parts(state: StateBuffer, claims: C) -> Self {
-        Self(Arc::new(Mutex::new(Buffered { state, claims })))
+        let (stream, removal, read_error) = Default::default();
+        Self(Arc::new(Mutex::new(Buffered { state, claims, stream, removal, read_error })))
     }
 
-    /// Starts a record, discarding any changes of the previous one that were not kept.
-    pub(crate) fn begin(&self, offset: Offset, now: Timestamp) {
+    /// Starts a record, discarding any changes of the previous one that were not kept. A timer that is
+    /// firing no longer sees its entry.
+    pub(crate) fn begin(
+        &self,
+        record: RecordPosition,
+        now: Timestamp,
+        stream: Option<&StreamCall>,
+    ) -> Result<(), ReadError> {
         let mut buffered = self.lock();
         buffered.state.begin();
-        buffered.claims.begin(offset, now);
+        buffered.claims.begin(record, now);
+        buffered.stream = stream.cloned();
+        buffered.removal = None;
+        if let Some(timer) = stream.and_then(StreamCall::firing) {
+            buffered.state.change(StateKey::entry(&timer.key, &timer.entry.name).into(), None)?;
+            buffered.removal = Some(buffered.state.save_call());
+        }
+        Ok(())
+    }
+
+    /// Returns the cause after a call was aborted at a read of the state.
+    pub(crate) fn take_read_error(&self) -> ReadError {
+        self.lock().read_error.take().expect("only a failed read makes the state unavailable")
     }
 
     /// Claims the idempotency key of the record.
@@ -178,12 +212,10 @@ impl RunStore {
     /// Keeps the changes that the record's outcome allows, and returns their size in bytes.
     pub(crate) fn settle(&self, decision: Decision) -> usize {
         let mut buffered = self.lock();
-        let bytes = match kept(decision) {
-            Kept::All => buffered.state.keep() + buffered.claims.keep(),
-            Kept::Claims => buffered.claims.keep(),
-            Kept::Nothing => 0,
-        };
-        buffered.state.begin();
+        let mut bytes = buffered.settle_state(decision);
+        if kept(decision) != Kept::Nothing {
+            bytes += buffered.claims.keep();
+        }
         buffered.claims.release();
         bytes
     }
@@ -208,21 +240,15 @@ pub(crate) fn kept(decision: Decision) -> Kept {
     }
 }
 
-impl<C: CallClaims> StateBackend for Buffered<C> {
-    fn get(&mut self, key: &str) -> Option<Bytes> {
-        self.state.get(key)
-    }
-
-    fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateLimitExceeded> {
-        self.state.change(key, Some(value))
-    }
-
-    fn delete(&mut self, key: &str) -> Result<(), StateLimitExceeded> {
-        self.state.change(key, None)
-    }
-
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        self.claims.claim(key)
+impl<C> Buffered<C> {
+    /// Keeps the state changes that the record's outcome allows, and returns their size in bytes.
+    pub(crate) fn settle_state(&mut self, decision: Decision) -> usize {
+        match (kept(decision), self.removal.take()) {
+            (Kept::All, _) => {}
+            (_, Some(removal)) => self.state.restore_call(removal),
+            (_, None) => self.state.begin(),
+        }
+        self.state.keep()
     }
 }
 

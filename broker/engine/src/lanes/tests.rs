@@ -22,7 +22,7 @@ use logmill_log::faulty::FaultyStorage;
 use logmill_log::{MemoryStore, StoredBatch};
 use logmill_model::{
     Backoff, Counts, DeadLetter, DeploymentId, DesiredState, FailureReason, Idempotency, LaneId,
-    Message, ModuleDigest, ModuleLimits, Order, Output, OutputGrant, PartitionId, Record,
+    Message, ModuleDigest, ModuleLimits, Offset, Order, Output, OutputGrant, PartitionId, Record,
     RecordBatch, RetryRequest, TopicId, TopicName, Verdict, World,
 };
 use logmill_state::database::Database;
@@ -247,14 +247,15 @@ impl Bench {
             digest: Some(ModuleDigest([0; 32])),
             topic: name(topic),
             topic_id: None,
-            partition: lane.source.index,
+            source: lane.source,
             policy: self.policy(),
             dlq: name("dead"),
             log: Arc::clone(&self.log),
             tracer: None,
         };
         let consumer = Consumer {
-            spec: spec.clone(),
+            inputs: vec![spec.clone()],
+            stream: None,
             created_ts: logmill_model::Timestamp(0),
             grants: Grants::new(&[OutputGrant { alias: None, topic: name("out") }]),
             handlers,
@@ -274,15 +275,16 @@ impl Bench {
             breaker: Arc::clone(&self.breaker),
             slots: Arc::new(tokio::sync::Semaphore::new(1)),
             deployment_store: Arc::clone(&self.deployment_store),
+            activities: None,
         };
         let cursor = self.db.views.cursor(lane).unwrap();
         let (redrives, requests) = mpsc::channel(1);
         *self.redrives.lock() = Some(redrives);
         let stop = self.stop.lock().token().clone();
         let rules = crate::rules::Rules::new(&self.db, self.workers.front_pool.clone());
-        let channels =
-            LaneChannels { redrives: requests, status: self.status.clone(), stop, rules };
-        Lane::new(LaneDriver::new(Arc::clone(&self.db), lane, spec, &cursor, channels), context)
+        let channels = LaneChannels { redrives: requests, status: self.status.clone(), stop };
+        let driver = LaneDriver::new(Arc::clone(&self.db), lane, spec, &cursor, channels);
+        Lane::new(vec![driver], rules, context)
     }
 
     /// Stops all lanes, including those created before the next [`allow_lanes`](Self::allow_lanes).

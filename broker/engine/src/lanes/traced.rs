@@ -52,7 +52,7 @@ impl TracedAttempt {
                 attempt: self.attempt,
             },
             topic: spec.topic.clone(),
-            partition: spec.partition,
+            partition: spec.source.index,
             offset: Some(self.offset),
             failure: failure.map(Failure::to_string),
             started: self.started_ts,

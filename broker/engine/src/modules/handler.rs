@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use logmill_model::{LogLevel, Message, ModuleLimits, Timestamp, World};
+use logmill_model::{FailureReason, LogLevel, Message, ModuleLimits, Timer, Timestamp, World};
 use logmill_wasm::{
     CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits, Module,
 };
@@ -15,6 +15,22 @@ use crate::modules::seed::SeedKey;
 pub(crate) trait Handler: Send {
     /// Handles one record.
     fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure>;
+
+    /// Handles one timer of a stream module.
+    fn on_timer(
+        &mut self,
+        _: &Timer,
+        _attempt: u32,
+        _: CallContext<'_>,
+    ) -> Result<Called, Failure> {
+        let detail = "the module has no timers".to_owned();
+        Err(Failure { reason: FailureReason::Trap, detail, instance_lost: false })
+    }
+
+    /// The instance, if it can handle several records in one call.
+    fn as_batched(&mut self) -> Option<&mut Instance> {
+        None
+    }
 
     /// The memory that it uses, in bytes.
     fn memory_bytes(&self) -> u64 {
@@ -31,6 +47,19 @@ pub(crate) trait HandlerFactory: Send + Sync {
 impl Handler for Instance {
     fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
         Self::handle(self, message, call)
+    }
+
+    fn on_timer(
+        &mut self,
+        timer: &Timer,
+        attempt: u32,
+        call: CallContext<'_>,
+    ) -> Result<Called, Failure> {
+        Self::on_timer(self, timer, attempt, call)
+    }
+
+    fn as_batched(&mut self) -> Option<&mut Instance> {
+        self.supports_batches().then_some(self)
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -24,6 +24,7 @@ use std::io::{self, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, TopicId};
 use logmill_state::clock::{BootId, boot_id};
@@ -33,6 +34,8 @@ use parking_lot::Mutex;
 use crate::modules::crash_reports::InFlight;
 use crate::modules::oom_kills::OomKills;
 
+/// The slots that a run may use: one for records and one for timers.
+pub(crate) const RUN_SLOTS: usize = 2;
 const FILE: &str = "board";
 const NOTE_BYTES: usize = 80;
 const VERSION: u32 = 2;
@@ -63,22 +66,21 @@ struct Open {
 }
 
 /// A slot reserved for the duration of a run.
-pub(crate) struct Slot<'a> {
-    in_flight: &'a InFlightFile,
+pub(crate) struct Slot {
+    in_flight: Arc<InFlightFile>,
     slot: u64,
-    lane: LaneId,
 }
 
-impl Slot<'_> {
+impl Slot {
     /// Records the ranges that are handled next, replacing the previous ones.
-    pub(crate) fn note(&self, ranges: &InFlightRanges) {
+    pub(crate) fn note(&self, lane: LaneId, ranges: &InFlightRanges) {
         if let Some(open) = &self.in_flight.file {
-            open.write(self.slot, &encode(open.boot, self.lane, ranges));
+            open.write(self.slot, &encode(open.boot, lane, ranges));
         }
     }
 }
 
-impl Drop for Slot<'_> {
+impl Drop for Slot {
     fn drop(&mut self) {
         if let Some(open) = &self.in_flight.file {
             open.write(self.slot, &[0; NOTE_BYTES]);
@@ -125,9 +127,9 @@ impl InFlightFile {
     }
 
     /// Reserves a slot for a run; None if there is no file.
-    pub(crate) fn slot(&self, lane: LaneId) -> Option<Slot<'_>> {
+    pub(crate) fn slot(self: &Arc<Self>) -> Option<Slot> {
         let slot = self.free.lock().pop()?;
-        Some(Slot { in_flight: self, slot, lane })
+        Some(Slot { in_flight: Arc::clone(self), slot })
     }
 
     /// Takes the records of a lane that were in flight when the previous process exited.
@@ -308,15 +310,15 @@ pub(super) mod tests {
         assert_eq!(decode(&[0; NOTE_BYTES], [0; 16]), None, "a slot that was never used");
     }
 
-    fn note<'a>(in_flight: &'a InFlightFile, lane: LaneId, ranges: &InFlightRanges) -> Slot<'a> {
-        let slot = in_flight.slot(lane).unwrap();
-        slot.note(ranges);
+    fn note(in_flight: &Arc<InFlightFile>, lane: LaneId, ranges: &InFlightRanges) -> Slot {
+        let slot = in_flight.slot().unwrap();
+        slot.note(lane, ranges);
         slot
     }
 
     /// Simulates a process that crashed with these records in flight.
     pub(in crate::modules) fn crashed_with(data: &Path, lane: LaneId, ranges: &InFlightRanges) {
-        let in_flight = InFlightFile::open(data, 1);
+        let in_flight = Arc::new(InFlightFile::open(data, 1));
         std::mem::forget(note(&in_flight, lane, ranges));
         note_signal(data);
     }
@@ -349,12 +351,12 @@ pub(super) mod tests {
             [(false, 0, vec![]), (true, 0, vec![ranges(10)]), (false, 1, vec![ranges(10)])]
         {
             let data = tempfile::tempdir().unwrap();
-            let in_flight = InFlightFile::open_after(data.path(), 2, &kills(3));
+            let in_flight = Arc::new(InFlightFile::open_after(data.path(), 2, &kills(3)));
             let _slot = note(&in_flight, lane(1), &ranges(10));
             if has_signal {
                 note_signal(data.path());
             }
-            let next = InFlightFile::open_after(data.path(), 4, &kills(3 + killed_since));
+            let next = Arc::new(InFlightFile::open_after(data.path(), 4, &kills(3 + killed_since)));
             assert_eq!(next.take(lane(1)), found, "{has_signal} {killed_since}");
             drop(note(&next, lane(1), &ranges(20)));
             let after = InFlightFile::open_after(data.path(), 1, &kills(3 + killed_since));
@@ -365,12 +367,12 @@ pub(super) mod tests {
     #[test]
     fn records_in_flight_are_found_after_a_crash_and_not_after_a_clean_shutdown() {
         let data = tempfile::tempdir().unwrap();
-        let in_flight = InFlightFile::open(data.path(), 2);
+        let in_flight = Arc::new(InFlightFile::open(data.path(), 2));
         let slot = note(&in_flight, lane(1), &ranges(1));
-        slot.note(&ranges(10));
+        slot.note(lane(1), &ranges(10));
         drop(note(&in_flight, lane(2), &ranges(30)));
         note_signal(data.path());
-        let next = InFlightFile::open(data.path(), 2);
+        let next = Arc::new(InFlightFile::open(data.path(), 2));
         assert_eq!(next.take(lane(1)), [ranges(10)], "the most recent note");
         assert_eq!(next.take(lane(1)), [], "returned only once");
         assert_eq!(next.take(lane(2)), [], "its run had finished");
@@ -383,11 +385,11 @@ pub(super) mod tests {
     fn runs_work_without_an_in_flight_file() {
         let data = tempfile::tempdir().unwrap();
         std::fs::create_dir(data.path().join(FILE)).unwrap();
-        let in_flight = InFlightFile::open(data.path(), 2);
-        assert!(in_flight.slot(lane(1)).is_none());
+        let in_flight = Arc::new(InFlightFile::open(data.path(), 2));
+        assert!(in_flight.slot().is_none());
         in_flight.remove();
-        let small = InFlightFile::open(tempfile::tempdir().unwrap().path(), 1);
-        let first = small.slot(lane(1));
-        assert!(first.is_some() && small.slot(lane(2)).is_none());
+        let small = Arc::new(InFlightFile::open(tempfile::tempdir().unwrap().path(), 1));
+        let first = small.slot();
+        assert!(first.is_some() && small.slot().is_none());
     }
 }

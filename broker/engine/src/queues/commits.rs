@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::lane::QueueLane;
 use super::{LeaseHolder, Leased, SettleOutcome};
-use crate::lanes::pipeline::Completion;
+use crate::lanes::pipeline::{Completion, LaneCommit};
 use crate::limits::LANE_RETRY_WAIT;
 use crate::rules::wait::WaitReason;
 
@@ -73,16 +73,14 @@ impl QueueLane {
         let commit = Commit { appends, class, ..Commit::default() };
         let replies = Replies { has_dead_letters, ..next };
         let decisions = self.decisions.take();
-        self.driver
-            .commits
-            .propose(commit, changes, decisions, replies)
-            .await
-            .map_or(Break(()), Continue)
+        let cursors = vec![(self.driver.id, changes)];
+        let contents = LaneCommit { commit, cursors, decisions, ..LaneCommit::default() };
+        self.commits.propose(contents, replies).await.map_or(Break(()), Continue)
     }
 
     /// Handles the outcome of the first commit in flight. Breaks at shutdown.
     pub(super) async fn next_outcome(&mut self) -> ControlFlow<()> {
-        match self.driver.next_completion().await {
+        match self.commits.next().await {
             None => Continue(()),
             Some(Completion::Committed(first, _)) => {
                 if first.has_dead_letters && !self.driver.status.get().is_corrupt {
@@ -94,6 +92,7 @@ impl QueueLane {
                 Continue(())
             }
             Some(Completion::Rejected { rejection, first, later }) => {
+                self.driver.reload();
                 let next = std::mem::take(&mut self.next_commit);
                 let why = WaitReason::from(self.driver.db.views.to_error(rejection));
                 if first.has_dead_letters {
@@ -114,7 +113,7 @@ impl QueueLane {
 
     /// Waits for all outcomes. Breaks at shutdown.
     pub(super) async fn outcomes(&mut self) -> ControlFlow<()> {
-        while !self.driver.commits.is_empty() {
+        while !self.commits.is_empty() {
             self.next_outcome().await?;
         }
         Continue(())

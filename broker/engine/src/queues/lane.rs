@@ -26,16 +26,19 @@ use super::{
 };
 use crate::Error;
 use crate::lanes::driver::{Event, LaneDriver, Redriven};
+use crate::lanes::pipeline::CommitPipeline;
 use crate::lanes::run::record_info;
 use crate::lanes::source::corruption;
 use crate::lanes::status::ReachedLimit;
 use crate::lanes::traced::TracedAttempt;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX};
 use crate::modules::outputs::BatchAccumulator;
+use crate::rules::Rules;
 use crate::rules::wait::WaitReason;
 
 pub(crate) struct QueueLane {
-    pub(super) driver: LaneDriver<Replies>,
+    pub(super) driver: LaneDriver,
+    pub(super) commits: CommitPipeline<Replies>,
     pub(super) leasing: Leasing,
     /// None: all records are delivered.
     pub(super) selector: Option<Selector>,
@@ -74,7 +77,8 @@ pub(crate) struct QueueLane {
 
 impl QueueLane {
     pub(crate) fn new(
-        mut driver: LaneDriver<Replies>,
+        mut driver: LaneDriver,
+        rules: Arc<Rules>,
         leasing: Leasing,
         selection: Option<Selection>,
         requests: mpsc::Receiver<QueueRequest>,
@@ -83,6 +87,7 @@ impl QueueLane {
             driver.delivery.release_all();
         }
         Self {
+            commits: CommitPipeline::new(&driver.db, rules, driver.id, &driver.spec.deployment),
             driver,
             leasing,
             selector: selection.map(Selector::from),
@@ -134,7 +139,7 @@ impl QueueLane {
         let event = self.next_event().await;
         self.expire().await?;
         match event {
-            Event::Own(first) => self.step(first).await,
+            Event::Own(Some(first)) => self.step(first).await,
             Event::Redrive => {
                 self.commit().await?;
                 self.outcomes().await?;
@@ -142,11 +147,12 @@ impl QueueLane {
                     self.discard_changes();
                 }
             }
-            Event::Outcome => self.next_outcome().await?,
+            Event::Own(None) => self.next_outcome().await?,
             Event::Due => {}
             Event::SourceDeleted => {
                 self.close().await?;
-                self.driver.halt_deleted().await;
+                self.driver.report_deleted();
+                self.driver.halt().await;
                 return Break(());
             }
             Event::Stop => {
@@ -376,7 +382,7 @@ impl QueueLane {
         }
     }
 
-    async fn next_event(&mut self) -> Event<QueueRequest> {
+    async fn next_event(&mut self) -> Event<Option<QueueRequest>> {
         let due = self.next_due();
         let delay = self.remaining_delay().filter(|_| self.can_deliver());
         let has_backlog = self.has_backlog();
@@ -385,14 +391,21 @@ impl QueueLane {
         // The first record of a backlog starts the sweeps.
         let wants_records =
             !has_backlog || (self.can_deliver() && delay.is_none()) || self.can_drop();
-        let may_commit = self.driver.commits.has_room();
+        let may_commit = self.commits.has_room();
         let request = async {
             if may_commit && let Some(request) = self.requests.recv().await {
                 return request;
             }
             pending().await
         };
-        self.driver.next_event(wants_records, timer, request).await
+        let own = async {
+            tokio::select! {
+                biased;
+                () = self.commits.ready() => None,
+                request = request => Some(request),
+            }
+        };
+        self.driver.next_event(wants_records, timer, own).await
     }
 
     /// Time until the lane's next timer.

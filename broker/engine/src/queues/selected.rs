@@ -87,13 +87,13 @@ impl QueueLane {
 
     /// Whether records that arrive at the cursor may be dropped without a worker.
     pub(super) fn can_drop(&self) -> bool {
-        let LaneDriver { delivery, commits, .. } = &self.driver;
+        let delivery = &self.driver.delivery;
         let next = delivery.cursor().next;
         self.selector.as_ref().is_some_and(|selector| selector.stopped_at != Some(next))
             && !self.leasing.is_paused
             && self.paused_until.is_none()
             && delivery.has_room()
-            && commits.has_room()
+            && self.commits.has_room()
     }
 
     /// Drops a bounded number of the records before the next selected one. Called between steps.

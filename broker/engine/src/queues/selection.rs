@@ -67,7 +67,7 @@ impl Selection {
         host: FilterHost,
         RecordSelection { expression, filter }: &RecordSelection,
         predecessor_deleted_ts: Option<Timestamp>,
-        LaneSpec { topic, partition, .. }: &LaneSpec,
+        LaneSpec { topic, source, .. }: &LaneSpec,
         failures: &Arc<FailureCounter>,
     ) -> Result<Option<Self>, InvalidExpression> {
         let expression = expression.as_deref().map(Expression::new).transpose()?;
@@ -78,7 +78,7 @@ impl Selection {
             expression: expression.map(|parsed| Arc::new(parsed.with_failure_counter(failures))),
             name: filter.clone(),
             topic: topic.clone(),
-            partition: *partition,
+            partition: source.index,
             filter: Arc::default(),
             results: BTreeMap::new(),
             version: Weak::new(),

@@ -94,7 +94,7 @@ impl QueueLane {
     }
 
     async fn commit_if_full(&mut self) {
-        let fan_out = self.driver.commits.fan_out();
+        let fan_out = self.commits.fan_out();
         if self.writes.bytes() * fan_out > QUEUE_WRITES_BYTES
             || self.writes.batches() * fan_out >= RUN_BATCHES_MAX
         {
@@ -106,7 +106,7 @@ impl QueueLane {
     /// Checks that a topic, and all that its bindings lead to, are writable now. A rejected commit would
     /// also discard the results of other records.
     fn check_topic(&self, name: &TopicName) -> Result<(), WaitReason> {
-        let table = self.driver.commits.rules.table();
+        let table = self.commits.rules.table();
         table.check_ready(name).map_err(|error| Error::from(to_rejection(error)))?;
         table.reachable(name).iter().try_for_each(|topic| self.check_room(topic))
     }

@@ -19,7 +19,7 @@ impl QueueLane {
     /// Time until the next sweep; `None` while no commit can be proposed.
     pub(super) fn next_sweep(&self) -> Option<Duration> {
         let remaining = self.sweep_at.saturating_duration_since(Instant::now());
-        self.driver.commits.has_room().then_some(remaining)
+        self.commits.has_room().then_some(remaining)
     }
 
     /// Sweeps and commits, if it is time. Breaks at shutdown.
@@ -70,7 +70,7 @@ impl QueueLane {
         let spec = &self.driver.spec;
         let text = format!(
             "retention removed unprocessed records ({records}) before offset {before} of {}/{}",
-            spec.topic, spec.partition
+            spec.topic, spec.source.index
         );
         spec.log.write(self.driver.db.clock.now(), LogLevel::Warn, None, &text);
         tracing::warn!(records, %before, "retention removed unprocessed records; the lane continues");

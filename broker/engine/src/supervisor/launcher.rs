@@ -1,9 +1,11 @@
 //! Starts the lanes of a deployment: those of a module, a queue or a webhook.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::{
-    Backoff, ConsumerSpec, DeploymentKind, DesiredState, LaneId, Order, TopicName, WebhookSettings,
+    Backoff, ConsumerSpec, DeploymentKind, DesiredState, LaneId, MisplacedKeys, Order, StreamSpec,
+    TopicName, WebhookSettings,
 };
 use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
@@ -22,6 +24,9 @@ use crate::lanes::call::{Consumer, LaneContext};
 use crate::lanes::driver::{LaneChannels, LaneDriver};
 use crate::lanes::spec::LaneSpec;
 use crate::lanes::status::SharedStatus;
+use crate::lanes::stream::StreamContext;
+use crate::lanes::stream::partitioners::Partitioners;
+use crate::lanes::stream::watermarks::LaneActivities;
 use crate::limits::{
     PARKED_RECORDS_MAX, QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX, REQUEST_BACKOFF_MS,
     RUN_RECORDS_MAX, SEND_LEASE_MS,
@@ -69,16 +74,24 @@ impl<'a> Launcher<'a> {
 
     /// Starts the lanes of a consumer module.
     pub(super) fn start_consumer(mut self, consumer: &ConsumerSpec, guest: &Guest) {
-        let Supervisor { db, workers, lane_services, .. } = self.supervisor;
+        let Supervisor { db, workers, lane_services, rules, .. } = self.supervisor;
         let name = self.deployment.name.to_string();
         let pauses = lane_services.pauses.clone();
         let breaker = Arc::new(CircuitBreaker::new(name, self.record.active_version, pauses));
-        for lane in self.plan_sources() {
-            let Some(driver) = self.driver(&lane) else { continue };
+        let planned = self.plan_sources();
+        let stream = consumer.stream.as_deref();
+        let stream_context = stream.map(|stream| self.stream_context(stream, &planned));
+        let activities = stream.filter(|stream| stream.idle_ms > 0);
+        let activities = activities.map(|stream| Arc::new(LaneActivities::new(stream.lanes)));
+        for inputs in group_inputs(planned, stream) {
+            // Created for all inputs, so that each reports why it is halted.
+            let drivers: Vec<_> = inputs.iter().map(|input| self.driver(input)).collect();
+            let Some(drivers) = drivers.into_iter().collect::<Option<Vec<_>>>() else { continue };
+            let specs = inputs.iter().map(|input| input.spec.clone()).collect();
             let context = LaneContext {
                 consumer: Consumer {
                     before_call: lane_services.before_call.clone(),
-                    ..Consumer::new(lane.spec, self.version, consumer, guest)
+                    ..Consumer::new(specs, stream_context.clone(), self.version, consumer, guest)
                 },
                 run_records: RUN_RECORDS_MAX,
                 workers: Arc::clone(workers),
@@ -87,11 +100,23 @@ impl<'a> Launcher<'a> {
                 breaker: Arc::clone(&breaker),
                 slots: Arc::clone(&self.deployment.slots),
                 deployment_store: self.deployment.deployment_store(self.record.id),
+                activities: activities.clone(),
             };
-            self.spawn(&lane.span, Lane::new(driver, context).run());
+            self.spawn(&inputs[0].span, Lane::new(drivers, Arc::clone(rules), context).run());
         }
         self.start_requests();
         self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
+    }
+
+    /// Creates the context of a stream module, with what its lanes have learned about its producers.
+    fn stream_context(&self, spec: &StreamSpec, inputs: &[PlannedLane]) -> StreamContext {
+        let progress = inputs.iter().filter_map(|input| input.cursor.record.stream.as_deref());
+        let excluded = progress.fold(0, |all, progress| all | progress.excluded_partitioners);
+        let checks_keys = spec.lanes > 1 && spec.misplaced_keys != MisplacedKeys::Allow;
+        StreamContext {
+            partitioners: checks_keys.then(|| Arc::new(Partitioners::new(spec.lanes, excluded))),
+            ..StreamContext::new(spec, &self.supervisor.db.views.catalog())
+        }
     }
 
     /// Starts a deployment that has no module.
@@ -187,7 +212,8 @@ impl<'a> Launcher<'a> {
     ) -> Option<mpsc::Sender<QueueRequest>> {
         let driver = self.driver(lane)?;
         let (request, requests) = mpsc::channel(QUEUE_REQUESTS_MAX);
-        self.spawn(&lane.span, QueueLane::new(driver, leasing, selection, requests).run());
+        let rules = Arc::clone(&self.supervisor.rules);
+        self.spawn(&lane.span, QueueLane::new(driver, rules, leasing, selection, requests).run());
         Some(request)
     }
 
@@ -215,7 +241,7 @@ impl<'a> Launcher<'a> {
                 self.version,
                 topic,
                 topic_id,
-                partition,
+                id.source,
                 log,
             )?
         };
@@ -226,7 +252,7 @@ impl<'a> Launcher<'a> {
 
     /// Creates a lane's driver. Returns `None` if the lane must stay halted because internal
     /// records are lost.
-    fn driver<T>(&mut self, lane: &PlannedLane) -> Option<LaneDriver<T>> {
+    fn driver(&mut self, lane: &PlannedLane) -> Option<LaneDriver> {
         let PlannedLane { id, cursor, spec, status, span } = lane;
         let db = &self.supervisor.db;
         let suspect = db.quarantine.lane(*id).map(str::to_owned);
@@ -238,9 +264,8 @@ impl<'a> Launcher<'a> {
         }
         let (redrive, redrives) = mpsc::channel(REDRIVES_MAX);
         self.lanes.redrives.insert(*id, redrive);
-        let rules = Arc::clone(&self.supervisor.rules);
         let stop = self.stop.child_token();
-        let channels = LaneChannels { redrives, status: status.clone(), stop, rules };
+        let channels = LaneChannels { redrives, status: status.clone(), stop };
         Some(LaneDriver::new(Arc::clone(db), *id, spec.clone(), cursor, channels))
     }
 
@@ -279,8 +304,31 @@ impl<'a> Launcher<'a> {
     }
 }
 
+/// Groups partitions into lanes. A stream module's lane has its timers partition, and then its share of
+/// the sources. Any other lane has one partition.
+fn group_inputs(planned: Vec<PlannedLane>, stream: Option<&StreamSpec>) -> Vec<Vec<PlannedLane>> {
+    let Some(stream) = stream else {
+        return planned.into_iter().map(|input| vec![input]).collect();
+    };
+    let (timers, sources): (Vec<_>, Vec<_>) =
+        planned.into_iter().partition(|input| input.spec.topic == stream.timers);
+    let mut lanes: BTreeMap<_, _> =
+        timers.into_iter().map(|home| (home.id.source.index, vec![home])).collect();
+    for input in sources {
+        match lanes.get_mut(&stream.lane_of(input.id.source.index)) {
+            Some(inputs) => inputs.push(input),
+            None => input.status.report_corrupt(
+                format!("corrupt: its lane has no cursor in {}", stream.timers),
+                None,
+            ),
+        }
+    }
+    lanes.into_values().collect()
+}
+
 /// The halt reason for a lane whose cursor was lost, after the loss was accepted.
-fn lost_cursor_message(LaneSpec { deployment, topic, partition, .. }: &LaneSpec) -> String {
+fn lost_cursor_message(LaneSpec { deployment, topic, source, .. }: &LaneSpec) -> String {
+    let partition = source.index;
     format!(
         "corrupt: its cursor is lost, and no older one is known; set a position with `logmill module reset {deployment} --topic {topic} --partition {partition} --to POSITION`"
     )

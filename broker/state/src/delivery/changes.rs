@@ -37,7 +37,11 @@ impl DeliveryChanges {
 impl Delivery {
     /// Whether there is anything to commit.
     pub fn has_changes(&self) -> bool {
-        !self.changed.is_empty() || self.cursor.next != self.committed.next
+        let Self { cursor, committed, .. } = self;
+        !self.changed.is_empty()
+            || cursor.next != committed.next
+            || cursor.event_ts != committed.event_ts
+            || cursor.stream != committed.stream
     }
 
     /// The changes since the last call.

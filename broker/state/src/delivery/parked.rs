@@ -106,23 +106,15 @@ impl ParkedQueue {
         self.order != Order::None && [key, UNKNOWN_KEY].into_iter().any(|key| self.has_key(key))
     }
 
-    pub(super) fn has_room(&self, limits: ParkedLimits) -> bool {
-        match self.order {
-            Order::Partition => self.is_empty(),
-            Order::Key | Order::None => self.len() < limits.records && self.bytes < limits.bytes,
-        }
+    /// The size of all parked and leased records.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Whether a record of this size may be parked out of turn. A single one may exceed the limit.
     pub(super) fn has_room_for(&self, bytes: u32, limits: ParkedLimits) -> bool {
         let bytes = self.bytes.saturating_add(bytes.into());
         self.len() < limits.records && (bytes <= limits.bytes || self.is_empty())
-    }
-
-    pub(super) fn describe_limit(&self) -> String {
-        let records = self.len();
-        let bytes = self.bytes;
-        format!("parked records are at their limit: {records} records, {bytes} bytes")
     }
 
     pub(super) fn is_due(&self, offset: Offset, now: Timestamp) -> bool {
@@ -132,6 +124,11 @@ impl ParkedQueue {
 
     pub(super) fn next_due(&self) -> Option<Timestamp> {
         self.due.first().map(|(due_at, _)| *due_at)
+    }
+
+    /// The first record of each key, by when it is due.
+    pub(super) fn firsts(&self) -> impl Iterator<Item = (Timestamp, Offset)> + '_ {
+        self.due.iter().copied()
     }
 
     /// The first record of each key, if it is due.
@@ -175,7 +172,11 @@ impl ParkedQueue {
         }
     }
 
-    fn offsets_with_key(&self, key: u64, from: Offset) -> impl Iterator<Item = Offset> + '_ {
+    pub(super) fn offsets_with_key(
+        &self,
+        key: u64,
+        from: Offset,
+    ) -> impl Iterator<Item = Offset> + '_ {
         self.keys.range((key, from)..=(key, Offset(u64::MAX))).map(|(_, offset)| *offset)
     }
 

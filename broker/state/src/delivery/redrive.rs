@@ -2,6 +2,7 @@
 
 use logmill_model::Offset;
 
+use super::lane::describe_parked;
 use super::{Delivery, RecordInfo};
 use crate::internal::{ParkedRecord, RecordPosition};
 
@@ -53,7 +54,7 @@ impl Delivery {
             }
             is_full |= !self.parked.has_room_for(bytes, self.policy.limits);
             if is_full {
-                return RedriveOutcome::NoRoom(self.parked.describe_limit());
+                return RedriveOutcome::NoRoom(describe_parked(std::slice::from_ref(self)));
             }
             let record = ParkedRecord::from(RecordInfo { key, bytes });
             self.park(source, ParkedRecord { place: Some(Box::new(position)), ..record });

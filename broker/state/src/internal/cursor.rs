@@ -79,6 +79,14 @@ pub struct StreamProgress {
     pub future_records: u64,
 }
 
+impl StreamProgress {
+    /// The next offset to copy of a table's partition.
+    pub fn table_position(&self, partition: PartitionId) -> Offset {
+        let found = self.tables.binary_search_by_key(&partition, |(known, _)| *known);
+        found.map_or(Offset::ZERO, |index| self.tables[index].1)
+    }
+}
+
 /// When a record or timer was parked in a stream module's lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
@@ -91,6 +99,13 @@ pub struct Arrival {
 }
 
 serialize_as_array!(Arrival [sequence, clocks, timer]);
+
+impl Arrival {
+    /// The clocks by which the lane has finished everything, as far as this record is concerned.
+    pub fn settled(&self) -> Clocks {
+        self.timer.map_or(self.clocks, |due| self.clocks.held_at(due.domain, due.at))
+    }
+}
 
 /// A record before a lane's cursor without an outcome.
 #[skip_serializing_none]
@@ -224,7 +239,7 @@ impl LeaseLayout {
 }
 
 /// The position of a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordPosition {
     /// The partition.
     pub partition: PartitionId,

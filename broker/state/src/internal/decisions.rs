@@ -4,18 +4,18 @@
 //! share one range, so a run without failures takes about ten bytes. Decisions are never changed or
 //! compacted; they are removed together with the records that they describe.
 
-use logmill_model::{Error, Offset, PartitionId, Record, Timestamp, serialize_as_array};
+use logmill_model::{Clocks, Error, Offset, PartitionId, Record, Timestamp, serialize_as_array};
 use logmill_wire::Decision;
 use serde::{Deserialize, Serialize};
 
-use super::Kind;
+use super::{Kind, RecordPosition};
 
 const DECISIONS: Kind = Kind(23, "decisions record");
 
 /// The outcomes in one commit of a lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DecisionsRecord {
-    /// The lane's source.
+    /// The lane's source; for a stream module, the lane's timers partition.
     pub source: PartitionId,
     /// The version of the deployment.
     pub version: u32,
@@ -31,7 +31,7 @@ pub struct DecisionsRecord {
     /// Old brokers stored none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hashes: Vec<u32>,
-    /// The records that were reprocessed as redriven dead letters.
+    /// The records that were reprocessed as redriven dead letters, unless `stream` has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redriven: Vec<Offset>,
     /// The replay that reprocessed the records; None for a lane.
@@ -41,6 +41,76 @@ pub struct DecisionsRecord {
     /// sequencer adds them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<DuplicateOutput>,
+    /// Set in the commits of a stream module's lane.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stream: Option<StreamDecisions>,
+}
+
+/// The partitions and clocks of the attempts in one commit of a stream module's lane.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamDecisions {
+    /// The generation of the lane's cursor. A reset, which forgets state and clocks, begins a new one.
+    pub generation: u32,
+    /// The lane's clocks before the commit.
+    pub start: Clocks,
+    /// After the commit, no entry is due by these clocks and no parked record is behind them. Its
+    /// watermark is the lane's output watermark.
+    pub settled: Clocks,
+    sources: Vec<PartitionId>,
+    steps: Vec<Step>,
+}
+
+/// The partition and clocks of the ranges from one index up to that of the next step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Step {
+    range: usize,
+    /// An index into [`StreamDecisions::sources`].
+    source: usize,
+    /// Milliseconds after [`StreamDecisions::start`]; negative for a parked record.
+    processing: i64,
+    watermark: i64,
+    is_redriven: bool,
+}
+
+serialize_as_array!(Step [range, source, processing, watermark, is_redriven]);
+
+impl StreamDecisions {
+    /// Creates the value for a commit without attempts.
+    pub fn new(generation: u32, start: Clocks) -> Self {
+        Self { generation, start, settled: start, sources: Vec::new(), steps: Vec::new() }
+    }
+
+    /// The step of the range with this index.
+    fn step(&self, range: usize) -> Option<&Step> {
+        self.steps[..self.steps.partition_point(|step| step.range <= range)].last()
+    }
+
+    fn clocks(&self, step: &Step) -> Clocks {
+        let after = |start: Timestamp, ms| Timestamp(start.0.wrapping_add_signed(ms));
+        Clocks {
+            processing: after(self.start.processing, step.processing),
+            watermark: after(self.start.watermark, step.watermark),
+        }
+    }
+}
+
+/// An attempt at a record or timer, as its commit recorded it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordedAttempt<'a> {
+    /// The record; a timer's is in the lane's timers partition.
+    pub position: RecordPosition,
+    /// Number of the attempt, from 1.
+    pub attempt: u32,
+    /// The outcome.
+    pub decision: Decision,
+    /// As [`DecisionRange::outputs`].
+    pub outputs: &'a [(u32, u32)],
+    /// As [`AttemptOutcome::hash`].
+    pub hash: Option<u32>,
+    /// Whether it was handled as a redriven dead letter.
+    pub is_redriven: bool,
+    /// The clocks that a stream module saw.
+    pub clocks: Option<Clocks>,
 }
 
 /// An output that was not stored, because its topic had a record with its idempotency key.
@@ -116,6 +186,31 @@ impl DecisionsRecord {
             redriven,
             replay: None,
             duplicates,
+            stream: None,
+        }
+    }
+
+    /// Describes the record whose outcome is [pushed](Self::push) next. A stream module's lane calls
+    /// this for every record; other lanes, which have no `clocks`, need it only for redriven ones.
+    pub fn begin(&mut self, position: RecordPosition, clocks: Option<Clocks>, is_redriven: bool) {
+        let Some((stream, clocks)) = self.stream.as_mut().zip(clocks) else {
+            return self.redriven.extend(is_redriven.then_some(position.offset));
+        };
+        let known = stream.sources.iter().position(|source| *source == position.partition);
+        let source = known.unwrap_or_else(|| {
+            stream.sources.push(position.partition);
+            stream.sources.len() - 1
+        });
+        let since = |start: Timestamp, time: Timestamp| time.0.wrapping_sub(start.0).cast_signed();
+        let step = Step {
+            range: self.ranges.len(),
+            source,
+            processing: since(stream.start.processing, clocks.processing),
+            watermark: since(stream.start.watermark, clocks.watermark),
+            is_redriven,
+        };
+        if stream.steps.last().is_none_or(|last| Step { range: step.range, ..*last } != step) {
+            stream.steps.push(step);
         }
     }
 
@@ -130,7 +225,9 @@ impl DecisionsRecord {
         hash: Option<u32>,
     ) {
         self.hashes.extend(hash);
-        if let Some(last) = self.ranges.last_mut()
+        let step = self.stream.as_ref().and_then(|stream| stream.steps.last());
+        if step.is_none_or(|step| step.range < self.ranges.len())
+            && let Some(last) = self.ranges.last_mut()
             && last.from.0.checked_add(last.count.into()) == Some(offset.0)
             && (last.attempt, last.decision) == (attempt, decision)
             && last.has_written(writes, &self.written)
@@ -158,35 +255,63 @@ impl DecisionsRecord {
         u32::try_from(at).unwrap_or(u32::MAX)
     }
 
+    /// Whether the commit may have outcomes of records of this partition.
+    pub fn reads(&self, partition: PartitionId) -> bool {
+        self.source == partition
+            || self.stream.as_ref().is_some_and(|stream| stream.sources.contains(&partition))
+    }
+
+    /// The partition of the range with this index.
+    fn source_at(&self, range: usize) -> PartitionId {
+        let source =
+            |stream: &StreamDecisions| stream.sources.get(stream.step(range)?.source).copied();
+        self.stream.as_ref().and_then(source).unwrap_or(self.source)
+    }
+
+    /// All attempts, in the order in which they were made.
+    pub fn attempts(&self) -> impl Iterator<Item = RecordedAttempt<'_>> {
+        let mut hashes = self.hashes.iter().copied();
+        let records = self.ranges.iter().enumerate().flat_map(|(index, range)| {
+            let partition = self.source_at(index);
+            let step = self.stream.as_ref().and_then(|stream| Some((stream, stream.step(index)?)));
+            let offsets = (range.from.0..).take(range.count as usize).map(Offset);
+            offsets.map(move |offset| (RecordPosition { partition, offset }, range, step))
+        });
+        records.map(move |(position, range, step)| {
+            let has_hash = range.decision == Decision::Done && !range.outputs.is_empty();
+            RecordedAttempt {
+                position,
+                attempt: range.attempt,
+                decision: range.decision,
+                outputs: &range.outputs,
+                hash: if has_hash { hashes.next() } else { None },
+                is_redriven: match step {
+                    Some((_, step)) => step.is_redriven,
+                    None => self.redriven.contains(&position.offset),
+                },
+                clocks: step.map(|(stream, step)| stream.clocks(step)),
+            }
+        })
+    }
+
     /// The outcomes of a record in this commit, with the positions of its outputs.
-    pub fn outcomes_at(&self, offset: Offset) -> Vec<AttemptOutcome> {
+    pub fn outcomes_at(&self, record: RecordPosition) -> Vec<AttemptOutcome> {
         let mut found = Vec::new();
         let mut next = vec![0_u64; self.written.len()];
-        let mut hashes = self.hashes.iter().copied();
-        for DecisionRange { from, count, attempt, decision, outputs } in &self.ranges {
-            let has_hashes = *decision == Decision::Done && !outputs.is_empty();
-            for at in (from.0..).take(*count as usize) {
-                let hash = if has_hashes { hashes.next() } else { None };
-                let mut written = Vec::new();
-                for (partition, count) in outputs {
-                    let partition = *partition as usize;
-                    let Some(next) = next.get_mut(partition) else { continue };
-                    let first = *next;
-                    *next += u64::from(*count);
-                    if at == offset.0 {
-                        written
-                            .extend((first..*next).map(|index| (self.written[partition], index)));
-                    }
+        for recorded in self.attempts() {
+            let RecordedAttempt { position, attempt, decision, hash, is_redriven, .. } = recorded;
+            let mut outputs = Vec::new();
+            for (partition, count) in recorded.outputs {
+                let partition = *partition as usize;
+                let Some(next) = next.get_mut(partition) else { continue };
+                let first = *next;
+                *next += u64::from(*count);
+                if position == record {
+                    outputs.extend((first..*next).map(|index| (self.written[partition], index)));
                 }
-                if at == offset.0 {
-                    found.push(AttemptOutcome {
-                        attempt: *attempt,
-                        decision: *decision,
-                        outputs: written,
-                        hash,
-                        is_redriven: self.redriven.contains(&offset),
-                    });
-                }
+            }
+            if position == record {
+                found.push(AttemptOutcome { attempt, decision, outputs, hash, is_redriven });
             }
         }
         found
@@ -211,18 +336,19 @@ impl DecisionsRecord {
     }
 
     /// The record that produced the `position`th record that the commit appended to a partition.
-    pub fn source_of(&self, partition: PartitionId, mut position: u64) -> Option<Offset> {
+    pub fn source_of(&self, partition: PartitionId, mut position: u64) -> Option<RecordPosition> {
         for duplicate in self.duplicates_in(partition) {
             position += u64::from(duplicate.position <= position);
         }
         let index = u32::try_from(self.written.iter().position(|id| *id == partition)?).ok()?;
         let mut next = 0;
-        for range in &self.ranges {
+        for (number, range) in self.ranges.iter().enumerate() {
             let outputs = range.outputs.iter().filter(|(at, _)| *at == index);
             let each: u64 = outputs.map(|(_, count)| u64::from(*count)).sum();
             let all = each * u64::from(range.count);
             if position < next + all {
-                return range.from.checked_add((position - next) / each);
+                let offset = range.from.checked_add((position - next) / each)?;
+                return Some(RecordPosition { partition: self.source_at(number), offset });
             }
             next += all;
         }
@@ -271,6 +397,40 @@ mod tests {
     const SOURCE: PartitionId = PartitionId::new(TopicId(16), 3);
     const A: PartitionId = PartitionId::new(TopicId(17), 0);
     const B: PartitionId = PartitionId::new(TopicId(18), 1);
+
+    fn at(offset: u64) -> RecordPosition {
+        RecordPosition { partition: SOURCE, offset: Offset(offset) }
+    }
+
+    #[test]
+    fn a_stream_commit_has_the_partition_and_clocks_of_each_attempt() {
+        let clocks = |processing, watermark| Clocks {
+            processing: Timestamp(processing),
+            watermark: Timestamp(watermark),
+        };
+        let other = |offset| RecordPosition { partition: B, ..at(offset) };
+        let attempts = [
+            (at(4), clocks(90, 40), true),
+            (at(5), clocks(100, 50), false),
+            (at(6), clocks(100, 50), false),
+            (other(7), clocks(100, 50), false),
+            (other(8), clocks(100, 51), false),
+        ];
+        let stream = Some(StreamDecisions::new(1, clocks(100, 50)));
+        let mut decisions = DecisionsRecord { stream, ..decisions() };
+        for (position, clocks, is_redriven) in attempts {
+            decisions.begin(position, Some(clocks), is_redriven);
+            decisions.push(position.offset, 1, Decision::Done, &[A], Some(9));
+        }
+        let read = DecisionsRecord::decode(decisions.encode().value.as_deref()).unwrap();
+        let found =
+            read.attempts().map(|found| (found.position, found.clocks.unwrap(), found.is_redriven));
+        assert_eq!(found.collect::<Vec<_>>(), attempts);
+        assert_eq!(read.ranges.len(), 4);
+        assert_eq!(read.source_of(A, 3), Some(other(7)));
+        assert_eq!(read.outcomes_at(other(8))[0].outputs, [(A, 4)]);
+        assert!(read.outcomes_at(at(8)).is_empty() && read.reads(B) && !read.reads(A));
+    }
 
     fn decisions() -> DecisionsRecord {
         DecisionsRecord { time: None, ..DecisionsRecord::new(SOURCE, 2, Timestamp::ZERO) }
@@ -322,7 +482,7 @@ mod tests {
             "adjacent records with the same outcome share a range"
         );
         let outputs = |offset| {
-            let found = decisions.outcomes_at(Offset(offset));
+            let found = decisions.outcomes_at(at(offset));
             assert_eq!(found.len(), 1, "{offset}");
             found[0].outputs.clone()
         };
@@ -331,16 +491,13 @@ mod tests {
         assert_eq!(outputs(12), []);
         assert_eq!(outputs(4), [(B, 2)]);
         let source =
-            |partition, place| decisions.source_of(partition, place).map(|offset| offset.0);
+            |partition, place| decisions.source_of(partition, place).map(|source| source.offset.0);
         assert_eq!(
             [0, 1, 2, 3, 4].map(|position| source(A, position)),
             [10, 10, 11, 11, 0].map(|offset| (offset > 0).then_some(offset))
         );
         assert_eq!([0, 1, 2].map(|position| source(B, position)), [Some(10), Some(11), Some(4)]);
-        assert_eq!(
-            decisions.outcomes_at(Offset(9)).len() + decisions.outcomes_at(Offset(13)).len(),
-            0
-        );
+        assert_eq!(decisions.outcomes_at(at(9)).len() + decisions.outcomes_at(at(13)).len(), 0);
     }
 
     #[test]
@@ -360,7 +517,7 @@ mod tests {
         );
         assert_eq!(read.stored(B, 2), StoredOutput::At(2));
         let sources = [0, 1, 2].map(|position| read.source_of(A, position));
-        assert_eq!(sources, [Some(Offset(11)), Some(Offset(13)), None]);
+        assert_eq!(sources, [Some(at(11)), Some(at(13)), None]);
     }
 
     #[test]
@@ -374,7 +531,7 @@ mod tests {
         decisions.redriven.push(Offset(5));
         let read = DecisionsRecord::decode(decisions.encode().value.as_deref()).unwrap();
         assert_eq!(read, decisions);
-        let outcome = |offset| read.outcomes_at(Offset(offset)).remove(0);
+        let outcome = |offset| read.outcomes_at(at(offset)).remove(0);
         let hashes = [1, 2, 3, 4, 5].map(|offset| outcome(offset).hash);
         assert_eq!(hashes, [Some(11), Some(22), None, None, Some(55)]);
         assert_eq!([4, 5].map(|offset| outcome(offset).is_redriven), [false, true]);

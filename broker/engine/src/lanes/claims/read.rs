@@ -80,8 +80,13 @@ impl Claimants {
             claim_at(batches.first()?, position).ok()
         };
         let ClaimRecord { source, offset } = known.or_else(in_memory)?;
+        Some(self.name(source, offset))
+    }
+
+    /// Names a record for a module.
+    pub(crate) fn name(&self, source: PartitionId, offset: Offset) -> RecordSource {
         let topic = self.db.views.catalog().display_topic(source.topic);
-        Some(RecordSource { topic, partition: source.index, offset })
+        RecordSource { topic, partition: source.index, offset }
     }
 
     /// Whether no more claims may be read for the record.

@@ -21,8 +21,13 @@ fn lane(claims: &Arc<Claims>, index: u32) -> HeldKeys {
     HeldKeys::none(Arc::clone(claims), PartitionId::new(TopicId(17), index))
 }
 
+fn first_lane_at(offset: u64) -> RecordPosition {
+    RecordPosition { partition: PartitionId::new(TopicId(17), 0), offset: Offset(offset) }
+}
+
 fn try_claim(keys: &mut HeldKeys, key: &'static str, offset: u64, now: Timestamp) -> ClaimLookup {
-    keys.try_claim(Bytes::from_static(key.as_bytes()), Offset(offset), now).1
+    let record = RecordPosition { partition: keys.lane, offset: Offset(offset) };
+    keys.try_claim(Bytes::from_static(key.as_bytes()), record, now).1
 }
 
 #[test]
@@ -32,7 +37,7 @@ fn a_key_is_held_for_its_record_until_that_is_settled() {
     let mut b = lane(&claims, 1);
     assert_eq!(try_claim(&mut a, "k", 7, NOW), ClaimLookup::First);
     assert_eq!(try_claim(&mut a, "k", 7, NOW), ClaimLookup::Own);
-    assert_eq!(try_claim(&mut a, "k", 8, NOW), ClaimLookup::Earlier(Offset(7)));
+    assert_eq!(try_claim(&mut a, "k", 8, NOW), ClaimLookup::Earlier(first_lane_at(7)));
     assert_eq!(try_claim(&mut b, "k", 7, NOW), ClaimLookup::Held);
     assert_eq!(try_claim(&mut b, "other", 7, NOW), ClaimLookup::First);
     drop(a);

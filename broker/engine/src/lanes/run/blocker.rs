@@ -1,13 +1,14 @@
 //! Conditions that block a lane or a replay from handling a record or writing its outcome.
 
 use logmill_model::{CommitClass, DeploymentName, Offset, TopicName};
-use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_state::delivery::{AttemptResult, InputOffset, RecordWrite};
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Failure;
 
 use super::Run;
 use crate::lanes::call::CallOutcome;
-use crate::lanes::store::ClaimWait;
+use crate::lanes::store::{ClaimWait, ReadError};
+use crate::lanes::stream::partitioners::MisplacedKey;
 
 /// The reason a lane cannot handle its next record.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +31,12 @@ pub(crate) enum Blocker {
         "the lane has reached its state limit of {bytes_max} bytes; raise it with `logmill module limits {deployment} --max-state BYTES`"
     )]
     StateFull { deployment: DeploymentName, bytes_max: u64 },
+    #[error(transparent)]
+    State(#[from] ReadError),
+    #[error(
+        "the record at {record} is in the wrong lane: {why}. To continue, deploy with `--misplaced-keys dead-letter`"
+    )]
+    MisplacedKey { record: String, why: MisplacedKey },
     #[error("the lane is stopped")]
     Canceled,
 }
@@ -55,7 +62,7 @@ impl Run {
     /// Returns the reason an outcome cannot be written now, if any.
     pub(super) fn find_blocker(
         &self,
-        offset: Offset,
+        at: InputOffset,
         outcome: &CallOutcome,
         result: AttemptResult,
     ) -> Option<Blocker> {
@@ -72,8 +79,8 @@ impl Run {
                 let is_written = !outputs.is_empty() || self.store.has_changed_state();
                 (is_written, blocker)
             }
-            _ if self.delivery.is_last(offset, result) => {
-                let missing = Some(&self.context.spec.dlq).filter(is_missing);
+            _ if self.deliveries[at.input].is_last(at.offset, result) => {
+                let missing = Some(&self.context.spec().dlq).filter(is_missing);
                 (true, missing.cloned().map(Blocker::NoDeadLetterTopic))
             }
             _ => (false, None),

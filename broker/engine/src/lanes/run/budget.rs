@@ -1,9 +1,13 @@
 //! A run's budget of time, records, bytes and batches.
 
-use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Instant;
 
+use logmill_log::StoredBatch;
+use logmill_model::Compression;
+
 use super::RunResult;
+use super::blocker::Blocker;
+use super::records::OpenBatch;
 use crate::limits::{RUN_BATCHES_MAX, RUN_BYTES_MAX, RUN_TIME_MAX, SHARED_RUN_TIME_MAX};
 use crate::modules::pool::Pool;
 
@@ -14,7 +18,7 @@ pub(crate) struct RunBudget {
     records_max: usize,
     /// The most records that one output can become through bindings.
     fan_out: usize,
-    /// Bytes of module state and claims.
+    /// Bytes of module state, claims and timer records.
     pub(super) bytes: usize,
     /// Bytes of decompressed batches, which stay in memory until the run ends.
     pub(super) decompressed: usize,
@@ -25,13 +29,21 @@ impl RunBudget {
         Self { pool, started: Instant::now(), records_max, fan_out, bytes: 0, decompressed: 0 }
     }
 
-    pub(super) fn after(&self, result: &RunResult) -> ControlFlow<()> {
+    /// Decompresses a batch, and counts its memory.
+    pub(super) fn open(&mut self, stored: &StoredBatch) -> Result<OpenBatch, Blocker> {
+        let open = OpenBatch::new(stored)?;
+        if stored.batch.compression() != Compression::None {
+            self.decompressed += open.bytes();
+        }
+        Ok(open)
+    }
+
+    pub(super) fn is_exhausted(&self, result: &RunResult) -> bool {
         let time = self.started.elapsed();
-        let is_exhausted = result.records >= self.records_max
+        result.records >= self.records_max
             || self.bytes + result.outputs.bytes() * self.fan_out >= RUN_BYTES_MAX
             || result.outputs.batches() * self.fan_out >= RUN_BATCHES_MAX
             || time >= RUN_TIME_MAX
-            || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting();
-        if is_exhausted { Break(()) } else { Continue(()) }
+            || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting()
     }
 }

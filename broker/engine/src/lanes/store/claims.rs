@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicName};
+use logmill_model::{Offset, PartitionId, Timestamp};
+use logmill_state::internal::RecordPosition;
 use logmill_wasm::{Claim, StateLimitExceeded};
 
 use super::CallClaims;
@@ -38,27 +39,21 @@ pub(crate) enum ClaimWait {
 pub(crate) struct ClaimBuffer {
     claims: Arc<Claims>,
     claimants: Claimants,
-    topic: TopicName,
-    source: PartitionId,
+    /// The first input of the lane.
+    lane: PartitionId,
     /// Keys held by the run and by the current call.
     held: HeldKeys,
-    /// The offset of the current record.
-    offset: Offset,
+    /// The current record.
+    record: RecordPosition,
     now: Timestamp,
     wait: Option<ClaimWait>,
 }
 
 impl ClaimBuffer {
-    pub(super) fn new(
-        claims: Arc<Claims>,
-        claimants: Claimants,
-        topic: TopicName,
-        source: PartitionId,
-    ) -> Self {
-        let held = HeldKeys::none(Arc::clone(&claims), source);
-        let offset = Offset::ZERO;
-        let now = Timestamp::ZERO;
-        Self { claimants, topic, source, held, offset, now, wait: None, claims }
+    pub(super) fn new(claims: Arc<Claims>, claimants: Claimants, lane: PartitionId) -> Self {
+        let held = HeldKeys::none(Arc::clone(&claims), lane);
+        let record = RecordPosition { partition: lane, offset: Offset::ZERO };
+        Self { claimants, lane, held, record, now: Timestamp::ZERO, wait: None, claims }
     }
 
     pub(super) fn deployment_claims(&self) -> &Arc<Claims> {
@@ -71,7 +66,7 @@ impl ClaimBuffer {
     }
 
     fn try_claim(&mut self, key: Bytes) -> ClaimLookup {
-        let (fingerprint, lookup) = self.held.try_claim(key, self.offset, self.now);
+        let (fingerprint, lookup) = self.held.try_claim(key, self.record, self.now);
         match lookup {
             ClaimLookup::Held => self.wait = Some(ClaimWait::Key(fingerprint)),
             ClaimLookup::Full => self.wait = Some(ClaimWait::Room),
@@ -88,17 +83,17 @@ impl ClaimBuffer {
     /// Takes the keys of the run; None if there are none.
     pub(super) fn take(&mut self) -> Option<HeldKeys> {
         self.held.release_call();
-        let none = HeldKeys::none(Arc::clone(&self.claims), self.source);
+        let none = HeldKeys::none(Arc::clone(&self.claims), self.lane);
         let held = std::mem::replace(&mut self.held, none);
         (!held.is_empty()).then_some(held)
     }
 }
 
 impl CallClaims for ClaimBuffer {
-    fn begin(&mut self, offset: Offset, now: Timestamp) {
+    fn begin(&mut self, record: RecordPosition, now: Timestamp) {
         let now = now.max(self.claimants.db.views.time());
         self.release();
-        (self.offset, self.now, self.wait) = (offset, now, None);
+        (self.record, self.now, self.wait) = (record, now, None);
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
@@ -115,16 +110,14 @@ impl CallClaims for ClaimBuffer {
                 return Err(CALL_FULL);
             }
             ClaimLookup::First | ClaimLookup::Own => Claim::First,
-            ClaimLookup::Earlier(offset) => {
-                let topic = self.topic.to_string();
-                let partition = self.source.index;
-                Claim::Seen(RecordSource { topic, partition, offset })
+            ClaimLookup::Earlier(record) => {
+                Claim::Seen(self.claimants.name(record.partition, record.offset))
             }
             ClaimLookup::Seen(position) => match self.claimants.record_of(position) {
                 Some(record) => Claim::Seen(record),
                 None if self.claimants.is_full() => return Err(CALL_FULL),
                 None => {
-                    self.wait = Some(ClaimWait::Read { record: self.offset, position });
+                    self.wait = Some(ClaimWait::Read { record: self.record.offset, position });
                     Claim::Busy
                 }
             },

@@ -1,43 +1,61 @@
 //! A run's pending changes, layered over the state of its lane.
 
 use std::collections::VecDeque;
+use std::collections::btree_map::Entry;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_state::views::keyed_state::{KEY_OVERHEAD_BYTES, SharedKeyedState, StateChanges, cost};
-use logmill_wasm::StateLimitExceeded;
-
-use crate::limits::STATE_CALL_BYTES_MAX;
-
-const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
-    what: "changes of the state in one call",
-    bytes_max: STATE_CALL_BYTES_MAX as u64,
+use itertools::Itertools as _;
+use logmill_state::internal::StateKey;
+use logmill_state::store::{
+    DiskReads, KeyRange, LaneState, StateChange, StateChanges, StateUnavailable, cost,
 };
+
+use super::due::DueEntries;
+
+/// The entries that a scan fetches from the lane's state at once, at most.
+const SCAN_FETCH_MAX: usize = 1024;
+
+/// Why the state of a lane cannot be read. Costs no attempt.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum ReadError {
+    #[error(transparent)]
+    Unavailable(#[from] StateUnavailable),
+    #[error("the lane's state cannot be decoded: {0}")]
+    Layout(#[from] logmill_model::Error),
+}
 
 /// Changes of runs that are not durable yet, oldest first, each with the resulting state size.
 #[derive(Clone, Default)]
-pub(crate) struct StateAhead(VecDeque<(Arc<StateChanges>, usize)>);
+pub(crate) struct StateAhead(VecDeque<(Arc<StateChanges>, u64)>);
 
 pub(crate) struct StateBuffer {
-    lane: Arc<SharedKeyedState>,
+    lane: Arc<LaneState>,
     ahead: StateAhead,
     /// The changes of the settled records of the run.
     run: Layer,
     /// The changes of the call.
     call: Layer,
+    /// The last key that was looked up below `call`, and its value: a write usually follows a read.
+    last_read: Option<(Vec<u8>, Option<Bytes>)>,
+    /// The call's reads of the disk.
+    pub(super) reads: DiskReads,
+    /// The entries that are due next, as of the settled records.
+    pub(crate) due: DueEntries,
 }
 
-#[derive(Default)]
-struct Layer {
+#[derive(Default, Clone)]
+pub(super) struct Layer {
     changes: StateChanges,
-    /// The size of the changes.
-    bytes: usize,
+    /// The size of the changes, without those of the index.
+    bytes: u64,
     /// The size of the whole state after the changes.
-    state_bytes: usize,
+    state_bytes: u64,
 }
 
 impl StateAhead {
-    pub(crate) fn push(&mut self, changes: &Arc<StateChanges>, state_bytes: usize) {
+    pub(crate) fn push(&mut self, changes: &Arc<StateChanges>, state_bytes: u64) {
         if !changes.is_empty() {
             self.0.push_back((Arc::clone(changes), state_bytes));
         }
@@ -50,16 +68,24 @@ impl StateAhead {
         }
     }
 
-    fn get(&self, key: &str) -> Option<&Option<Bytes>> {
-        self.0.iter().rev().find_map(|(changes, _)| changes.get(key))
+    fn newest_first(&self) -> impl Iterator<Item = &StateChanges> {
+        self.0.iter().rev().map(|(changes, _)| &**changes)
     }
 }
 
 impl StateBuffer {
-    pub(crate) fn new(lane: Arc<SharedKeyedState>, ahead: StateAhead) -> Self {
-        let state_bytes = ahead.0.back().map_or_else(|| lane.read().bytes(), |(_, bytes)| *bytes);
+    pub(crate) fn new(lane: Arc<LaneState>, ahead: StateAhead, due: DueEntries) -> Self {
+        let state_bytes = ahead.0.back().map_or_else(|| lane.bytes(), |(_, bytes)| *bytes);
         let run = Layer { state_bytes, ..Layer::default() };
-        Self { lane, ahead, run, call: Layer::default() }
+        Self {
+            lane,
+            ahead,
+            call: run.clone(),
+            run,
+            last_read: None,
+            reads: DiskReads::default(),
+            due,
+        }
     }
 
     /// Starts a call, discarding any changes of the previous one that were not kept.
@@ -68,44 +94,138 @@ impl StateBuffer {
             self.call = Layer::default();
         }
         self.call.state_bytes = self.run.state_bytes;
+        self.reads = DiskReads::default();
     }
 
     pub(crate) fn is_changed(&self) -> bool {
         !self.call.changes.is_empty()
     }
 
+    /// Whether settled records have changed anything.
+    pub(crate) fn has_run_changes(&self) -> bool {
+        !self.run.changes.is_empty()
+    }
+
+    /// The size of the call's changes, in bytes.
+    pub(super) fn call_bytes(&self) -> u64 {
+        self.call.bytes
+    }
+
+    /// A copy of the call's changes so far.
+    pub(super) fn save_call(&self) -> Layer {
+        self.call.clone()
+    }
+
+    /// Undoes the changes of the call since they were [saved](Self::save_call).
+    pub(super) fn restore_call(&mut self, saved: Layer) {
+        self.call = saved;
+    }
+
     /// Whether the call has grown the state beyond a limit. Shrinking is always possible.
     pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
-        self.call.state_bytes > self.run.state_bytes && self.call.state_bytes as u64 > bytes_max
+        self.call.state_bytes > self.run.state_bytes && self.call.state_bytes > bytes_max
     }
 
-    pub(crate) fn get(&self, key: &str) -> Option<Bytes> {
-        let changed = [&self.call, &self.run].into_iter().find_map(|layer| layer.changes.get(key));
-        changed.map_or_else(|| self.before_run(key), Clone::clone)
+    pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        if let Some(change) = self.call.changes.get(key) {
+            return Ok(change.value.clone());
+        }
+        if let Some((_, value)) = self.last_read.as_ref().filter(|(last, _)| last == key) {
+            return Ok(value.clone());
+        }
+        let mut layers = [&self.run.changes].into_iter().chain(self.ahead.newest_first());
+        let value = match layers.find_map(|changes| changes.get(key)) {
+            Some(change) => change.value.clone(),
+            None => self.lane.get(key, &mut self.reads)?,
+        };
+        let (last, last_value) = self.last_read.get_or_insert_default();
+        key.clone_into(last);
+        last_value.clone_from(&value);
+        Ok(value)
     }
 
-    fn before_run(&self, key: &str) -> Option<Bytes> {
-        match self.ahead.get(key) {
-            Some(value) => value.clone(),
-            None => self.lane.read().get(key).cloned(),
+    /// The keys that begin with `prefix` and are above `after`, in order, with their values. Ends after
+    /// `max` of them, or with the one that reaches `bytes_max`.
+    pub(crate) fn scan(
+        &mut self,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, ReadError> {
+        let end = StateKey::prefix_end(prefix);
+        if after.zip(end.as_deref()).is_some_and(|(after, end)| after >= end) {
+            return Ok(Vec::new());
+        }
+        let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let mut after = after.filter(|after| *after >= prefix).map(Bytes::copy_from_slice);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        // Doubles, since pending deletions may hide any number of durable entries.
+        let mut fetch = max;
+        loop {
+            let from = after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded);
+            let page = self.lane.scan((from, end), fetch, bytes_max, &mut self.reads)?;
+            let page_bytes: usize = page.iter().map(|(key, value)| key.len() + value.len()).sum();
+            // The state may count more bytes for each entry than we do.
+            let is_last = page.len() < fetch && page_bytes + page.len() * 256 < bytes_max;
+            let last = page.last().filter(|_| !is_last).map(|(key, _)| key.clone());
+            let covered = (from, last.as_deref().map_or(end, Bound::Included));
+            for (key, value) in self.overlay(covered, &page) {
+                bytes += key.len() + value.len();
+                found.push((key.clone(), value.clone()));
+                if found.len() >= max || bytes >= bytes_max {
+                    return Ok(found);
+                }
+            }
+            if last.is_none() {
+                return Ok(found);
+            }
+            after = last;
+            fetch = fetch.max((2 * fetch).min(SCAN_FETCH_MAX));
         }
     }
 
-    pub(crate) fn change(
-        &mut self,
-        key: &str,
-        value: Option<Bytes>,
-    ) -> Result<(), StateLimitExceeded> {
-        let count = |value: Option<&Bytes>| value.map_or(0, |value| cost(key, value));
-        let before = count(self.get(key).as_ref());
-        let after = count(value.as_ref());
-        if before == 0 && after == 0 {
+    /// The entries of a range, from its `durable` entries and the pending changes.
+    fn overlay<'a>(
+        &'a self,
+        range: KeyRange<'_>,
+        durable: &'a [(Bytes, Bytes)],
+    ) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
+        let layers = [&self.call.changes, &self.run.changes].into_iter();
+        let layers = layers.chain(self.ahead.newest_first()).enumerate().map(|(age, changes)| {
+            let changes = changes.range::<[u8], _>(range);
+            changes.map(move |(key, change)| (key, age, change.value.as_ref()))
+        });
+        let pending = layers.kmerge_by(is_before as fn(&Version<'a>, &Version<'a>) -> bool);
+        let durable = durable.iter().map(|(key, value)| (key, usize::MAX, Some(value)));
+        let newest = pending.merge(durable).dedup_by(|one, other| one.0 == other.0);
+        newest.filter_map(|(key, _, value)| Some((key, value?)))
+    }
+
+    /// Sets or deletes a key, and updates the index by due time.
+    pub(crate) fn change(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), ReadError> {
+        let before = self.get(&key)?;
+        if before.is_none() && value.is_none() {
             return Ok(());
         }
-        let state_bytes = self.call.state_bytes - before + after;
-        self.call.put(key.to_owned(), value);
-        self.call.state_bytes = state_bytes;
-        if self.call.bytes > STATE_CALL_BYTES_MAX { Err(CALL_FULL) } else { Ok(()) }
+        let index = |value: &Option<Bytes>| StateKey::derived_index(&key, value.as_ref()?);
+        let old_index = index(&before);
+        let new_index = index(&value);
+        if old_index != new_index {
+            if let Some(index) = old_index {
+                self.call.put(index.into(), StateChange { value: None, existed: true });
+            }
+            if let Some(index) = new_index {
+                self.call
+                    .put(index.into(), StateChange { value: Some(Bytes::new()), existed: false });
+            }
+        }
+        let size = |value: &Option<Bytes>| value.as_ref().map_or(0, |value| cost(&key, value));
+        self.call.state_bytes =
+            (self.call.state_bytes + size(&value)).saturating_sub(size(&before));
+        self.call.put(key, StateChange { value, existed: before.is_some() });
+        Ok(())
     }
 
     /// Adds the changes of the call to those of the run. Returns their size in bytes.
@@ -113,49 +233,56 @@ impl StateBuffer {
         if !self.is_changed() {
             return 0;
         }
-        let call = std::mem::take(&mut self.call);
-        for (key, value) in call.changes {
-            if value.is_none() && self.before_run(&key).is_none() {
-                // It was set and deleted within the run, and was never durable.
-                self.run.remove(&key);
-            } else {
-                self.run.put(key, value);
-            }
+        self.last_read = None;
+        while let Some((key, change)) = self.call.changes.pop_first() {
+            self.due.update(&key, change.value.is_some());
+            self.run.put(key, change);
         }
-        self.run.state_bytes = call.state_bytes;
-        call.bytes
+        self.run.state_bytes = self.call.state_bytes;
+        usize::try_from(std::mem::take(&mut self.call.bytes)).unwrap_or(usize::MAX)
     }
 
-    /// Applies the changes of the call directly to the lane's state, which must be a private copy.
+    /// Applies the changes of the run directly to the lane's state, which must be a private copy.
     pub(crate) fn apply(&mut self) {
-        self.keep();
-        let (changes, _) = self.take();
-        self.lane.apply(changes, 0);
-        *self = Self::new(Arc::clone(&self.lane), StateAhead::default());
+        let (changes, state_bytes) = self.take();
+        self.lane.apply(changes, state_bytes, Default::default());
     }
 
     /// Takes the run's changes and the resulting state size.
-    pub(crate) fn take(&mut self) -> (StateChanges, usize) {
+    pub(crate) fn take(&mut self) -> (StateChanges, u64) {
+        self.run.bytes = 0;
         (std::mem::take(&mut self.run.changes), self.run.state_bytes)
     }
 }
 
-impl Layer {
-    fn put(&mut self, key: String, value: Option<Bytes>) {
-        self.remove(&key);
-        self.bytes += change_bytes(&key, value.as_ref());
-        self.changes.insert(key, value);
-    }
+/// A key, the age of its layer, and its value there.
+type Version<'a> = (&'a Bytes, usize, Option<&'a Bytes>);
 
-    fn remove(&mut self, key: &str) {
-        if let Some(value) = self.changes.remove(key) {
-            self.bytes -= change_bytes(key, value.as_ref());
-        }
-    }
+fn is_before(one: &Version<'_>, other: &Version<'_>) -> bool {
+    (one.0, one.1) < (other.0, other.1)
 }
 
-fn change_bytes(key: &str, value: Option<&Bytes>) -> usize {
-    KEY_OVERHEAD_BYTES + key.len() + value.map_or(0, Bytes::len)
+impl Layer {
+    /// Adds a change. A key that was set and deleted within the layer leaves no trace.
+    fn put(&mut self, key: Bytes, change: StateChange) {
+        let size =
+            |key: &[u8], value: &Option<Bytes>| cost(key, value.as_deref().unwrap_or_default());
+        match self.changes.entry(key) {
+            Entry::Vacant(vacant) => {
+                self.bytes += size(vacant.key(), &change.value);
+                vacant.insert(change);
+            }
+            Entry::Occupied(mut earlier) => {
+                self.bytes -= size(earlier.key(), &earlier.get().value);
+                if change.value.is_none() && !earlier.get().existed {
+                    earlier.remove();
+                } else {
+                    self.bytes += size(earlier.key(), &change.value);
+                    earlier.get_mut().value = change.value;
+                }
+            }
+        }
+    }
 }
 
 #[cfg(test)]

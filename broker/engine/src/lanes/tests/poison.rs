@@ -16,7 +16,7 @@ async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
     let mut lane = bench.lane(module);
     let left = Offset(0)..Offset(1);
     let new = Offset(1)..Offset(1);
-    lane.poison = PoisonCheck::new(vec![InFlightRanges { left, new }]);
+    lane.poison = PoisonCheck::new([vec![InFlightRanges { left, new }]]);
     lane
 }
 
@@ -89,7 +89,7 @@ async fn only_records_in_flight_are_isolated() {
     let module = module(done);
     let mut lane = bench.lane(&module);
     let new = Offset(9)..Offset(12);
-    lane.poison = PoisonCheck::new(vec![InFlightRanges { new, ..InFlightRanges::default() }]);
+    lane.poison = PoisonCheck::new([vec![InFlightRanges { new, ..InFlightRanges::default() }]]);
     bench.run_lane(lane, 20).await;
     let cursors = bench.read(PartitionId::CURSORS);
     let parked = |record: &Record| match CursorsRecord::decode(

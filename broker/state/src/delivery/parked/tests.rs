@@ -12,6 +12,10 @@ fn failed(retry_at: u64) -> Option<FailedAttempts> {
     Some(FailedAttempts { attempts: 1, first_failed_ts: at, last_failed_ts: at, retry_at })
 }
 
+fn has_room(queue: &ParkedQueue, limits: ParkedLimits) -> bool {
+    limits.has_room(queue.order, (queue.len(), queue.bytes()))
+}
+
 fn record(key: u64, failed: Option<FailedAttempts>) -> ParkedRecord {
     ParkedRecord { failed: failed.map(Box::new), ..RecordInfo { key, bytes: 10 }.into() }
 }
@@ -53,10 +57,10 @@ fn with_partition_order_one_parked_record_blocks_all_new_ones() {
     let records = [(3, record(7, failed(50))), (4, record(8, failed(20)))];
     let mut queue = queue(Order::Partition, &records);
     let limits = ParkedLimits { records: 10, bytes: 1000 };
-    assert_eq!((queue.has_room(limits), queue.next_due()), (false, Some(Timestamp(50))));
+    assert_eq!((has_room(&queue, limits), queue.next_due()), (false, Some(Timestamp(50))));
     queue.remove(Offset(3));
     queue.remove(Offset(4));
-    assert!(queue.has_room(limits));
+    assert!(has_room(&queue, limits));
 }
 
 #[test]
@@ -68,8 +72,12 @@ fn a_record_whose_key_is_unknown_blocks_all_keys() {
 fn parked_records_are_limited_in_number_and_in_bytes() {
     let records: Vec<_> = (0..10).map(|offset| (offset, record(offset + 1, failed(9)))).collect();
     let queue = queue(Order::Key, &records);
-    for (records, bytes, has_room) in [(11, 101, true), (10, 101, false), (11, 100, false)] {
-        assert_eq!(queue.has_room(ParkedLimits { records, bytes }), has_room, "{records} {bytes}");
+    for (records, bytes, expected) in [(11, 101, true), (10, 101, false), (11, 100, false)] {
+        assert_eq!(
+            has_room(&queue, ParkedLimits { records, bytes }),
+            expected,
+            "{records} {bytes}"
+        );
     }
 }
 

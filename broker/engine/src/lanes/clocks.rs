@@ -1,0 +1,140 @@
+//! Finds out when a stream module's lane has work without a new record: a timer, a watermark or a table.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use logmill_model::{EventTime, Offset, PartitionId, TimeDomain, Timestamp};
+use logmill_state::delivery::LaneDelivery as _;
+use logmill_state::internal::StreamProgress;
+
+use super::Lane;
+use super::status::StreamStatus;
+use super::stream::TIMERS;
+use super::stream::upstream::{Upstream, has_downstream, slowest_writer};
+use super::stream::watermarks::Followed;
+use crate::limits::{IDLE_WATERMARK_STEP_MS, SCHEDULE_CHECK, TABLE_CHECK, WATERMARK_CHECK};
+
+impl Lane {
+    /// The progress of a stream module's lane, durable or not. `None` before its first run.
+    pub(super) fn progress(&self) -> Option<&StreamProgress> {
+        self.home().delivery.cursor().stream.as_deref()
+    }
+
+    /// Looks at the ends of the sources, at upstream watermarks and at the other lanes.
+    pub(super) fn observe(&mut self) {
+        let Some(context) = &self.context.stream else { return };
+        let watermark =
+            self.progress().map(|progress| progress.clocks.watermark).unwrap_or_default();
+        let table_lag = self
+            .unread_tables()
+            .iter()
+            .map(|(_, unread)| unread.start.distance_to(unread.end))
+            .sum();
+        let mut status = StreamStatus {
+            next_due: self.store.due.next_times(),
+            table_lag,
+            watermark_holder: None,
+        };
+        if let Some(watermarks) =
+            self.watermarks.as_mut().filter(|_| !context.spec.event_time.is_none())
+        {
+            let now = self.db.clock.confirmed_now();
+            let sources = self.drivers.iter().enumerate().skip(TIMERS + 1);
+            for (topic, inputs) in &sources.chunk_by(|(_, driver)| &driver.spec.topic) {
+                let writer = (context.spec.event_time == EventTime::Upstream)
+                    .then(|| slowest_writer(&self.db, topic));
+                let upstream = if let Some(Upstream::At(watermark, _)) = writer {
+                    Some(watermark)
+                } else {
+                    None
+                };
+                for (input, driver) in inputs {
+                    watermarks.observe(input, &driver.delivery, upstream, driver.source.end(), now);
+                }
+            }
+            if let Some(activities) = &self.context.activities {
+                let activity = watermarks.activity(&self.drivers, watermark);
+                watermarks.followed =
+                    activities.report(self.drivers[TIMERS].id.source.index, activity, now);
+            }
+            let holder = watermarks.lowest(&self.drivers);
+            status.watermark_holder = holder.map(|(_, input)| self.drivers[input].id.source);
+        }
+        self.home().status.set_stream(status);
+    }
+
+    /// The offsets of each table partition that the lane has yet to copy, where there are any.
+    pub(super) fn unread_tables(&self) -> Vec<(PartitionId, Range<Offset>)> {
+        let Some(context) =
+            self.context.stream.as_ref().filter(|context| !context.tables.is_empty())
+        else {
+            return Vec::new();
+        };
+        let catalog = self.db.views.catalog();
+        let topics = context.tables.iter().filter_map(|(name, _)| catalog.topic(name));
+        let unread = topics.flat_map(|topic| topic.partition_ids()).map(|partition| {
+            let next =
+                self.progress().map_or(Offset::ZERO, |progress| progress.table_position(partition));
+            (partition, next..self.db.log.end_offset(partition))
+        });
+        unread.filter(|(_, unread)| !unread.is_empty()).collect()
+    }
+
+    /// Whether a run would fire a timer, copy a table or advance the watermark, as of the last
+    /// [observation](Self::observe).
+    pub(super) fn has_stream_work(&self) -> bool {
+        let Some((context, watermarks)) =
+            self.context.stream.as_ref().zip(self.watermarks.as_ref())
+        else {
+            return false;
+        };
+        let Some(progress) = self.progress() else { return self.accepts_new() };
+        if !self.unread_tables().is_empty() || context.removed_table(progress).is_some() {
+            return true;
+        }
+        if !self.accepts_new() {
+            return false;
+        }
+        let mut clocks = progress.clocks;
+        clocks.processing = clocks.processing.max(self.db.clock.confirmed_now());
+        let has_event_time = !context.spec.event_time.is_none();
+        let target =
+            if has_event_time { watermarks.target(&self.drivers) } else { clocks.processing };
+        let advance_ms = clocks.watermark.ms_until(target);
+        clocks.watermark = clocks.watermark.max(target);
+        let mut next_due = TimeDomain::ALL.into_iter().zip(self.store.due.next_times());
+        if next_due.any(|(domain, at)| at.is_some_and(|at| clocks.get(domain) > at)) {
+            return true;
+        }
+        match watermarks.followed {
+            // This watermark never rests, so it is committed only for those who wait for it.
+            Some(Followed::Clock(_)) => {
+                advance_ms >= IDLE_WATERMARK_STEP_MS
+                    && has_downstream(&self.db.views.catalog(), &self.context.spec().deployment)
+            }
+            _ => has_event_time && advance_ms > 0,
+        }
+    }
+
+    /// Whether new records and due entries may be handled.
+    pub(super) fn accepts_new(&self) -> bool {
+        self.drivers.has_room() && !self.store.due.is_held_full()
+    }
+
+    /// The time until the lane has to look for [work](Self::has_stream_work) again.
+    pub(super) fn next_check(&self) -> Option<Duration> {
+        let spec = &self.context.stream.as_ref()?.spec;
+        let [processing, event] = self.store.due.next_times();
+        let by_clock = processing.into_iter().chain(event.filter(|_| spec.event_time.is_none()));
+        let timer = by_clock.min().filter(|_| self.accepts_new()).map(|at: Timestamp| {
+            let wait_ms = self.db.clock.confirmed_now().ms_until(at.plus_ms(1));
+            // The wall clock may be adjusted meanwhile.
+            Duration::from_millis(wait_ms).min(SCHEDULE_CHECK)
+        });
+        let watermark =
+            (spec.idle_ms > 0 || spec.event_time == EventTime::Upstream).then_some(WATERMARK_CHECK);
+        let tables = (!spec.tables.is_empty()).then_some(TABLE_CHECK);
+        [timer, watermark, tables].into_iter().flatten().min()
+    }
+}

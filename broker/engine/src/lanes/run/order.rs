@@ -1,0 +1,244 @@
+//! Decides which call of a run is next.
+//!
+//! Due parked records come first, then new ones. Of several partitions, the batch that was committed first
+//! is next; with event time, that of the partition which is furthest behind. In a stream module's lane,
+//! the entries that are due by a record's clocks precede it.
+
+use std::collections::VecDeque;
+
+use logmill_log::StoredBatch;
+use logmill_model::{Csn, LaneId, Offset, Timestamp};
+use logmill_state::delivery::{
+    Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement,
+};
+
+use super::records::OpenBatch;
+use super::{Blocker, Run, record_info};
+use crate::lanes::call::Call;
+use crate::lanes::read::{Batches, DueRecord, NewBatches};
+use crate::lanes::stream::{StreamContext, TIMERS};
+use crate::limits::{IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
+use crate::modules::in_flight::{InFlightRanges, RUN_SLOTS, Slot};
+
+/// The records that a run has yet to handle.
+#[derive(Default)]
+pub(in crate::lanes) struct RunOrder {
+    /// The time that the module sees in all calls.
+    pub(super) now: Timestamp,
+    pub(super) is_over: bool,
+    /// Whether any record may be parked. While none is, a new record costs no hash or lookup.
+    pub(super) has_parked: bool,
+    due: VecDeque<DueRecord>,
+    due_batches: Vec<StoredBatch>,
+    /// The batch of the last due record, by its index.
+    open_due: Option<(usize, OpenBatch)>,
+    /// `None` if the run handles only due records.
+    new: Option<NewBatches>,
+    /// The batch of the next new record, and its input.
+    pub(super) open: Option<(usize, OpenBatch)>,
+    /// Whether the due records are done, and whether the new ones are.
+    is_past_due: bool,
+    is_past_new: bool,
+    /// The records that the last batch call has settled: a guess for the size of the next.
+    pub(super) batch_records: usize,
+    /// For records and for timers: the slot in the in-flight file, and the input and end of its note.
+    notes: [Option<(Option<Slot>, InputOffset)>; RUN_SLOTS],
+}
+
+impl Run {
+    /// Takes the records that the lane has read.
+    pub(super) fn start(&mut self, batches: Batches, now: Timestamp) -> Result<(), Blocker> {
+        let Batches { due, due_batches, missing, new, tables } = batches;
+        self.order = RunOrder {
+            now,
+            has_parked: self.deliveries.has_open(),
+            due: due.into(),
+            due_batches,
+            new,
+            batch_records: IN_FLIGHT_RECORDS_MAX,
+            ..RunOrder::default()
+        };
+        missing.into_iter().for_each(|record| self.remove_missing(record));
+        self.start_stream(tables)
+    }
+
+    /// The next call; `None` at the end of the run.
+    pub(super) fn next_call(&mut self) -> Result<Option<Call>, Blocker> {
+        while !self.order.is_over {
+            let call = if self.order.is_past_due { self.step_new()? } else { self.step_due()? };
+            if call.is_some() {
+                return Ok(call);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Takes one step among the due records. Returns `None` if it has led to no call.
+    fn step_due(&mut self) -> Result<Option<Call>, Blocker> {
+        let now = self.order.now;
+        let Some(DueRecord { at, batch, stored_offset }) = self.order.due.front().copied() else {
+            self.order.is_past_due = true;
+            self.order.is_over = self.order.new.is_none();
+            self.order.open_due = None;
+            self.release_entries();
+            return Ok(None);
+        };
+        // When a record fails again, later records with its key are no longer due.
+        let parked = self.deliveries[at.input].parked_record(at.offset);
+        let Some(parked) = parked.filter(|_| self.deliveries.is_due(at, now)).cloned() else {
+            self.order.due.pop_front();
+            return Ok(None);
+        };
+        if at.input != TIMERS
+            && let Some(arrival) = &parked.arrival
+            && let Some(entry) = self.next_entry_before(&parked, **arrival)?
+        {
+            return self.take_entry(entry, arrival.clocks);
+        }
+        self.order.due.pop_front();
+        let open = match self.order.open_due.take_if(|(index, _)| *index == batch) {
+            Some((_, open)) => open,
+            None => self.budget.open(&self.order.due_batches[batch])?,
+        };
+        let (_, open) = self.order.open_due.insert((batch, open));
+        let found = open.take_from(stored_offset).filter(|(offset, _)| *offset == stored_offset);
+        let Some((_, record)) = found else {
+            self.remove_missing(at);
+            return Ok(None);
+        };
+        let mut call = self.context.first_attempt(at, &open.envelope, record, now);
+        if let Some(failed) = parked.failed {
+            call.retry(now, *failed);
+        }
+        let call = if parked.place.is_some() { call.into_redriven() } else { call };
+        self.note(at, false);
+        let Some(stream) = &self.stream else { return Ok(Some(call)) };
+        let clocks = self.deliveries.key_clocks(at).unwrap_or(stream.progress.clocks);
+        Ok(Some(self.context.with_clocks(call, clocks)))
+    }
+
+    /// Takes one step among the new records and the due entries. Returns `None` if it has led to no call.
+    fn step_new(&mut self) -> Result<Option<Call>, Blocker> {
+        if self.order.open.is_none() && !self.order.is_past_new {
+            self.open_next()?;
+        }
+        let clocks = self.stream.as_ref().map(|stream| stream.progress.clocks);
+        if let Some(clocks) = clocks
+            && let Some(entry) = self.next_entry(clocks)?
+        {
+            return self.take_entry(entry, clocks);
+        }
+        let Some((input, open)) = self.order.open.as_mut().filter(|_| !self.order.is_over) else {
+            self.order.is_over = true;
+            return Ok(None);
+        };
+        let input = *input;
+        let Some((offset, record)) = open.take_from(self.deliveries[input].cursor().next) else {
+            // Compaction may have removed its last records.
+            self.deliveries[input].skip_to(open.envelope.end_offset());
+            self.order.open = None;
+            self.order.is_over = self.budget.decompressed >= RUN_BYTES_MAX;
+            return Ok(None);
+        };
+        let at = InputOffset { input, offset };
+        let call = self.context.first_attempt(at, &open.envelope, record, self.order.now);
+        let call = self.context.with_clocks(call, clocks.unwrap_or_default());
+        let admission = match self.order.has_parked {
+            _ if self.is_suspect(at) => Admission::Later,
+            true => self.deliveries.admission(record_info(offset, &call.message.record).key),
+            false => Admission::Now,
+        };
+        match admission {
+            Admission::Now if self.note(at, true) => self.prefetch_claims(),
+            Admission::Now => {}
+            Admission::Later => self.park(&call),
+            Admission::Full => self.order.is_over = true,
+        }
+        Ok(Some(call).filter(|_| admission == Admission::Now))
+    }
+
+    /// Opens the next batch, if it is known to be next, and advances the clocks to it.
+    fn open_next(&mut self) -> Result<(), Blocker> {
+        let Some(NewBatches { inputs, cut }) = &mut self.order.new else { return Ok(()) };
+        let by_event_time =
+            self.context.stream.as_ref().is_some_and(StreamContext::reads_event_time);
+        let mut first = None::<(Option<Timestamp>, Csn, usize)>;
+        let mut oldest = None::<Timestamp>;
+        let mut is_known = true;
+        for (input, unread) in inputs.iter().enumerate() {
+            let cursor = self.deliveries[input].cursor();
+            let Some(stored) = unread.batches.front() else {
+                is_known &= cursor.next >= unread.end;
+                continue;
+            };
+            let rank = (cursor.event_ts.filter(|_| by_event_time), stored.envelope.csn, input);
+            first = Some(first.map_or(rank, |first| first.min(rank)));
+            let append_ts = stored.envelope.append_ts;
+            oldest = Some(oldest.map_or(append_ts, |oldest| oldest.min(append_ts)));
+        }
+        // After the cut, a partition that was not read may have an earlier commit.
+        let next = first.filter(|(_, csn, _)| is_known && csn <= cut);
+        match next.and_then(|(.., input)| Some((input, inputs[input].batches.pop_front()?))) {
+            Some((input, stored)) => self.order.open = Some((input, self.budget.open(&stored)?)),
+            None => self.order.is_past_new = true,
+        }
+        if is_known {
+            self.advance_processing_time(oldest);
+        }
+        self.advance_watermark();
+        Ok(())
+    }
+
+    pub(super) fn is_suspect(&self, at: InputOffset) -> bool {
+        self.suspects.iter().any(|(input, range)| *input == at.input && range.contains(&at.offset))
+    }
+
+    /// Parks a new record or timer without an attempt.
+    pub(super) fn park(&mut self, call: &Call) {
+        let InputOffset { input, offset } = call.at;
+        let info = || record_info(offset, &call.message.record);
+        self.deliveries[input].settle(offset, AttemptResult::Released, info);
+        self.order.has_parked = true;
+        self.arrive(call, &Settlement::Retry);
+        self.count_record();
+    }
+
+    fn remove_missing(&mut self, at: InputOffset) {
+        if let Some(dead_letter) = self.deliveries[at.input].remove_missing(at.offset) {
+            self.context.inputs[at.input].report_lost(at.offset, dead_letter, self.order.now);
+        }
+    }
+
+    /// Notes that a record is in flight. The note of a new one covers those that follow it. Returns
+    /// `false` if an earlier note has covered it.
+    pub(super) fn note(&mut self, at: InputOffset, is_new: bool) -> bool {
+        let is_timer = self.stream.is_some() && at.input == TIMERS;
+        let note = &mut self.order.notes[usize::from(is_timer)];
+        if is_new && note.as_ref().is_some_and(|(_, end)| end.input == at.input && at < *end) {
+            return false;
+        }
+        let slot = note.take().map_or_else(|| self.context.in_flight.slot(), |(slot, _)| slot);
+        let end = Offset(at.offset.0.saturating_add(IN_FLIGHT_RECORDS_MAX as u64));
+        let ranges = match is_new {
+            true => InFlightRanges { new: at.offset..end, ..InFlightRanges::default() },
+            false => {
+                InFlightRanges { left: at.offset..at.offset.next(), ..InFlightRanges::default() }
+            }
+        };
+        let deployment = self.context.deployment_store.deployment();
+        let lane = LaneId { deployment, source: self.context.inputs[at.input].source };
+        slot.iter().for_each(|slot| slot.note(lane, &ranges));
+        *note = Some((slot, InputOffset { offset: ranges.new.end, ..at }));
+        true
+    }
+
+    /// Prefetches the idempotency keys of the next records.
+    fn prefetch_claims(&self) {
+        let idempotency = &self.context.idempotency;
+        if let Some((_, open)) = self.order.open.as_ref().filter(|_| !idempotency.is_none()) {
+            let records = open.last_and_rest().take(IN_FLIGHT_RECORDS_MAX);
+            let keys = records.filter_map(|(_, record)| idempotency.plain_key_of(&record));
+            self.store.look_ahead(keys, self.order.now);
+        }
+    }
+}

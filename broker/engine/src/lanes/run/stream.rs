@@ -1,0 +1,308 @@
+//! The clocks, timers and tables of a stream module's run.
+
+use bytes::Bytes;
+use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
+use logmill_model::{
+    BatchBuilder, Clocks, EventTime, LogLevel, Offset, Order, PartitionId, TimeDomain, Timer,
+    Timestamp,
+};
+use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement};
+use logmill_state::internal::{Arrival, ParkedRecord, StateKey, StreamDecisions, StreamProgress};
+
+use super::{Blocker, Run};
+use crate::lanes::call::Call;
+use crate::lanes::read::TableBatches;
+use crate::lanes::store::DueEntry;
+use crate::lanes::stream::watermarks::Watermarks;
+use crate::lanes::stream::{StreamContext, TIMERS, holder_of};
+use crate::limits::EVENT_TIME_AHEAD_MS;
+
+/// The rows of a removed table that are deleted between two checks of the run's budget.
+const ROWS_DELETED_MAX: usize = 256;
+
+/// The state of a run that only a stream module has.
+pub(in crate::lanes) struct StreamRun {
+    /// Includes the changes of the run.
+    pub(super) progress: StreamProgress,
+    watermarks: Watermarks,
+    /// The wall clock before the lane looked for new records.
+    observed_ts: Timestamp,
+    /// The sequence number of the parked record before which timers are firing.
+    firing_before: Option<u64>,
+}
+
+impl StreamRun {
+    pub(in crate::lanes) fn new(
+        progress: StreamProgress,
+        watermarks: Watermarks,
+        observed_ts: Timestamp,
+    ) -> Self {
+        Self { progress, watermarks, observed_ts, firing_before: None }
+    }
+}
+
+impl Run {
+    /// Copies new table records. Ends the run if the tables are not complete afterward.
+    pub(super) fn start_stream(&mut self, tables: TableBatches) -> Result<(), Blocker> {
+        let Some(stream) = &mut self.stream else { return Ok(()) };
+        if let Some(decisions) = &mut self.result.decisions {
+            let generation = self.deliveries[TIMERS].cursor().generation;
+            decisions.stream = Some(StreamDecisions::new(generation, stream.progress.clocks));
+        }
+        self.order.is_over = !tables.is_complete;
+        for (partition, next) in tables.skipped {
+            set_position(&mut stream.progress, partition, next);
+        }
+        for stored in &tables.batches {
+            let mut open = self.budget.open(stored)?;
+            let mut next = self.table_position(stored.partition);
+            while let Some((offset, record)) = open.take_from(next) {
+                self.copy_row(stored.partition, offset, record.key, record.value)?;
+                next = offset.next();
+                self.set_table_position(stored.partition, next);
+                if self.budget.is_exhausted(&self.result) {
+                    self.order.is_over = true;
+                    return Ok(());
+                }
+            }
+            self.set_table_position(stored.partition, open.envelope.end_offset());
+        }
+        self.delete_removed_tables()
+    }
+
+    fn table_position(&self, partition: PartitionId) -> Offset {
+        self.stream
+            .as_ref()
+            .map_or(Offset::ZERO, |stream| stream.progress.table_position(partition))
+    }
+
+    fn set_table_position(&mut self, partition: PartitionId, next: Offset) {
+        if let Some(stream) = &mut self.stream {
+            set_position(&mut stream.progress, partition, next);
+        }
+    }
+
+    fn copy_row(
+        &mut self,
+        partition: PartitionId,
+        offset: Offset,
+        key: Option<Bytes>,
+        value: Option<Bytes>,
+    ) -> Result<(), Blocker> {
+        let Some(key) = key.filter(|key| key.len() <= ENTRY_KEY_BYTES_MAX) else {
+            let topic = self.catalog.display_topic(partition.topic);
+            let text = format!(
+                "skipped offset {offset} of table {topic}/{}: a row needs a key of at most {ENTRY_KEY_BYTES_MAX} bytes",
+                partition.index
+            );
+            self.context.spec().log.write(self.order.now, LogLevel::Warn, None, &text);
+            return Ok(());
+        };
+        // A copy does not keep the whole batch in memory.
+        let value = value.as_deref().map(Bytes::copy_from_slice);
+        let state = &mut self.store.lock().state;
+        state.begin();
+        state.change(StateKey::row(partition.topic, &key).into(), value)?;
+        if state.exceeds(self.context.max_state_bytes) {
+            return Err(self.context.state_full());
+        }
+        self.budget.bytes += state.keep();
+        Ok(())
+    }
+
+    /// Deletes the rows of tables that the deployment no longer has, and then their positions.
+    fn delete_removed_tables(&mut self) -> Result<(), Blocker> {
+        let Some((stream, context)) = self.stream.as_mut().zip(self.context.stream.as_ref()) else {
+            return Ok(());
+        };
+        while let Some(table) = context.removed_table(&stream.progress) {
+            if self.budget.is_exhausted(&self.result) {
+                break;
+            }
+            // Rows that remain after a crash must be copied over if the table is added again.
+            let positions = stream.progress.tables.iter_mut();
+            positions
+                .filter(|(partition, _)| partition.topic == table)
+                .for_each(|(_, next)| *next = Offset::ZERO);
+            let state = &mut self.store.lock().state;
+            let rows =
+                state.scan(&StateKey::row(table, &[]), None, ROWS_DELETED_MAX, usize::MAX)?;
+            if rows.is_empty() {
+                stream.progress.tables.retain(|(partition, _)| partition.topic != table);
+            }
+            for (key, _) in rows {
+                self.budget.bytes += state.change_now(key, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Advances the processing time to the append time of the oldest unread record, if there is one.
+    pub(super) fn advance_processing_time(&mut self, oldest_unread: Option<Timestamp>) {
+        let Some(stream) = &mut self.stream else { return };
+        // The clock never goes back, so it must not follow a wall clock that is in doubt.
+        let time = oldest_unread
+            .map_or(stream.observed_ts, |time| time.min(self.context.clock.confirmed_now()));
+        let clocks = &mut stream.progress.clocks;
+        clocks.processing = clocks.processing.max(time);
+    }
+
+    /// Advances the watermark to that of the inputs.
+    pub(super) fn advance_watermark(&mut self) {
+        let Some((stream, context)) = self.stream.as_mut().zip(self.context.stream.as_ref()) else {
+            return;
+        };
+        if context.spec.event_time == EventTime::Upstream {
+            for (input, delivery) in self.deliveries.iter_mut().enumerate() {
+                if let Some(watermark) = stream.watermarks.reached(input, delivery) {
+                    delivery.raise_event_time(watermark);
+                }
+            }
+        }
+        let clocks = &mut stream.progress.clocks;
+        clocks.watermark = clocks.watermark.max(match context.spec.event_time {
+            EventTime::None => clocks.processing,
+            _ => stream.watermarks.target(&self.deliveries),
+        });
+    }
+
+    /// The next entry that is due by the lane's clocks. Ends the run if due entries have to wait for
+    /// parked records, since no new record may overtake them.
+    pub(super) fn next_entry(&mut self, clocks: Clocks) -> Result<Option<DueEntry>, Blocker> {
+        let order = self.context.spec().policy.order;
+        let holder = |key: &[u8]| {
+            let holder = self.order.has_parked.then(|| holder_of(order, key));
+            holder.filter(|holder| self.deliveries.blocks(*holder))
+        };
+        let state = &mut self.store.lock().state;
+        let entry = state.next_due(clocks, holder)?;
+        // A timer that fails needs room among the parked records.
+        if state.due.is_held_full() || (entry.is_some() && !self.deliveries.has_room()) {
+            self.order.is_over = true;
+            return Ok(None);
+        }
+        Ok(entry)
+    }
+
+    /// The next entry of a parked record's key that is due by the record's clocks.
+    pub(super) fn next_entry_before(
+        &mut self,
+        parked: &ParkedRecord,
+        arrival: Arrival,
+    ) -> Result<Option<DueEntry>, Blocker> {
+        let Some(stream) = &mut self.stream else { return Ok(None) };
+        stream.firing_before = Some(arrival.sequence);
+        let order = self.context.spec().policy.order;
+        let holder = if order == Order::Partition { 0 } else { parked.key };
+        let state = &mut self.store.lock().state;
+        Ok(state.next_due_of(holder, arrival.clocks, |key| holder_of(order, key))?)
+    }
+
+    /// Stops holding the entries of keys that no longer have parked records.
+    pub(super) fn release_entries(&mut self) {
+        if let Some(stream) = &mut self.stream {
+            stream.firing_before = None;
+            self.store.lock().state.due.release(|holder| self.deliveries.blocks(holder));
+        }
+    }
+
+    /// Removes an expired entry, or returns the call of a timer.
+    pub(super) fn take_entry(
+        &mut self,
+        entry: DueEntry,
+        clocks: Clocks,
+    ) -> Result<Option<Call>, Blocker> {
+        let timer = match entry {
+            DueEntry::Timer(timer) => timer,
+            DueEntry::Expired(key) => {
+                self.budget.bytes += self.store.lock().state.change_now(key, None)?;
+                self.order.is_over |= self.budget.is_exhausted(&self.result);
+                return Ok(None);
+            }
+        };
+        let offset = self.deliveries[TIMERS].cursor().next;
+        let call = self.context.fire(timer, offset, clocks, self.order.now);
+        if !self.is_suspect(call.at) {
+            self.note(call.at, true);
+            return Ok(Some(call));
+        }
+        if let Some(timer) = call.timer() {
+            let key = StateKey::entry(&timer.key, &timer.entry.name);
+            self.budget.bytes += self.store.lock().state.change_now(key.into(), None)?;
+        }
+        self.park(&call);
+        Ok(None)
+    }
+
+    /// Accounts for a new record or timer that the cursor has just passed.
+    pub(super) fn arrive(&mut self, call: &Call, settlement: &Settlement) {
+        let Some((stream, times)) = self.stream.as_mut().zip(call.stream.as_ref()) else { return };
+        let delivery = &mut self.deliveries[call.at.input];
+        let timer = call.timer();
+        if *settlement == Settlement::Retry {
+            stream.progress.arrivals += 1;
+            let sequence = stream.firing_before.unwrap_or(stream.progress.arrivals);
+            let timer = timer.map(Timer::due);
+            delivery.set_arrival(call.at.offset, Arrival { sequence, clocks: times.clocks, timer });
+        }
+        if timer.is_some() {
+            let mut record = call.message.record.clone();
+            // Only another attempt needs the value.
+            record.value.take_if(|_| *settlement == Settlement::Final);
+            self.budget.bytes += BatchBuilder::encoded_bytes(&record);
+            return self.result.timers.push(record);
+        }
+        let has_own_time =
+            self.context.stream.as_ref().is_some_and(StreamContext::reads_event_time);
+        if !has_own_time || times.invalid.is_some() {
+            return;
+        }
+        let latest = call.message.append_ts.unwrap_or_default().plus_ms(EVENT_TIME_AHEAD_MS);
+        if times.event_ts > latest {
+            stream.progress.future_records += 1;
+            let text = format!(
+                "its event time, {}, is more than a minute after its append time, so it does not move the watermark",
+                times.event_ts.to_rfc3339()
+            );
+            self.context.log(call, LogLevel::Warn, &text);
+        } else if delivery.raise_event_time(times.event_ts) {
+            self.advance_watermark();
+        }
+    }
+
+    /// Stores the progress in the lane's first cursor.
+    pub(super) fn finish_stream(&mut self) {
+        self.release_entries();
+        let Some((stream, context)) = self.stream.as_mut().zip(self.context.stream.as_ref()) else {
+            return;
+        };
+        let state = &self.store.lock().state;
+        let has_changes =
+            state.has_run_changes() || self.deliveries.iter().any(Delivery::has_changes);
+        // A blocked lane waits, instead of committing only its clocks repeatedly.
+        if self.result.blocker.is_some() && !has_changes {
+            return;
+        }
+        let progress = &mut stream.progress;
+        let mut settled = self.deliveries.settled_clocks(progress.clocks);
+        for (domain, at) in TimeDomain::ALL.into_iter().zip(state.due.next_times()) {
+            settled = at.map_or(settled, |at| settled.held_at(domain, at));
+        }
+        progress.output_watermark = progress.output_watermark.max(settled.watermark);
+        if let Some(partitioners) = &context.partitioners {
+            progress.excluded_partitioners = partitioners.excluded();
+        }
+        if let Some(decisions) = self.result.decisions.as_mut().and_then(|all| all.stream.as_mut())
+        {
+            decisions.settled = settled;
+        }
+        self.deliveries[TIMERS].set_progress(progress.clone());
+    }
+}
+
+fn set_position(progress: &mut StreamProgress, partition: PartitionId, next: Offset) {
+    match progress.tables.binary_search_by_key(&partition, |(known, _)| *known) {
+        Ok(index) => progress.tables[index].1 = next,
+        Err(index) => progress.tables.insert(index, (partition, next)),
+    }
+}

@@ -1,0 +1,173 @@
+//! Computes the watermark of a lane from those of its partitions. Pure.
+//!
+//! A partition's watermark is its highest event time minus the grace, or that of its upstream writers. The
+//! lane's is the lowest among the partitions that are not idle. A lane whose partitions are all idle
+//! follows the slowest busy lane. If all lanes are idle, the highest watermark advances with the clock.
+
+use std::collections::VecDeque;
+
+use logmill_model::{Offset, StreamSpec, Timestamp};
+use logmill_state::delivery::Delivery;
+use parking_lot::Mutex;
+
+use super::TIMERS;
+use crate::limits::UPSTREAM_MARKS_MAX;
+
+/// What a lane has observed about the times of its inputs.
+#[derive(Debug, Clone)]
+pub(crate) struct Watermarks {
+    grace_ms: u64,
+    /// 0 for never.
+    idle_ms: u64,
+    /// By input. The value for the timers is unused.
+    inputs: Vec<InputTime>,
+    /// The watermark that the lane follows while all its partitions are idle.
+    pub(crate) followed: Option<Followed>,
+}
+
+#[derive(Debug, Clone)]
+struct InputTime {
+    end: Offset,
+    /// When the partition was last seen to have unread records, or when the lane started.
+    active_ts: Timestamp,
+    is_idle: bool,
+    /// Upstream watermarks, each with the offset up to which the lane must read first. Both ascend.
+    marks: VecDeque<(Offset, Timestamp)>,
+}
+
+/// The watermark of an idle lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Followed {
+    /// That of the slowest busy lane.
+    Busy(Timestamp),
+    /// All lanes are idle, so it advances with the clock.
+    Clock(Timestamp),
+}
+
+/// The activity of a deployment's lanes, by index.
+#[derive(Debug)]
+pub(crate) struct LaneActivities(Mutex<Vec<Activity>>);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Activity {
+    /// With the lane's watermark.
+    Busy(Timestamp),
+    /// With the highest watermark of its partitions, if any has had a record.
+    Idle { since: Timestamp, highest: Option<Timestamp> },
+}
+
+impl Watermarks {
+    /// Starts to observe a lane's inputs at `now`, so that an outage makes no partition idle.
+    pub(crate) fn new(spec: &StreamSpec, inputs: usize, now: Timestamp) -> Self {
+        let input =
+            InputTime { end: Offset::ZERO, active_ts: now, is_idle: false, marks: VecDeque::new() };
+        Self {
+            grace_ms: spec.grace_ms,
+            idle_ms: spec.idle_ms,
+            inputs: vec![input; inputs],
+            followed: None,
+        }
+    }
+
+    /// Notes the end of an input. `upstream` must have been read before `end`.
+    pub(crate) fn observe(
+        &mut self,
+        input: usize,
+        delivery: &Delivery,
+        upstream: Option<Timestamp>,
+        end: Offset,
+        now: Timestamp,
+    ) {
+        let cursor = delivery.cursor();
+        let time = &mut self.inputs[input];
+        if std::mem::replace(&mut time.end, end) != end || cursor.next < end {
+            time.active_ts = now;
+        }
+        time.is_idle = self.idle_ms > 0 && time.active_ts.ms_until(now) >= self.idle_ms;
+        time.marks.retain(|(_, watermark)| Some(*watermark) > cursor.event_ts);
+        let newest = time.marks.back().map(|(_, watermark)| *watermark).max(cursor.event_ts);
+        if let Some(watermark) = upstream.filter(|_| upstream > newest) {
+            time.marks.pop_back_if(|(offset, _)| *offset == end);
+            if time.marks.len() == UPSTREAM_MARKS_MAX {
+                time.marks = time.marks.iter().copied().step_by(2).collect();
+            }
+            time.marks.push_back((end, watermark));
+        }
+    }
+
+    /// The upstream watermark that an input has reached, if it may be above its cursor's.
+    pub(crate) fn reached(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
+        let marks = &self.inputs[input].marks;
+        let reached = marks.partition_point(|(offset, _)| *offset <= delivery.cursor().next);
+        Some(marks[reached.checked_sub(1)?].1)
+    }
+
+    /// The watermark of one input; `None` before its first record.
+    fn of_input(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
+        let highest = delivery.cursor().event_ts.max(self.reached(input, delivery));
+        highest.map(|highest| highest.minus_ms(self.grace_ms))
+    }
+
+    /// The lowest watermark among the inputs that are not idle, and its input.
+    pub(crate) fn lowest(&self, inputs: &[impl AsRef<Delivery>]) -> Option<(Timestamp, usize)> {
+        let busy = (TIMERS + 1..inputs.len()).filter(|input| !self.inputs[*input].is_idle);
+        let watermark = |input: usize| self.of_input(input, inputs[input].as_ref());
+        busy.map(|input| (watermark(input).unwrap_or_default(), input)).min()
+    }
+
+    /// The watermark that the lane may advance to.
+    pub(crate) fn target(&self, inputs: &[impl AsRef<Delivery>]) -> Timestamp {
+        match (self.lowest(inputs), self.followed) {
+            (Some((watermark, _)), _) => watermark,
+            (None, Some(Followed::Busy(watermark) | Followed::Clock(watermark))) => watermark,
+            (None, None) => Timestamp::ZERO,
+        }
+    }
+
+    /// The activity of a lane with this `watermark`.
+    pub(crate) fn activity(
+        &self,
+        inputs: &[impl AsRef<Delivery>],
+        watermark: Timestamp,
+    ) -> Activity {
+        if let Some((lowest, _)) = self.lowest(inputs) {
+            return Activity::Busy(lowest.max(watermark));
+        }
+        let sources = || TIMERS + 1..inputs.len();
+        let active_ts = sources().map(|input| self.inputs[input].active_ts).max();
+        Activity::Idle {
+            since: active_ts.unwrap_or_default().plus_ms(self.idle_ms),
+            highest: sources()
+                .filter_map(|input| self.of_input(input, inputs[input].as_ref()))
+                .max(),
+        }
+    }
+}
+
+impl LaneActivities {
+    /// A lane counts as busy until it reports otherwise.
+    pub(crate) fn new(lanes: u32) -> Self {
+        Self(Mutex::new(vec![Activity::Busy(Timestamp::ZERO); lanes as usize]))
+    }
+
+    /// Records the activity of a lane. If it is idle, returns the watermark to follow.
+    pub(crate) fn report(&self, lane: u32, activity: Activity, now: Timestamp) -> Option<Followed> {
+        let mut lanes = self.0.lock();
+        *lanes.get_mut(lane as usize)? = activity;
+        let Activity::Idle { mut since, mut highest } = activity else { return None };
+        let mut slowest = None::<Timestamp>;
+        for other in lanes.iter() {
+            match *other {
+                Activity::Busy(watermark) => {
+                    slowest = Some(slowest.map_or(watermark, |slowest| slowest.min(watermark)));
+                }
+                Activity::Idle { since: other_since, highest: other_highest } => {
+                    since = since.max(other_since);
+                    highest = highest.max(other_highest);
+                }
+            }
+        }
+        let by_clock = highest.map(|highest| Followed::Clock(highest.plus_ms(since.ms_until(now))));
+        slowest.map(Followed::Busy).or(by_clock)
+    }
+}

@@ -1,0 +1,209 @@
+//! Ordering and limits across the inputs of a lane.
+//!
+//! A stream module's lane reads several partitions, each with its own [`Delivery`]. The parked records of
+//! a key form one queue across them, in the order of their [`Arrival`], and they share one limit. Any
+//! other lane has a single input.
+
+use itertools::Itertools as _;
+use logmill_model::{Clocks, Offset, Order, Timestamp};
+
+use super::{Admission, Delivery};
+use crate::internal::{Arrival, ParkedRecord, StreamProgress};
+
+/// A record of one of a lane's inputs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct InputOffset {
+    /// The index of the input. A stream module's timers are input 0.
+    pub input: usize,
+    pub offset: Offset,
+}
+
+/// The place of a parked record in the queue of its key. A redriven record has no arrival and is first,
+/// and a timer precedes the record whose sequence number it shares.
+type Rank = (u64, InputOffset);
+
+/// The deliveries of a lane's inputs, of which there is at least one. They have the same order and limits.
+pub trait LaneDelivery {
+    /// Whether any record is parked or leased.
+    fn has_open(&self) -> bool;
+
+    /// Whether new records may be handled.
+    fn has_room(&self) -> bool;
+
+    /// Describes why new records are blocked. `None` if they are not, or if blocking is expected, as with
+    /// partition order.
+    fn describe_limit(&self) -> Option<String>;
+
+    /// Whether a new record with this key hash may be handled now.
+    fn admission(&self, key: u64) -> Admission;
+
+    /// Whether a record with this key hash has to wait for a parked or leased one.
+    fn blocks(&self, key: u64) -> bool;
+
+    /// Whether a parked record is due, and first among those of its key.
+    fn is_due(&self, record: InputOffset, now: Timestamp) -> bool;
+
+    /// When the next parked record is due; `None` if none is parked.
+    fn next_due(&self) -> Option<Timestamp>;
+
+    /// As [`Delivery::due_records`], in the order in which to handle them.
+    fn due_records(&self, now: Timestamp, max: usize) -> Vec<InputOffset>;
+
+    /// The clocks of a parked record's key, if parked records hold them.
+    fn key_clocks(&self, record: InputOffset) -> Option<Clocks>;
+
+    /// The lane's `clocks`, held back to those of its parked records.
+    fn settled_clocks(&self, clocks: Clocks) -> Clocks;
+}
+
+impl AsRef<Self> for Delivery {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
+impl<D: AsRef<Delivery>> LaneDelivery for [D] {
+    fn has_open(&self) -> bool {
+        deliveries(self).any(|delivery| !delivery.parked.is_empty())
+    }
+
+    fn has_room(&self) -> bool {
+        let policy = &self[0].as_ref().policy;
+        policy.limits.has_room(policy.order, parked_total(self))
+    }
+
+    fn describe_limit(&self) -> Option<String> {
+        let is_full = self[0].as_ref().policy.order != Order::Partition && !self.has_room();
+        is_full.then(|| format!("{}; new records wait", describe_parked(self)))
+    }
+
+    fn admission(&self, key: u64) -> Admission {
+        if !self.has_room() {
+            Admission::Full
+        } else if self.blocks(key) {
+            Admission::Later
+        } else {
+            Admission::Now
+        }
+    }
+
+    fn blocks(&self, key: u64) -> bool {
+        deliveries(self).any(|delivery| delivery.parked.blocks(key))
+    }
+
+    fn is_due(&self, record: InputOffset, now: Timestamp) -> bool {
+        self[record.input].as_ref().is_due(record.offset, now) && is_first(self, record)
+    }
+
+    fn next_due(&self) -> Option<Timestamp> {
+        match self {
+            [only] => only.as_ref().next_due(),
+            _ => firsts(self).next().map(|(due_at, _)| due_at),
+        }
+    }
+
+    fn due_records(&self, now: Timestamp, max: usize) -> Vec<InputOffset> {
+        if let [only] = self {
+            let due = only.as_ref().due_records(now, max).into_iter();
+            return due.map(|offset| InputOffset { input: 0, offset }).collect();
+        }
+        let due = firsts(self).take_while(|(due_at, _)| *due_at <= now).flat_map(|(_, first)| {
+            let mut queue = queue_of(self, first).peekable();
+            let failed = queue.next_if(|(_, record)| record.failed.is_some());
+            let untried =
+                queue.take_while(move |(_, record)| failed.is_none() && record.failed.is_none());
+            failed.into_iter().chain(untried).map(|(rank, _)| rank)
+        });
+        due.take(max).sorted_unstable().map(|(_, record)| record).collect()
+    }
+
+    fn key_clocks(&self, record: InputOffset) -> Option<Clocks> {
+        queue_of(self, record).find_map(|(_, record)| Some(record.arrival.as_ref()?.clocks))
+    }
+
+    fn settled_clocks(&self, clocks: Clocks) -> Clocks {
+        deliveries(self)
+            .flat_map(|delivery| delivery.parked.range(Offset::ZERO..delivery.cursor.next))
+            .filter_map(|(_, record)| record.arrival.as_deref())
+            .fold(clocks, |clocks, arrival| clocks.earliest(arrival.settled()))
+    }
+}
+
+fn deliveries<D: AsRef<Delivery>>(inputs: &[D]) -> impl Iterator<Item = &Delivery> {
+    inputs.iter().map(AsRef::as_ref)
+}
+
+/// The number and size of the parked and leased records.
+fn parked_total<D: AsRef<Delivery>>(inputs: &[D]) -> (u64, u64) {
+    deliveries(inputs).fold((0, 0), |(records, bytes), delivery| {
+        (records + delivery.parked.len(), bytes + delivery.parked.bytes())
+    })
+}
+
+pub(super) fn describe_parked<D: AsRef<Delivery>>(inputs: &[D]) -> String {
+    let (records, bytes) = parked_total(inputs);
+    format!("parked records are at their limit: {records} records, {bytes} bytes")
+}
+
+/// The parked records that share the key of a parked one, in order.
+fn queue_of<D: AsRef<Delivery>>(
+    inputs: &[D],
+    member: InputOffset,
+) -> impl Iterator<Item = (Rank, &ParkedRecord)> {
+    let own = &inputs[member.input].as_ref().parked;
+    let key = own.get(member.offset).map(|record| own.key_of(member.offset, record));
+    let queues = deliveries(inputs).enumerate().filter_map(move |(input, delivery)| {
+        Some(delivery.parked.offsets_with_key(key?, Offset::ZERO).filter_map(move |offset| {
+            let record = delivery.parked.get(offset)?;
+            let sequence = record.arrival.as_ref().map_or(0, |arrival| arrival.sequence);
+            Some(((sequence, InputOffset { input, offset }), record))
+        }))
+    });
+    queues.kmerge_by(|(one, _), (other, _)| one < other)
+}
+
+fn is_first<D: AsRef<Delivery>>(inputs: &[D], record: InputOffset) -> bool {
+    inputs.len() == 1
+        || queue_of(inputs, record).next().is_some_and(|((_, first), _)| first == record)
+}
+
+/// The first record of each key, by when it is due.
+fn firsts<D: AsRef<Delivery>>(inputs: &[D]) -> impl Iterator<Item = (Timestamp, InputOffset)> {
+    let by_input = deliveries(inputs).enumerate().map(|(input, delivery)| {
+        delivery
+            .parked
+            .firsts()
+            .map(move |(due_at, offset)| (due_at, InputOffset { input, offset }))
+    });
+    by_input.kmerge().filter(|(_, record)| is_first(inputs, *record))
+}
+
+/// The parts of a cursor that only the lanes of stream modules use.
+impl Delivery {
+    /// Notes when a record arrived that has just been parked.
+    pub fn set_arrival(&mut self, offset: Offset, arrival: Arrival) {
+        if let Some(record) = self.unpark(offset) {
+            self.park(offset, ParkedRecord { arrival: Some(Box::new(arrival)), ..record });
+        }
+    }
+
+    /// Raises the partition's [event time](crate::internal::CursorRecord::event_ts). Returns whether it rose.
+    pub fn raise_event_time(&mut self, time: Timestamp) -> bool {
+        let is_higher = self.cursor.event_ts < Some(time);
+        if is_higher {
+            self.cursor.event_ts = Some(time);
+        }
+        is_higher
+    }
+
+    /// Sets the progress of the lane whose timers partition this is.
+    pub fn set_progress(&mut self, progress: StreamProgress) {
+        self.cursor.stream = Some(Box::new(progress));
+    }
+
+    /// Returns the clocks to their start, for a reset.
+    pub fn forget_clocks(&mut self) {
+        self.cursor.event_ts = None;
+        self.cursor.stream = None;
+    }
+}
