@@ -33,7 +33,7 @@ use logmill_model::{Csn, Offset, PartitionId, Timestamp};
 use crate::files::LogFile;
 use crate::format::{FileKind, SegmentName, StartIdentity, file_name};
 use crate::read::{Span, VisibleLog};
-use crate::{Error, OnFatal, Settings};
+use crate::{Error, OnFatal, Settings, StateHistory};
 use compact::Horizon;
 use dirty_scan::{DirtyScan, DirtyScanResult};
 use job::{Done, Dropping, Rewriting, Task};
@@ -62,7 +62,7 @@ pub struct CleanerInputs<'a> {
     /// Whether a partition needs only the last value of each key.
     pub is_compacted: &'a dyn Fn(PartitionId) -> bool,
     /// Newer records of `_state` are all retained, so that replays can reconstruct past state.
-    pub state_since: Timestamp,
+    pub state_since: StateHistory,
 }
 
 /// Plans cleaning jobs and installs their results, one job at a time.
@@ -254,7 +254,8 @@ impl Cleaner {
     }
 
     fn horizon(&self, inputs: &CleanerInputs<'_>) -> Horizon {
-        let CleanerInputs { now, state_since, views_csn, .. } = *inputs;
+        let CleanerInputs { now, views_csn, .. } = *inputs;
+        let state_since = inputs.state_since.clone();
         Horizon::new(now, state_since, views_csn, self.tombstones_kept, &self.visible.times)
     }
 

@@ -61,7 +61,7 @@ pub use stats::Stats;
 pub use storage::faulty;
 pub use store::{
     CleanerStats, JournalStore, LogHost, LogMaintenance, LogStore, MemoryStore, NotCommitted,
-    OpenLog, Recovered, TaskFuture,
+    OpenLog, Recovered, StateHistory, TaskFuture,
 };
 pub use stored::{Completion, Durability, EntryId, NewEntry, OffsetRange, StoredBatch};
 pub use traits::{EnvelopePage, Log, LogFuture, LogWriter, Loss};

@@ -1,4 +1,4 @@
-//! Named objects next to a log: modules and snapshots.
+//! Named objects next to a log: modules, snapshots and checkpoints of module state.
 
 mod files;
 mod memory;
@@ -14,7 +14,7 @@ pub(crate) use files::clear;
 pub use memory::MemoryObjects;
 
 /// The directories that may have objects.
-pub(crate) const OBJECT_DIRS: [&str; 2] = ["modules", "views"];
+pub(crate) const OBJECT_DIRS: [&str; 3] = ["checkpoints", "modules", "views"];
 /// The largest size of an object, in bytes.
 pub(crate) const OBJECT_BYTES_MAX: usize = 1 << 30;
 

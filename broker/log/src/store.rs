@@ -3,6 +3,7 @@
 mod journal;
 mod memory;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -100,11 +101,31 @@ pub trait LogHost: Send + Sync {
     /// Whether a partition needs only the last value of each key, by the current policies.
     fn compacted(&self) -> Box<dyn Fn(PartitionId) -> bool>;
 
-    /// Newer records of `_state` are all retained, even if they are superseded.
-    fn state_since(&self) -> Timestamp;
+    /// The records of `_state` that are retained even if they are superseded.
+    fn state_since(&self) -> StateHistory;
 
     /// Notified when a topic's policy has changed.
     fn policies(&self) -> watch::Receiver<()>;
+}
+
+/// For each partition of `_state`, the time after which all of its records are retained.
+#[derive(Debug, Clone)]
+pub struct StateHistory {
+    /// The time for partitions that are not listed.
+    pub default: Timestamp,
+    pub by_partition: BTreeMap<PartitionId, Timestamp>,
+}
+
+impl StateHistory {
+    pub(crate) fn since(&self, partition: PartitionId) -> Timestamp {
+        self.by_partition.get(&partition).copied().unwrap_or(self.default)
+    }
+}
+
+impl From<Timestamp> for StateHistory {
+    fn from(default: Timestamp) -> Self {
+        Self { default, by_partition: BTreeMap::new() }
+    }
 }
 
 /// Why a [`LogHost`] commit did not succeed.

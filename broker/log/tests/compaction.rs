@@ -47,6 +47,17 @@ fn values_of_module_state_stay_until_they_are_old() {
     broker.clean().unwrap();
     broker.check().unwrap();
     assert!((300..400).contains(&broker.count(state)), "{}", broker.count(state));
+
+    let before = broker.count(state);
+    broker
+        .history
+        .state_since_of
+        .insert(state, logmill_model::Timestamp(broker.history.state_since));
+    broker.history.state_since = broker.history.now;
+    broker.history.now += HOUR;
+    set(&mut broker, 300);
+    broker.clean().unwrap();
+    assert!(broker.count(state) >= 600, "the partition has a longer history; it had {before}");
 }
 
 /// Sets each of `keys` keys `times` times.

@@ -11,7 +11,7 @@ use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::{Storage, StorageFile, StorageLock, SyncSite};
 use logmill_log::{
     CleanerStats, ExpectedState, JournalStore, LogFuture, LogHost, LogMaintenance, LogStore,
-    NotCommitted, Objects, OnFatal, OpenLog, Settings, TaskFuture,
+    NotCommitted, Objects, OnFatal, OpenLog, Settings, StateHistory, TaskFuture,
 };
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Csn, DiskUsage, PartitionId, Timestamp};
@@ -200,7 +200,7 @@ impl LogHost for Gated<Arc<dyn LogHost>> {
         self.inner.compacted()
     }
 
-    fn state_since(&self) -> Timestamp {
+    fn state_since(&self) -> StateHistory {
         self.inner.state_since()
     }
 

@@ -13,13 +13,13 @@ use logmill_model::{
 };
 
 use super::keys::KeyMap;
-use crate::{StoredBatch, TimeCorrections};
+use crate::{StateHistory, StoredBatch, TimeCorrections};
 
 /// Retention cutoffs for tombstones and producer state.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct Horizon {
     /// Newer records of `_state` are all retained.
-    pub(super) state: Timestamp,
+    pub(super) state: StateHistory,
     /// Tombstones at or before this time have expired.
     pub(super) tombstones: Timestamp,
     /// Every view includes the entries up to this one.
@@ -31,11 +31,11 @@ pub(super) struct Horizon {
 }
 
 impl Horizon {
-    /// `now` is the time of the newest entry, `state` the time from which all of `_state` is
+    /// `now` is the time of the newest entry, `state` the times from which all of `_state` is
     /// retained, and `synced` the entry up to which every view is durable.
     pub(super) fn new(
         now: Timestamp,
-        state: Timestamp,
+        state: StateHistory,
         synced: Csn,
         tombstones_kept: Duration,
         times: &TimeCorrections,
@@ -50,7 +50,7 @@ impl Horizon {
 
     /// Whether all records of a partition at this time are retained.
     pub(super) fn keeps_all(&self, partition: PartitionId, time: Timestamp) -> bool {
-        partition.topic == TopicId::STATE && time > self.state
+        partition.topic == TopicId::STATE && time > self.state.since(partition)
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) struct LatestKeys<'a> {
     pub(super) elsewhere: Option<&'a KeyMap>,
     /// Whether the partition has nothing before these files.
     pub(super) from_first: bool,
-    pub(super) horizon: Horizon,
+    pub(super) horizon: &'a Horizon,
 }
 
 impl LatestKeys<'_> {

@@ -47,7 +47,7 @@ impl DirtyScan {
         let mut superseded: HashMap<(u64, PartitionId), u64> = HashMap::new();
         self.visit(throttle, &|(part, _)| part.start, &mut |file, partition, envelope, batch| {
             let here = &keys;
-            let horizon = self.horizon;
+            let horizon = &self.horizon;
             let known = LatestKeys { partition, here, elsewhere: None, from_first: true, horizon };
             // If only a sample of the keys is known, extrapolate from it.
             let bytes =

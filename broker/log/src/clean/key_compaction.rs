@@ -54,7 +54,7 @@ impl KeyCompaction {
             return Some(StoredBatch { partition, envelope, batch });
         }
         let here = &self.keys;
-        let horizon = self.horizon;
+        let horizon = &self.horizon;
         let known = LatestKeys { partition, here, elsewhere: None, from_first, horizon };
         known.compact(envelope, batch)
     }

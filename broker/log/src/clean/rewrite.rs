@@ -140,7 +140,7 @@ impl Group<'_> {
             here,
             elsewhere: self.rewrite.elsewhere.as_deref(),
             from_first: part.from_first,
-            horizon: self.rewrite.horizon,
+            horizon: &self.rewrite.horizon,
         };
         known.compact(envelope, batch)
     }

@@ -68,6 +68,8 @@ type Records = BTreeMap<PartitionId, BTreeMap<Offset, KeyValue>>;
 pub(crate) struct History {
     /// Newer records of `_state` are all retained.
     pub(crate) state_since: u64,
+    /// The partitions of `_state` that have their own history.
+    pub(crate) state_since_of: BTreeMap<PartitionId, Timestamp>,
     written: Records,
     /// The unacknowledged commit when the broker stopped.
     in_flight: Option<(Csn, Records)>,
@@ -204,7 +206,10 @@ impl Broker {
             now: Timestamp(self.history.now),
             views_csn: self.history.views_csn.unwrap_or(Csn(u64::MAX)),
             is_compacted: &|partition| compacted.contains(&partition),
-            state_since: Timestamp(self.history.state_since),
+            state_since: logmill_log::StateHistory {
+                default: Timestamp(self.history.state_since),
+                by_partition: self.history.state_since_of.clone(),
+            },
         })
     }
 
