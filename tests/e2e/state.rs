@@ -178,7 +178,7 @@ async fn a_lane_halts_at_its_state_limit_and_only_a_per_call_limit_fails_the_rec
     inputs.push("18 count n".to_owned());
     let inputs: Vec<&str> = inputs.iter().map(String::as_str).collect();
     produce(&broker, "in", 0, &inputs).await;
-    let flags = "--on in --out out --from earliest --max-attempts 1";
+    let flags = "--on in --out out --from earliest --max-attempts 1 --max-state 16MiB";
     broker.deploy("r", World::Consumer, &component, flags).await;
     let halted = broker
         .described("r", |deployment| deployment.has_halted_lanes() || deployment.lag() == 0)

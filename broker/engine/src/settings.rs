@@ -311,10 +311,8 @@ pub(crate) fn check_limits(
     if world != World::Consumer && state != ModuleLimits::default().max_state_bytes {
         return Err(rejected(format!("--max-state applies only to consumers, not to a {world}")));
     }
-    if !(1..=machine).contains(&state) {
-        return Err(rejected(format!(
-            "the state limit must be between 1 and {machine} bytes (the machine's memory), got {state}"
-        )));
+    if state == 0 {
+        return Err(rejected("the state limit must be at least 1 byte"));
     }
     if others + limits.memory_bytes > machine {
         let mib = |bytes: u64| bytes >> 20;

@@ -79,14 +79,14 @@ pub struct ModuleLimits {
 }
 
 impl Default for ModuleLimits {
-    /// 64 MiB of memory, one second, and 16 MiB of state.
+    /// 64 MiB of memory, one second, and 8 GiB of state.
     fn default() -> Self {
         Self { memory_bytes: 64 << 20, deadline_ms: 1000, max_state_bytes: default_state_bytes() }
     }
 }
 
 fn default_state_bytes() -> u64 {
-    16 << 20
+    8 << 30
 }
 
 /// Changes of [`ModuleLimits`]; None keeps a limit.

@@ -215,6 +215,10 @@ fn assert_includes(found: &Value, expected: &Value, path: &str) {
                 assert_includes(&found[index], expected, &format!("{path}/{index}"));
             }
         }
+        // An upgrade replaces the default of earlier versions.
+        _ if path.ends_with("/max_state_bytes") && expected.as_u64() == Some(16 << 20) => {
+            assert_eq!(found.as_u64(), Some(8 << 30), "{path}");
+        }
         _ => assert_eq!(found, expected, "{path}"),
     }
 }

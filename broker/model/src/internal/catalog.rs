@@ -124,7 +124,30 @@ pub struct UpgradePoint {
     pub time: Timestamp,
 }
 
+/// The default of `max_state_bytes` while state had to fit in memory. Those brokers stored it.
+const OLD_STATE_BYTES: u64 = 16 << 20;
+/// In a stored `declared`, tells a limit of [`OLD_STATE_BYTES`] that was chosen from the old default.
+const CHOSEN_STATE_LIMIT: &str = "chosen_max_state_bytes";
+
 impl DeploymentRecord {
+    fn into_stored(mut self) -> Self {
+        if self.limits.max_state_bytes == OLD_STATE_BYTES {
+            self.declared.insert(CHOSEN_STATE_LIMIT.to_owned());
+        }
+        self
+    }
+
+    /// Reverses [`into_stored`](Self::into_stored), and replaces the old default state limit.
+    fn upgraded(mut self) -> Self {
+        let is_declared =
+            self.world == World::Consumer && self.declared.contains("max_state_bytes");
+        let is_chosen = self.declared.remove(CHOSEN_STATE_LIMIT) || is_declared;
+        if self.limits.max_state_bytes == OLD_STATE_BYTES && !is_chosen {
+            self.limits.max_state_bytes = ModuleLimits::default().max_state_bytes;
+        }
+        self
+    }
+
     /// Its own partitions of internal topics; only consumers have any.
     pub fn partition_ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let world = self.world;
@@ -171,7 +194,8 @@ impl CatalogRecord {
         match self {
             Self::Topic(name, topic) => TOPIC.record(format!("topic/{name}"), topic.as_ref()),
             Self::Deployment(name, deployment) => {
-                DEPLOYMENT.record(format!("deployment/{name}"), deployment.as_ref())
+                let stored = deployment.clone().map(DeploymentRecord::into_stored);
+                DEPLOYMENT.record(format!("deployment/{name}"), stored.as_ref())
             }
             Self::Version(name, number, version) => {
                 VERSION.record(format!("version/{name}/{number}"), version.as_ref())
@@ -191,7 +215,8 @@ impl CatalogRecord {
         Ok(match key_parts(key, 3)[..] {
             ["topic", name] => Self::Topic(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
             ["deployment", name] => {
-                Self::Deployment(name.parse().map_err(|_| bad())?, DEPLOYMENT.decode(value)?)
+                let deployment = DEPLOYMENT.decode(value)?.map(DeploymentRecord::upgraded);
+                Self::Deployment(name.parse().map_err(|_| bad())?, deployment)
             }
             ["version", name, number] => {
                 let name = name.parse().map_err(|_| bad())?;
@@ -262,6 +287,20 @@ mod tests {
         );
     }
 
+    /// The old default becomes the new one, unless a project file or this broker has set it.
+    fn check_old_state_limit(name: &DeploymentName, mut deployment: DeploymentRecord) {
+        deployment.limits.max_state_bytes = OLD_STATE_BYTES;
+        round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment.clone())));
+        for (declared, max_state_bytes) in [("on", 8 << 30), ("max_state_bytes", OLD_STATE_BYTES)] {
+            deployment.declared = [declared.to_owned()].into();
+            let old = DEPLOYMENT.record(format!("deployment/{name}"), Some(&deployment));
+            let limits = ModuleLimits { max_state_bytes, ..deployment.limits };
+            let expected = Some(DeploymentRecord { limits, ..deployment.clone() });
+            let decoded = CatalogRecord::decode(old.key.as_deref(), old.value.as_deref());
+            assert_eq!(decoded.unwrap(), CatalogRecord::Deployment(name.clone(), expected));
+        }
+    }
+
     #[test]
     fn deployments_and_versions_round_trip() {
         let name: DeploymentName = "triage".parse().unwrap();
@@ -278,7 +317,8 @@ mod tests {
             declared: Default::default(),
             owner: None,
         };
-        round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment)));
+        round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment.clone())));
+        check_old_state_limit(&name, deployment);
         let mut settings = DeploymentSpec::new(&name, World::Consumer);
         let patch = DeploymentPatch {
             on: Some(vec!["in".parse().unwrap()]),

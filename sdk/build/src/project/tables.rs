@@ -313,7 +313,7 @@ table! {
         "memory" memory_bytes: Option<u64> as Option<Size> = None;
         /// The time limit per call. Default: `"1s"`.
         "deadline" deadline_ms: Option<u64> as Option<Millis> = None;
-        /// The limit on module state per lane. A lane halts when it is reached. Consumers only. Default: `"16MiB"`.
+        /// The limit on module state per lane. A lane halts when it is reached. Consumers only. Default: `"8GiB"`.
         "max_state" max_state_bytes: Option<u64> as Option<Size> = None;
         /// `true` pauses the deployment, and with `false`, `logmill apply` resumes it. Default: it starts running,
         /// and a later pause is kept.
