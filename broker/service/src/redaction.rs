@@ -103,6 +103,7 @@ impl Context {
             | Error::CorruptRange(_)
             | Error::Corrupt(_)
             | Error::Quarantined(_)
+            | Error::StateUnavailable(_)
             | Error::Unknown
             | Error::Panicked(_)
             | Error::ShuttingDown

@@ -5,9 +5,11 @@ pub mod directory;
 mod groups;
 pub mod lanes;
 mod position;
+mod state_history;
 mod topics;
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered, StoredBatch};
@@ -17,6 +19,8 @@ use logmill_model::{
 };
 use tokio::sync::{Semaphore, watch};
 
+use crate::cache::Cache;
+use crate::cache::deployment::DeploymentState;
 use crate::clock::Clock;
 use crate::commit::Sequencer;
 use crate::database::directory::{Claimed, Directory, NewNames, new_names};
@@ -40,12 +44,16 @@ pub struct Database {
     pub clock: Clock,
     /// The components that are halted because internal records are lost.
     pub quarantine: Quarantine,
-    /// How long all records of `_state` are kept.
+    /// How long all records of `_state` are kept, unless their deployment has its own setting.
     state_history: Duration,
+    /// Set if module state may use the disk.
+    pub(crate) cache: OnceLock<Arc<Cache>>,
+    /// The states that use the cache, by their partitions of `_state`.
+    pub(crate) states: parking_lot::Mutex<BTreeMap<PartitionId, Arc<DeploymentState>>>,
     /// Notified when a topic's policy has changed.
     pub policies: watch::Sender<()>,
     /// The disk level that the journal reported last.
-    space: watch::Receiver<DiskLevel>,
+    pub(crate) space: watch::Receiver<DiskLevel>,
     /// Serializes catalog changes: each depends on the one before.
     catalog_changes: tokio::sync::Mutex<()>,
     /// Tracks which shard owns which name.
@@ -114,6 +122,8 @@ impl Database {
             clock,
             quarantine,
             state_history,
+            cache: OnceLock::new(),
+            states: parking_lot::Mutex::default(),
             policies: watch::Sender::new(()),
             space,
             catalog_changes: tokio::sync::Mutex::default(),
@@ -148,7 +158,8 @@ impl Database {
         self.clock.now().max(self.views.time())
     }
 
-    /// The earliest time for which module state history is retained.
+    /// The earliest time for which history is retained by default. For the state of a deployment, see
+    /// [`state_since_of`](Self::state_since_of).
     pub fn state_since(&self) -> Timestamp {
         let kept_ms = as_ms(self.state_history);
         self.clock.confirmed_now().minus_ms(kept_ms)

@@ -329,6 +329,9 @@ pub enum Error {
     /// The requested offsets are lost.
     #[error("{0}; resume from offset {to}, or restore from a backup", to = .0.to)]
     CorruptRange(CorruptRange),
+    /// The cache of a module's state has failed, or is being rebuilt. Nothing is lost.
+    #[error("the module's state is unavailable: {0}")]
+    StateUnavailable(String),
     /// The requested data is corrupt on disk.
     #[error(transparent)]
     Corrupt(logmill_log::Error),
@@ -448,6 +451,7 @@ impl Error {
                 | Self::ShardTimeout(_)
                 | Self::TopicFull { .. }
                 | Self::DiskFull
+                | Self::StateUnavailable(_)
                 | Self::Rejected(
                     Rejection::TooManyKeys(_)
                         | Rejection::Moving(_)
@@ -532,7 +536,7 @@ impl From<Error> for Fault {
             | Error::ResetRejected { .. }
             | Error::MoveRejected { .. }
             | Error::LettersRejected(_) => ErrorCode::BadRequest,
-            Error::LettersFull => ErrorCode::Overloaded,
+            Error::LettersFull | Error::StateUnavailable(_) => ErrorCode::Overloaded,
             Error::RouterNotReady { .. } => ErrorCode::RouterNotReady,
             Error::RouterRejected { .. } => ErrorCode::RouterRejected,
             Error::FilterFailed { .. } | Error::TooSlow { .. } => ErrorCode::FilterFailed,

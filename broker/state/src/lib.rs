@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod cache;
 pub mod clock;
 pub mod commit;
 pub mod corrupt;
@@ -20,6 +21,7 @@ pub mod recovery;
 pub mod schedule_ids;
 pub mod secrets_key;
 pub mod seed;
+pub mod store;
 pub mod testing;
 mod transaction;
 pub mod upgrade;

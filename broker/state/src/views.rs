@@ -9,7 +9,6 @@ pub mod catalog;
 pub mod cursors;
 pub mod dead_letters;
 pub mod groups;
-pub mod keyed_state;
 pub mod producers;
 pub mod quarantine;
 pub mod recovery;

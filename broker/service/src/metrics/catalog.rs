@@ -154,6 +154,22 @@ catalog! {
         GROUP_LAG = "logmill_group_lag_records", Gauge, "records", [GROUP, TOPIC],
             "Records after a group's committed offsets, by topic.";
     }
+    "Module state" {
+        STATE_BYTES = "logmill_deployment_state_bytes", Gauge, "bytes", [DEPLOYMENT],
+            "Size of the state of all lanes of a module, as counted for its state limit.";
+        STATE_HITS = "logmill_state_cache_hits_total", Counter, "reads", [],
+            "Reads of state larger than memory that were answered from memory.";
+        STATE_MISSES = "logmill_state_cache_misses_total", Counter, "reads", [],
+            "Lookups and scans of state that read the cache on disk.";
+        STATE_FLUSHES = "logmill_state_cache_flushes_total", Counter, "flushes", [],
+            "Writes of changed state to the cache on disk.";
+        STATE_REBUILDS = "logmill_state_cache_rebuilds_total", Counter, "rebuilds", [],
+            "Caches of state that were discarded because they failed or did not match the log.";
+        STATE_CHECKPOINTS = "logmill_state_checkpoints_total", Counter, "checkpoints", [],
+            "Checkpoints of state that were written.";
+        STATE_CHECKPOINT_FAILURES = "logmill_state_checkpoint_failures_total", Counter, "failures", [],
+            "Checkpoints of state that were corrupt, or could not be written or read.";
+    }
     "Deployments" {
         RUNS = "logmill_deployment_runs", Gauge, "state", [DEPLOYMENT],
             "1 if the deployment should run, 0 if it is paused or deleted.";

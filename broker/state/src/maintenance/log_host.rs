@@ -1,6 +1,6 @@
 //! Provides commits, times and policies to the log's maintenance tasks.
 
-use logmill_log::{LogHost, NotCommitted, TaskFuture};
+use logmill_log::{LogHost, NotCommitted, StateHistory, TaskFuture};
 use logmill_model::{CommitClass, Csn, Offset, PartitionId, Timestamp};
 use tokio::sync::watch;
 
@@ -44,8 +44,8 @@ impl LogHost for Database {
         Box::new(move |partition| catalog.is_compacted(partition.topic))
     }
 
-    fn state_since(&self) -> Timestamp {
-        Self::state_since(self)
+    fn state_since(&self) -> StateHistory {
+        self.retained_state()
     }
 
     fn policies(&self) -> watch::Receiver<()> {

@@ -137,6 +137,11 @@ impl<'a> PartitionReader<'a> {
         Self { log, partition, next, losses: Vec::new() }
     }
 
+    /// The first loss that was skipped.
+    pub(crate) fn first_loss(&self) -> Option<&CorruptRange> {
+        self.losses.first()
+    }
+
     /// The next batches; `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<StoredBatch>>, Error> {
         loop {

@@ -1,0 +1,163 @@
+//! The cache of `_state`: module state in memory, and on disk if it is large.
+//!
+//! A read consults, in this order, the lane's changes since the last flush, the changes that are being
+//! flushed, recently read entries, and the deployment's files. State that was never flushed has only
+//! the first of these. **The cache holds only durable changes, and is discarded on any doubt.**
+//! [`store`](crate::store) fills it from the log.
+
+pub(crate) mod budget;
+pub(crate) mod deployment;
+pub(crate) mod disk;
+mod hot;
+pub(crate) mod lane;
+mod layers;
+pub(crate) mod position;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::hash::{BuildHasher as _, RandomState};
+use std::ops::{Bound, Range};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use logmill_log::{Log, Objects};
+use logmill_model::{ClusterId, CommitClass, DiskLevel, Offset, PartitionId};
+use tokio::sync::watch;
+
+use crate::Error;
+use crate::internal::StateKey;
+use budget::StateBudget;
+use position::Stamp;
+
+/// What each key counts towards the quota in addition to its length, in bytes.
+pub const KEY_OVERHEAD_BYTES: usize = 128;
+
+pub(crate) const HITS: &str = "logmill_state_cache_hits_total";
+pub(crate) const MISSES: &str = "logmill_state_cache_misses_total";
+pub(crate) const FLUSHES: &str = "logmill_state_cache_flushes_total";
+
+/// What a key and its value count towards the quota, in bytes; 0 for a key of the index.
+pub fn cost(key: &[u8], value: &[u8]) -> u64 {
+    if StateKey::is_derived(key) {
+        0
+    } else {
+        (KEY_OVERHEAD_BYTES + key.len() + value.len()) as u64
+    }
+}
+
+/// The change of one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StateChange {
+    /// The new value; `None` if the key is deleted.
+    pub value: Option<Bytes>,
+    /// Whether the key had a value before this set of changes.
+    pub existed: bool,
+}
+
+/// Changes by encoded [`StateKey`], including those of the index by due time.
+pub type StateChanges = BTreeMap<Bytes, StateChange>;
+
+/// A range of encoded [`StateKey`]s.
+pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
+/// A key and its value; `None` if it is deleted.
+pub(crate) type Change = (Bytes, Option<Bytes>);
+
+/// The lookups and pages that went to the disk.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DiskReads {
+    pub count: u64,
+    pub time: Duration,
+}
+
+/// The cache is damaged, or is being rebuilt.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("the module's state is unavailable: {0}")]
+pub struct StateUnavailable(pub(crate) String);
+
+impl StateUnavailable {
+    pub(crate) fn new(reason: impl Display) -> Self {
+        Self(reason.to_string())
+    }
+}
+
+impl From<StateUnavailable> for Error {
+    fn from(error: StateUnavailable) -> Self {
+        Self::StateUnavailable(error.0)
+    }
+}
+
+/// What the states of one shard share.
+#[derive(Debug)]
+pub(crate) struct Cache {
+    pub(crate) budget: Arc<StateBudget>,
+    /// Has a subdirectory for each state that was flushed. It is created on demand.
+    pub(crate) dir: PathBuf,
+    /// The prefix of the subdirectories of private states. It differs at each start.
+    pub(crate) scratch: String,
+    pub(crate) log: Arc<dyn Log>,
+    pub(crate) objects: Arc<dyn Objects>,
+    pub(crate) cluster: ClusterId,
+    pub(crate) space: watch::Receiver<DiskLevel>,
+}
+
+impl Cache {
+    /// Leaves the reserve of the disk to the log.
+    pub(crate) fn check_space(&self) -> Result<(), Error> {
+        if self.space.borrow().admits(CommitClass::Produce) { Ok(()) } else { Err(Error::DiskFull) }
+    }
+
+    /// Identifies a position in the log; `None` if the log has no batch that ends there, or may have
+    /// lost records.
+    pub(crate) async fn stamp(
+        &self,
+        partition: PartitionId,
+        position: Range<Offset>,
+    ) -> Result<Option<Stamp>, Error> {
+        let Range { start: low, end: high } = position;
+        let losses = self.log.losses(partition);
+        let ends = self.log.ends(partition);
+        if high <= ends.start || high > ends.end || losses.iter().any(|loss| !loss.is_accepted) {
+            return Ok(None);
+        }
+        let last = Offset(high.0 - 1);
+        let batches = match self.log.read_tail(partition, last, 1) {
+            Some(batches) => batches,
+            None => self.log.read(partition, last, 1).await?,
+        };
+        let lost = losses.iter().map(|loss| loss.offsets.start.distance_to(loss.offsets.end));
+        let lost = lost.fold(0, u64::wrapping_add);
+        let envelope = batches.first().map(|stored| stored.envelope);
+        Ok(envelope.filter(|envelope| envelope.end_offset() == high).map(|envelope| Stamp {
+            low,
+            high,
+            csn: envelope.csn,
+            time: envelope.append_ts,
+            crc: u64::from(crc32c::crc32c_append(envelope.crc, &self.cluster.0)),
+            lost,
+        }))
+    }
+
+    /// Whether a copy of the state with this stamp was made from this log.
+    pub(crate) async fn matches(
+        &self,
+        partition: PartitionId,
+        stamp: Stamp,
+    ) -> Result<bool, Error> {
+        Ok(self.stamp(partition, stamp.low..stamp.high).await? == Some(stamp))
+    }
+}
+
+/// A name that begins with `prefix` and a hyphen, and was not used before.
+pub(crate) fn unique_name(prefix: impl Display) -> String {
+    format!("{prefix}-{:016x}", RandomState::new().hash_one(0_u8))
+}
+
+/// Runs work that uses the disk on the blocking thread pool.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StateUnavailable> + Send + 'static,
+) -> Result<T, StateUnavailable> {
+    tokio::task::spawn_blocking(work).await.map_err(StateUnavailable::new)?
+}

@@ -1,0 +1,523 @@
+//! The state of all lanes of a deployment: their position in `_state`, and their flushes.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use logmill_model::{DeploymentId, Offset, PartitionId, Timestamp};
+use metrics::counter;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use super::disk::{self, Disk};
+use super::lane::{Lane, LaneState};
+use super::layers::Layers;
+use super::position::{Applied, Stamp, seal, source_of, words_of};
+use super::{Cache, FLUSHES, StateChanges, StateUnavailable, blocking, cost};
+use crate::Error;
+
+/// How long a flush waits for the log to identify its position.
+const STAMP_WAIT_MAX: Duration = Duration::from_secs(5);
+/// How often a lane that waits for a flush checks whether it can still happen.
+const ROOM_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The module state of a deployment. It is unavailable until it is recovered, and after any failure
+/// of its cache.
+#[derive(derive_more::Debug)]
+#[debug("DeploymentState({partition:?})")]
+pub struct DeploymentState {
+    /// Its partition of `_state`; `None` for a private state, which is not logged.
+    pub(crate) partition: Option<PartitionId>,
+    /// Without it, the state stays in memory.
+    cache: OnceLock<Arc<Cache>>,
+    /// Set while `inner` is locked, and cleared before any lane is.
+    is_ready: AtomicBool,
+    /// Whether it was closed for good.
+    is_retired: AtomicBool,
+    /// Held to flush, recover or close a state that is logged.
+    pub(crate) writer: Arc<tokio::sync::Mutex<()>>,
+    /// Held to flush a private state.
+    spilling: Mutex<()>,
+    /// Locked before the layers of a lane, and never while the disk is used.
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    lanes: BTreeMap<PartitionId, Arc<Lane>>,
+    /// Why the files must be discarded.
+    damage: Option<StateUnavailable>,
+    /// The end of the commits that lanes have reported while the state was not ready.
+    missed: Offset,
+    contents: Contents,
+}
+
+/// What a rebuild resets.
+#[derive(Default)]
+struct Contents {
+    disk: Option<Arc<Disk>>,
+    applied: Applied,
+    /// The end of what recovery has read.
+    recovered: Offset,
+    /// The memory of the changes that are not on disk.
+    memory: u64,
+    /// The cost of the changes since the last flush.
+    since_flush: u64,
+    /// The cost of the changes since the last checkpoint.
+    since_checkpoint: u64,
+    /// The time of the batch that the files end at.
+    flushed_time: Option<Timestamp>,
+}
+
+/// The changes of one flush.
+struct Flush {
+    position: Range<Offset>,
+    lanes: Vec<(PartitionId, Arc<StateChanges>)>,
+    memory: u64,
+    /// The header after its stamp: the changes since the checkpoint, then each lane and its size.
+    header: Vec<u64>,
+}
+
+/// A summary of a state.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Progress {
+    pub(crate) low: Offset,
+    pub(crate) memory: u64,
+    pub(crate) since_checkpoint: u64,
+    pub(crate) flushed_time: Option<Timestamp>,
+    /// Whether it has files, and they lack some changes.
+    pub(crate) has_tail: bool,
+}
+
+impl DeploymentState {
+    /// Creates a state that is not recovered yet.
+    pub fn new(deployment: DeploymentId) -> Arc<Self> {
+        Self::of(PartitionId::state_of(deployment))
+    }
+
+    /// Creates an empty state that is ready, and whose files are removed when it is dropped.
+    pub(crate) fn private(cache: Option<&Arc<Cache>>) -> Arc<Self> {
+        let state = Self::of(None);
+        if let Some(cache) = cache {
+            state.attach(cache);
+        }
+        state
+    }
+
+    fn of(partition: Option<PartitionId>) -> Arc<Self> {
+        Arc::new(Self {
+            partition,
+            cache: OnceLock::new(),
+            is_ready: AtomicBool::new(partition.is_none()),
+            is_retired: AtomicBool::new(false),
+            writer: Arc::default(),
+            spilling: Mutex::default(),
+            inner: Mutex::default(),
+        })
+    }
+
+    /// Lets an empty state use the disk. Returns false if it already does.
+    pub(crate) fn attach(&self, cache: &Arc<Cache>) -> bool {
+        self.cache.set(Arc::clone(cache)).is_ok()
+    }
+
+    pub(crate) fn cache(&self) -> Option<&Arc<Cache>> {
+        self.cache.get()
+    }
+
+    /// The state of the lane with this source. The handle stays valid across recoveries.
+    pub fn lane(self: &Arc<Self>, source: PartitionId) -> Arc<LaneState> {
+        let mut inner = self.inner.lock();
+        let Inner { lanes, contents, .. } = &mut *inner;
+        let create = || Arc::new(Lane::new(source, contents.disk.clone()));
+        let lane = lanes.entry(source).or_insert_with(create);
+        lane.is_listed.store(true, Release);
+        self.handle(lane)
+    }
+
+    /// The states of all lanes that have one, ordered by source.
+    pub fn all(self: &Arc<Self>) -> Vec<(PartitionId, Arc<LaneState>)> {
+        let inner = self.inner.lock();
+        let listed = inner.lanes.values().filter(|lane| lane.is_listed.load(Acquire));
+        listed.map(|lane| (lane.source, self.handle(lane))).collect()
+    }
+
+    fn handle(self: &Arc<Self>, lane: &Arc<Lane>) -> Arc<LaneState> {
+        Arc::new(LaneState { lane: Arc::clone(lane), owner: Arc::clone(self) })
+    }
+
+    /// Stops listing a lane whose keys are all deleted.
+    pub fn forget(&self, source: PartitionId) {
+        if let Some(lane) = self.inner.lock().lanes.get(&source) {
+            lane.is_listed.store(false, Release);
+            lane.revision.send_replace(0);
+        }
+    }
+
+    /// Whether the state is recovered and intact.
+    pub fn is_ready(&self) -> bool {
+        self.is_ready.load(Acquire)
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.is_retired.load(Acquire)
+    }
+
+    /// Why the files must be discarded, if they must.
+    pub(crate) fn damage(&self) -> Option<StateUnavailable> {
+        self.inner.lock().damage.clone()
+    }
+
+    pub(super) fn unavailable(&self) -> StateUnavailable {
+        self.damage().unwrap_or_else(|| StateUnavailable::new("it is being loaded"))
+    }
+
+    /// Makes the state unavailable until it is rebuilt.
+    pub(crate) fn invalidate(&self, reason: &StateUnavailable) {
+        self.invalidate_locked(&mut self.inner.lock(), reason);
+    }
+
+    fn invalidate_locked(&self, inner: &mut Inner, reason: &StateUnavailable) {
+        self.is_ready.store(false, Release);
+        inner.damage.get_or_insert_with(|| reason.clone());
+    }
+
+    /// Invalidates the state, unless it was rebuilt since `disk` was its files.
+    pub(super) fn report_failed_read(&self, disk: &Arc<Disk>, reason: &StateUnavailable) {
+        let mut inner = self.inner.lock();
+        if inner.contents.disk.as_ref().is_some_and(|current| Arc::ptr_eq(current, disk)) {
+            self.invalidate_locked(&mut inner, reason);
+        }
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        let contents = &self.inner.lock().contents;
+        Progress {
+            low: contents.applied.low,
+            memory: contents.memory,
+            since_checkpoint: contents.since_checkpoint,
+            flushed_time: contents.flushed_time,
+            has_tail: contents.disk.is_some() && contents.since_flush > 0,
+        }
+    }
+
+    /// The end of all changes that reads may have returned so far; `None` during a rebuild.
+    pub(crate) fn ready_position(&self) -> Option<Offset> {
+        let inner = self.inner.lock();
+        self.is_ready().then_some(inner.contents.applied.high)
+    }
+
+    /// Records a checkpoint that covers changes of this cost.
+    pub(crate) fn checkpointed(&self, covered: u64) {
+        let contents = &mut self.inner.lock().contents;
+        contents.since_checkpoint = contents.since_checkpoint.saturating_sub(covered);
+    }
+
+    pub(super) fn apply(
+        &self,
+        lane: &Lane,
+        changes: StateChanges,
+        bytes: u64,
+        logged: Range<Offset>,
+    ) {
+        let mut inner = self.inner.lock();
+        if !self.is_ready() {
+            inner.missed = inner.missed.max(logged.end);
+            lane.set_bytes(bytes);
+            return;
+        }
+        let contents = &mut inner.contents;
+        if !logged.is_empty() {
+            if logged.end <= contents.recovered {
+                return;
+            }
+            if logged.start < contents.recovered {
+                let reason = StateUnavailable::new("it was loaded in the middle of a commit");
+                return self.invalidate_locked(&mut inner, &reason);
+            }
+            let costs = changes
+                .iter()
+                .map(|(key, change)| cost(key, change.value.as_deref().unwrap_or_default()));
+            contents.advance(logged, costs.sum());
+        }
+        self.put_locked(contents, lane, changes, bytes);
+        if let Some(cache) = self.cache().filter(|_| self.is_due(contents)) {
+            cache.budget.wanted.send_replace(());
+        }
+    }
+
+    /// Changes a lane without moving the position.
+    pub(super) fn put(&self, lane: &Lane, changes: StateChanges, bytes: u64) {
+        self.put_locked(&mut self.inner.lock().contents, lane, changes, bytes);
+    }
+
+    fn put_locked(&self, contents: &mut Contents, lane: &Lane, changes: StateChanges, bytes: u64) {
+        let mut layers = lane.layers.write();
+        let hot = self.cache().filter(|_| layers.disk.is_some()).map(|cache| &cache.budget.hot);
+        let others = contents.memory - layers.memory;
+        for (key, change) in changes {
+            if let Some(hot) = hot {
+                hot.update(layers.id, &key, change.value.as_ref());
+            }
+            layers.put(key, change);
+        }
+        layers.bytes = bytes;
+        lane.is_listed.fetch_or(bytes > 0, Release);
+        self.set_memory(contents, others + layers.memory);
+        if self.is_ready() {
+            lane.set_bytes(bytes);
+        }
+    }
+
+    fn set_memory(&self, contents: &mut Contents, memory: u64) {
+        if let Some(cache) = self.cache() {
+            cache.budget.account(contents.memory, memory);
+        }
+        contents.memory = memory;
+    }
+}
+
+impl Contents {
+    fn advance(&mut self, offsets: Range<Offset>, cost: u64) {
+        self.applied.add(offsets);
+        self.since_flush += cost;
+        self.since_checkpoint += cost;
+    }
+}
+
+/// Flushing.
+impl DeploymentState {
+    /// Whether it must be flushed to free memory.
+    pub(crate) fn is_tight(&self) -> bool {
+        let memory = self.progress().memory;
+        self.cache().is_some_and(|cache| {
+            cache.budget.is_tight(memory)
+                || (self.partition.is_none() && cache.budget.is_large(memory))
+        })
+    }
+
+    /// Whether a logged state must be flushed, to free memory or to keep the next start short.
+    pub(crate) fn needs_flush(&self) -> bool {
+        self.is_due(&self.inner.lock().contents)
+    }
+
+    fn is_due(&self, contents: &Contents) -> bool {
+        let Some(cache) = self.cache().filter(|_| self.partition.is_some()) else { return false };
+        let is_tail_long = contents.since_flush > cache.budget.checkpoint_bytes / 2;
+        cache.budget.is_tight(contents.memory) || (contents.disk.is_some() && is_tail_long)
+    }
+
+    pub(super) async fn wait_for_room(self: &Arc<Self>) -> Result<(), StateUnavailable> {
+        let Some(cache) = self.cache() else { return Ok(()) };
+        if self.partition.is_none() {
+            return if self.is_tight() { self.spill_async().await } else { Ok(()) };
+        }
+        // If the state is not ready, the next read reports that.
+        let is_full = || {
+            cache.budget.is_exhausted(self.progress().memory)
+                && self.is_ready()
+                && !self.is_retired()
+        };
+        while is_full() {
+            cache.check_space().map_err(StateUnavailable::new)?;
+            let mut flushed = cache.budget.flushed.subscribe();
+            cache.budget.wanted.send_replace(());
+            if is_full() {
+                // Either way, the conditions are checked again.
+                let _ = timeout(ROOM_CHECK_EVERY, flushed.changed()).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn spill_async(self: &Arc<Self>) -> Result<(), StateUnavailable> {
+        let state = Arc::clone(self);
+        blocking(move || state.spill()).await
+    }
+
+    /// Flushes a private state if memory is short. Blocks.
+    pub(super) fn spill(&self) -> Result<(), StateUnavailable> {
+        let _spilling = self.spilling.lock();
+        if !self.is_ready() {
+            return Err(self.unavailable());
+        }
+        let Some(cache) = self.cache().filter(|_| self.is_tight()) else { return Ok(()) };
+        cache.check_space().map_err(StateUnavailable::new)?;
+        self.ingest(cache, &self.freeze(), None).inspect_err(|error| self.invalidate(error))
+    }
+
+    /// Writes the changes in memory to disk. For a logged state, the caller holds `writer` and does
+    /// not drop the future.
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`]: nothing has changed. [`Error::StateUnavailable`]: the state is invalid.
+    pub(crate) async fn flush(self: &Arc<Self>) -> Result<(), Error> {
+        let Some(cache) = self.cache().cloned() else { return Ok(()) };
+        let Some(partition) = self.partition else { return Ok(self.spill_async().await?) };
+        cache.check_space()?;
+        let flush = self.freeze();
+        let stamp = timeout(STAMP_WAIT_MAX, cache.stamp(partition, flush.position.clone())).await;
+        let stamp = stamp.unwrap_or(Err(Error::NoStore)).unwrap_or_else(|error| {
+            tracing::warn!(%partition, %error, "failed to identify the position of cached module state; a restart before its next flush rebuilds it");
+            None
+        });
+        let state = Arc::clone(self);
+        let ingested = blocking(move || state.ingest(&cache, &flush, stamp)).await;
+        Ok(ingested.inspect_err(|error| self.invalidate(error))?)
+    }
+
+    fn freeze(&self) -> Flush {
+        let mut inner = self.inner.lock();
+        let Inner { lanes, contents, .. } = &mut *inner;
+        contents.since_flush = 0;
+        let mut flush = Flush {
+            position: contents.applied.low..contents.applied.high,
+            lanes: Vec::new(),
+            memory: 0,
+            header: vec![contents.since_checkpoint],
+        };
+        for (source, lane) in lanes.iter() {
+            let mut layers = lane.layers.write();
+            let changes = Arc::new(std::mem::take(&mut layers.changed));
+            layers.flushing = Some(Arc::clone(&changes));
+            layers.epoch += 1;
+            flush.memory += std::mem::take(&mut layers.memory);
+            flush.lanes.push((*source, changes));
+            if layers.bytes > 0 {
+                flush.header.extend(words_of(*source).into_iter().chain([layers.bytes]));
+            }
+        }
+        flush
+    }
+
+    /// Without a stamp, the files are of use only until they are closed. Blocks.
+    fn ingest(
+        &self,
+        cache: &Cache,
+        flush: &Flush,
+        stamp: Option<Stamp>,
+    ) -> Result<(), StateUnavailable> {
+        let existing = self.inner.lock().contents.disk.clone();
+        let disk = match existing {
+            Some(disk) => disk,
+            None => Arc::new(Disk::create(cache, &self.prefix(cache), self.partition.is_none())?),
+        };
+        let header = stamp.map(|stamp| seal(stamp, flush.header.iter().copied()));
+        disk.ingest(&flush.lanes, &header.unwrap_or_default())?;
+        counter!(FLUSHES).increment(1);
+        let mut inner = self.inner.lock();
+        for lane in inner.lanes.values() {
+            let mut layers = lane.layers.write();
+            layers.disk = Some(Arc::clone(&disk));
+            layers.flushing = None;
+            layers.epoch += 1;
+        }
+        let contents = &mut inner.contents;
+        contents.disk = Some(disk);
+        contents.flushed_time = stamp.map(|stamp| stamp.time);
+        let memory = contents.memory - flush.memory;
+        self.set_memory(contents, memory);
+        Ok(())
+    }
+
+    /// How the name of its directory begins.
+    pub(crate) fn prefix(&self, cache: &Cache) -> String {
+        self.partition
+            .map_or_else(|| cache.scratch.clone(), |partition| partition.index.to_string())
+    }
+}
+
+/// Recovery. The caller holds `writer`.
+impl DeploymentState {
+    /// Empties the state and closes its files. They are removed if `discards` is set.
+    pub(crate) async fn reset(self: &Arc<Self>, discards: bool) -> Result<(), StateUnavailable> {
+        let state = Arc::clone(self);
+        blocking(move || {
+            drop(state.take_contents());
+            if let Some(cache) = state.cache().filter(|_| discards && !state.is_retired()) {
+                let prefix = state.prefix(cache);
+                disk::remove(&cache.dir, |found| found == prefix);
+                state.inner.lock().damage = None;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns what is slow to drop.
+    fn take_contents(&self) -> (Vec<Layers>, Contents) {
+        let mut inner = self.inner.lock();
+        self.is_ready.store(false, Release);
+        self.set_memory(&mut inner.contents, 0);
+        let empty =
+            |lane: &Arc<Lane>| std::mem::replace(&mut *lane.layers.write(), Layers::new(None));
+        let layers = inner.lanes.values().map(empty).collect();
+        (layers, std::mem::take(&mut inner.contents))
+    }
+
+    /// Makes an empty state continue from files with this header.
+    pub(crate) fn adopt(self: &Arc<Self>, disk: &Arc<Disk>, stamp: Stamp, header: &[u64]) {
+        let (since_checkpoint, sizes) = header.split_first().unwrap_or((&0, &[]));
+        for [topic, index, bytes] in sizes.as_chunks::<3>().0 {
+            self.lane(source_of(*topic, *index)).lane.layers.write().bytes = *bytes;
+        }
+        self.start_at(stamp);
+        let mut inner = self.inner.lock();
+        for lane in inner.lanes.values() {
+            lane.layers.write().disk = Some(Arc::clone(disk));
+        }
+        inner.contents.disk = Some(Arc::clone(disk));
+        inner.contents.since_checkpoint = *since_checkpoint;
+        inner.contents.flushed_time = Some(stamp.time);
+    }
+
+    /// Declares that the state is a copy with this stamp.
+    pub(crate) fn start_at(&self, stamp: Stamp) {
+        let applied = &mut self.inner.lock().contents.applied;
+        (applied.low, applied.high) = (stamp.low, stamp.high);
+    }
+
+    /// Declares that the log was folded up to `end`, by changes of this cost.
+    pub(crate) fn advance(&self, end: Offset, cost: u64) {
+        self.inner.lock().contents.advance(Offset::ZERO..end, cost);
+    }
+
+    /// Makes the state ready, unless it lacks a commit that a lane has reported.
+    pub(crate) fn finish(&self) -> bool {
+        let mut inner = self.inner.lock();
+        let end = inner.contents.applied.low;
+        if inner.missed > end {
+            return false;
+        }
+        inner.contents.recovered = end;
+        inner.damage = None;
+        for lane in inner.lanes.values() {
+            lane.set_bytes(lane.layers.read().bytes);
+        }
+        self.is_ready.store(true, Release);
+        true
+    }
+
+    /// Closes the files for good, and takes `writer` itself. A state without files stays readable.
+    pub(crate) async fn retire(self: &Arc<Self>) -> Result<(), StateUnavailable> {
+        self.is_retired.store(true, Release);
+        let _writer = self.writer.lock().await;
+        let has_files = self.inner.lock().contents.disk.is_some();
+        if has_files { self.reset(false).await } else { Ok(()) }
+    }
+}
+
+impl Drop for DeploymentState {
+    fn drop(&mut self) {
+        let (layers, contents) = self.take_contents();
+        let has_scratch = self.partition.is_none() && contents.disk.is_some();
+        // Closing the files waits for a compaction.
+        if has_scratch && let Ok(runtime) = Handle::try_current() {
+            runtime.spawn_blocking(move || drop((layers, contents)));
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! The durable state of one lane, as the lane and its readers use it.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use logmill_model::{Offset, PartitionId};
+use metrics::counter;
+use parking_lot::RwLock;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::deployment::DeploymentState;
+use super::disk::Disk;
+use super::layers::Layers;
+use super::{
+    Change, DiskReads, HITS, KeyRange, MISSES, StateChange, StateChanges, StateUnavailable, cost,
+};
+use crate::internal::StateKey;
+
+/// How long a reader waits for a lane to apply a durable commit.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The changes that a private state takes between two checks of its memory.
+const RESTORED_MAX: usize = 256;
+
+/// What the handles of a lane share.
+pub(super) struct Lane {
+    pub(super) source: PartitionId,
+    /// Never locked while the disk is used.
+    pub(super) layers: RwLock<Layers>,
+    /// The size after the last commit. Unlike that of `layers`, it stays valid during a rebuild.
+    pub(super) bytes: AtomicU64,
+    /// The revision of the lane's cursor that the state belongs to.
+    pub(super) revision: watch::Sender<u64>,
+    /// False once the lane is removed.
+    pub(super) is_listed: AtomicBool,
+}
+
+impl Lane {
+    pub(super) fn new(source: PartitionId, disk: Option<Arc<Disk>>) -> Self {
+        Self {
+            source,
+            layers: RwLock::new(Layers::new(disk)),
+            bytes: AtomicU64::new(0),
+            revision: watch::Sender::new(0),
+            is_listed: AtomicBool::new(true),
+        }
+    }
+
+    pub(super) fn set_bytes(&self, bytes: u64) {
+        self.bytes.store(bytes, Release);
+    }
+}
+
+/// The durable state of one lane: a sorted map of encoded [`StateKey`]s. Only the lane changes it.
+/// Reads block, and may use the disk.
+#[derive(derive_more::Debug)]
+#[debug("LaneState({})", lane.source)]
+pub struct LaneState {
+    pub(super) lane: Arc<Lane>,
+    pub(super) owner: Arc<DeploymentState>,
+}
+
+impl LaneState {
+    /// An empty private state that never uses the disk.
+    pub fn in_memory() -> Arc<Self> {
+        DeploymentState::private(None).lane(PartitionId::CATALOG)
+    }
+
+    /// The value of a key.
+    ///
+    /// # Errors
+    /// If the cache is damaged, or is being rebuilt.
+    pub fn get(
+        &self,
+        key: &[u8],
+        reads: &mut DiskReads,
+    ) -> Result<Option<Bytes>, StateUnavailable> {
+        self.lookup(key, reads, true)
+    }
+
+    /// Recovery reads a state that is not ready.
+    fn lookup(
+        &self,
+        key: &[u8],
+        reads: &mut DiskReads,
+        needs_ready: bool,
+    ) -> Result<Option<Bytes>, StateUnavailable> {
+        let layers = self.lane.layers.read();
+        if needs_ready && !self.owner.is_ready() {
+            drop(layers);
+            return Err(self.owner.unavailable());
+        }
+        let changed = layers.get(key).map(|change| change.value.clone());
+        let (Some(disk), Some(cache)) = (&layers.disk, self.owner.cache()) else {
+            return Ok(changed.flatten());
+        };
+        let hot = &cache.budget.hot;
+        if let Some(value) = changed.or_else(|| hot.get(layers.id, key)) {
+            counter!(HITS).increment(1);
+            return Ok(value);
+        }
+        let (disk, version) = (Arc::clone(disk), layers.version());
+        drop(layers);
+        let value = self.read_disk(&disk, reads, || disk.get(self.lane.source, key))?;
+        let layers = self.lane.layers.read();
+        if layers.version() == version && layers.get(key).is_none() {
+            hot.insert(layers.id, key, value.clone());
+        }
+        Ok(value)
+    }
+
+    /// The first entries of a range, in order: at most `max`, and none after the one whose key and
+    /// value reach `bytes_max`. The result is empty only if the range is.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn scan(
+        &self,
+        range: KeyRange<'_>,
+        max: usize,
+        bytes_max: usize,
+        reads: &mut DiskReads,
+    ) -> Result<Vec<(Bytes, Bytes)>, StateUnavailable> {
+        let is_empty = match range {
+            (Included(start), Included(end)) => start > end,
+            (Included(start) | Excluded(start), Included(end) | Excluded(end)) => start >= end,
+            _ => false,
+        };
+        if is_empty {
+            return Ok(Vec::new());
+        }
+        let page = loop {
+            let layers = self.lane.layers.read();
+            if !self.owner.is_ready() {
+                drop(layers);
+                return Err(self.owner.unavailable());
+            }
+            let newer = layers.page(range, max, bytes_max);
+            let Some(disk) = layers.disk.clone() else { break newer };
+            let version = layers.version();
+            drop(layers);
+            let read = || disk.page(self.lane.source, range, newer, (max, bytes_max));
+            let page = self.read_disk(&disk, reads, read)?;
+            // After a flush, the disk may have had later commits than the changes in memory.
+            if self.lane.layers.read().version() == version {
+                break page;
+            }
+        };
+        Ok(page.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
+    }
+
+    fn read_disk<T>(
+        &self,
+        disk: &Arc<Disk>,
+        reads: &mut DiskReads,
+        read: impl FnOnce() -> Result<T, StateUnavailable>,
+    ) -> Result<T, StateUnavailable> {
+        let begin = Instant::now();
+        let result = read();
+        reads.count += 1;
+        reads.time += begin.elapsed();
+        counter!(MISSES).increment(1);
+        result.inspect_err(|error| self.owner.report_failed_read(disk, error))
+    }
+
+    /// The sum of the [`cost`] of all entries.
+    pub fn bytes(&self) -> u64 {
+        self.lane.bytes.load(Acquire)
+    }
+
+    /// Applies a durable commit, after which the state has the size `bytes`. `logged` are its offsets in
+    /// `_state`; empty for a private state. Never waits for the disk.
+    pub fn apply(&self, changes: StateChanges, bytes: u64, logged: Range<Offset>) {
+        if !changes.is_empty() || !logged.is_empty() {
+            self.owner.apply(&self.lane, changes, bytes, logged);
+        }
+    }
+
+    /// Waits while too many changes await their flush.
+    ///
+    /// # Errors
+    /// If they cannot be flushed, as on a full disk.
+    pub async fn wait_for_room(&self) -> Result<(), StateUnavailable> {
+        self.owner.wait_for_room().await
+    }
+
+    /// Declares that the state has the changes up to this revision of the lane's cursor.
+    pub fn set_revision(&self, revision: u64) {
+        self.lane.revision.send_replace(revision);
+    }
+
+    /// Waits until the changes up to this revision of the cursor are applied, so that a reader who
+    /// has seen an output of a record also sees the state that the record has set. The wait is
+    /// short, because a lane that is not running does not report its revision.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn wait_for_revision(&self, revision: u64) -> Result<(), StateUnavailable> {
+        let mut applied = self.lane.revision.subscribe();
+        // After a timeout, the reader gets the state as it is.
+        let _ = timeout(APPLY_WAIT_MAX, applied.wait_for(|applied| *applied >= revision)).await;
+        if self.owner.is_ready() { Ok(()) } else { Err(self.owner.unavailable()) }
+    }
+
+    /// Applies logged changes to a private state, and derives its index and size. Blocks.
+    ///
+    /// # Errors
+    /// If its files cannot be read or written.
+    pub fn restore(
+        &self,
+        changes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>,
+    ) -> Result<(), StateUnavailable> {
+        let mut changes = changes.into_iter().peekable();
+        while changes.peek().is_some() {
+            self.fold(changes.by_ref().take(RESTORED_MAX).collect(), false)?;
+            self.owner.spill()?;
+        }
+        Ok(())
+    }
+
+    /// Applies logged changes during recovery. `are_new` promises that none of the keys exists. Blocks.
+    pub(crate) fn fold(&self, changes: Vec<Change>, are_new: bool) -> Result<(), StateUnavailable> {
+        let (changes, bytes) = self.derive(changes, are_new)?;
+        self.owner.put(&self.lane, changes, bytes);
+        Ok(())
+    }
+
+    /// Adds the changes of the index to logged changes, and returns the size after them. Blocks.
+    pub(crate) fn derive(
+        &self,
+        logged: Vec<Change>,
+        are_new: bool,
+    ) -> Result<(StateChanges, u64), StateUnavailable> {
+        let mut latest = BTreeMap::<Bytes, Option<Bytes>>::new();
+        latest.extend(logged);
+        let mut bytes = self.lane.layers.read().bytes;
+        let mut changes = StateChanges::new();
+        for (key, value) in latest {
+            let old = match are_new {
+                true => None,
+                false => self.lookup(&key, &mut DiskReads::default(), false)?,
+            };
+            let [(old_index, old_cost), (index, new_cost)] =
+                [&old, &value].map(|value| match value {
+                    Some(value) => (StateKey::derived_index(&key, value), cost(&key, value)),
+                    None => (None, 0),
+                });
+            bytes = (bytes + new_cost).saturating_sub(old_cost);
+            if old_index != index {
+                let removed = StateChange { value: None, existed: true };
+                let added = StateChange { value: Some(Bytes::new()), existed: false };
+                changes.extend(old_index.map(|key| (Bytes::from(key), removed)));
+                changes.extend(index.map(|key| (Bytes::from(key), added)));
+            }
+            changes.insert(key, StateChange { value, existed: old.is_some() });
+        }
+        Ok((changes, bytes))
+    }
+}

@@ -1,0 +1,108 @@
+//! Positions in a partition of `_state`, and their stored form.
+//!
+//! Lanes apply their commits in any order, and a checkpoint is read while they run. So a copy of the
+//! state has every change before an offset `low`, and some of those before an offset `high`. Folding
+//! the log from `low` makes it exact, because a record holds a whole value.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use logmill_model::{Csn, Offset, PartitionId, Timestamp, TopicId};
+
+/// The version of the layout of caches and checkpoints. Those of another version are rebuilt.
+const VERSION: u64 = 1;
+
+/// The offsets whose changes are applied.
+#[derive(Debug, Default)]
+pub(crate) struct Applied {
+    pub(crate) low: Offset,
+    pub(crate) high: Offset,
+    /// The ends of the applied ranges after `low`, by their starts. They do not touch.
+    ahead: BTreeMap<Offset, Offset>,
+}
+
+impl Applied {
+    pub(crate) fn add(&mut self, offsets: Range<Offset>) {
+        let Range { start, end } = offsets;
+        self.high = self.high.max(end);
+        let end = self.ahead.remove(&end).unwrap_or(end);
+        if start <= self.low {
+            self.low = self.low.max(end);
+            return;
+        }
+        let before = self.ahead.range(..start).next_back().filter(|(_, end)| **end == start);
+        let start = before.map_or(start, |(start, _)| *start);
+        self.ahead.insert(start, end);
+    }
+}
+
+/// The position of a copy of the state, and the identity of the batch that ends at `high`. A restored
+/// log reuses offsets and commit numbers, but not with the same time and contents.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Stamp {
+    pub(crate) low: Offset,
+    pub(crate) high: Offset,
+    pub(crate) csn: Csn,
+    pub(crate) time: Timestamp,
+    /// The checksum of the batch and the cluster's ID.
+    pub(crate) crc: u64,
+    /// The number of offsets whose loss was accepted. A copy from before a loss may have changes
+    /// whose cursor is lost.
+    pub(crate) lost: u64,
+}
+
+/// Encodes a stamp and further numbers as big-endian u64s, after the version and before a CRC-32C.
+pub(crate) fn seal(stamp: Stamp, rest: impl IntoIterator<Item = u64>) -> Vec<u8> {
+    let Stamp { low, high, csn, time, crc, lost } = stamp;
+    let words = [VERSION, low.0, high.0, csn.0, time.0, crc, lost].into_iter().chain(rest);
+    let mut bytes: Vec<u8> = words.flat_map(u64::to_be_bytes).collect();
+    let crc = crc32c::crc32c(&bytes);
+    bytes.extend(crc.to_be_bytes());
+    bytes
+}
+
+/// Reverses [`seal`]; `None` if the bytes are damaged or of another version.
+pub(crate) fn unseal(bytes: &[u8]) -> Option<(Stamp, Vec<u64>)> {
+    let (bytes, crc) = bytes.split_last_chunk::<4>()?;
+    if crc32c::crc32c(bytes) != u32::from_be_bytes(*crc) {
+        return None;
+    }
+    let words: Vec<u64> =
+        bytes.as_chunks::<8>().0.iter().copied().map(u64::from_be_bytes).collect();
+    let (head, rest) = words.split_first_chunk::<7>()?;
+    let [version, low, high, csn, time, crc, lost] = *head;
+    let (low, high) = (Offset(low), Offset(high));
+    let stamp = Stamp { low, high, csn: Csn(csn), time: Timestamp(time), crc, lost };
+    (version == VERSION).then(|| (stamp, rest.to_vec()))
+}
+
+/// A lane's source as numbers for [`seal`].
+pub(crate) fn words_of(source: PartitionId) -> [u64; 2] {
+    [source.topic.0, u64::from(source.index)]
+}
+
+/// Reverses [`words_of`].
+pub(crate) fn source_of(topic: u64, index: u64) -> PartitionId {
+    PartitionId::new(TopicId(topic), index as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_low_offset_is_the_first_gap(order in Just((0..12).collect::<Vec<u64>>()).prop_shuffle()) {
+            let mut applied = Applied::default();
+            for (count, start) in order.iter().enumerate() {
+                applied.add(Offset(*start)..Offset(start + 1));
+                let done = &order[..=count];
+                prop_assert_eq!(Some(applied.low.0), (0..=12).find(|start| !done.contains(start)));
+                prop_assert_eq!(applied.high.0, done.iter().max().unwrap() + 1);
+            }
+            prop_assert!(applied.ahead.is_empty());
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Checkpoints: copies of a deployment's state among the objects of the log.
+//!
+//! `checkpoints/DEPLOYMENT-ID.N` are chunks of sorted entries: topic u64, partition u32, the lengths of
+//! key and value u32, key, value. `checkpoints/DEPLOYMENT-ID.manifest` is written last. It has the
+//! stamp, and for each chunk its CRC-32C and its first and last lane. The index is not included.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use logmill_model::{PartitionId, TimeDomain, Timestamp, TopicId};
+use metrics::counter;
+
+use crate::Error;
+use crate::cache::deployment::DeploymentState;
+use crate::cache::position::{Stamp, seal, source_of, unseal, words_of};
+use crate::cache::{Cache, DiskReads, StateUnavailable, blocking, unique_name};
+use crate::internal::{StateKey, StateRecord};
+
+pub(super) const WRITTEN: &str = "logmill_state_checkpoints_total";
+pub(super) const FAILURES: &str = "logmill_state_checkpoint_failures_total";
+
+pub(super) const DIRECTORY: &str = "checkpoints";
+const MANIFEST: &str = "manifest";
+/// The size at which a chunk ends.
+const CHUNK_BYTES: usize = if cfg!(test) { 256 } else { 4 << 20 };
+/// The entries that are read at once, while the lane waits.
+const PAGE_ENTRIES: usize = 1024;
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+/// The manifest of a checkpoint that matches the log.
+#[derive(Debug)]
+pub(super) struct Checkpoint {
+    name: String,
+    partition: PartitionId,
+    pub(super) stamp: Stamp,
+    chunks: Vec<Chunk>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Chunk {
+    crc: u64,
+    first: PartitionId,
+    last: PartitionId,
+}
+
+fn path(name: &str, part: impl Display) -> String {
+    format!("{DIRECTORY}/{name}.{part}")
+}
+
+/// The checkpoint that an object belongs to.
+fn name_of(object: &str) -> &str {
+    object.split_once('.').map_or(object, |(name, _)| name)
+}
+
+/// The partition of `_state` that an object belongs to.
+pub(super) fn partition_of(object: &str) -> Option<PartitionId> {
+    Some(PartitionId::new(TopicId::STATE, object.split_once('-')?.0.parse().ok()?))
+}
+
+/// Logs and counts a failure.
+pub(super) fn report(partition: PartitionId, what: &str, error: &dyn Display) {
+    tracing::warn!(%partition, %error, "{what} of module state; loading it may be slower");
+    counter!(FAILURES).increment(1);
+}
+
+/// Writes a checkpoint while the lanes run. After a failure, [`prune`] removes its chunks.
+pub(super) async fn write(
+    cache: &Cache,
+    state: &Arc<DeploymentState>,
+    partition: PartitionId,
+) -> Result<(), Error> {
+    let begin = state.progress();
+    let name = unique_name(partition.index);
+    let mut manifest = Vec::<u64>::new();
+    let mut chunk = Vec::<u8>::new();
+    let mut lanes = None::<(PartitionId, PartitionId)>;
+    let mut chunks = 0_u32..;
+    let mut put = |chunk: Vec<u8>, (first, last): (PartitionId, PartitionId)| {
+        manifest.push(u64::from(crc32c::crc32c(&chunk)));
+        manifest.extend(words_of(first).into_iter().chain(words_of(last)));
+        cache.objects.put(&path(&name, chunks.next().unwrap_or_default()), chunk.into())
+    };
+    for (source, lane) in state.all() {
+        let mut after = None::<Bytes>;
+        loop {
+            let lane = Arc::clone(&lane);
+            let page = blocking(move || {
+                let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                let index = StateKey::index_prefix(TimeDomain::ALL[0]);
+                let range = (start, Bound::Excluded(&index[..1]));
+                lane.scan(range, PAGE_ENTRIES, CHUNK_BYTES / 4, &mut DiskReads::default())
+            });
+            let page = page.await?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(last.clone());
+            page.iter().for_each(|(key, value)| encode(&mut chunk, source, key, value));
+            lanes = Some((lanes.map_or(source, |(first, _)| first), source));
+            if let Some(lanes) = lanes.take_if(|_| chunk.len() >= CHUNK_BYTES) {
+                cache.check_space()?;
+                put(std::mem::take(&mut chunk), lanes).await?;
+            }
+        }
+    }
+    let end = state.ready_position().ok_or_else(|| StateUnavailable::new("it is being rebuilt"))?;
+    let Some(stamp) = cache.stamp(partition, begin.low..end).await? else {
+        // The log's last batch was compacted or lost. Later changes lead to another attempt.
+        state.checkpointed(begin.since_checkpoint);
+        return Ok(());
+    };
+    if let Some(lanes) = lanes {
+        put(chunk, lanes).await?;
+    }
+    cache.objects.put(&path(&name, MANIFEST), seal(stamp, manifest).into()).await?;
+    state.checkpointed(begin.since_checkpoint);
+    counter!(WRITTEN).increment(1);
+    Ok(())
+}
+
+fn encode(chunk: &mut Vec<u8>, source: PartitionId, key: &[u8], value: &[u8]) {
+    chunk.put_u64(source.topic.0);
+    chunk.put_u32(source.index);
+    chunk.put_u32(key.len() as u32);
+    chunk.put_u32(value.len() as u32);
+    chunk.extend_from_slice(key);
+    chunk.extend_from_slice(value);
+}
+
+fn decode(mut chunk: &[u8]) -> Option<Vec<StateRecord>> {
+    let mut records = Vec::new();
+    while !chunk.is_empty() {
+        let source =
+            PartitionId::new(TopicId(chunk.try_get_u64().ok()?), chunk.try_get_u32().ok()?);
+        let (key_bytes, value_bytes) = (chunk.try_get_u32().ok()?, chunk.try_get_u32().ok()?);
+        let key = Bytes::copy_from_slice(chunk.split_off(..key_bytes as usize)?);
+        let value = Bytes::copy_from_slice(chunk.split_off(..value_bytes as usize)?);
+        records.push(StateRecord { source, key, value: Some(value) });
+    }
+    Some(records)
+}
+
+impl Checkpoint {
+    /// The numbers of the chunks that may have entries of a lane; of all chunks for `None`.
+    pub(super) fn chunks_of(&self, lane: Option<PartitionId>) -> Vec<usize> {
+        let has_lane =
+            |chunk: &Chunk| lane.is_none_or(|lane| chunk.first <= lane && lane <= chunk.last);
+        (0..self.chunks.len()).filter(|number| has_lane(&self.chunks[*number])).collect()
+    }
+
+    /// The entries of a chunk; `None` after a failure, which is reported. A corrupt checkpoint is
+    /// withdrawn.
+    pub(super) async fn read(&self, cache: &Cache, number: usize) -> Option<Vec<StateRecord>> {
+        let chunk = path(&self.name, number);
+        let bytes = cache.objects.get(&chunk).await;
+        let bytes =
+            bytes.inspect_err(|error| report(self.partition, "failed to read a checkpoint", error));
+        let is_intact = |bytes: &Bytes| u64::from(crc32c::crc32c(bytes)) == self.chunks[number].crc;
+        let records = bytes.ok()?.filter(is_intact).and_then(|bytes| decode(&bytes));
+        if records.is_none() {
+            withdraw(cache, self.partition, &self.name, &chunk).await;
+        }
+        records
+    }
+}
+
+/// Reports a corrupt object, and removes the manifest of its checkpoint.
+async fn withdraw(cache: &Cache, partition: PartitionId, name: &str, object: &str) {
+    report(partition, "skipping a corrupt checkpoint", &format!("{object} is damaged or missing"));
+    if let Err(error) = cache.objects.delete(&path(name, MANIFEST)).await {
+        report(partition, "failed to remove a checkpoint", &error);
+    }
+}
+
+/// The checkpoints of a partition that match the log, oldest first.
+pub(super) async fn usable(
+    cache: &Cache,
+    partition: PartitionId,
+) -> Result<Vec<Checkpoint>, Error> {
+    usable_among(cache, partition, &cache.objects.list(DIRECTORY).await?).await
+}
+
+async fn usable_among(
+    cache: &Cache,
+    partition: PartitionId,
+    objects: &[String],
+) -> Result<Vec<Checkpoint>, Error> {
+    let mut found = Vec::new();
+    for object in objects {
+        if partition_of(object) != Some(partition) || !object.ends_with(MANIFEST) {
+            continue;
+        }
+        let name = name_of(object);
+        let manifest = path(name, MANIFEST);
+        let Some(bytes) = cache.objects.get(&manifest).await? else { continue };
+        let Some((stamp, words)) = unseal(&bytes) else {
+            withdraw(cache, partition, name, &manifest).await;
+            continue;
+        };
+        if cache.matches(partition, stamp).await? {
+            let chunks = words.as_chunks::<5>().0.iter().map(|words| Chunk {
+                crc: words[0],
+                first: source_of(words[1], words[2]),
+                last: source_of(words[3], words[4]),
+            });
+            let chunks = chunks.collect();
+            found.push(Checkpoint { name: name.to_owned(), partition, stamp, chunks });
+        }
+    }
+    found.sort_by_key(|checkpoint| checkpoint.stamp.high);
+    Ok(found)
+}
+
+/// Removes those of `objects` that belong to a partition and are not needed. It keeps the newest
+/// checkpoint, and the first of each day from `since` on; without `since`, none. No checkpoint may be
+/// in progress.
+pub(super) async fn prune(
+    cache: &Cache,
+    partition: PartitionId,
+    objects: &[String],
+    since: Option<Timestamp>,
+) -> Result<(), Error> {
+    let mut kept = BTreeSet::new();
+    if let Some(since) = since {
+        let usable = usable_among(cache, partition, objects).await?;
+        kept.extend(usable.last().map(|newest| newest.name.clone()));
+        let mut days = BTreeSet::new();
+        for Checkpoint { name, stamp, .. } in usable {
+            if stamp.time >= since && days.insert(stamp.time.0 / DAY_MS) {
+                kept.insert(name);
+            }
+        }
+    }
+    let mut unused: Vec<&String> = objects.iter().collect();
+    unused.retain(|object| {
+        partition_of(object) == Some(partition) && !kept.contains(name_of(object))
+    });
+    // Manifests first, so that an interruption leaves no checkpoint without its chunks.
+    unused.sort_by_key(|object| !object.ends_with(MANIFEST));
+    for object in unused {
+        cache.objects.delete(&format!("{DIRECTORY}/{object}")).await?;
+    }
+    Ok(())
+}
