@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use logmill_client::{ConnectOptions, ConnectionFile};
-use logmill_engine::Options;
 use logmill_engine::clock::Clock;
+use logmill_engine::{Options, StateBudget};
 use logmill_log::storage::{DiskStorage, Storage};
 use logmill_log::{JournalStore, LogStore};
 use logmill_model::ShardId;
@@ -109,6 +109,10 @@ fn options(
         clock: hooks.clock.clone().unwrap_or_else(Clock::machine),
         retention_interval: Duration::from_millis(settings.retention_interval_ms),
         state_history: Duration::from_secs(u64::from(settings.state_history_days) * 24 * 3600),
+        state_budget: StateBudget::new(
+            settings.state_cache_bytes.as_u64(),
+            settings.state_checkpoint_bytes.as_u64(),
+        ),
         cluster: None,
         // Loaded by the server.
         secrets_key: None,

@@ -18,6 +18,7 @@ use logmill_state::maintenance::snapshots::SnapshotTask;
 use logmill_state::maintenance::{expired, retention};
 use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
+use logmill_state::store::StateTask;
 use logmill_state::upgrade::add_secrets;
 use logmill_wire::{BrokerStatus, Usage};
 use tokio::sync::{mpsc, watch};
@@ -67,6 +68,7 @@ struct Inner {
     traces: Traces,
     audit: AuditLog,
     snapshot_task: SnapshotTask,
+    state_task: StateTask,
     cleaner: watch::Receiver<CleanerStats>,
     recovered: Recovered,
     started: Instant,
@@ -113,6 +115,13 @@ impl Engine {
         clock.resume(&options.data_dir, opened.recovered.last_time);
         let Started { db, recovered, maintenance } =
             Database::start(opened, state, clock, options.state_history, options.cluster.clone());
+        let state_task = StateTask::new(
+            Arc::clone(&db),
+            Arc::clone(&objects),
+            recovered.cluster,
+            options.data_dir.join("cache/state"),
+            Arc::clone(&options.state_budget),
+        );
         let (pause, pauses) = mpsc::channel(ALARMS_MAX);
         let lanes = LaneServices::new(&options, in_flight, pause);
         let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
@@ -130,6 +139,7 @@ impl Engine {
             traces: Traces { db: Arc::clone(&db), rules: trace_rules },
             audit: AuditLog { db: Arc::clone(&db) },
             snapshot_task: SnapshotTask::new(Arc::clone(&db), objects, recovered.cluster),
+            state_task,
             cleaner: maintenance.watch(),
             stop: CancellationToken::new().drop_guard(),
             background: TaskTracker::new(),
@@ -172,6 +182,7 @@ impl Engine {
         let interval = self.0.options.retention_interval;
         let tasks = &self.0.background;
         tasks.spawn(self.0.snapshot_task.clone().run(read_bytes, stop()));
+        tasks.spawn(self.0.state_task.clone().run(stop()));
         tasks.spawn(retention::run(db(), interval, stop()));
         tasks.spawn(expired::run(db(), interval, stop()));
         tasks.spawn(maintenance.run(db(), stop()));
@@ -360,6 +371,7 @@ impl Engine {
         self.0.stop.token().cancel();
         self.0.background.wait().await;
         self.0.snapshot_task.save().await;
+        self.0.state_task.close().await;
         self.0.supervisor.workers.close();
         self.0.supervisor.lane_services().in_flight.remove();
         self.0.db.sequencer.close().await

@@ -40,6 +40,7 @@ pub use logmill_state::corrupt::CorruptRange;
 pub use logmill_state::internal::AuditRecord;
 pub use logmill_state::recovery::expected::expected_state;
 pub use logmill_state::secrets_key::{SecretsKey, SecretsKeyError};
+pub use logmill_state::store::StateBudget;
 pub use logmill_state::{Error, MemberError, clock};
 
 pub use crate::audit::AuditLog;

@@ -9,14 +9,14 @@ use logmill_state::clock::Clock;
 use logmill_wasm::Runtime;
 
 use crate::modules::pool;
-use crate::{BeforeCall, Error, HttpClient, SecretsKey, Tracer};
+use crate::{BeforeCall, Error, HttpClient, SecretsKey, StateBudget, Tracer};
 
 /// Options for opening an engine.
 #[derive(Clone)]
 pub struct Options {
     /// Holds the log, its modules and its snapshots.
     pub log: Arc<dyn LogStore>,
-    /// The data directory. Its cache of compiled modules (`cache/`) can be rebuilt.
+    /// The data directory. Its cache of compiled modules and module state (`cache/`) can be rebuilt.
     pub data_dir: PathBuf,
     /// Whether `deploy` creates the topics that a deployment needs.
     pub create_topics: bool,
@@ -29,8 +29,10 @@ pub struct Options {
     pub clock: Clock,
     /// How often retention runs.
     pub retention_interval: Duration,
-    /// How long module state history is retained for replays.
+    /// How long module state history is retained for replays, unless a deployment has its own setting.
     pub state_history: Duration,
+    /// The memory for module state, and when it is written to disk. The shards of a process share it.
+    pub state_budget: Arc<StateBudget>,
     /// The cluster that the log is a shard of.
     pub cluster: Option<Arc<dyn Cluster>>,
     /// Encrypts the secrets stored in the log. If `None`, secrets are rejected.
@@ -57,6 +59,10 @@ impl Options {
             clock: Clock::machine(),
             retention_interval: Duration::from_secs(1),
             state_history: Duration::from_secs(3600),
+            state_budget: StateBudget::new(
+                StateBudget::MEMORY_BYTES,
+                StateBudget::CHECKPOINT_BYTES,
+            ),
             cluster: None,
             secrets_key: None,
             http_client: None,

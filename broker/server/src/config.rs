@@ -14,6 +14,7 @@ use bytesize::ByteSize;
 use figment::Figment;
 use figment::providers::{Format, Serialized, Toml};
 use figment::value::{Dict, Value};
+use logmill_engine::StateBudget;
 use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -101,6 +102,15 @@ pub struct Config {
     /// The number of days of module state history kept for replays. Within this period, every value
     /// that a module sets takes disk space; older values are compacted to the latest.
     pub state_history_days: u32,
+    /// The memory for the state of all modules; at least 1 KiB. State beyond it is read from a cache
+    /// in the data directory. More memory makes modules with large state faster.
+    #[schemars(schema_with = "size_schema")]
+    pub state_cache_bytes: ByteSize,
+    /// A checkpoint of a module's state is written when the changes since the last one exceed both
+    /// this and the size of the state; at least 1 KiB. A smaller value shortens restarts and
+    /// failovers, but causes more writes.
+    #[schemars(schema_with = "size_schema")]
+    pub state_checkpoint_bytes: ByteSize,
     /// The size of a journal file, between 1 MiB and 1 GiB. The broker allocates at least three in
     /// advance. Larger files are created less often; smaller ones are removed sooner by retention.
     /// Memory use does not depend on it.
@@ -170,6 +180,8 @@ impl Config {
             network_memory: ByteSize::mib(512),
             retention_interval_ms: 1000,
             state_history_days: 7,
+            state_cache_bytes: ByteSize::b(StateBudget::MEMORY_BYTES),
+            state_checkpoint_bytes: ByteSize::b(StateBudget::CHECKPOINT_BYTES),
             journal_file_bytes: ByteSize::mib(128),
             reserve_bytes: ByteSize::mib(128),
             segment_bytes: ByteSize::mib(512),
@@ -354,6 +366,8 @@ impl Settings {
         let scrubber = if scrubber.as_u64() == 0 { limits::SCRUBBER_PACE.0 } else { scrubber };
         for (key, value, (min, max)) in [
             ("network_memory", config.network_memory, (min, max)),
+            ("state_cache_bytes", config.state_cache_bytes, limits::STATE_BYTES),
+            ("state_checkpoint_bytes", config.state_checkpoint_bytes, limits::STATE_BYTES),
             ("journal_file_bytes", config.journal_file_bytes, limits::JOURNAL_FILE_BYTES),
             ("reserve_bytes", config.reserve_bytes, limits::RESERVE_BYTES),
             ("segment_bytes", config.segment_bytes, limits::SEGMENT_BYTES),

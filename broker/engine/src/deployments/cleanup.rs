@@ -1,20 +1,25 @@
 //! Deletes the state of removed lanes, so that a recreated lane starts without state.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use logmill_model::{
-    CommitClass, DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, Record,
-    RecordBatch, TopicName, World,
+    DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, TopicName, World,
 };
-use logmill_state::views::keyed_state::SharedKeyedState;
-use logmill_state::{Append, Commit};
+use logmill_state::store::DiskReads;
 use logmill_wire::DeployRequest;
 
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::settings::ResolvedSettings;
+
+/// The keys that are read and deleted at once.
+const DELETED_KEYS_MAX: usize = 4096;
+/// The bytes of these keys and their values.
+const DELETED_BYTES_MAX: usize = 4 << 20;
 
 /// Requires confirmation to change a binding: the request replaces all of its settings, and records
 /// that it misses meanwhile are never copied.
@@ -106,7 +111,7 @@ impl Deployments {
         let lowered = max_state_bytes.filter(|max| *max < record.limits.max_state_bytes);
         let Some(max) = lowered else { return Ok(None) };
         let lanes = self.deployment_store(name, record.id).await?.all();
-        let largest = lanes.iter().map(|(_, state)| state.read().bytes() as u64).max();
+        let largest = lanes.iter().map(|(_, state)| state.bytes()).max();
         Ok(largest.filter(|bytes| *bytes > max).map(|bytes| {
             format!(
                 "lower the state limit of {name} to {max} bytes and halt a lane that has {bytes} bytes as soon as its state grows"
@@ -129,7 +134,7 @@ impl Deployments {
             let topic = catalog.topic_name(lane.source.topic);
             let Some(topic) = topic.filter(|topic| !sources.contains(topic)) else { continue };
             removed.insert(topic.as_str());
-            state_bytes += self.deployment_store(name, id).await?.lane(lane.source).read().bytes();
+            state_bytes += self.deployment_store(name, id).await?.lane(lane.source).bytes();
             lag += self.db.lag(lane, &cursor);
         }
         let loss = match (state_bytes, lag) {
@@ -154,14 +159,12 @@ impl Deployments {
         if self.supervisor.get(name).is_none() {
             return Ok(());
         }
-        let Some(partition) = PartitionId::state_of(deployment) else { return Ok(()) };
         let deployment_store = self.deployment_store(name, deployment).await?;
-        for (source, state) in deployment_store.all() {
+        for (source, _) in deployment_store.all() {
             if self.db.views.cursor(LaneId { deployment, source }).is_some() {
                 continue;
             }
-            self.delete_state(partition, source, &state).await?;
-            deployment_store.forget(source);
+            self.delete_state(&deployment_store, source).await?;
         }
         Ok(())
     }
@@ -173,26 +176,34 @@ impl Deployments {
         lanes: &[LaneId],
     ) -> Result<(), Error> {
         for LaneId { deployment, source } in lanes {
-            let Some(partition) = PartitionId::state_of(*deployment) else { continue };
             let deployment_store = self.deployment_store(name, *deployment).await?;
-            self.delete_state(partition, *source, &deployment_store.lane(*source)).await?;
-            deployment_store.forget(*source);
+            self.delete_state(&deployment_store, *source).await?;
         }
         Ok(())
     }
 
+    /// Deletes the state of a lane that is not running, a page at a time.
     async fn delete_state(
         &self,
-        partition: PartitionId,
+        store: &DeploymentStore,
         source: PartitionId,
-        state: &SharedKeyedState,
     ) -> Result<(), Error> {
-        let deletions: Vec<Record> = state.read().deletions(source).collect();
-        for batch in RecordBatch::pack(deletions)? {
-            let appends = vec![Append::new(partition, batch)];
-            let class = CommitClass::Housekeeping;
-            self.db.commit(Commit { appends, class, ..Commit::default() }).await?;
+        let mut after = None::<Bytes>;
+        loop {
+            let state = store.lane(source);
+            let page = tokio::task::spawn_blocking(move || {
+                let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                let range = (start, Bound::Unbounded);
+                state.scan(range, DELETED_KEYS_MAX, DELETED_BYTES_MAX, &mut DiskReads::default())
+            });
+            let page = page.await.map_err(|_| Error::ShuttingDown)??;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(last.clone());
+            // The index is last, and goes with its entries.
+            let deletions = page.into_iter().map(|(key, _)| (key, None)).collect();
+            store.write(&self.db, source, deletions).await?;
         }
+        store.forget(source);
         Ok(())
     }
 

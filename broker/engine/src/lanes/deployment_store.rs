@@ -1,15 +1,13 @@
 //! The state and the claims of a deployment's lanes. They are recovered from the deployment's own partitions
-//! of `_state` and `_claims` before its first lane starts, and stay in memory while lanes are restarted.
+//! of `_state` and `_claims` before its first lane starts, and stay loaded while lanes are restarted.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use logmill_model::{DeploymentId, PartitionId};
 use logmill_state::database::Database;
-use logmill_state::views::keyed_state::{KeyedStates, SharedKeyedState};
-use logmill_state::views::recovery::recover;
+use logmill_state::store::{DeploymentState, LaneState};
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
 
 use crate::Error;
 use crate::lanes::claims::Claims;
@@ -18,9 +16,7 @@ use crate::lanes::claims::Claims;
 #[derive(Debug)]
 pub(crate) struct DeploymentStore {
     deployment: DeploymentId,
-    is_read: OnceCell<()>,
-    /// Locked only for a lookup, insert or copy.
-    lanes: Mutex<BTreeMap<PartitionId, Arc<SharedKeyedState>>>,
+    state: Arc<DeploymentState>,
     /// Locked only for a lookup.
     claims: Mutex<Option<Arc<Claims>>>,
 }
@@ -28,36 +24,42 @@ pub(crate) struct DeploymentStore {
 impl DeploymentStore {
     /// Creates an empty store, to be filled by [`recover`](Self::recover).
     pub(crate) fn new(deployment: DeploymentId) -> Self {
-        let (is_read, lanes, claims) = Default::default();
-        Self { deployment, is_read, lanes, claims }
+        Self { deployment, state: DeploymentState::new(deployment), claims: Mutex::default() }
     }
 
     pub(crate) fn deployment(&self) -> DeploymentId {
         self.deployment
     }
 
-    /// Loads the durable state, once. The deployment's lanes start afterward.
+    /// Loads the durable state, or rebuilds it after its cache has failed. Does nothing if it is ready.
     ///
     /// # Errors
-    /// [`Error::Quarantined`] if some of it may be lost; [`Error::Log`].
+    /// See [`DeploymentState::recover`].
     pub(crate) async fn recover(&self, db: &Database) -> Result<(), Error> {
-        let read = async || {
-            let Some(partition) = PartitionId::state_of(self.deployment) else { return Ok(()) };
-            let log = &*db.log;
-            let mut states = KeyedStates::default();
-            let from = (partition, log.start_offset(partition));
-            recover(log, from, &[], &mut states).await?.require_all::<KeyedStates>()?;
-            for (source, state) in states.0 {
-                self.lane(source).restore(state);
-            }
-            Ok(())
-        };
-        self.is_read.get_or_try_init(read).await.copied()
+        self.state.recover(db).await
     }
 
-    /// The state of the lane with this source.
-    pub(crate) fn lane(&self, source: PartitionId) -> Arc<SharedKeyedState> {
-        Arc::clone(self.lanes.lock().entry(source).or_default())
+    /// Whether the state is recovered and intact.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.state.is_ready()
+    }
+
+    /// The state of the lane with this source. The handle stays valid across recoveries.
+    pub(crate) fn lane(&self, source: PartitionId) -> Arc<LaneState> {
+        self.state.lane(source)
+    }
+
+    /// Logs and applies changes of a lane that is not running.
+    ///
+    /// # Errors
+    /// See [`DeploymentState::write`].
+    pub(crate) async fn write(
+        &self,
+        db: &Database,
+        lane: PartitionId,
+        changes: Vec<(Bytes, Option<Bytes>)>,
+    ) -> Result<(), Error> {
+        self.state.write(db, lane, changes).await
     }
 
     /// The keys that its lanes have claimed within this window. If the window has changed, they must be
@@ -82,12 +84,12 @@ impl DeploymentStore {
     }
 
     /// The states of all lanes that have one, ordered by source.
-    pub(crate) fn all(&self) -> Vec<(PartitionId, Arc<SharedKeyedState>)> {
-        self.lanes.lock().iter().map(|(source, state)| (*source, Arc::clone(state))).collect()
+    pub(crate) fn all(&self) -> Vec<(PartitionId, Arc<LaneState>)> {
+        self.state.all()
     }
 
     /// Drops the state of a removed lane, once the deletion is durable.
     pub(crate) fn forget(&self, source: PartitionId) {
-        self.lanes.lock().remove(&source);
+        self.state.forget(source);
     }
 }

@@ -102,6 +102,12 @@ pub(super) struct Flags {
     /// Days of module state history to keep for replays [default: 7]
     #[arg(long, value_name = "N")]
     state_history_days: Option<u32>,
+    /// Memory for the state of all modules; the rest is read from disk [default: 128MiB]
+    #[arg(long, value_name = "B", value_parser = parse_bytes)]
+    state_cache_bytes: Option<u64>,
+    /// Minimum changes of a module's state between two checkpoints [default: 64MiB]
+    #[arg(long, value_name = "B", value_parser = parse_bytes)]
+    state_checkpoint_bytes: Option<u64>,
     /// Size of a journal file; the broker uses at least three [default: 128MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     journal_file_bytes: Option<u64>,
