@@ -2,7 +2,7 @@
 //
 // The broker calls `init` once, and `handle` for each record. `throw "why"` would be a failed attempt.
 
-import { write } from "logmill:module/log@0.1.0";
+import { write } from "logmill:module/log@0.1.1";
 
 const PATTERNS = [
   ["email", /[\w.+-]+@[\w-]+(\.[\w-]+)+/g, () => true],

@@ -3,7 +3,7 @@
 // The broker commits the verdict's outputs atomically with the consumer's cursor. A record that
 // cannot be handled is retried, then dead-lettered.
 
-import { write } from "logmill:module/log@0.1.0";
+import { write } from "logmill:module/log@0.1.1";
 
 const decoder = new TextDecoder("utf-8", { fatal: true });
 const encoder = new TextEncoder();
