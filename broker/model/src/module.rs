@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Header, ModuleDigest, Offset, Record, Timestamp, TopicName, UnknownName, find_by_name,
-    named_enum,
+    is_default, named_enum,
 };
 
 named_enum! {
@@ -187,6 +187,9 @@ pub struct ModuleDescription {
     pub bytes: u64,
     /// The worlds that it exports.
     pub worlds: Vec<World>,
+    /// Whether its consumer is a stream module: it also exports `timers`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_stream: bool,
     /// The interfaces it imports.
     pub imports: Vec<String>,
     /// Compile time in milliseconds; 0 if the compiled code was cached.

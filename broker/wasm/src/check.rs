@@ -11,8 +11,16 @@ use crate::inspect::{Surface, inspect};
 pub(crate) struct Exports {
     /// The worlds that it exports; never empty.
     pub worlds: Vec<World>,
+    pub extensions: Extensions,
     /// The interfaces it imports, as `package:name/interface@version`.
     pub imports: Vec<String>,
+}
+
+/// The optional interfaces that a consumer exports.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Extensions {
+    pub timers: bool,
+    pub batch: bool,
 }
 
 /// Checks everything but the code and the types of the exports, which the compiler checks.
@@ -35,7 +43,49 @@ pub(crate) fn check(bytes: &[u8]) -> Result<Exports, Error> {
     }
     let worlds = worlds(&surface)?;
     check_state(&surface, &worlds)?;
-    Ok(Exports { worlds, imports: surface.imports.into_iter().map(|import| import.name).collect() })
+    let extensions = extensions(&surface, &worlds)?;
+    let imports = surface.imports.into_iter().map(|import| import.name).collect();
+    Ok(Exports { worlds, extensions, imports })
+}
+
+/// Finds the optional exports, and checks that no interface lacks one that it depends on.
+fn extensions(surface: &Surface, worlds: &[World]) -> Result<Extensions, Error> {
+    let timers = has_export(surface, "timers")?;
+    let batch = has_export(surface, "batch")?;
+    let consumer = worlds.contains(&World::Consumer);
+    let imports = |name: &str| {
+        let mut all = surface.imports.iter().filter_map(|import| Interface::parse(&import.name));
+        all.any(|interface| interface.is(name))
+    };
+    let settlement = imports("settlement");
+    let dependencies = [
+        (timers && !consumer, "exports `timers`", "export `consumer`", "stream-module"),
+        (batch && !consumer, "exports `batch`", "export `consumer`", "consumer-module"),
+        (imports("keyed") && !timers, "imports `keyed`", "export `timers`", "stream-module"),
+        (imports("tables") && !timers, "imports `tables`", "export `timers`", "stream-module"),
+        (batch && !settlement, "exports `batch`", "import `settlement`", "batched"),
+        (settlement && !batch, "imports `settlement`", "export `batch`", "batched"),
+    ];
+    match dependencies.into_iter().find(|(is_violated, ..)| *is_violated) {
+        Some((_, present, missing, world)) => Err(Error::Incomplete { present, missing, world }),
+        None => Ok(Extensions { timers, batch }),
+    }
+}
+
+/// Whether the component exports the interface `name` of our package.
+///
+/// # Errors
+/// [`Error::WrongVersion`] if it does so only in another version.
+fn has_export(surface: &Surface, name: &str) -> Result<bool, Error> {
+    let mut other_version = None;
+    for export in &surface.exports {
+        match Interface::parse(export).filter(|interface| interface.is(name)) {
+            Some(interface) if interface.has_our_version() => return Ok(true),
+            Some(_) => other_version = Some(export),
+            None => {}
+        }
+    }
+    other_version.map_or(Ok(false), |export| Err(Error::WrongVersion { exported: export.clone() }))
 }
 
 /// Only consumers may use state: a router runs before a record has a position, and a filter serves

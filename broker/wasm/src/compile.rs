@@ -5,7 +5,7 @@ use std::io;
 use std::thread;
 use std::time::Instant;
 
-use logmill_model::{ModuleDescription, ModuleDigest, Timestamp, World};
+use logmill_model::{ModuleDescription, ModuleDigest, Timestamp};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use wasmtime::Engine;
@@ -63,9 +63,11 @@ impl Compiler {
         };
         let pre = link(shared, &component, &exports)?;
         let bytes = bytes.len() as u64;
-        let Exports { worlds, imports } = exports;
-        let description = ModuleDescription { digest, bytes, worlds, imports, compile_ms };
-        Ok(Code { description, pre })
+        let Exports { worlds, extensions, imports } = exports;
+        let is_stream = extensions.timers;
+        let description =
+            ModuleDescription { digest, bytes, worlds, is_stream, imports, compile_ms };
+        Ok(Code { description, extensions, pre })
     }
 
     /// Removes all other modules from the cache.
@@ -143,13 +145,17 @@ fn link(
         .any(|import| Interface::parse(import).is_some_and(Interface::is_wasi));
     let linker = if imports_wasi { &shared.with_wasi } else { &shared.plain };
     let pre = linker.instantiate_pre(component).map_err(mismatch)?;
-    check_types(shared, &pre, &exports.worlds).map_err(mismatch)?;
+    check_types(shared, &pre, exports).map_err(mismatch)?;
     Ok(pre)
 }
 
 /// Creates an instance to check the types of the exports, which wasmtime checks only then. If that
 /// fails, the first real instance will report why.
-fn check_types(shared: &Shared, pre: &InstancePre<Host>, worlds: &[World]) -> wasmtime::Result<()> {
+fn check_types(
+    shared: &Shared,
+    pre: &InstancePre<Host>,
+    exports: &Exports,
+) -> wasmtime::Result<()> {
     let mut store = new_store(shared, &TRIAL_LIMITS, CancelFlag::default());
     let call = CallContext {
         now: Timestamp::ZERO,
@@ -161,5 +167,8 @@ fn check_types(shared: &Shared, pre: &InstancePre<Host>, worlds: &[World]) -> wa
         pre.instantiate(store).map(Ok)
     });
     let Ok(instance) = instance else { return Ok(()) };
-    worlds.iter().try_for_each(|world| Guest::find(*world, pre, &mut store, &instance).map(drop))
+    for world in &exports.worlds {
+        Guest::find(*world, exports.extensions, pre, &mut store, &instance)?;
+    }
+    Ok(())
 }

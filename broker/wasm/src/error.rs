@@ -54,6 +54,18 @@ pub enum Error {
         /// The other world that it exports.
         world: logmill_model::World,
     },
+    /// The component has an interface without another that it depends on.
+    #[error(
+        "the component {present}, but does not {missing}; build it against a world that includes `{world}`"
+    )]
+    Incomplete {
+        /// What it has, such as "imports `keyed`".
+        present: &'static str,
+        /// What it lacks, such as "export `timers`".
+        missing: &'static str,
+        /// The WIT world that has what it lacks.
+        world: &'static str,
+    },
     /// The module is too large.
     #[error(
         "module size must be at most {MODULE_BYTES_MAX} bytes, got {bytes}; strip debug information and unused data"

@@ -5,7 +5,7 @@ use logmill_model::{Failure, FailureReason};
 use wasmtime::{Trap, WasmBacktrace};
 use wasmtime_wasi::I32Exit;
 
-use crate::StateLimitExceeded;
+use crate::budget::Budget;
 use crate::from_guest::reason;
 use crate::host::Host;
 
@@ -16,8 +16,8 @@ const FRAME_BYTES_MAX: usize = 100;
 
 /// The module returned an error. If it was denied memory earlier, that is reported as the cause
 /// and the instance is lost, since its memory stays full.
-pub(crate) fn returned(text: String, host: &Host) -> Failure {
-    match host.budget.denial() {
+pub(crate) fn returned(text: &str, budget: &Budget) -> Failure {
+    match budget.denial() {
         Some(denial) => lost(FailureReason::Memory, format!("{denial}; {text}")),
         None => {
             Failure { reason: FailureReason::Error, detail: reason(text), instance_lost: false }
@@ -31,17 +31,14 @@ pub(crate) fn stopped(error: &wasmtime::Error, host: &Host) -> Failure {
     if let Some(failure) = error.downcast_ref::<Failure>() {
         return lost(failure.reason, format!("{}{frames}", failure.detail));
     }
-    if let Some(exceeded) = error.downcast_ref::<StateLimitExceeded>() {
-        return lost(FailureReason::StateLimit, format!("{exceeded}{frames}"));
-    }
     if let Some(denial) = host.budget.denial() {
         return lost(FailureReason::Memory, format!("{denial}{frames}"));
     }
     // wasmtime has no type for this error; a test checks its text.
     let cause = error.root_cause().to_string();
     if cause.contains("fuel allocated for hostcalls has been exhausted") {
-        let detail = format!("passed more than its limit of output at once{frames}");
-        return lost(FailureReason::OutputLimit, detail);
+        let failure = out_of_fuel();
+        return lost(failure.reason, format!("{}{frames}", failure.detail));
     }
     let what = match (error.downcast_ref::<Trap>(), error.downcast_ref::<I32Exit>()) {
         (Some(trap), _) => trap_text(*trap),
@@ -53,6 +50,16 @@ pub(crate) fn stopped(error: &wasmtime::Error, host: &Host) -> Failure {
         text => format!("; it last logged: {text}"),
     };
     lost(FailureReason::Trap, format!("{what}{frames}{warnings}"))
+}
+
+/// A value of the guest would take more memory in the host than its hostcall fuel allows.
+pub(crate) fn out_of_fuel() -> Failure {
+    lost(FailureReason::OutputLimit, "passed more than its limit of output at once".to_owned())
+}
+
+/// The guest violates the contract of an interface.
+pub(crate) fn misuse(detail: impl Into<String>) -> Failure {
+    lost(FailureReason::Trap, detail.into())
 }
 
 /// The guest is blocked on an event that can never occur.
@@ -131,7 +138,7 @@ mod tests {
             "<alloc::vec::Vec<T> as alloc::vec::spec_from_iter::SpecFromIter<T,I>>::from_iter",
             "__rustc::rust_begin_unwind",
             "<logmill_module::guest::Instance<triage::Triage>>::call",
-            "logmill:module/consumer@0.1.0#handle",
+            "logmill:module/consumer@0.1.1#handle",
         ] {
             assert!(is_runtime(runtime), "{runtime}");
         }

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 
 use logmill_model::limits::{BATCH_RECORDS_MAX, DETAIL_BYTES_MAX};
 use logmill_model::{
-    BatchBuilder, FailureReason, Header, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel, Output,
-    RECORD_OVERHEAD_BYTES, Record, RetryRequest, Timestamp, Verdict,
+    BatchBuilder, Due, FailureReason, Header, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel,
+    Output, RECORD_OVERHEAD_BYTES, Record, RetryRequest, TimeDomain, Timestamp, Verdict,
 };
 
-use crate::bindings::logmill::module::{http, log, types};
+use crate::bindings::logmill::module::{http, keyed, log, types};
 use crate::{Failure, failure};
 
 pub(crate) fn level(level: log::Level) -> LogLevel {
@@ -21,10 +21,17 @@ pub(crate) fn level(level: log::Level) -> LogLevel {
     }
 }
 
+pub(crate) fn due(due: keyed::Due) -> Due {
+    let domain = match due.time {
+        keyed::Time::Processing => TimeDomain::Processing,
+        keyed::Time::Event => TimeDomain::Event,
+    };
+    Due { domain, at: Timestamp(due.at), is_timer: due.call }
+}
+
 /// Truncates a reason to the size that a dead letter stores.
-pub(crate) fn reason(mut text: String) -> String {
-    text.truncate(text.floor_char_boundary(DETAIL_BYTES_MAX));
-    text
+pub(crate) fn reason(text: &str) -> String {
+    text[..text.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned()
 }
 
 pub(crate) fn verdict(verdict: types::Verdict, bytes_max: u64) -> Result<Verdict, Failure> {
@@ -32,49 +39,72 @@ pub(crate) fn verdict(verdict: types::Verdict, bytes_max: u64) -> Result<Verdict
         types::Verdict::Done(list) => Verdict::Done(outputs(list, bytes_max)?),
         types::Verdict::Retry(request) => Verdict::Retry(RetryRequest {
             after_ms: request.after_ms,
-            reason: reason(request.reason),
+            reason: reason(&request.reason),
         }),
-        types::Verdict::DeadLetter(text) => Verdict::DeadLetter(reason(text)),
-        types::Verdict::Drop(text) => Verdict::Drop(reason(text)),
+        types::Verdict::DeadLetter(text) => Verdict::DeadLetter(reason(&text)),
+        types::Verdict::Drop(text) => Verdict::Drop(reason(&text)),
     })
 }
 
-/// Converts the outputs if their records have at most `bytes_max` bytes together. Empty outputs
-/// count too.
+/// Converts the outputs if they are within the limits of [`Outputs`].
 pub(crate) fn outputs(list: Vec<types::Output>, bytes_max: u64) -> Result<Vec<Output>, Failure> {
-    if list.len() > BATCH_RECORDS_MAX {
-        let outputs = list.len();
-        return Err(too_large(format!("{outputs} outputs, its limit is {BATCH_RECORDS_MAX}")));
+    let mut outputs = Outputs::new(list.len(), bytes_max);
+    for types::Output { topic, key, value, headers } in list {
+        outputs.push(Output {
+            topic,
+            key: key.map(Into::into),
+            value: value.map(Into::into),
+            headers: headers.into_iter().map(|(name, value)| Header::new(name, value)).collect(),
+        })?;
     }
-    let mut bytes = 0;
-    let mut outputs = Vec::with_capacity(list.len());
-    for output in list {
-        let record = Record {
-            key: output.key.map(Into::into),
-            value: output.value.map(Into::into),
-            headers: output
-                .headers
-                .into_iter()
-                .map(|(name, value)| Header::new(name, value))
-                .collect(),
-            create_ts: Timestamp::ZERO,
-        };
-        let topic_bytes = output.topic.as_ref().map_or(0, String::len);
-        bytes += (BatchBuilder::encoded_bytes(&record) + topic_bytes) as u64;
+    Ok(outputs.finish())
+}
+
+/// The outputs of one attempt: no more than fit a batch, whose records have at most `bytes_max` bytes
+/// together. Empty outputs count too.
+pub(crate) struct Outputs {
+    list: Vec<Output>,
+    /// How many the guest is known to return.
+    announced: usize,
+    bytes: u64,
+    bytes_max: u64,
+}
+
+impl Outputs {
+    /// Prepares for at least `announced` outputs.
+    pub(crate) fn new(announced: usize, bytes_max: u64) -> Self {
+        let list = Vec::with_capacity(announced.min(BATCH_RECORDS_MAX));
+        Self { list, announced, bytes: 0, bytes_max }
+    }
+
+    pub(crate) fn push(&mut self, output: Output) -> Result<(), Failure> {
+        let count = self.announced.max(self.list.len() + 1);
+        if count > BATCH_RECORDS_MAX {
+            return Err(too_large(format!("{count} outputs, its limit is {BATCH_RECORDS_MAX}")));
+        }
+        let Output { topic, key, value, headers } = output;
+        let record = Record { key, value, headers, create_ts: Timestamp::ZERO };
+        let topic_bytes = topic.as_ref().map_or(0, String::len);
+        self.bytes += (BatchBuilder::encoded_bytes(&record) + topic_bytes) as u64;
+        let Self { bytes, bytes_max, .. } = *self;
         if bytes > bytes_max {
             let what = format!("{bytes} bytes of output or more, its limit is {bytes_max}");
             return Err(too_large(what));
         }
         let Record { key, value, headers, .. } = record;
-        outputs.push(Output { topic: output.topic, key, value, headers });
+        self.list.push(Output { topic, key, value, headers });
+        Ok(())
     }
-    Ok(outputs)
+
+    pub(crate) fn finish(self) -> Vec<Output> {
+        self.list
+    }
 }
 
 /// Gives copied headers the role that they have in the input, since a guest sees only names and values.
-pub(crate) fn restore_roles(outputs: &mut [Output], input: &Record) {
+pub(crate) fn restore_roles(outputs: &mut [Output], input: &[Header]) {
     let mut roles = HashMap::new();
-    for header in &input.headers {
+    for header in input {
         // It had no effect in the input, so copying it is not the module's mistake.
         let role = if header.is_invalid_ttl() { HeaderRole::Data } else { header.role };
         if role != HeaderRole::Native {

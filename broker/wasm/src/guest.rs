@@ -4,12 +4,17 @@ use logmill_model::World;
 use wasmtime::Store;
 use wasmtime::component::{Instance, InstancePre};
 
-use crate::bindings::exports::logmill::module::{consumer, filter, router};
+use crate::bindings::exports::logmill::module::{batch, consumer, filter, router, timers};
+use crate::check::Extensions;
 use crate::host::Host;
 
 /// The functions of a world in one instance.
 pub(crate) enum Guest {
-    Consumer(consumer::Guest),
+    Consumer {
+        consumer: consumer::Guest,
+        timers: Option<timers::Guest>,
+        batch: Option<batch::Guest>,
+    },
     Router(router::Guest),
     Filter(filter::Guest),
 }
@@ -19,13 +24,23 @@ impl Guest {
     /// If the instance lacks functions of the world, or their types differ from the WIT package.
     pub(crate) fn find(
         world: World,
+        extensions: Extensions,
         pre: &InstancePre<Host>,
         store: &mut Store<Host>,
         instance: &Instance,
     ) -> wasmtime::Result<Self> {
         Ok(match world {
             World::Consumer => {
-                Self::Consumer(consumer::GuestIndices::new(pre)?.load(store, instance)?)
+                let consumer = consumer::GuestIndices::new(pre)?.load(&mut *store, instance)?;
+                let timers = extensions
+                    .timers
+                    .then(|| timers::GuestIndices::new(pre)?.load(&mut *store, instance))
+                    .transpose()?;
+                let batch = extensions
+                    .batch
+                    .then(|| batch::GuestIndices::new(pre)?.load(&mut *store, instance))
+                    .transpose()?;
+                Self::Consumer { consumer, timers, batch }
             }
             World::Router => Self::Router(router::GuestIndices::new(pre)?.load(store, instance)?),
             World::Filter => Self::Filter(filter::GuestIndices::new(pre)?.load(store, instance)?),
@@ -39,7 +54,7 @@ impl Guest {
         config: &[(&str, &str)],
     ) -> wasmtime::Result<Result<(), String>> {
         match self {
-            Self::Consumer(guest) => guest.call_init(store, config),
+            Self::Consumer { consumer, .. } => consumer.call_init(store, config),
             Self::Router(guest) => guest.call_init(store, config),
             Self::Filter(guest) => guest.call_init(store, config),
         }

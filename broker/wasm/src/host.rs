@@ -1,12 +1,17 @@
-//! Implements the imports of a guest: `log`, `clock`, `random`, `state`, `idempotency` and `http`.
+//! Implements the imports of a guest, except WASI and `settlement`.
+
+use std::time::Duration;
 
 use logmill_model::limits::{
-    BATCH_RECORDS_MAX, CLAIM_KEY_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX,
+    BATCH_RECORDS_MAX, CLAIM_KEY_BYTES_MAX, ENTRY_KEY_BYTES_MAX, SCAN_ENTRIES_MAX,
+    STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX,
 };
-use logmill_model::{FailureReason, Idempotency, Output, Timestamp};
-use parking_lot::MutexGuard;
+use logmill_model::{FailureReason, Header, Idempotency, Output, Timestamp, Verdict};
 
-use crate::bindings::logmill::module::{clock, http, idempotency, log, random, state, types};
+use crate::batch::Batch;
+use crate::bindings::logmill::module::{
+    clock, http, idempotency, keyed, log, random, state, tables, types,
+};
 use crate::budget::Budget;
 use crate::instance::Interrupt;
 use crate::lines::SharedLines;
@@ -14,14 +19,14 @@ use crate::meter::Meter;
 use crate::random::{Random, Seed};
 use crate::wasi::Wasi;
 use crate::{
-    CallContext, CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, failure,
+    CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, StateError, failure,
     from_guest, to_guest,
 };
 
 /// Maximum random bytes per request.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;
 
-/// The host side of one instance. [`Host::begin`] sets the fields of a call.
+/// The host side of one instance. [`Host::begin`] sets the fields of an attempt.
 pub(crate) struct Host {
     pub budget: Budget,
     pub cancel: CancelFlag,
@@ -33,6 +38,8 @@ pub(crate) struct Host {
     pub state: Option<SharedStateBackend>,
     /// The HTTP requests of the call.
     pub requests: Requests,
+    /// Set while `handle-batch` runs.
+    pub batch: Option<Batch>,
     /// Created when the guest first uses WASI, so that other guests don't pay for it.
     pub wasi: Option<Box<Wasi>>,
 }
@@ -48,28 +55,58 @@ impl Host {
             now: Timestamp::ZERO,
             state: None,
             requests: Requests { bytes_max: limits.output_bytes, ..Requests::default() },
+            batch: None,
             wasi: None,
         }
     }
 
-    /// Prepares for the next call.
-    pub(crate) fn begin(&mut self, call: &mut CallContext<'_>, deadline_ms: u64) {
-        self.now = call.now;
-        self.random = Random::Unused(call.seed);
-        self.state = call.state.take();
+    /// Prepares for the next call, or for the next record of a batch.
+    pub(crate) fn begin(&mut self, now: Timestamp, seed: Seed, deadline_ms: u64) {
+        self.now = now;
+        self.random = Random::Unused(seed);
         self.meter.begin(deadline_ms);
         self.budget.begin();
         self.requests.begin();
-        self.lines.lock().begin();
         if let Some(wasi) = &mut self.wasi {
-            wasi.begin(call.now);
+            wasi.begin(now);
         }
     }
 
-    /// The state of the call, if it has one.
-    fn state(&self) -> Option<MutexGuard<'_, dyn StateBackend + 'static>> {
-        let state = self.state.as_ref()?;
-        Some(state.lock())
+    /// The time that the call has spent reading its state from disk.
+    pub(crate) fn disk_time(&self) -> Duration {
+        self.state.as_ref().map_or(Duration::ZERO, |state| state.lock().disk_time())
+    }
+
+    /// Stops a guest that attempts an effect after its batch has ended.
+    fn check_batch(&self) -> Result<(), Failure> {
+        self.batch.as_ref().map_or(Ok(()), Batch::check_open)
+    }
+
+    /// Uses the state of the call; None if it has none.
+    fn with_state<T>(
+        &self,
+        operation: impl FnOnce(&mut dyn StateBackend) -> Result<T, StateError>,
+    ) -> wasmtime::Result<Option<T>> {
+        self.check_batch()?;
+        let Some(state) = &self.state else { return Ok(None) };
+        let result = operation(&mut *state.lock());
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(StateError::Failed(failure)) => Err(failure.into()),
+            Err(StateError::Unavailable) => Err(Interrupt::StateUnavailable.into()),
+        }
+    }
+
+    /// Uses the state for a function of `keyed` or `tables`, which has no meaning without it.
+    fn with_stream<T>(
+        &self,
+        function: &str,
+        operation: impl FnOnce(&mut dyn StateBackend) -> Result<T, StateError>,
+    ) -> wasmtime::Result<T> {
+        self.with_state(operation)?.ok_or_else(|| {
+            let detail = format!("calls `{function}`, which only `handle` and `on-timer` may use");
+            failure::misuse(detail).into()
+        })
     }
 
     /// Random bytes, within the limit.
@@ -107,24 +144,93 @@ impl random::Host for Host {
 impl state::Host for Host {
     fn get(&mut self, key: String) -> wasmtime::Result<Option<Vec<u8>>> {
         check_state_key(&key)?;
-        Ok(self.state().and_then(|mut state| state.get(&key)).map(Into::into))
+        Ok(self.with_state(|state| state.get(&key))?.flatten().map(Into::into))
     }
 
     fn set(&mut self, key: String, value: Vec<u8>) -> wasmtime::Result<()> {
         check_state_key(&key)?;
-        let reason = FailureReason::StateLimit;
-        check_size(reason, "sets a state value", value.len(), STATE_VALUE_BYTES_MAX)?;
-        Ok(self.state().map_or(Ok(()), |mut state| state.set(&key, value.into()))?)
+        check_state_value(&value)?;
+        self.with_state(|state| state.set(&key, value.into())).map(drop)
     }
 
     fn delete(&mut self, key: String) -> wasmtime::Result<()> {
         check_state_key(&key)?;
-        Ok(self.state().map_or(Ok(()), |mut state| state.delete(&key))?)
+        self.with_state(|state| state.delete(&key)).map(drop)
+    }
+}
+
+impl keyed::Host for Host {
+    fn get(&mut self, name: String) -> wasmtime::Result<Option<Vec<u8>>> {
+        check_entry_name(&name)?;
+        Ok(self.with_stream("keyed.get", |state| state.get_entry(&name))?.map(Into::into))
+    }
+
+    fn set(
+        &mut self,
+        name: String,
+        value: Vec<u8>,
+        due: Option<keyed::Due>,
+    ) -> wasmtime::Result<()> {
+        check_entry_name(&name)?;
+        check_state_value(&value)?;
+        let due = due.map(from_guest::due);
+        self.with_stream("keyed.set", |state| state.set_entry(&name, value.into(), due))
+    }
+
+    fn delete(&mut self, name: String) -> wasmtime::Result<()> {
+        check_entry_name(&name)?;
+        self.with_stream("keyed.delete", |state| state.delete_entry(&name))
+    }
+
+    fn scan(
+        &mut self,
+        prefix: String,
+        after: Option<String>,
+        max: u32,
+    ) -> wasmtime::Result<Vec<keyed::EntryResult>> {
+        let after = after.as_deref();
+        check_entry_name(&prefix)?;
+        check_entry_name(after.unwrap_or_default())?;
+        if max == 0 {
+            // An empty page would signal the end of the entries.
+            return Err(failure::misuse("`max` of `keyed.scan` must be at least 1, got 0").into());
+        }
+        let max = max.min(SCAN_ENTRIES_MAX);
+        let entries =
+            self.with_stream("keyed.scan", |state| state.scan_entries(&prefix, after, max))?;
+        Ok(entries.into_iter().map(to_guest::entry).collect())
+    }
+
+    fn event_time(&mut self) -> wasmtime::Result<u64> {
+        self.with_stream("keyed.event-time", |state| Ok(state.event_time().0))
+    }
+
+    fn watermark(&mut self) -> wasmtime::Result<u64> {
+        self.with_stream("keyed.watermark", |state| Ok(state.clocks().watermark.0))
+    }
+
+    fn processing_time(&mut self) -> wasmtime::Result<u64> {
+        self.with_stream("keyed.processing-time", |state| Ok(state.clocks().processing.0))
+    }
+}
+
+impl tables::Host for Host {
+    fn get(&mut self, topic: String, key: Vec<u8>) -> wasmtime::Result<Option<Vec<u8>>> {
+        check_size(FailureReason::StateLimit, "uses a table key", key.len(), ENTRY_KEY_BYTES_MAX)?;
+        Ok(self.with_stream("tables.get", |state| state.table_row(&topic, &key))?.map(Into::into))
     }
 }
 
 fn check_state_key(key: &str) -> Result<(), Failure> {
     check_size(FailureReason::StateLimit, "uses a state key", key.len(), STATE_KEY_BYTES_MAX)
+}
+
+fn check_entry_name(name: &str) -> Result<(), Failure> {
+    check_size(FailureReason::StateLimit, "uses an entry name", name.len(), STATE_KEY_BYTES_MAX)
+}
+
+fn check_state_value(value: &[u8]) -> Result<(), Failure> {
+    check_size(FailureReason::StateLimit, "sets a state value", value.len(), STATE_VALUE_BYTES_MAX)
 }
 
 fn check_size(reason: FailureReason, what: &str, bytes: usize, max: usize) -> Result<(), Failure> {
@@ -149,14 +255,26 @@ impl Requests {
         self.bytes = 0;
     }
 
-    /// The requests, and their size in bytes.
-    pub(crate) fn take(&mut self) -> (Vec<Output>, u64) {
-        (std::mem::take(&mut self.outputs), self.bytes)
+    /// What the requests leave of the output limit, in bytes.
+    pub(crate) fn bytes_left(&self) -> u64 {
+        self.bytes_max.saturating_sub(self.bytes)
+    }
+
+    /// Completes the verdict on a record with the headers `input`: in a `done`, copied headers regain
+    /// their roles, and the requests follow the outputs.
+    pub(crate) fn complete(&mut self, mut verdict: Verdict, input: &[Header]) -> Verdict {
+        if let Verdict::Done(outputs) = &mut verdict {
+            from_guest::restore_roles(outputs, input);
+            outputs.append(&mut self.outputs);
+        }
+        self.outputs = Vec::new();
+        verdict
     }
 }
 
 impl http::Host for Host {
     fn send(&mut self, request: http::Request) -> wasmtime::Result<()> {
+        self.check_batch()?;
         let output = from_guest::request(request).into_output();
         let Requests { outputs, bytes, bytes_max } = &mut self.requests;
         *bytes += from_guest::bytes_of(&output);
@@ -176,8 +294,8 @@ impl idempotency::Host for Host {
             let detail = "claims an empty key; claim one that identifies the record".to_owned();
             return Err(failure::lost(FailureReason::MissingKey, detail).into());
         }
-        let Some(mut state) = self.state() else { return Ok(idempotency::Claim::First) };
-        match state.claim(&key)? {
+        let claim = self.with_state(|state| state.claim(&key).map_err(StateError::from))?;
+        match claim.unwrap_or(Claim::First) {
             Claim::First => Ok(idempotency::Claim::First),
             Claim::Seen(source) => Ok(idempotency::Claim::Seen(to_guest::position(source))),
             // A guest never waits for another: it would block its worker and could deadlock.

@@ -7,16 +7,17 @@ use logmill_model::World;
 
 /// The WIT package of modules.
 const PACKAGE: &str = "logmill:module";
-/// The exports of a module, one or more of them. Later 0.1 versions of the package add imports.
+/// The exports of a module, one or more of them. Every 0.1 version of the package is accepted.
 pub(crate) const EXPORTS: &str =
-    "logmill:module/consumer@0.1.0, logmill:module/router@0.1.0, logmill:module/filter@0.1.0";
+    "logmill:module/consumer@0.1.1, logmill:module/router@0.1.1, logmill:module/filter@0.1.1";
 /// The allowed imports, formatted for error messages.
-pub(crate) const IMPORTS: &str = "logmill:module/{log, clock, random}@0.1, for consumers also {state, idempotency, http}, and WASI 0.2's io, clocks, random, cli, filesystem and sockets";
+pub(crate) const IMPORTS: &str = "logmill:module/{log, clock, random}@0.1, for consumers also {state, idempotency, http, settlement}, for stream modules also {keyed, tables}, and WASI 0.2's io, clocks, random, cli, filesystem and sockets";
 
-/// The interfaces of our own package.
-const OWN: [&str; 4] = ["types", "log", "clock", "random"];
+/// The interfaces that any component may import. `settlement` is among them so that a consumer that
+/// takes batches can share its component with a router or filter.
+const OWN: [&str; 5] = ["types", "log", "clock", "random", "settlement"];
 /// Interfaces for consumers only.
-const STATE: [&str; 3] = ["state", "idempotency", "http"];
+const STATE: [&str; 5] = ["state", "idempotency", "http", "keyed", "tables"];
 /// The implemented interfaces of WASI 0.2.
 const WASI: [&str; 27] = [
     "wasi:cli/environment",
@@ -65,10 +66,14 @@ impl<'a> Interface<'a> {
         Some(Self { package, name, path, version })
     }
 
+    /// Whether it is the interface `name` of our package, in any version.
+    pub(crate) fn is(self, name: &str) -> bool {
+        self.package == PACKAGE && self.name == name
+    }
+
     /// The world that exports this, in any version.
     pub(crate) fn world(self) -> Option<World> {
-        let is_ours = self.package == PACKAGE;
-        World::MODULE_WORLDS.into_iter().find(|world| is_ours && world.as_str() == self.name)
+        World::MODULE_WORLDS.into_iter().find(|world| self.is(world.as_str()))
     }
 
     /// Whether its version is compatible with ours.

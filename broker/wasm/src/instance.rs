@@ -1,22 +1,24 @@
-//! A running instance of a module, called for one record at a time.
+//! A running instance of a module, which handles one record or timer at a time.
 
+use std::mem;
 use std::sync::Arc;
 
-use logmill_model::{FailureReason, LogLevel, Message, Output, Timestamp, Verdict, World};
-use wasmtime::component::InstancePre;
+use logmill_model::{
+    FailureReason, Header, LogLevel, Message, Output, Timer, Timestamp, Verdict, World,
+};
 use wasmtime::{Store, UpdateDeadline};
 
+use crate::batch::Batch;
 use crate::bindings::logmill::module::types;
 use crate::guest::Guest;
-use crate::host::{Host, Requests};
+use crate::host::Host;
+use crate::module::Code;
 use crate::runtime::Shared;
-use crate::{CancelFlag, Failure, Limits, Seed, SharedStateBackend, failure, from_guest, to_guest};
+use crate::{
+    BatchCall, BatchDriver, BatchInput, CancelFlag, Failure, Limits, Seed, SharedStateBackend,
+    failure, from_guest, to_guest,
+};
 
-/// Hostcall fuel per byte of the output limit. Lists and strings take more space while they are
-/// lifted than in a record.
-const FUEL_PER_OUTPUT_BYTE: u64 = 4;
-/// Minimum hostcall fuel per call, in bytes.
-const FUEL_BYTES_MIN: u64 = 1 << 20;
 /// Maximum resource handles of one instance.
 const HANDLES_MAX: usize = 10_000;
 
@@ -42,7 +44,7 @@ pub struct CallContext<'a> {
     /// Called after the guest returned, once for each log line, in order.
     pub log: &'a mut dyn FnMut(LogLevel, &str),
     /// The state of a consumer. With None, the state is empty, every key is free, and changes are
-    /// discarded.
+    /// discarded; a guest that uses `keyed` or `tables` fails.
     pub state: Option<SharedStateBackend>,
 }
 
@@ -56,6 +58,9 @@ pub enum Called {
     Busy,
     /// The call was canceled. The instance is lost.
     Canceled,
+    /// The call was stopped because its state cannot be read now. The instance is lost, and the call
+    /// must be repeated from its start, later.
+    StateUnavailable,
 }
 
 /// Why guest code did not return.
@@ -72,6 +77,20 @@ pub(crate) enum Interrupt {
     Busy,
     #[error("canceled by the broker")]
     Canceled,
+    #[error("its state is unavailable")]
+    StateUnavailable,
+}
+
+impl Stopped {
+    /// The result of a consumer's call that stopped in this way.
+    fn into_result(self) -> Result<Called, Failure> {
+        match self {
+            Self::Failed(failure) => Err(failure),
+            Self::Interrupted(Interrupt::Busy) => Ok(Called::Busy),
+            Self::Interrupted(Interrupt::Canceled) => Ok(Called::Canceled),
+            Self::Interrupted(Interrupt::StateUnavailable) => Ok(Called::StateUnavailable),
+        }
+    }
 }
 
 impl From<Stopped> for Failure {
@@ -100,10 +119,10 @@ struct Running {
 }
 
 impl Instance {
-    /// Instantiates `pre` and runs `init`, both as one call.
+    /// Instantiates `code` and runs `init`, both as one call.
     pub(crate) fn start(
         shared: &Arc<Shared>,
-        pre: &InstancePre<Host>,
+        code: &Code,
         options: InstanceOptions<'_>,
         call: CallContext<'_>,
     ) -> Result<Self, Failure> {
@@ -111,8 +130,8 @@ impl Instance {
         let mut store = new_store(shared, &limits, cancel.clone());
         let config = to_guest::config(config);
         let started = run(shared, &mut store, limits.init_deadline_ms, call, |store| {
-            let instance = pre.instantiate(&mut *store)?;
-            let guest = Guest::find(world, pre, store, &instance)?;
+            let instance = code.pre.instantiate(&mut *store)?;
+            let guest = Guest::find(world, code.extensions, &code.pre, store, &instance)?;
             Ok(guest.init(store, &config)?.map(|()| guest))
         });
         match started {
@@ -144,26 +163,99 @@ impl Instance {
     /// # Errors
     /// See [`Failure`].
     pub fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        let verdict = self.call(message, call, |guest, store, message| match guest {
-            Guest::Consumer(guest) => guest.call_handle(store, message).map(Some),
+        let returned = self.call_with(message, call, |guest, store, message| match guest {
+            Guest::Consumer { consumer, .. } => consumer.call_handle(store, message).map(Some),
             _ => Ok(None),
         });
-        let verdict = match verdict {
+        self.conclude(returned, &message.record.headers)
+    }
+
+    /// Calls a stream module for its verdict on a timer. `attempt` is 1 for the first attempt.
+    ///
+    /// # Errors
+    /// See [`Failure`].
+    pub fn on_timer(
+        &mut self,
+        timer: &Timer,
+        attempt: u32,
+        call: CallContext<'_>,
+    ) -> Result<Called, Failure> {
+        let returned = self.call(call, |guest, store| match guest {
+            Guest::Consumer { timers: Some(timers), .. } => {
+                timers.call_on_timer(store, to_guest::timer(timer, attempt)).map(Some)
+            }
+            _ => Ok(None),
+        });
+        self.conclude(returned, &[])
+    }
+
+    /// Checks and converts what a consumer returned for a record with the headers `input`.
+    fn conclude(
+        &mut self,
+        returned: Result<types::Verdict, Stopped>,
+        input: &[Header],
+    ) -> Result<Called, Failure> {
+        let verdict = match returned {
             Ok(verdict) => verdict,
-            Err(Stopped::Interrupted(Interrupt::Busy)) => return Ok(Called::Busy),
-            Err(Stopped::Interrupted(Interrupt::Canceled)) => return Ok(Called::Canceled),
-            Err(Stopped::Failed(failure)) => return Err(failure),
+            Err(stopped) => return stopped.into_result(),
         };
-        let requests = self.running.as_mut().map(|running| &mut running.store.data_mut().requests);
-        let (requests, bytes) = requests.map(Requests::take).unwrap_or_default();
-        let bytes_max = self.limits.output_bytes.saturating_sub(bytes);
-        let mut verdict =
-            from_guest::verdict(verdict, bytes_max).inspect_err(|_| self.running = None)?;
-        if let Verdict::Done(outputs) = &mut verdict {
-            from_guest::restore_roles(outputs, &message.record);
-            outputs.extend(requests);
+        let running = self.running.as_mut().expect("a call that returns keeps its instance");
+        let requests = &mut running.store.data_mut().requests;
+        let called = from_guest::verdict(verdict, requests.bytes_left())
+            .map(|verdict| Called::Verdict(requests.complete(verdict, input)));
+        called.inspect_err(|_| self.running = None)
+    }
+
+    /// Whether it is a consumer that exports `batch`, and is not lost.
+    pub fn supports_batches(&self) -> bool {
+        matches!(self.running, Some(Running { guest: Guest::Consumer { batch: Some(_), .. }, .. }))
+    }
+
+    /// Calls a consumer for its verdicts on the first attempts at several records, and passes each to
+    /// `driver`. The attempt at the first record has begun with `first`. Each record has the limits of
+    /// a call, but all of `records` must fit the guest's memory.
+    ///
+    /// Returns the driver, and the result of its current record if the guest stopped without settling
+    /// it; that is never a verdict. A guest that misbehaves after the driver has ended the batch affects
+    /// no record. [`is_lost`](Self::is_lost) reports whether the instance survived.
+    pub fn handle_batch(
+        &mut self,
+        records: &BatchInput,
+        first: BatchCall,
+        state: SharedStateBackend,
+        driver: Box<dyn BatchDriver>,
+    ) -> (Box<dyn BatchDriver>, Option<Result<Called, Failure>>) {
+        // The lines since the last `settle`.
+        let mut lines = Vec::new();
+        let mut log = |level: LogLevel, text: &str| lines.push((level, text.to_owned()));
+        let BatchCall { now, seed } = first;
+        let call = CallContext { now, seed, log: &mut log, state: Some(state) };
+        let mut batch = Some(Batch::new(driver, self.limits));
+        let returned = self.call(call, |guest, store| {
+            let Guest::Consumer { batch: Some(exports), .. } = guest else { return Ok(None) };
+            mem::swap(&mut store.data_mut().batch, &mut batch);
+            let returned = exports.call_handle_batch(&mut *store, records.encoded());
+            mem::swap(&mut store.data_mut().batch, &mut batch);
+            returned.map(|()| Some(Ok(())))
+        });
+        let Batch { mut driver, has_ended, .. } = batch.expect("the batch was swapped back");
+        if has_ended {
+            if let Err(stopped) = returned {
+                tracing::debug!("a module failed after its batch: {}", Failure::from(stopped));
+            }
+            return (driver, None);
         }
-        Ok(Called::Verdict(verdict))
+        for (level, text) in lines {
+            driver.log(level, &text);
+        }
+        let result = match returned {
+            Ok(()) => {
+                self.running = None;
+                Err(failure::misuse("returned from `handle-batch` without settling the record"))
+            }
+            Err(stopped) => stopped.into_result(),
+        };
+        (driver, Some(result))
     }
 
     /// Calls a router for the copies of a record.
@@ -175,14 +267,14 @@ impl Instance {
         message: &Message,
         call: CallContext<'_>,
     ) -> Result<Vec<Output>, Failure> {
-        let outputs = self.call(message, call, |guest, store, message| match guest {
+        let outputs = self.call_with(message, call, |guest, store, message| match guest {
             Guest::Router(guest) => guest.call_route(store, message).map(Some),
             _ => Ok(None),
         })?;
         let bytes_max = self.limits.output_bytes;
         let mut outputs =
             from_guest::outputs(outputs, bytes_max).inspect_err(|_| self.running = None)?;
-        from_guest::restore_roles(&mut outputs, &message.record);
+        from_guest::restore_roles(&mut outputs, &message.record.headers);
         Ok(outputs)
     }
 
@@ -191,15 +283,15 @@ impl Instance {
     /// # Errors
     /// See [`Failure`].
     pub fn matches(&mut self, message: &Message, call: CallContext<'_>) -> Result<bool, Failure> {
-        let matches = self.call(message, call, |guest, store, message| match guest {
+        let matches = self.call_with(message, call, |guest, store, message| match guest {
             Guest::Filter(guest) => guest.call_matches(store, message).map(Some),
             _ => Ok(None),
         });
         Ok(matches?)
     }
 
-    /// Calls the guest through `invoke`, which returns None if this world has no such function.
-    fn call<R>(
+    /// Like [`call`](Self::call), for a function that takes a message.
+    fn call_with<R>(
         &mut self,
         message: &Message,
         call: CallContext<'_>,
@@ -209,17 +301,26 @@ impl Instance {
             types::Message<'_>,
         ) -> wasmtime::Result<Option<Result<R, String>>>,
     ) -> Result<R, Stopped> {
+        let headers = to_guest::headers(message);
+        let message = to_guest::message(message, &headers);
+        self.call(call, |guest, store| invoke(guest, store, message))
+    }
+
+    /// Calls the guest through `invoke`, which returns None if the guest has no such function.
+    fn call<R>(
+        &mut self,
+        call: CallContext<'_>,
+        invoke: impl FnOnce(&Guest, &mut Store<Host>) -> wasmtime::Result<Option<Result<R, String>>>,
+    ) -> Result<R, Stopped> {
         let Some(Running { store, guest }) = &mut self.running else {
             return Err(Stopped::Failed(failure::lost(
                 FailureReason::Trap,
                 "the instance was lost by an earlier failure".to_owned(),
             )));
         };
-        let headers = to_guest::headers(message);
-        let message = to_guest::message(message, &headers);
         let world = self.world;
         let result = run(&self.shared, store, self.limits.deadline_ms, call, |store| {
-            let returned = invoke(guest, store, message)?;
+            let returned = invoke(guest, store)?;
             Ok(returned.unwrap_or_else(|| Err(format!("a {world} has no such function"))))
         });
         match &result {
@@ -240,7 +341,8 @@ pub(crate) fn new_store(shared: &Shared, limits: &Limits, cancel: CancelFlag) ->
     let between_ticks = shared.between_ticks;
     store.epoch_deadline_callback(move |mut store| {
         let host = store.data_mut();
-        host.meter.tick()?;
+        let disk_time = host.disk_time();
+        host.meter.tick(disk_time)?;
         if let Some(pause) = between_ticks {
             pause(&|| host.cancel.is_canceled());
         }
@@ -249,8 +351,7 @@ pub(crate) fn new_store(shared: &Shared, limits: &Limits, cancel: CancelFlag) ->
         }
         Ok(UpdateDeadline::Continue(1))
     });
-    let passed = limits.output_bytes.saturating_mul(FUEL_PER_OUTPUT_BYTE).max(FUEL_BYTES_MIN);
-    store.set_hostcall_fuel(usize::try_from(passed).unwrap_or(usize::MAX));
+    store.set_hostcall_fuel(limits.fuel());
     store.set_max_component_handles(HANDLES_MAX);
     store
 }
@@ -260,10 +361,12 @@ pub(crate) fn run<R>(
     shared: &Shared,
     store: &mut Store<Host>,
     deadline_ms: u64,
-    mut call: CallContext<'_>,
+    call: CallContext<'_>,
     guest: impl FnOnce(&mut Store<Host>) -> wasmtime::Result<Result<R, String>>,
 ) -> Result<R, Stopped> {
-    store.data_mut().begin(&mut call, deadline_ms);
+    let host = store.data_mut();
+    host.begin(call.now, call.seed, deadline_ms);
+    host.state = call.state;
     store.set_epoch_deadline(1);
     let result = {
         let _ticking = shared.ticker.run();
@@ -276,7 +379,7 @@ pub(crate) fn run<R>(
     drop(lines);
     let outcome = match result {
         Ok(Ok(returned)) => Ok(returned),
-        Ok(Err(text)) => Err(Stopped::Failed(failure::returned(text, host))),
+        Ok(Err(text)) => Err(Stopped::Failed(failure::returned(&text, &host.budget))),
         Err(error) => Err(match error.downcast_ref() {
             Some(why) => Stopped::Interrupted(*why),
             None => Stopped::Failed(failure::stopped(&error, host)),

@@ -1,10 +1,10 @@
 //! Compiles, checks, instantiates, calls and limits the users' WebAssembly components.
 //!
 //! A [`Module`] is a component that a [`Runtime`] has checked and compiled; an [`Instance`] of it
-//! handles one record per call. **Modules are untrusted**: each call's time, memory, output and log
-//! are limited, and a trap only discards the instance. **This crate is independent of the log**,
-//! retries and dead letters: it returns a [`Failure`] for the engine to handle. It is synchronous;
-//! the caller provides the threads.
+//! handles one record or timer at a time. **Modules are untrusted**: the time, memory, output and log
+//! of each attempt are limited, and a trap only discards the instance. **This crate is independent of
+//! the log**, retries and dead letters: it returns a [`Failure`] for the engine to handle. It is
+//! synchronous; the caller provides the threads.
 #![deny(unsafe_code)]
 
 mod error;
@@ -22,6 +22,7 @@ mod module;
 mod random;
 mod runtime;
 
+mod batch;
 mod failure;
 mod fatal_signals;
 mod guest;
@@ -41,6 +42,7 @@ mod bindings;
 mod from_guest;
 mod to_guest;
 
+pub use batch::{BatchCall, BatchDriver, BatchInput};
 pub use cancel::CancelFlag;
 pub use compiler_process::run_if_compiler_process;
 pub use error::Error;
@@ -52,4 +54,4 @@ pub use meter::thread_cpu_time;
 pub use module::Module;
 pub use random::Seed;
 pub use runtime::{Runtime, Settings};
-pub use state_backend::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
+pub use state_backend::{Claim, SharedStateBackend, StateBackend, StateError, StateLimitExceeded};

@@ -2,7 +2,14 @@
 
 use logmill_model::ModuleLimits;
 
-/// The limits of an instance and of each of its calls.
+/// Hostcall fuel per byte of the output limit. Lists and strings take more space while they are
+/// lifted than in a record.
+const FUEL_PER_OUTPUT_BYTE: u64 = 4;
+/// Minimum hostcall fuel, in bytes.
+const FUEL_BYTES_MIN: u64 = 1 << 20;
+
+/// The limits of an instance and of each of its calls. In a batch, those of a call apply to each
+/// record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Linear memories and tables together, in bytes.
@@ -24,6 +31,13 @@ impl Limits {
     pub const LOG_BYTES: u64 = 64 << 10;
     /// Default CPU time of `init`, in milliseconds.
     pub const INIT_DEADLINE_MS: u64 = 10_000;
+
+    /// The memory that the arguments of one host call, or the result of one guest call, may take in
+    /// the host, in bytes. wasmtime renews it each time.
+    pub(crate) fn fuel(&self) -> usize {
+        let bytes = self.output_bytes.saturating_mul(FUEL_PER_OUTPUT_BYTE).max(FUEL_BYTES_MIN);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
 }
 
 impl From<ModuleLimits> for Limits {

@@ -69,13 +69,6 @@ impl Lines {
         }
     }
 
-    pub(crate) fn begin(&mut self) {
-        self.lines.clear();
-        self.bytes = 0;
-        self.dropped = 0;
-        self.unfinished.iter_mut().for_each(Vec::clear);
-    }
-
     /// Adds a line, or as much of it as fits; the rest counts as dropped.
     pub(crate) fn push(&mut self, level: LogLevel, mut text: String) {
         let room = self.bytes_max.saturating_sub(self.bytes + LINE_OVERHEAD_BYTES);
@@ -137,8 +130,9 @@ impl Lines {
         }
     }
 
-    /// Forwards each line, and one more if some were dropped.
+    /// Forwards each line, and one more if some were dropped. The next call has the whole limit again.
     pub(crate) fn forward(&mut self, log: &mut dyn FnMut(LogLevel, &str)) {
+        self.bytes = 0;
         for (level, text) in self.lines.drain(..) {
             log(level, &text);
         }

@@ -7,17 +7,24 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::{Failure, failure};
 
+/// Maximum disk time that is deducted for one call. Disk time includes waits, which use no CPU, so
+/// without a limit a guest that keeps reading might never reach its deadline.
+const DISK_TIME_MAX: Duration = Duration::from_secs(10);
+
 /// The CPU time that a call has used of its deadline.
 ///
 /// The epoch's callback reads the CPU time of the thread once a millisecond while guest code runs.
-/// So host calls count, but waiting for a core doesn't. The clock is first read at the first tick,
-/// since the system call would cost short calls more than the rest of their overhead. A call may
-/// therefore use up to a tick for free, or one long instruction, such as filling its whole memory.
+/// So host calls count, but waiting for a core doesn't. The time in which the state is read from
+/// disk is deducted, since it depends on the cache and not on the guest.
+///
+/// The clock is first read at the first tick, since the system call would cost short calls more than
+/// the rest of their overhead. A call may therefore use up to a tick for free, or one long
+/// instruction, such as filling its whole memory.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     deadline: Duration,
-    /// The thread's CPU time at the first tick.
-    first_tick: Option<Duration>,
+    /// The thread's CPU time and the call's disk time at the first tick.
+    first_tick: Option<(Duration, Duration)>,
     /// Time that passed only for the guest: waits on WASI's clock.
     waited: Duration,
 }
@@ -27,11 +34,13 @@ impl Meter {
         *self = Self { deadline: Duration::from_millis(deadline_ms), ..Self::default() };
     }
 
-    /// Checks the deadline. Called by the epoch's callback.
-    pub(crate) fn tick(&mut self) -> Result<(), Failure> {
+    /// Checks the deadline, given the call's disk time so far. Called by the epoch's callback.
+    pub(crate) fn tick(&mut self, disk_time: Duration) -> Result<(), Failure> {
         let now = thread_cpu_time();
-        let first_tick = *self.first_tick.get_or_insert(now);
-        let used = now.saturating_sub(first_tick).saturating_add(self.waited);
+        let (first_tick, first_disk_time) = *self.first_tick.get_or_insert((now, disk_time));
+        let deducted = disk_time.saturating_sub(first_disk_time).min(DISK_TIME_MAX);
+        let used =
+            now.saturating_sub(first_tick).saturating_sub(deducted).saturating_add(self.waited);
         if used > self.deadline {
             let detail = format!("used more than its deadline of {} ms", self.deadline.as_millis());
             return Err(failure::lost(FailureReason::Deadline, detail));
@@ -71,12 +80,12 @@ mod tests {
         let mut meter = Meter::default();
         meter.begin(5);
         let mut work = 1u64;
-        while meter.tick().is_ok() {
+        while meter.tick(Duration::ZERO).is_ok() {
             for _ in 0..1000 {
                 work = std::hint::black_box(work.wrapping_mul(3));
             }
         }
-        let failure = meter.tick().unwrap_err();
+        let failure = meter.tick(Duration::ZERO).unwrap_err();
         assert_eq!(failure.to_string(), "deadline: used more than its deadline of 5 ms");
     }
 
@@ -84,12 +93,26 @@ mod tests {
     fn time_off_cpu_does_not_use_up_the_deadline() {
         let mut meter = Meter::default();
         meter.begin(20);
-        meter.tick().unwrap();
+        meter.tick(Duration::ZERO).unwrap();
         let never = Mutex::new(());
         let timeout = Duration::from_millis(60);
         let woken = Condvar::new().wait_timeout_while(never.lock().unwrap(), timeout, |()| true);
         assert!(woken.unwrap().1.timed_out());
-        assert_eq!(meter.tick(), Ok(()));
+        assert_eq!(meter.tick(Duration::ZERO), Ok(()));
+    }
+
+    #[test]
+    fn only_disk_time_since_the_first_tick_is_deducted() {
+        let mut meter = Meter::default();
+        meter.begin(5);
+        let earlier = Duration::from_secs(5);
+        meter.tick(earlier).unwrap();
+        let began = thread_cpu_time();
+        while thread_cpu_time() - began < Duration::from_millis(10) {
+            std::hint::spin_loop();
+        }
+        assert_eq!(meter.tick(earlier + Duration::from_secs(1)), Ok(()));
+        assert!(meter.tick(earlier).is_err());
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use logmill_model::{FailureReason, ModuleDescription};
 use wasmtime::component::InstancePre;
 
+use crate::check::Extensions;
 use crate::host::Host;
 use crate::runtime::Shared;
 use crate::{CallContext, Failure, Instance, InstanceOptions, failure};
@@ -20,6 +21,7 @@ pub struct Module {
 /// The compiled code shared by clones of a module.
 pub(crate) struct Code {
     pub description: ModuleDescription,
+    pub extensions: Extensions,
     pub pre: InstancePre<Host>,
 }
 
@@ -57,6 +59,6 @@ impl Module {
                 format!("the module is not a {world}; it can be used as {}", known.join(", "));
             return Err(failure::lost(FailureReason::Trap, detail));
         }
-        Instance::start(&self.shared, &self.code.pre, options, call)
+        Instance::start(&self.shared, &self.code, options, call)
     }
 }

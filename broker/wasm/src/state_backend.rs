@@ -4,33 +4,83 @@
 //! unless the verdict is `done`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_model::RecordSource;
+use logmill_model::{Clocks, Due, Entry, FailureReason, RecordSource, Timestamp};
 use parking_lot::Mutex;
 
-/// The state and the claims that one call sees.
+use crate::{Failure, failure};
+
+/// The state, claims, entries, tables and clocks that one attempt sees. Reads include the changes of
+/// this attempt and of earlier ones.
+///
+/// The host has checked the sizes of names, keys and values. The backend checks the record's key,
+/// the number of rows that an attempt reads, and the rules for timers. Any [`StateError`] stops the
+/// guest.
 pub trait StateBackend: Send {
-    /// The value of a key, including changes by this and earlier calls.
-    fn get(&mut self, key: &str) -> Option<Bytes>;
+    /// The value of a key of the lane.
+    fn get(&mut self, key: &str) -> Result<Option<Bytes>, StateError>;
 
-    /// Sets a key.
-    ///
-    /// # Errors
-    /// [`StateLimitExceeded`]: the attempt fails.
-    fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateLimitExceeded>;
+    /// Sets a key of the lane.
+    fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateError>;
 
-    /// Deletes a key.
-    ///
-    /// # Errors
-    /// [`StateLimitExceeded`]: the attempt fails.
-    fn delete(&mut self, key: &str) -> Result<(), StateLimitExceeded>;
+    /// Deletes a key of the lane.
+    fn delete(&mut self, key: &str) -> Result<(), StateError>;
 
     /// Claims a key for the record of this call.
     ///
     /// # Errors
     /// [`StateLimitExceeded`]: the attempt fails.
     fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded>;
+
+    /// The value of an entry of the current record's or timer's key.
+    fn get_entry(&mut self, name: &str) -> Result<Option<Bytes>, StateError>;
+
+    /// Replaces an entry and its due time.
+    fn set_entry(&mut self, name: &str, value: Bytes, due: Option<Due>) -> Result<(), StateError>;
+
+    /// Deletes an entry, which cancels its timer.
+    fn delete_entry(&mut self, name: &str) -> Result<(), StateError>;
+
+    /// The entries whose names begin with `prefix` and are greater than `after`, sorted by name. `max`
+    /// is between 1 and [`SCAN_ENTRIES_MAX`](logmill_model::limits::SCAN_ENTRIES_MAX). A page may be
+    /// shorter, but is empty only at the end.
+    fn scan_entries(
+        &mut self,
+        prefix: &str,
+        after: Option<&str>,
+        max: u32,
+    ) -> Result<Vec<Entry>, StateError>;
+
+    /// The latest value of a key in a table.
+    fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<Bytes>, StateError>;
+
+    /// The event time of the current record or timer.
+    fn event_time(&self) -> Timestamp;
+
+    /// The lane's clocks, as the current record or timer sees them.
+    fn clocks(&self) -> Clocks;
+
+    /// Time that this call has spent reading the disk so far; it does not count towards the deadline.
+    fn disk_time(&self) -> Duration;
+}
+
+/// Why a [`StateBackend`] stops the guest. The instance is lost.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StateError {
+    /// The attempt fails.
+    #[error(transparent)]
+    Failed(#[from] Failure),
+    /// The state cannot be read now. The call is aborted, and does not count as an attempt.
+    #[error("the state is unavailable")]
+    Unavailable,
+}
+
+impl From<StateLimitExceeded> for StateError {
+    fn from(exceeded: StateLimitExceeded) -> Self {
+        Self::Failed(failure::lost(FailureReason::StateLimit, exceeded.to_string()))
+    }
 }
 
 /// A state backend, shared between a call and its creator.

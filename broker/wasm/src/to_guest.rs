@@ -1,9 +1,10 @@
-//! Converts the broker's types to those of a guest. Nothing is copied but the list of headers,
-//! which only has references.
+//! Converts the broker's types to those of a guest. Messages and timers are borrowed: nothing of
+//! them is copied but the list of headers, which only has references.
 
-use logmill_model::{Message, RecordSource};
+use logmill_model::{Entry, Message, RecordSource, TimeDomain, Timer};
 
-use crate::bindings::logmill::module::types;
+use crate::bindings::exports::logmill::module::timers;
+use crate::bindings::logmill::module::{keyed, types};
 
 /// The headers of a message, borrowed for the guest.
 pub(crate) fn headers(message: &Message) -> Vec<types::HeaderParam<'_>> {
@@ -27,6 +28,25 @@ pub(crate) fn message<'a>(
         attempt: message.attempt,
         first_failed_time: message.first_failed_ts.map(|time| time.0),
     }
+}
+
+/// The timer, borrowed for the guest.
+pub(crate) fn timer(timer: &Timer, attempt: u32) -> timers::Timer<'_> {
+    let time = match timer.domain {
+        TimeDomain::Processing => keyed::Time::Processing,
+        TimeDomain::Event => keyed::Time::Event,
+    };
+    timers::Timer {
+        key: &timer.key,
+        entry: keyed::EntryParam { name: &timer.entry.name, value: &timer.entry.value },
+        due: keyed::Due { time, at: timer.at.0, call: true },
+        attempt,
+    }
+}
+
+/// An entry that a scan returns.
+pub(crate) fn entry(entry: Entry) -> keyed::EntryResult {
+    keyed::EntryResult { name: entry.name, value: entry.value.into() }
 }
 
 /// A deployment's configuration, borrowed for the guest.

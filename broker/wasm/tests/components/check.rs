@@ -1,7 +1,9 @@
 //! Unusable components are rejected, each with a specific error.
 
 use crate::runtime;
-use crate::support::{component, consumer, consumer_text, limits, start};
+use crate::support::{
+    component, component_with, consumer, consumer_text, importing_text, limits, start,
+};
 use logmill_model::World;
 use logmill_wasm::Error;
 
@@ -18,7 +20,8 @@ fn a_components_exports_are_its_worlds() {
     let module = runtime().compile(&consumer("(i32.const 0)")).unwrap();
     let description = module.description();
     assert_eq!(description.worlds, [World::Consumer]);
-    let log = "logmill:module/log@0.1.0".to_owned();
+    assert!(!description.is_stream);
+    let log = "logmill:module/log@0.1.1".to_owned();
     assert!(description.imports.contains(&log), "{description:?}");
     assert_eq!(description.bytes, consumer("(i32.const 0)").len() as u64);
     assert_ne!(description.compile_ms, 0);
@@ -53,7 +56,7 @@ fn a_component_without_a_known_export_is_rejected_with_both_lists() {
     let error = rejected(&text("(component)"));
     assert!(matches!(error, Error::NoKnownExport { .. }), "{error}");
     assert!(error.to_string().contains("exports nothing"), "{error}");
-    assert!(error.to_string().contains("logmill:module/router@0.1.0"), "{error}");
+    assert!(error.to_string().contains("logmill:module/router@0.1.1"), "{error}");
     let other = text(
         r#"(component (instance $i) (export "other:package/thing@1.0.0" (instance $i)) (export "plain" (instance $i)))"#,
     );
@@ -68,7 +71,7 @@ fn another_version_of_the_package_is_named() {
     ));
     assert!(matches!(error, Error::WrongVersion { .. }), "{error}");
     assert!(error.to_string().contains("consumer@0.2.0"), "{error}");
-    assert!(error.to_string().contains("consumer@0.1.0"), "{error}");
+    assert!(error.to_string().contains("consumer@0.1.1"), "{error}");
 }
 
 #[test]
@@ -77,14 +80,14 @@ fn an_import_that_is_not_granted_is_named() {
         "wasi:http/outgoing-handler@0.2.0",
         "wasi:clocks/wall-clock@0.3.0",
         "logmill:module/state@0.2.0",
-        "logmill:module/secrets@0.1.0",
+        "logmill:module/secrets@0.1.1",
         "logmill:module/log@0.2.0",
         "acme:things/network@1.0.0",
         "anything",
     ] {
         let bytes = text(&format!(
             r#"(component (import "{import}" (instance)) (instance $i)
-                (export "logmill:module/consumer@0.1.0" (instance $i)))"#
+                (export "logmill:module/consumer@0.1.1" (instance $i)))"#
         ));
         let error = rejected(&bytes);
         let Error::NotGranted { import: named, .. } = &error else { panic!("{error}") };
@@ -92,19 +95,19 @@ fn an_import_that_is_not_granted_is_named() {
     }
     let function = text(
         r#"(component (import "wasi" (func)) (instance $i)
-            (export "logmill:module/consumer@0.1.0" (instance $i)))"#,
+            (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
     );
     assert!(matches!(rejected(&function), Error::NotGranted { .. }));
 }
 
 #[test]
 fn only_consumers_may_use_state() {
-    for import in ["state", "idempotency"] {
+    for import in ["state", "idempotency", "keyed", "tables"] {
         for world in [World::Router, World::Filter] {
             let bytes = text(&format!(
-                r#"(component (import "logmill:module/{import}@0.1.0" (instance)) (instance $i)
-                    (export "logmill:module/consumer@0.1.0" (instance $i))
-                    (export "logmill:module/{world}@0.1.0" (instance $i)))"#
+                r#"(component (import "logmill:module/{import}@0.1.1" (instance)) (instance $i)
+                    (export "logmill:module/consumer@0.1.1" (instance $i))
+                    (export "logmill:module/{world}@0.1.1" (instance $i)))"#
             ));
             let error = rejected(&bytes);
             let Error::OnlyForConsumers { world: named, .. } = &error else { panic!("{error}") };
@@ -122,12 +125,12 @@ fn an_export_of_other_types_is_a_mismatch() {
             (core instance $c (instantiate $m))
             (func $f (result u32) (canon lift (core func $c "f")))
             (instance $i (export "init" (func $f)) (export "handle" (func $f)))
-            (export "logmill:module/consumer@0.1.0" (instance $i)))"#,
+            (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
     );
     let error = runtime().compile(&bytes).unwrap_err();
     assert!(matches!(error, Error::Mismatch(_)), "{error}");
     let empty =
-        text(r#"(component (instance $i) (export "logmill:module/consumer@0.1.0" (instance $i)))"#);
+        text(r#"(component (instance $i) (export "logmill:module/consumer@0.1.1" (instance $i)))"#);
     let error = runtime().compile(&empty).unwrap_err();
     assert!(matches!(error, Error::Mismatch(_)), "{error}");
 }
@@ -136,26 +139,105 @@ fn an_export_of_other_types_is_a_mismatch() {
 fn an_import_of_other_types_is_a_mismatch() {
     let bytes = text(
         r#"(component
-            (import "logmill:module/clock@0.1.0" (instance (export "now" (func (result string)))))
-            (instance $i) (export "logmill:module/consumer@0.1.0" (instance $i)))"#,
+            (import "logmill:module/clock@0.1.1" (instance (export "now" (func (result string)))))
+            (instance $i) (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
     );
     let error = runtime().compile(&bytes).unwrap_err();
     assert!(matches!(error, Error::Mismatch(_)), "{error}");
 }
 
 #[test]
-fn a_later_compatible_version_is_accepted() {
-    let later = consumer("(i32.const 0)");
-    let from = b"consumer@0.1.0";
-    let mut bytes = later.clone();
-    let positions: Vec<_> =
-        later.windows(from.len()).enumerate().filter(|(_, w)| w == from).map(|(i, _)| i).collect();
-    for at in positions {
-        bytes[at + from.len() - 1] = b'7';
+fn earlier_and_later_compatible_versions_are_accepted() {
+    let current = consumer("(drop (call $now)) (i32.const 0)");
+    let from = b"@0.1.1";
+    for patch in *b"07" {
+        let mut bytes = current.clone();
+        for (at, _) in current.windows(from.len()).enumerate().filter(|(_, window)| window == from)
+        {
+            bytes[at + from.len() - 1] = patch;
+        }
+        let module = runtime().compile(&bytes).unwrap();
+        assert_eq!(module.description().worlds, [World::Consumer]);
+        let clock = format!("logmill:module/clock@0.1.{}", char::from(patch));
+        assert!(module.description().imports.contains(&clock), "{module:?}");
+        let mut guest = start(&module, World::Consumer, limits()).unwrap();
+        assert!(!guest.instance.supports_batches());
+        assert!(guest.handle().is_ok());
     }
-    let module = runtime().compile(&bytes).unwrap();
-    assert_eq!(module.description().worlds, [World::Consumer]);
-    assert!(start(&module, World::Consumer, limits()).unwrap().handle().is_ok());
+}
+
+/// A component with empty interfaces of these names.
+fn surface(imports: &[&str], exports: &[&str]) -> Vec<u8> {
+    let mut items = String::from("(instance $i)");
+    for name in imports {
+        items += &format!(r#"(import "logmill:module/{name}@0.1.1" (instance))"#);
+    }
+    for name in exports {
+        items += &format!(r#"(export "logmill:module/{name}@0.1.1" (instance $i))"#);
+    }
+    text(&format!("(component {items})"))
+}
+
+#[test]
+fn an_interface_without_its_counterpart_is_rejected() {
+    for (bytes, expected) in [
+        (surface(&["keyed"], &["consumer"]), "imports `keyed`, but does not export `timers`"),
+        (surface(&["tables"], &["consumer"]), "imports `tables`, but does not export `timers`"),
+        (surface(&[], &["router", "timers"]), "exports `timers`, but does not export `consumer`"),
+        (
+            surface(&["settlement"], &["filter", "batch"]),
+            "exports `batch`, but does not export `consumer`",
+        ),
+        (surface(&[], &["consumer", "batch"]), "exports `batch`, but does not import `settlement`"),
+        (
+            surface(&["settlement"], &["consumer"]),
+            "imports `settlement`, but does not export `batch`",
+        ),
+        (surface(&[], &["timers"]), "timers@0.1.1, but none of logmill:module/consumer"),
+        (surface(&["settlement"], &["batch"]), "batch@0.1.1, but none of logmill:module/consumer"),
+    ] {
+        let error = rejected(&bytes).to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn an_optional_export_of_another_version_is_not_ignored() {
+    for name in ["timers", "batch"] {
+        let error = rejected(&text(&format!(
+            r#"(component (instance $i)
+                (export "logmill:module/consumer@0.1.1" (instance $i))
+                (export "logmill:module/{name}@0.2.0" (instance $i)))"#
+        )));
+        assert!(matches!(error, Error::WrongVersion { .. }), "{error}");
+    }
+}
+
+/// The exports are built under other names of the same length, and then renamed.
+#[test]
+fn an_optional_export_of_other_types_is_a_mismatch() {
+    let settle = r#"(import "logmill:module/settlement@0.1.1" "settle"
+        (func (param i32 i32) (result i32)))"#;
+    for (name, function, import, imports) in [
+        ("timers", "on-timer", "", ""),
+        ("batch", "handle-batch", "import logmill:module/settlement@0.1.1;", settle),
+    ] {
+        let real = format!("logmill:module/{name}@0.1.1");
+        let alias = "x".repeat(real.len());
+        let world = format!(
+            "include logmill:module/consumer-module@0.1.1; {import}
+             export {alias}: interface {{ {function}: func(); }}"
+        );
+        let export = format!(r#"(func (export "{alias}#{function}"))"#);
+        let mut bytes = component_with(&world, &importing_text(imports, &export, "(i32.const 0)"));
+        for at in 0..=bytes.len() - real.len() {
+            if bytes[at..].starts_with(alias.as_bytes()) {
+                bytes[at..][..real.len()].copy_from_slice(real.as_bytes());
+            }
+        }
+        let error = rejected(&bytes);
+        assert!(matches!(error, Error::Mismatch(_)), "{error}");
+    }
 }
 
 #[test]
@@ -198,7 +280,7 @@ fn components_that_double_each_other_are_rejected() {
     }
     let bytes = text(&format!(
         r#"(component $root {all} (instance (instantiate $c39))
-            (instance $i) (export "logmill:module/consumer@0.1.0" (instance $i)))"#
+            (instance $i) (export "logmill:module/consumer@0.1.1" (instance $i)))"#
     ));
     assert!(bytes.len() < 10_000);
     let error = rejected(&bytes);
@@ -211,7 +293,7 @@ fn a_component_as_an_argument_is_rejected() {
         r#"(component
             (component $twice (import "c" (component $c)) (instance (instantiate $c)) (instance (instantiate $c)))
             (component $one) (instance (instantiate $twice (with "c" (component $one))))
-            (instance $i) (export "logmill:module/consumer@0.1.0" (instance $i)))"#,
+            (instance $i) (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
     );
     assert!(matches!(rejected(&bytes), Error::TooComplex { .. }));
 }

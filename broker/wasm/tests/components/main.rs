@@ -1,10 +1,13 @@
 //! Tests of the public interface with handwritten components.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod backend;
+mod batch;
 mod cache;
 mod check;
 mod limits;
 mod memory;
+mod stream;
 mod support;
 mod wasi;
 

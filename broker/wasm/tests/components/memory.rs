@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use logmill_model::{FailureReason, Offset, RecordSource, RetryRequest, Verdict, World};
-use logmill_wasm::{Called, Claim, StateBackend, StateLimitExceeded};
+use logmill_wasm::{Called, Claim};
 use parking_lot::Mutex;
 
+use crate::backend::Fake;
 use crate::compiled;
 use crate::support::{Guest, component, consumer, importing_text, limits, start};
 
 const IMPORTS: &str = r#"
-    (import "logmill:module/state@0.1.0" "get" (func $get (param i32 i32 i32)))
-    (import "logmill:module/state@0.1.0" "set" (func $set (param i32 i32 i32 i32)))
-    (import "logmill:module/state@0.1.0" "delete" (func $delete (param i32 i32)))
-    (import "logmill:module/idempotency@0.1.0" "claim-key" (func $claim (param i32 i32 i32)))"#;
+    (import "logmill:module/state@0.1.1" "get" (func $get (param i32 i32 i32)))
+    (import "logmill:module/state@0.1.1" "set" (func $set (param i32 i32 i32 i32)))
+    (import "logmill:module/state@0.1.1" "delete" (func $delete (param i32 i32)))
+    (import "logmill:module/idempotency@0.1.1" "claim-key" (func $claim (param i32 i32 i32)))"#;
 const DATA: &str = r#"(data (i32.const 600) "key") (data (i32.const 610) "value")"#;
 /// Returns `drop` with the text whose address and length lie at 100.
 const DROP_TEXT: &str = "
@@ -26,49 +26,6 @@ const DROP_TEXT: &str = "
 fn guest(body: &str) -> Guest {
     let bytes = component("consumer-module", &importing_text(IMPORTS, DATA, body));
     start(&compiled(&bytes), World::Consumer, limits()).unwrap()
-}
-
-/// Returns fixed responses and records the requests.
-struct Fake {
-    value: Option<&'static str>,
-    claim: Claim,
-    is_full: bool,
-    requests: Vec<String>,
-}
-
-impl Fake {
-    fn new() -> Self {
-        Self { value: None, claim: Claim::First, is_full: false, requests: Vec::new() }
-    }
-
-    fn respond<T>(&mut self, requests: String, response: T) -> Result<T, StateLimitExceeded> {
-        self.requests.push(requests);
-        if self.is_full {
-            Err(StateLimitExceeded { what: "state", bytes_max: 7 })
-        } else {
-            Ok(response)
-        }
-    }
-}
-
-impl StateBackend for Fake {
-    fn get(&mut self, key: &str) -> Option<Bytes> {
-        self.requests.push(format!("get {key}"));
-        self.value.map(Bytes::from)
-    }
-
-    fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateLimitExceeded> {
-        self.respond(format!("set {key} {}", String::from_utf8_lossy(&value)), ())
-    }
-
-    fn delete(&mut self, key: &str) -> Result<(), StateLimitExceeded> {
-        self.respond(format!("delete {key}"), ())
-    }
-
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        let claim = self.claim.clone();
-        self.respond(format!("claim {key}"), claim)
-    }
 }
 
 fn dropped(text: &str) -> Called {

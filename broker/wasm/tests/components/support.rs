@@ -1,7 +1,9 @@
 //! Handwritten components, so that these tests need no toolchain for guests: core modules in text
 //! form, wrapped by wit-component with the WIT package.
 
-use logmill_model::{LogLevel, Message, ModuleLimits, Offset, Record, Timestamp, World};
+use logmill_model::{
+    Entry, LogLevel, Message, ModuleLimits, Offset, Record, TimeDomain, Timer, Timestamp, World,
+};
 use logmill_wasm::{
     CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits, Module, Seed,
     SharedStateBackend,
@@ -14,6 +16,22 @@ pub(crate) fn component(world: &str, text: &str) -> Vec<u8> {
     let (resolve, package) = wit();
     let world = resolve.select_world(&[package], Some(world)).unwrap();
     encode(&resolve, world, text)
+}
+
+/// A component of a world with these WIT items, such as `include logmill:module/batched@0.1.1;`.
+pub(crate) fn component_with(items: &str, text: &str) -> Vec<u8> {
+    let (mut resolve, _) = wit();
+    let source = format!("package test:guest; world guest {{ {items} }}");
+    let package = resolve.push_str("guest.wit", &source).unwrap();
+    let world = resolve.select_world(&[package], Some("guest")).unwrap();
+    encode(&resolve, world, text)
+}
+
+/// Makes the `init` of a [`consumer_text`] run `code`.
+pub(crate) fn with_init(text: &str, code: &str) -> String {
+    let init = r#"#init") (param i32 i32) (result i32)"#;
+    assert!(text.contains(init));
+    text.replace(init, &format!("{init} {code}"))
 }
 
 /// The WIT package of modules.
@@ -47,9 +65,9 @@ pub(crate) fn importing_text(imports: &str, items: &str, body: &str) -> String {
     format!(
         r#"(module
             {imports}
-            (import "logmill:module/log@0.1.0" "write" (func $log (param i32 i32 i32)))
-            (import "logmill:module/clock@0.1.0" "now" (func $now (result i64)))
-            (import "logmill:module/random@0.1.0" "bytes" (func $random (param i32 i32)))
+            (import "logmill:module/log@0.1.1" "write" (func $log (param i32 i32 i32)))
+            (import "logmill:module/clock@0.1.1" "now" (func $now (result i64)))
+            (import "logmill:module/random@0.1.1" "bytes" (func $random (param i32 i32)))
             (memory (export "memory") 2)
             (global $heap (mut i32) (i32.const 4096))
             (data (i32.const 512) "an error of the guest")
@@ -61,9 +79,9 @@ pub(crate) fn importing_text(imports: &str, items: &str, body: &str) -> String {
                     (i32.sub (i32.const 0) (local.get 2))))
                 (global.set $heap (i32.add (local.get $at) (local.get 3)))
                 (local.get $at))
-            (func (export "logmill:module/consumer@0.1.0#init") (param i32 i32) (result i32)
+            (func (export "logmill:module/consumer@0.1.1#init") (param i32 i32) (result i32)
                 (i32.const 0))
-            (func $handle (export "logmill:module/consumer@0.1.0#handle") (param $message i32) (result i32)
+            (func $handle (export "logmill:module/consumer@0.1.1#handle") (param $message i32) (result i32)
                 (local $n i32)
                 (global.set $heap (i32.const 4096))
                 {body}))"#
@@ -136,5 +154,20 @@ impl Guest {
         let call =
             CallContext { now: Timestamp(2000), seed: Seed::Insecure(42), log: &mut keep, state };
         self.instance.handle(&message(b"value"), call)
+    }
+
+    /// Makes the second attempt at an event-time timer that was due at 800.
+    pub(crate) fn fire(&mut self, state: SharedStateBackend) -> Result<Called, Failure> {
+        let entry = Entry { name: "timeout".to_owned(), value: "order".into() };
+        let domain = TimeDomain::Event;
+        let timer =
+            Timer { key: "key".into(), entry, domain, at: Timestamp(800), hops: 0, depth: 0 };
+        let call = CallContext {
+            now: Timestamp(2000),
+            seed: Seed::Insecure(42),
+            log: &mut |_, _| {},
+            state: Some(state),
+        };
+        self.instance.on_timer(&timer, 2, call)
     }
 }

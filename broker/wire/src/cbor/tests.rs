@@ -342,7 +342,8 @@ fn every_response_round_trips() {
         digest: ModuleDigest([9; 32]),
         bytes: 46_000,
         worlds: World::ALL.into(),
-        imports: vec!["logmill:module/log@0.1.0".into()],
+        is_stream: true,
+        imports: vec!["logmill:module/log@0.1.1".into()],
         compile_ms: 31,
     };
     let lost = LostOffsets { from: Offset(3), to: Offset(9) };

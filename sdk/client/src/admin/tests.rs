@@ -271,6 +271,7 @@ async fn uploaded_bytes_arrive_unchanged() {
         digest: ModuleDigest([7; 32]),
         bytes: module.len() as u64,
         worlds: Vec::new(),
+        is_stream: false,
         imports: Vec::new(),
         compile_ms: 12,
     };

@@ -1,0 +1,436 @@
+//! In a batch, verdicts, limits and blame apply to each record, whatever the guest does.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use logmill_model::{
+    FailureReason, Header, LogLevel, Offset, Output, Record, RecordBatch, RetryRequest, Timestamp,
+    Verdict, World,
+};
+use logmill_wasm::{
+    BatchCall, BatchDriver, BatchInput, Called, CancelFlag, Claim, Failure, Limits, Module, Seed,
+    StateError,
+};
+use parking_lot::Mutex;
+
+use crate::backend::Fake;
+use crate::compiled;
+use crate::support::{Guest, component_with, importing_text, limits, start, start_with, with_init};
+
+const WORLD: &str =
+    "include logmill:module/stream-module@0.1.1; include logmill:module/batched@0.1.1;";
+const IMPORTS: &str = r#"
+    (import "logmill:module/settlement@0.1.1" "settle" (func $settle (param i32 i32) (result i32)))
+    (import "logmill:module/state@0.1.1" "get" (func $get (param i32 i32 i32)))
+    (import "logmill:module/state@0.1.1" "delete" (func $delete (param i32 i32)))
+    (import "logmill:module/keyed@0.1.1" "delete" (func $delete_entry (param i32 i32)))
+    (import "logmill:module/idempotency@0.1.1" "claim-key" (func $claim (param i32 i32 i32)))
+    (import "logmill:module/http@0.1.1" "send"
+        (func $send (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32 i32)))"#;
+/// Settles a record as done, without outputs.
+const DONE: &str = "(drop (call $settle (i32.const 0) (i32.const 1)))";
+const GET: &str = "(call $get (i32.const 512) (i32.const 2) (i32.const 96))";
+const CLAIM: &str = "(call $claim (i32.const 512) (i32.const 2) (i32.const 96))";
+/// Sends a request with a body of 1,000 bytes.
+const SEND: &str = "(call $send (i32.const 512) (i32.const 2) (i32.const 512) (i32.const 2)
+    (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 1000)
+    (i32.const 0) (i32.const 0) (i32.const 0))";
+const LOG: &str = "(call $log (i32.const 2) (i32.const 515) (i32.const 5))";
+const LOOP: &str = "(loop $forever (br $forever))";
+const NONE: [u8; 4] = [0xff; 4];
+
+/// A module whose `handle-batch` has this body. Its `handle` and `on-timer` call `settle`.
+fn text(body: &str) -> String {
+    let items = format!(
+        r#"(func (export "logmill:module/batch@0.1.1#handle-batch")
+            (param $records i32) (param $length i32)
+            {body})
+        (func (export "logmill:module/timers@0.1.1#on-timer")
+            (param i32 i32 i32 i32 i32 i32 i32 i64 i32 i32) (result i32)
+            {DONE} (i32.const 0))"#
+    );
+    importing_text(IMPORTS, &items, &format!("{DONE} (i32.const 0)"))
+}
+
+fn module(text: &str) -> Module {
+    compiled(&component_with(WORLD, text))
+}
+
+fn guest(body: &str, limits: Limits) -> Guest {
+    start(&module(&text(body)), World::Consumer, limits).unwrap()
+}
+
+/// Writes `bytes` to the address 65536, which zeros follow.
+fn store(bytes: &[u8]) -> String {
+    let store =
+        |(byte, at): (&u8, u32)| format!("(i32.store8 (i32.const {at}) (i32.const {byte}))");
+    bytes.iter().zip(65_536..).map(store).collect()
+}
+
+/// Settles a record with the `length` bytes at 65536.
+fn settle_stored(length: usize) -> String {
+    format!("(drop (call $settle (i32.const 65536) (i32.const {length})))")
+}
+
+fn settle(verdict: &[u8]) -> String {
+    format!("{} {}", store(verdict), settle_stored(verdict.len()))
+}
+
+/// Encodes `bytes` with their length.
+fn sized(bytes: &[u8]) -> Vec<u8> {
+    [&(bytes.len() as u32).to_le_bytes()[..], bytes].concat()
+}
+
+/// Settles a record as done, with one output whose value has `bytes` zeros.
+fn settle_zeros(bytes: u32) -> String {
+    let head = [&[0_u8][..], &NONE, &NONE, &bytes.to_le_bytes()].concat();
+    format!("{} {}", store(&head), settle_stored(head.len() + bytes as usize + 4))
+}
+
+/// Settles a record as done, with the `length` bytes at `address` as the value of an output.
+fn settle_value(address: &str, length: &str) -> String {
+    format!(
+        "{} (i32.store (i32.const 65545) {length})
+         (memory.copy (i32.const 65549) {address} {length})
+         (drop (call $settle (i32.const 65536) (i32.add {length} (i32.const 17))))",
+        store(&[&[0_u8][..], &NONE, &NONE].concat())
+    )
+}
+
+/// Each record of a batch. Its header is data, although it has the name of a control.
+fn record() -> Record {
+    let headers = vec![Header::data("ttl", "5")];
+    Record { key: None, value: Some("value".into()), headers, create_ts: Timestamp(900) }
+}
+
+/// The first two records of a batch have the same seed, and the next two another.
+fn attempt(index: usize) -> BatchCall {
+    BatchCall { now: Timestamp(2000 + index as u64), seed: Seed::Insecure(index as u64 / 2) }
+}
+
+/// Keeps what the host reports about a batch.
+struct Recorder {
+    record: Record,
+    records: usize,
+    state: Arc<Mutex<Fake>>,
+    results: Vec<Result<Verdict, Failure>>,
+    /// Each line with the index of its record.
+    log: Vec<(usize, String)>,
+    stopped: Option<Result<Called, Failure>>,
+}
+
+impl BatchDriver for Recorder {
+    fn record(&self) -> &Record {
+        &self.record
+    }
+
+    fn log(&mut self, _: LogLevel, text: &str) {
+        self.log.push((self.results.len(), text.to_owned()));
+    }
+
+    fn settle(&mut self, result: Result<Verdict, Failure>) -> Option<BatchCall> {
+        assert!(!self.state.is_locked());
+        self.results.push(result);
+        (self.results.len() < self.records).then(|| attempt(self.results.len()))
+    }
+}
+
+impl Recorder {
+    /// The outputs of each record. All must be done.
+    fn outputs(&self) -> Vec<&[Output]> {
+        assert_eq!((self.results.len(), &self.stopped), (self.records, &None));
+        let outputs = self.results.iter().map(|result| match result {
+            Ok(Verdict::Done(outputs)) => outputs.as_slice(),
+            other => panic!("{other:?}"),
+        });
+        outputs.collect()
+    }
+
+    /// The value of each record's first output.
+    fn values(&self) -> Vec<Bytes> {
+        self.outputs().iter().map(|outputs| outputs[0].value.clone().unwrap()).collect()
+    }
+}
+
+fn run_with(guest: &mut Guest, records: usize, state: Fake) -> Recorder {
+    let batch = RecordBatch::from_records(&vec![record(); records]).unwrap().plain().unwrap();
+    let mut input = BatchInput::default();
+    // Nothing remains of an earlier batch.
+    input.begin(&"earlier".parse().unwrap(), 0, Timestamp(0));
+    input.begin(&"events".parse().unwrap(), 3, Timestamp(950));
+    for (record, offset) in batch.iter().zip(7..) {
+        input.push(Offset(offset), &record);
+    }
+    let state = state.shared();
+    let recorder = Recorder {
+        record: record(),
+        records,
+        state: Arc::clone(&state),
+        results: Vec::new(),
+        log: Vec::new(),
+        stopped: None,
+    };
+    assert!(guest.instance.supports_batches());
+    let (driver, stopped) =
+        guest.instance.handle_batch(&input, attempt(0), state, Box::new(recorder));
+    let driver: Box<dyn Any> = driver;
+    let recorder = *driver.downcast::<Recorder>().unwrap();
+    assert_eq!(Arc::strong_count(&recorder.state), 1, "the host has released the state");
+    Recorder { stopped, ..recorder }
+}
+
+fn run(guest: &mut Guest, records: usize) -> Recorder {
+    run_with(guest, records, Fake::new())
+}
+
+/// How the second of three records fails if the guest runs `code` for it.
+fn failure_of_second(code: &str, limits: Limits) -> Failure {
+    let mut guest = guest(&format!("{DONE} {LOG} {code}"), limits);
+    let recorder = run(&mut guest, 3);
+    assert_eq!(recorder.results, [Ok(Verdict::Done(vec![]))], "{code}");
+    assert_eq!(recorder.log, [(1, "error".to_owned())]);
+    let failure = recorder.stopped.unwrap().unwrap_err();
+    assert!(failure.instance_lost && guest.instance.is_lost(), "{failure}");
+    failure
+}
+
+#[test]
+fn records_are_encoded_as_the_interface_specifies() {
+    let body = format!("{} {DONE}", settle_value("(local.get $records)", "(local.get $length)"));
+    let recorder = run(&mut guest(&body, limits()), 2);
+    let mut expected =
+        [&sized(b"events")[..], &3_u32.to_le_bytes(), &950_u64.to_le_bytes()].concat();
+    for offset in [7_u64, 8] {
+        expected.extend([offset.to_le_bytes(), 900_u64.to_le_bytes()].concat());
+        expected.extend([&NONE[..], &sized(b"value"), &1_u32.to_le_bytes()].concat());
+        expected.extend([sized(b"ttl"), sized(b"5")].concat());
+    }
+    assert_eq!(recorder.outputs()[0][0].value, Some(Bytes::from(expected)));
+}
+
+#[test]
+fn each_kind_of_verdict_is_decoded_and_keeps_the_instance() {
+    let fields = [sized(b"out"), sized(b"k"), sized(b"")].concat();
+    let headers = [sized(b"ttl"), sized(b"5"), sized(b"ttl"), sized(b"6")].concat();
+    let verdicts = [
+        [&[0_u8][..], &fields, &2_u32.to_le_bytes(), &headers, &[0xff; 12], &[0; 4]].concat(),
+        [&[1_u8][..], &9_u64.to_le_bytes(), b"soon"].concat(),
+        [&[1_u8][..], &[0xff; 8]].concat(),
+        b"\x02bad".to_vec(),
+        b"\x03dull".to_vec(),
+        b"\x04oops".to_vec(),
+    ];
+    let output = Output {
+        topic: Some("out".to_owned()),
+        key: Some("k".into()),
+        value: Some(Bytes::new()),
+        headers: vec![Header::data("ttl", "5"), Header::new("ttl", "6")],
+    };
+    let detail = "oops".to_owned();
+    let expected = [
+        Ok(Verdict::Done(vec![output, Output::default()])),
+        Ok(Verdict::Retry(RetryRequest { after_ms: Some(9), reason: "soon".to_owned() })),
+        Ok(Verdict::Retry(RetryRequest { after_ms: None, reason: String::new() })),
+        Ok(Verdict::DeadLetter("bad".to_owned())),
+        Ok(Verdict::Drop("dull".to_owned())),
+        Err(Failure { reason: FailureReason::Error, detail, instance_lost: false }),
+    ];
+    let body: String = verdicts.iter().map(|verdict| settle(verdict)).collect();
+    let mut guest = guest(&body, limits());
+    for _ in 0..2 {
+        let recorder = run(&mut guest, expected.len());
+        assert_eq!(recorder.results, expected);
+        assert_eq!(recorder.stopped, None);
+    }
+}
+
+#[test]
+fn a_long_reason_is_truncated() {
+    let recorder =
+        run(&mut guest(&format!("{} {}", store(&[3]), settle_stored(5000)), limits()), 1);
+    assert_eq!(recorder.results, [Ok(Verdict::Drop("\0".repeat(1024)))]);
+}
+
+#[test]
+fn each_record_has_its_own_time_and_random_bytes() {
+    let now = format!(
+        "(i64.store (i32.const 96) (call $now)) {}",
+        settle_value("(i32.const 96)", "(i32.const 8)")
+    );
+    let times = run(&mut guest(&now.repeat(2), limits()), 2).values();
+    assert_eq!(times, [2000_u64, 2001].map(|time| time.to_le_bytes().to_vec()));
+    let random = format!(
+        "(call $random (i32.const 8) (i32.const 96)) {}",
+        settle_value("(i32.load (i32.const 96))", "(i32.const 8)")
+    );
+    let bytes = run(&mut guest(&random.repeat(3), limits()), 3).values();
+    assert_eq!(bytes[0], bytes[1]);
+    assert_ne!(bytes[1], bytes[2]);
+}
+
+#[test]
+fn each_record_has_its_own_log() {
+    // The limit has room for one line.
+    let limits = Limits { log_bytes: 30, ..limits() };
+    let log = run(&mut guest(&format!("{LOG} {LOG} {DONE} {LOG} {DONE}"), limits), 2).log;
+    let dropped = "1 lines were truncated or dropped: a call may log 30 bytes";
+    let expected = [(0, "error"), (0, dropped), (1, "error")];
+    assert_eq!(log, expected.map(|(index, text)| (index, text.to_owned())));
+}
+
+#[test]
+fn requests_belong_to_their_record_and_count_towards_its_output() {
+    let limits = Limits { output_bytes: 1500, ..limits() };
+    let body = format!("{SEND} {DONE} {SEND} {} {DONE}", settle(b"\x03"));
+    let results = run(&mut guest(&body, limits), 3).results;
+    assert!(matches!(&results[0], Ok(Verdict::Done(outputs)) if outputs.len() == 1), "{results:?}");
+    assert_eq!(results[1..], [Ok(Verdict::Drop(String::new())), Ok(Verdict::Done(vec![]))]);
+    let failure = failure_of_second(&format!("{SEND} {}", settle_zeros(1000)), limits);
+    assert_eq!(failure.reason, FailureReason::OutputLimit);
+}
+
+/// Together they exceed the output limit and the hostcall fuel.
+#[test]
+fn each_record_has_its_own_output_limit() {
+    let limits = Limits { output_bytes: 1 << 20, ..limits() };
+    let body = format!("(drop (memory.grow (i32.const 20))) {}", settle_zeros(1_000_000).repeat(6));
+    let values = run(&mut guest(&body, limits), 6).values();
+    assert!(values.iter().all(|value| value.len() == 1_000_000));
+}
+
+#[test]
+fn each_record_has_its_own_deadline() {
+    let body =
+        format!("(loop $next {GET} (br_if $next (call $settle (i32.const 0) (i32.const 1))))");
+    let mut guest = guest(&body, Limits { deadline_ms: 50, ..limits() });
+    let slow = Fake { read_time: Duration::from_millis(10), ..Fake::new() };
+    assert_eq!(run_with(&mut guest, 20, slow).outputs().len(), 20);
+}
+
+#[test]
+fn denied_memory_is_the_reason_only_for_its_record() {
+    let limits = Limits { memory_bytes: 1 << 20, ..limits() };
+    let grow = "(drop (memory.grow (i32.const 1000)))";
+    let error = settle(b"\x04oops");
+    let results = run(&mut guest(&format!("{grow} {DONE} {error}"), limits), 2).results;
+    assert_eq!(results[1].as_ref().unwrap_err().reason, FailureReason::Error);
+    assert_eq!(failure_of_second(&format!("{grow} {error}"), limits).reason, FailureReason::Memory);
+}
+
+#[test]
+fn a_guest_that_stops_fails_the_first_unsettled_record() {
+    let limits = Limits { deadline_ms: 50, ..limits() };
+    assert_eq!(failure_of_second("unreachable", limits).reason, FailureReason::Trap);
+    assert_eq!(failure_of_second(LOOP, limits).reason, FailureReason::Deadline);
+    let early = failure_of_second("", limits);
+    assert_eq!(early.to_string(), "trap: returned from `handle-batch` without settling the record");
+}
+
+#[test]
+fn outputs_have_the_limits_of_a_single_call() {
+    let grow = "(drop (memory.grow (i32.const 300)))";
+    // Zeros are outputs of 16 bytes, or headers of 8.
+    let endless_headers = store(&[&[0_u8][..], &[0xff; 16]].concat());
+    for (code, expected) in [
+        (settle_zeros(4 << 20), "its limit is 4194304"),
+        (settle_stored(1 + 16 * 65_537), "returned 65537 outputs, its limit is 65536"),
+        (settle_stored((16 << 20) + 1), "passed more than its limit of output at once"),
+        (
+            format!("{endless_headers} {}", settle_stored(8 << 20)),
+            "passed more than its limit of output at once",
+        ),
+    ] {
+        let limits = Limits { deadline_ms: 60_000, ..limits() };
+        let failure = failure_of_second(&format!("{grow} {code}"), limits);
+        assert_eq!(failure.reason, FailureReason::OutputLimit, "{failure}");
+        assert!(failure.detail.contains(expected), "{failure}");
+    }
+}
+
+#[test]
+fn a_malformed_verdict_fails_its_record() {
+    let bare = [&[0_u8][..], &[0xff; 12]].concat();
+    let one = 1_u32.to_le_bytes();
+    for (verdict, expected) in [
+        (vec![], "it is truncated"),
+        (vec![5], "its kind must be at most 4, got 5"),
+        (vec![1, 0, 0], "it is truncated"),
+        (vec![0, 0xfe, 0xff, 0xff, 0xff], "it is truncated"),
+        (bare.clone(), "it is truncated"),
+        ([&bare[..], &NONE].concat(), "it is truncated"),
+        ([&bare[..], &[0; 5]].concat(), "it is truncated"),
+        ([&bare[..], &one, &sized(b"name"), &NONE].concat(), "a header lacks its name or value"),
+        ([&bare[..], &one, &sized(b"\xff"), &sized(b"")].concat(), "not UTF-8"),
+        ([&[0_u8][..], &sized(b"\xff"), &NONE, &NONE, &[0; 4]].concat(), "not UTF-8"),
+        ([&[1_u8][..], &[0xff; 9]].concat(), "not UTF-8"),
+        (vec![2, 0xff], "not UTF-8"),
+        (vec![3, 0xff], "not UTF-8"),
+        (vec![4, 0xff], "not UTF-8"),
+    ] {
+        let failure = failure_of_second(&settle(&verdict), limits());
+        assert_eq!(failure.reason, FailureReason::Trap, "{failure}");
+        assert!(failure.detail.contains(expected), "{verdict:?}: {failure}");
+    }
+    let out_of_bounds = failure_of_second(&settle_stored(1 << 20), limits());
+    assert_eq!(out_of_bounds.reason, FailureReason::Trap);
+}
+
+#[test]
+fn an_interrupted_record_is_not_a_failure() {
+    for (code, state, expected) in [
+        (CLAIM, Fake { claim: Claim::Busy, ..Fake::new() }, Called::Busy),
+        (
+            GET,
+            Fake { error: Some(StateError::Unavailable), ..Fake::new() },
+            Called::StateUnavailable,
+        ),
+    ] {
+        let mut guest = guest(&format!("{DONE} {code} {DONE}"), limits());
+        let recorder = run_with(&mut guest, 2, state);
+        assert_eq!((recorder.results.len(), recorder.stopped), (1, Some(Ok(expected))));
+        assert!(guest.instance.is_lost());
+    }
+    let cancel = CancelFlag::default();
+    let mut guest = start_with(&module(&text(LOOP)), World::Consumer, limits(), &cancel).unwrap();
+    cancel.cancel();
+    assert_eq!(run(&mut guest, 1).stopped, Some(Ok(Called::Canceled)));
+}
+
+#[test]
+fn misbehavior_after_the_end_costs_only_the_instance() {
+    for code in [
+        DONE,
+        GET,
+        CLAIM,
+        SEND,
+        LOOP,
+        "unreachable",
+        "(call $delete (i32.const 512) (i32.const 2))",
+        "(call $delete_entry (i32.const 512) (i32.const 2))",
+    ] {
+        let limits = Limits { deadline_ms: 50, ..limits() };
+        let mut guest = guest(&format!("{DONE} {LOG} {code}"), limits);
+        let recorder = run(&mut guest, 1);
+        assert_eq!(recorder.results, [Ok(Verdict::Done(vec![]))], "{code}");
+        assert_eq!(recorder.stopped, None, "{code}");
+        assert!(recorder.log.is_empty() && recorder.state.lock().requests.is_empty(), "{code}");
+        assert!(guest.instance.is_lost(), "{code}");
+    }
+}
+
+#[test]
+fn only_a_batch_may_be_settled() {
+    let in_init = module(&with_init(&text(DONE), DONE));
+    let mut after_batch = guest(DONE, limits());
+    assert_eq!(run(&mut after_batch, 1).stopped, None);
+    for failure in [
+        start(&in_init, World::Consumer, limits()).err().unwrap(),
+        after_batch.failure(),
+        guest(DONE, limits()).fire(Fake::new().shared()).unwrap_err(),
+    ] {
+        assert!(failure.detail.contains("calls `settle` outside `handle-batch`"), "{failure}");
+        assert!(failure.instance_lost);
+    }
+}
