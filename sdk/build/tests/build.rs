@@ -109,7 +109,11 @@ fn a_component_imports_only_what_it_calls() {
     assert!(built.bytes < 64 * 1024, "{} bytes", built.bytes);
     assert_eq!(built.digest.len(), 64);
     let imports = imports(&built.path);
-    let allowed = ["logmill:module/types@0.1.0", "logmill:module/log@0.1.0"];
+    let allowed = [
+        "logmill:module/types@0.1.1",
+        "logmill:module/log@0.1.1",
+        "logmill:module/settlement@0.1.1",
+    ];
     assert!(imports.iter().all(|import| allowed.contains(&import.as_str())), "{imports:?}");
 
     let again = build(&dir, &options()).unwrap();
@@ -121,7 +125,7 @@ fn one_component_may_be_a_consumer_and_a_router() {
     let dir = project("test-both", &format!("{CONSUMER}{ROUTER}"), CDYLIB);
     let built = build(&dir, &options()).unwrap();
     assert_eq!(built.worlds, [World::Consumer, World::Router]);
-    assert!(imports(&built.path).contains(&"logmill:module/random@0.1.0".to_owned()));
+    assert!(imports(&built.path).contains(&"logmill:module/random@0.1.1".to_owned()));
 }
 
 #[test]
