@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use itertools::Itertools as _;
-use logmill_model::World;
+use logmill_model::{World, is_default};
 use logmill_wasm::{Runtime, Settings};
 use serde::Serialize;
 
@@ -33,6 +33,8 @@ struct Finding {
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
     exports: Vec<World>,
+    #[serde(skip_serializing_if = "is_default")]
+    is_stream: bool,
     imports: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     compile_ms: Option<u64>,
@@ -73,6 +75,7 @@ fn examine(name: String, component: Component) -> Finding {
         accepted: module.is_some(),
         reason,
         exports: module.map(|module| module.worlds.clone()).unwrap_or_default(),
+        is_stream: module.is_some_and(|module| module.is_stream),
         imports: module.map(|module| module.imports.clone()).unwrap_or_default(),
         compile_ms: module.map(|module| module.compile_ms),
     }
@@ -82,11 +85,12 @@ fn show(session: &mut Session, finding: &Finding) -> Result<()> {
     let Some(compile_ms) = finding.compile_ms else { return Ok(()) };
     let imports =
         if finding.imports.is_empty() { "nothing".to_owned() } else { finding.imports.join(", ") };
+    let timers = if finding.is_stream { ", timers (a stream module)" } else { "" };
     let output = &mut session.output;
     output.text(format_args!("{}: {}", finding.name, finding.path.display()))?;
     output.text(format_args!("  size      {}", format_bytes(finding.bytes)))?;
     output.text(format_args!("  digest    {}", finding.digest))?;
-    output.text(format_args!("  exports   {}", finding.exports.iter().join(", ")))?;
+    output.text(format_args!("  exports   {}{timers}", finding.exports.iter().join(", ")))?;
     output.text(format_args!("  imports   {imports}"))?;
     output.text(format_args!("  compiled  in {compile_ms} ms"))
 }
