@@ -179,6 +179,7 @@ async fn a_module_is_compared_with_native_code() {
         .map(|report| {
             assert!(report["records_per_s"].as_f64() > Some(0.0), "{report}");
             assert!(report["raw"]["calls_per_s"].as_f64() > Some(0.0), "{report}");
+            assert!(report["raw"]["batched_per_s"].as_f64() > Some(0.0), "{report}");
             (report["task"].as_str().unwrap(), report["handler"].as_str().unwrap())
         })
         .collect();

@@ -1,5 +1,6 @@
 //! `logmill bench module`: benchmarks consumer throughput on an in-process broker.
 
+mod batched;
 mod consumer;
 
 use std::collections::VecDeque;
@@ -96,6 +97,8 @@ struct Report {
 struct Raw {
     /// Baseline call rate without a broker, measured in the same run.
     calls_per_s: f64,
+    /// The same in records per second, with one call for each batch.
+    batched_per_s: f64,
     disk_mb_s: f64,
     fdatasync_us: Option<Tail>,
 }
@@ -152,6 +155,7 @@ impl Report {
             format!("{:.1}", self.mb_per_s),
             format!("{:.0}", self.raw.calls_per_s),
             format!("{:.0} %", self.ratio.of_calls * 100.0),
+            format!("{:.0}", self.raw.batched_per_s),
         ]
     }
 }
@@ -172,8 +176,10 @@ async fn measure(
         let chunk = payload.batch(0, batch, Timestamp::ZERO)?.bytes().clone();
         for task in Task::for_size(size) {
             let disk = RawDisk::measure(data, &chunk)?;
+            let (calls_per_s, batched_per_s) = measure_baseline(component, &payload, batch, task)?;
             let raw = Raw {
-                calls_per_s: rounded(measure_baseline(component, &payload, batch, task)?, 10.0),
+                calls_per_s: rounded(calls_per_s, 10.0),
+                batched_per_s: rounded(batched_per_s, 10.0),
                 disk_mb_s: rounded(disk.mb_per_s(), 1000.0),
                 fdatasync_us: disk.syncs.p50_and_p99(),
             };
@@ -205,18 +211,34 @@ async fn measure(
             }
         }
     }
-    let head = ["task", "size", "handler", "records/s", "MB/s", "baseline calls/s", "ratio"];
+    let head = [
+        "task",
+        "size",
+        "handler",
+        "records/s",
+        "MB/s",
+        "baseline calls/s",
+        "ratio",
+        "batched records/s",
+    ];
     output.table(&head, rows)?;
     output.lines(format_args!(
-        "\nThe baseline calls the module without a broker. Native code has no module state; short values are not JSON.\n\
+        "\nThe baseline calls the module without a broker: once per record, and batched.\n\
+         Native code has no module state; short values are not JSON.\n\
          machine  {} cores, {}",
         machine.cores,
         machine.cpu.as_deref().unwrap_or("unknown CPU")
     ))
 }
 
-/// Calls the module without a broker and returns the calls per second.
-fn measure_baseline(component: &[u8], payload: &Payload, batch: u32, task: Task) -> Result<f64> {
+/// Calls the module without a broker and returns the records per second: with one call for each
+/// record, and with one for each batch.
+fn measure_baseline(
+    component: &[u8],
+    payload: &Payload,
+    batch: u32,
+    task: Task,
+) -> Result<(f64, f64)> {
     let module = Runtime::new(logmill_wasm::Settings::default())?.compile(component)?;
     let config = task.config();
     let limits = Limits::from(ModuleLimits::default());
@@ -251,7 +273,8 @@ fn measure_baseline(component: &[u8], payload: &Payload, batch: u32, task: Task)
             }
         }
     }
-    Ok(calls as f64 / started.elapsed().as_secs_f64())
+    let calls_per_s = calls as f64 / started.elapsed().as_secs_f64();
+    Ok((calls_per_s, batched::measure(&mut instance, &topic, &batch, BASELINE_DURATION)?))
 }
 
 /// Fills a topic and measures how long a consumer takes to process it.
