@@ -57,17 +57,26 @@ impl Principal {
         }
     }
 
-    /// Whether it has any right on a topic, and may therefore know its name.
+    /// Whether it has a right on a topic other than `read-state`, and may therefore describe it.
     #[must_use]
     pub fn sees(&self, topic: &TopicName) -> bool {
-        Right::ALL.into_iter().any(|right| self.allows(right, topic))
+        Right::DESCRIBING.into_iter().any(|right| self.allows(right, topic))
     }
 
-    /// Whether it has any right on a deployment's name, regardless of the deployment's topics.
+    /// Whether it has a right other than `read-state` on a deployment's name, regardless of the
+    /// deployment's topics.
     #[must_use]
     pub fn is_granted(&self, name: &DeploymentName) -> bool {
         let allows = |right| self.allows_name(right, ResourceKind::Deployment, name.as_str());
-        Right::ALL.into_iter().any(allows)
+        Right::DESCRIBING.into_iter().any(allows)
+    }
+
+    /// Whether it may read state under a deployment's name. A name can change its owner, so a read
+    /// also needs a right on the topics that it uses.
+    #[must_use]
+    pub fn may_read_state(&self, name: &DeploymentName) -> bool {
+        self.has(Right::ReadState)
+            && self.allows_name(Right::ReadState, ResourceKind::Deployment, name.as_str())
     }
 
     /// Authorizes selecting records with a filter. Call it before the name is looked up, since the

@@ -18,10 +18,23 @@ named_enum! {
         Produce = "produce",
         /// Subscribe, and commit offsets of groups.
         Consume = "consume",
-        /// Deploy and manage modules that read or write them, with their replays and dead letters.
+        /// Read the state of modules that read or write them, and nothing else.
+        ReadState = "read-state",
+        /// Deploy and manage modules that read or write them, with their state, replays and dead letters.
         Deploy = "deploy",
         /// Everything: also create, alter and delete them. On all topics (`*`) also manage the broker.
         Admin = "admin",
+    }
+}
+
+impl Right {
+    /// The rights that allow describing a topic or queue, and using a filter. [`Admin`](Self::Admin)
+    /// includes them.
+    pub const DESCRIBING: [Self; 3] = [Self::Produce, Self::Consume, Self::Deploy];
+
+    /// Whether a grant of this right allows `other`.
+    fn includes(self, other: Self) -> bool {
+        self == other || matches!((self, other), (Self::Admin, _) | (Self::Deploy, Self::ReadState))
     }
 }
 
@@ -150,7 +163,7 @@ impl Rights {
         let allowed = self.allow.iter().map(|right| (*right, ResourceKind::Topic, &self.topic));
         let granted = self.grants.iter().map(|grant| (grant.right, grant.kind, &grant.pattern));
         allowed.chain(granted).filter_map(move |(granted, on, pattern)| {
-            (on == kind && [right, Right::Admin].contains(&granted)).then_some(pattern)
+            (on == kind && granted.includes(right)).then_some(pattern)
         })
     }
 
@@ -228,5 +241,18 @@ mod tests {
                 && Rights::all().allows_everywhere(Right::Deploy)
         );
         assert!(!rights(&[], "*").allows(Right::Consume, &topic("orders")));
+    }
+
+    #[test]
+    fn deploy_includes_read_state_which_includes_nothing() {
+        let allowed = |right| {
+            let rights = Rights::new([right], TopicPattern::all());
+            Vec::from_iter(Right::ALL.into_iter().filter(|other| rights.has(*other)))
+        };
+        assert_eq!(allowed(Right::Deploy), [Right::ReadState, Right::Deploy]);
+        assert_eq!(allowed(Right::ReadState), [Right::ReadState]);
+        assert_eq!(allowed(Right::Consume), [Right::Consume]);
+        assert!("read-state:deployment:shop.*".parse::<Grant>().is_ok());
+        assert!("read-state:group:shop.*".parse::<Grant>().is_err());
     }
 }

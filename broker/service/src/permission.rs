@@ -4,7 +4,7 @@
 use std::fmt;
 
 use logmill_engine::{Engine, Error, Principal};
-use logmill_model::Right::{self, Admin, Consume, Deploy, Produce};
+use logmill_model::Right::{self, Admin, Consume, Deploy, Produce, ReadState};
 use logmill_model::{
     CronName, DeploymentName, GroupName, ProducerName, ResourceKind, ScheduleId, TokenName,
     TopicName,
@@ -26,7 +26,7 @@ pub enum Permission<'a> {
     Token(&'a TokenName),
     /// A right on a topic.
     Topic(Right, &'a TopicName),
-    /// Any right on a topic.
+    /// Any right on a topic, other than `read-state`.
     Describe(&'a TopicName),
     /// Registering a producer name, which fences its current holder.
     Producer(&'a ProducerName),
@@ -36,6 +36,9 @@ pub enum Permission<'a> {
     DeadLetters(&'a DeploymentName),
     /// The same, including the topics of its earlier versions.
     History(&'a DeploymentName),
+    /// Reading a deployment's state. Unless the principal could create it, a missing deployment is
+    /// treated like a missing queue.
+    State(&'a DeploymentName),
     /// A right on the topics of a queue. A missing queue counts as one on the topic of the same name,
     /// so that a denial does not reveal whether it exists.
     Queue(Right, &'a DeploymentName),
@@ -95,12 +98,17 @@ impl Permission<'_> {
                 deployment(Deploy, name)?;
                 topics(Deploy, &engine.deployments().topics_of_all_versions(name))
             }
+            Self::State(name) => {
+                require(ReadState, principal.may_read_state(name))?;
+                let is_allowed = covers_state(principal, engine, name);
+                is_allowed.then_some(()).ok_or_else(|| foreign(ReadState))
+            }
             Self::Queue(right, name) | Self::LocalQueue(right, name) => {
                 match right {
                     // Sending to a queue is producing to its topic.
                     Produce => {}
                     Consume => deployment(Consume, name)?,
-                    Deploy | Admin => deployment(Deploy, name)?,
+                    ReadState | Deploy | Admin => deployment(Deploy, name)?,
                 }
                 let used = engine.deployments().topics_of(name);
                 topics(right, &used)?;
@@ -136,6 +144,19 @@ impl Permission<'_> {
     }
 }
 
+/// Whether a principal's topic grants allow reading a deployment's state.
+fn covers_state(principal: &Principal, engine: &Engine, name: &DeploymentName) -> bool {
+    let used = engine.deployments().topics_of(name);
+    if !used.is_empty() {
+        return principal.require(ReadState, &used).is_ok();
+    }
+    // Only the deployment's shard knows its topics.
+    let missing = engine.redirect(Error::UnknownDeployment(name.clone()));
+    matches!(missing, Error::OtherShard { .. })
+        || principal.has(Deploy)
+        || principal.allows_name(ReadState, ResourceKind::Topic, name.as_str())
+}
+
 /// The resource, for denials and the audit log.
 impl fmt::Display for Permission<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -146,7 +167,10 @@ impl fmt::Display for Permission<'_> {
             Self::Token(name) => write!(f, "token {name}"),
             Self::Topic(_, name) | Self::Describe(name) => write!(f, "topic {name}"),
             Self::Producer(name) => write!(f, "producer {name}"),
-            Self::Deployment(name) | Self::DeadLetters(name) | Self::History(name) => {
+            Self::Deployment(name)
+            | Self::DeadLetters(name)
+            | Self::History(name)
+            | Self::State(name) => {
                 write!(f, "deployment {name}")
             }
             Self::Queue(_, name) | Self::LocalQueue(_, name) => write!(f, "queue {name}"),

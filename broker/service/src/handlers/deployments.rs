@@ -250,7 +250,7 @@ impl Handler for ops::ModuleState {
     const COST: Cost = Cost::Slow;
 
     fn permission(&self) -> Permission<'_> {
-        Permission::Deployment(&self.0.name)
+        Permission::State(&self.0.name)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

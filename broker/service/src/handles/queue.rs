@@ -90,7 +90,7 @@ fn open_fault(cx: &Context, error: Error) -> Fault {
 }
 
 fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
-    Right::ALL.into_iter().find(|right| cx.allows(Permission::LocalQueue(*right, name)))
+    Right::DESCRIBING.into_iter().find(|right| cx.allows(Permission::LocalQueue(*right, name)))
 }
 
 impl Queue {
