@@ -128,7 +128,7 @@ async fn state_is_listed_by_lane_and_page() {
         broker.logmill(&args).await.rejected(1, message);
     };
     rejected(&["r", "get", "k0007", "--partition", "7"], "has no key \"k0007\"").await;
-    rejected(&["r", "ls", "--topic", "c"], "topic c does not exist").await;
+    rejected(&["r", "ls", "--topic", "c"], "r has no lanes of topic c").await;
     rejected(&["q", "ls"], "deployment q does not exist").await;
 }
 

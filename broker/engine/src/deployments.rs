@@ -59,6 +59,8 @@ pub struct Deployments {
     pub(crate) backups: Arc<Backups>,
     /// Held while a webhook's settings are read and replaced, so that no change undoes a concurrent one.
     pub(crate) webhook_changes: Arc<tokio::sync::Mutex<()>>,
+    /// Limits the blocking threads that read module state for queries.
+    pub(crate) state_queries: Arc<tokio::sync::Semaphore>,
     /// Whether a deploy creates the topics that it needs.
     pub(crate) create_topics: bool,
 }

@@ -21,14 +21,14 @@ use logmill_state::secrets_key::Secrets;
 use logmill_state::store::StateTask;
 use logmill_state::upgrade::add_secrets;
 use logmill_wire::{BrokerStatus, Usage};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::deployments::{self, handle_pause_requests};
 use crate::lanes::breaker::PauseRequest;
-use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX};
+use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX, STATE_QUERIES_MAX};
 use crate::modules::in_flight::{InFlightFile, RUN_SLOTS};
 use crate::modules::workers::Workers;
 use crate::modules::{Modules, crash_reports};
@@ -504,6 +504,7 @@ fn topics_and_deployments(
     };
     let deployments = Deployments {
         webhook_changes: Arc::default(),
+        state_queries: Arc::new(Semaphore::new(STATE_QUERIES_MAX)),
         db: db(),
         supervisor: Arc::clone(supervisor),
         secrets,

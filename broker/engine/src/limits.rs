@@ -141,9 +141,14 @@ pub(crate) const CLAIMS_READ_MAX: usize = 16 << 10;
 pub(crate) const EXPIRE_MAX: usize = 4096;
 /// How often an idle lane removes expired claims.
 pub(crate) const EXPIRE_EVERY: Duration = Duration::from_secs(60);
-/// Keys in a page of module state, and its bytes without the last key.
-pub(crate) const STATE_PAGE_MAX: u32 = 1000;
+/// Bytes of keys and values in a page of module state, without the last one.
 pub(crate) const STATE_PAGE_BYTES_MAX: usize = 1 << 20;
+/// Pages of module state that a shard reads at once, each on a blocking thread.
+pub(crate) const STATE_QUERIES_MAX: usize = 8;
+/// How long a query waits for module state that is being loaded or rebuilt.
+pub(crate) const STATE_READY_WAIT: Duration = Duration::from_secs(3);
+/// Requests that may wait for one deployment to process a record.
+pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 
 /// Bytes of outputs of all routers and copies of all bindings for one batch.
 pub(crate) const ROUTE_BYTES_MAX: usize = 4 << 20;

@@ -105,6 +105,7 @@ pub fn status_for(code: ErrorCode) -> StatusCode {
         | E::UnknownPartition
         | E::UnknownDeployment
         | E::UnknownModule
+        | E::UnknownKey
         | E::UnknownGroup => StatusCode::NOT_FOUND,
         E::TopicExists
         | E::GroupInUse
@@ -126,6 +127,8 @@ pub fn status_for(code: ErrorCode) -> StatusCode {
         E::Overloaded
         | E::ShuttingDown
         | E::RightsChanged
+        | E::Unavailable
+        | E::NotProcessed
         | E::RouterNotReady
         | E::FilterNotReady
         | E::NotOwner

@@ -84,6 +84,8 @@ pub fn topic_error_code(code: ErrorCode) -> i16 {
         | E::Overloaded
         | E::ShuttingDown
         | E::RightsChanged
+        | E::Unavailable
+        | E::NotProcessed
         | E::Unknown
         | E::DiskFull
         | E::TopicFull
@@ -93,6 +95,7 @@ pub fn topic_error_code(code: ErrorCode) -> i16 {
         E::BadRequest
         | E::EndMoved
         | E::LeaseLost
+        | E::UnknownKey
         | E::UnknownDeployment
         | E::UnknownModule
         | E::ModuleRejected

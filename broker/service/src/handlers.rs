@@ -20,6 +20,7 @@ pub(crate) mod groups;
 pub(crate) mod queues;
 mod replays;
 mod schedules;
+mod state;
 pub(crate) mod topics;
 
 use logmill_engine::{Error, WaitReason};

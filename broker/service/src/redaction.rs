@@ -81,6 +81,9 @@ impl Context {
             | Error::TokenRejected(_)
             | Error::Secret(_)
             | Error::UnknownDeployment(_)
+            | Error::StateNotReady(_)
+            | Error::NotProcessed { .. }
+            | Error::TooManyWaiters(_)
             | Error::UnknownModule(_)
             | Error::ModuleRejected(_)
             | Error::DeploymentRejected(_)

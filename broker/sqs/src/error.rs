@@ -162,12 +162,15 @@ impl From<Fault> for Error {
             | E::Duplicate
             | E::NotMember
             | E::LeaseLost
+            | E::UnknownKey
             | E::UnknownGroup
             | E::GroupInUse
             | E::ConfirmationRequired => Kind::BadParameter,
             E::Overloaded
             | E::ShuttingDown
             | E::RightsChanged
+            | E::Unavailable
+            | E::NotProcessed
             | E::DiskFull
             | E::TopicFull
             | E::RouterNotReady

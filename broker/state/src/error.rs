@@ -191,6 +191,22 @@ pub enum Error {
     /// The deployment does not exist.
     #[error("deployment {0} does not exist; list deployments with `logmill module ls`")]
     UnknownDeployment(DeploymentName),
+    /// A deployment's state did not become readable in time.
+    #[error("the state of {0} is being loaded or rebuilt; try again later")]
+    StateNotReady(DeploymentName),
+    /// A record had no final outcome when the wait for it ended.
+    #[error(
+        "{deployment} has not processed {record} yet; try again, or see `logmill module describe {deployment}` for its lag and status"
+    )]
+    NotProcessed {
+        /// The deployment.
+        deployment: DeploymentName,
+        /// The record.
+        record: logmill_wire::SourceOffset,
+    },
+    /// The limit on requests that wait for a deployment is reached.
+    #[error("too many requests are waiting for {0} to process a record; try again later")]
+    TooManyWaiters(DeploymentName),
     /// The module was not uploaded.
     #[error("unknown module {0}; upload it first")]
     UnknownModule(logmill_model::ModuleDigest),
@@ -449,6 +465,9 @@ impl Error {
                 | Self::OtherShard { .. }
                 | Self::NoFirstShard
                 | Self::ShardTimeout(_)
+                | Self::StateNotReady(_)
+                | Self::NotProcessed { .. }
+                | Self::TooManyWaiters(_)
                 | Self::TopicFull { .. }
                 | Self::DiskFull
                 | Self::StateUnavailable(_)
@@ -508,6 +527,9 @@ impl From<Error> for Fault {
             Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Error::TopicFull { .. } => ErrorCode::TopicFull,
             Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
+            Error::StateNotReady(_) => ErrorCode::Unavailable,
+            Error::NotProcessed { .. } => ErrorCode::NotProcessed,
+            Error::TooManyWaiters(_) => ErrorCode::Overloaded,
             Error::UnknownModule(_) => ErrorCode::UnknownModule,
             Error::ModuleRejected(_) => ErrorCode::ModuleRejected,
             Error::DeploymentRejected(_) | Error::FilterUnusable { .. } => {

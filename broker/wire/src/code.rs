@@ -173,6 +173,13 @@ codes! {
     /// The lease has expired or was already settled. Only HTTP reports this as an error;
     /// `queue.poll` reports it as an outcome.
     LeaseLost = 53 "lease lost" no_retry no_effect;
+    /// The module's state is being loaded or rebuilt.
+    Unavailable = 54 "unavailable" retry no_effect;
+    /// The record had no final outcome when the wait ended.
+    NotProcessed = 55 "not processed" retry no_effect;
+    /// The module's state does not have the key. Only HTTP reports this as an error; `state.read`
+    /// returns an empty page.
+    UnknownKey = 56 "unknown key" no_retry no_effect;
 }
 
 impl ErrorCode {

@@ -274,6 +274,7 @@ fn the_limits_in_the_text_match_the_code() {
         ("at most 1073741824 bytes", limits::RESPONSE_BYTES_MAX as u64),
         ("at most 4194304 bytes of the component", limits::COMPONENT_CHUNK_BYTES_MAX as u64),
         ("at most 1000 keys", u64::from(limits::STATE_ENTRIES_MAX)),
+        ("`wait_ms` is at most 30000", limits::STATE_WAIT_MS_MAX),
         ("at most 1000 dead letters", logmill_model::limits::DEAD_LETTERS_PAGE_MAX as u64),
         ("at most 256 dead letters", logmill_model::limits::DEAD_LETTERS_MAX as u64),
         ("more than 67108864 counts as that", limits::CREDIT_BYTES_MAX),

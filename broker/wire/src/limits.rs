@@ -32,6 +32,8 @@ pub const COMPONENT_CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const LOG_LINES_MAX: u32 = 1000;
 /// Maximum keys of module state in one reply.
 pub const STATE_ENTRIES_MAX: u32 = 1000;
+/// Maximum wait for the outcome of a record, in milliseconds.
+pub const STATE_WAIT_MS_MAX: u64 = 30_000;
 /// Maximum credit of a subscription, in bytes; larger ones are reduced to it.
 pub const CREDIT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 

@@ -241,6 +241,19 @@ operations! {
     /// Reads a deployment's module state by lane and key, at most
     /// [`STATE_ENTRIES_MAX`](crate::limits::STATE_ENTRIES_MAX) keys.
     "module.state" ModuleState(pub StateQuery) -> Vec<StateEntry>, Read;
+    /// Reads a page of a module's state, including the entries of a stream module.
+    "state.read" StateRead(pub Box<crate::StateRequest>) -> crate::StatePage, Read;
+    /// Waits until a record has its final outcome in a deployment. Later reads of the state include its
+    /// changes.
+    "state.wait" StateWait {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// The record.
+        pub record: crate::SourceOffset,
+        /// How long to wait, in milliseconds, up to
+        /// [`STATE_WAIT_MS_MAX`](crate::limits::STATE_WAIT_MS_MAX).
+        pub wait_ms: u64,
+    } -> (), Read;
     /// Reads a deployment's log.
     "module.logs" ModuleLogs {
         /// The deployment.
@@ -517,6 +530,9 @@ responses! {
     Replays(Vec<ReplayDescription>),
     /// A page of module state; an empty one is the end.
     State(Vec<StateEntry>),
+    /// A page of module state, with the position of the next one.
+    #[serde(rename = "state_page")]
+    StatePage(crate::StatePage),
     /// Lines of a deployment's log, oldest first.
     Log(Vec<ModuleLogLine>),
     /// A group member's assignment.

@@ -36,7 +36,10 @@ pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,
     GroupState, MovedOffset, TopicPartition,
 };
-pub use module_state::{StateEntry, StateKey, StateQuery};
+pub use module_state::{
+    InvalidSourceOffset, SourceOffset, StateEntry, StateJson, StateKey, StatePage, StateQuery,
+    StateRequest, StateValue,
+};
 pub use outgoing_webhook::{AlterWebhook, CreateWebhook, WebhookHeader, WebhookSecret};
 pub use plan::{Plan, Total, Usage};
 pub use problem::{Problem, ProblemKind};

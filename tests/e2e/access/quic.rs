@@ -86,6 +86,11 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         worker("module.versions", none()),
         worker("module.diff", json!({"from": 1, "to": 2})),
         worker("module.state", json!({"max": 10})),
+        worker("state.read", none()),
+        worker(
+            "state.wait",
+            json!({"record": {"topic": "acme.in", "partition": 0, "offset": 0}, "wait_ms": 0}),
+        ),
         worker("module.logs", json!({"max": 10})),
         typed(ops::ModuleDeploy(deploy.into())).audited(),
         worker("module.rollback", none()).audited(),

@@ -1,131 +1,246 @@
-//! Lists the state of modules.
+//! Queries of module state, and waiting until a record is processed.
+
+mod page;
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
-use logmill_model::{DeploymentId, LaneId, PartitionId, TopicId, TopicName};
-use logmill_state::views::keyed_state::{SharedKeyedState, cost};
-use logmill_wire::{StateEntry, StateKey, StateQuery};
+use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, TopicName};
+use logmill_state::views::catalog::Catalog;
+use logmill_wire::limits::STATE_WAIT_MS_MAX;
+use logmill_wire::{SourceOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
-use crate::limits::{STATE_PAGE_BYTES_MAX, STATE_PAGE_MAX};
+use crate::limits::STATE_READY_WAIT;
+use crate::supervisor::deployment::Deployment;
+use page::{PagePosition, PageQuery, QueriedLane};
 
 impl Deployments {
-    /// A page of the durable state of a deployment's lanes, ordered by lane and key. An empty page is the
-    /// end.
+    /// A page of a module's state. It includes every commit that was durable when the call began.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::UnknownTopic`]; [`Error::Quarantined`] while some of it may be
-    /// lost.
-    pub async fn module_state(&self, query: &StateQuery) -> Result<Vec<StateEntry>, Error> {
-        let id = self.deployment_id(&query.name)?;
-        let deployment_store = self.deployment_store(&query.name, id).await?;
-        let mut page = Page::new(query);
-        for lane in self.requested_lanes(query, id, &deployment_store)? {
-            lane.state.wait_for_revision(lane.revision).await;
-            if page.add(&lane, query) == Room::None {
-                break;
-            }
-        }
-        Ok(page.entries)
-    }
-
-    /// The requested lanes, starting with that of `after`.
-    fn requested_lanes(
-        &self,
-        query: &StateQuery,
-        deployment: DeploymentId,
-        deployment_store: &DeploymentStore,
-    ) -> Result<Vec<RequestedLane>, Error> {
-        let id_of = |topic: &TopicName| self.db.topic(topic).map(|topic| topic.id);
-        let only = query.topic.as_ref().map(id_of).transpose()?;
-        let begin = match &query.after {
-            Some(place) => PartitionId::new(id_of(&place.topic)?, place.partition),
-            None => PartitionId::new(TopicId(0), 0),
-        };
+    /// [`Error::UnknownDeployment`]; [`Error::InvalidParameter`]; [`Error::Quarantined`] while some of it
+    /// may be lost; [`Error::StateNotReady`], or another retryable error, while it is loaded or rebuilt.
+    pub async fn read_state(&self, request: &StateRequest) -> Result<StatePage, Error> {
+        let name = &request.name;
+        let (id, running) = self.running_deployment(name)?;
         let catalog = self.db.views.catalog();
-        let lane = |(source, state): (PartitionId, Arc<SharedKeyedState>)| {
-            let is_requested = only.is_none_or(|topic| topic == source.topic)
-                && query.partition.is_none_or(|index| index == source.index)
-                && begin <= source;
-            let topic = catalog.topic_name(source.topic).filter(|_| is_requested)?.clone();
-            // A removed lane has no state, even if it is not deleted yet.
-            let cursor = self.db.views.cursor(LaneId { deployment, source })?;
-            let is_first = query.after.is_some() && begin == source;
-            Some(RequestedLane {
-                topic,
-                partition: source.index,
-                state,
-                revision: cursor.record.revision,
-                is_first,
-            })
-        };
-        Ok(deployment_store.all().into_iter().filter_map(lane).collect())
-    }
-}
-
-/// A requested lane.
-struct RequestedLane {
-    topic: TopicName,
-    partition: u32,
-    state: Arc<SharedKeyedState>,
-    /// The durable revision of its cursor.
-    revision: u64,
-    /// Whether the page starts in this lane.
-    is_first: bool,
-}
-
-/// Whether a page has room for more entries.
-#[derive(PartialEq, Eq)]
-enum Room {
-    Some,
-    None,
-}
-
-/// A page that is being filled.
-struct Page {
-    entries: Vec<StateEntry>,
-    bytes: usize,
-    max: usize,
-}
-
-impl Page {
-    fn new(query: &StateQuery) -> Self {
-        Self { entries: Vec::new(), bytes: 0, max: query.max.min(STATE_PAGE_MAX) as usize }
-    }
-
-    /// Adds the requested entries of a lane until the page is full.
-    fn add(&mut self, lane: &RequestedLane, query: &StateQuery) -> Room {
-        let after = query.after.as_ref().filter(|_| lane.is_first).map(|place| place.key.as_str());
-        let state = lane.state.read();
-        match &query.key {
-            Some(key) if after.is_none_or(|after| after < key.as_str()) => match state.get(key) {
-                Some(value) => self.push(lane, key, value),
-                None => Room::Some,
-            },
-            Some(_) => Room::Some,
-            None => {
-                for (key, value) in state.after(after) {
-                    if self.push(lane, key, value) == Room::None {
-                        return Room::None;
-                    }
+        let settings = active_settings(&catalog, name, id)?;
+        let query = PageQuery::new(request, settings.stream().is_some())?;
+        let topics = lane_topics(settings);
+        if let Some(topic) = request.topic.as_ref().filter(|topic| !topics.contains(topic)) {
+            return Err(no_lanes(name, topic));
+        }
+        if settings.consumer().is_none() {
+            return Ok(StatePage::default());
+        }
+        let store = running.deployment_store(id);
+        let current_lanes = async {
+            self.recover_state(&running, &store).await?;
+            let mut lanes = Vec::new();
+            // A lane applies a commit only after it is visible. The waits run at once, because
+            // each may take a while for a lane that is not running.
+            let mut applied = JoinSet::new();
+            for (LaneId { source, .. }, cursor) in self.db.views.lanes_of(id) {
+                let Some(topic) = catalog.topic_name(source.topic) else { continue };
+                if topics.contains(topic)
+                    && request.topic.as_ref().is_none_or(|only| only == topic)
+                    && request.partition.is_none_or(|only| only == source.index)
+                {
+                    let state = store.lane(source);
+                    let awaited = Arc::clone(&state);
+                    let revision = cursor.record.revision;
+                    applied.spawn(async move { awaited.wait_for_revision(revision).await });
+                    lanes.push(QueriedLane { topic: topic.clone(), source, state });
                 }
-                Room::Some
             }
+            while let Some(result) = applied.join_next().await {
+                result.map_err(|_| Error::Panicked("a query of module state panicked"))??;
+            }
+            Ok::<_, Error>(lanes)
+        };
+        let lanes = timeout(STATE_READY_WAIT, current_lanes).await;
+        let lanes = lanes.map_err(|_| Error::StateNotReady(name.clone()))??;
+        let page = self.read_page(query, lanes).await;
+        if page.is_err() {
+            // The read may have found damage, and a paused deployment has no lane that repairs it. The
+            // recovery logs its own failure.
+            let _ = timeout(STATE_READY_WAIT, self.recover_state(&running, &store)).await;
         }
+        // A deployment that was deleted meanwhile may have seemed empty.
+        active_settings(&self.db.views.catalog(), name, id)?;
+        page
     }
 
-    fn push(&mut self, lane: &RequestedLane, key: &str, value: &Bytes) -> Room {
-        if self.entries.len() >= self.max || self.bytes >= STATE_PAGE_BYTES_MAX {
-            return Room::None;
-        }
-        self.bytes += cost(key, value);
-        let topic = lane.topic.clone();
-        let partition = lane.partition;
-        let place = StateKey { topic, partition, key: key.to_owned() };
-        self.entries.push(StateEntry { place, value: value.clone() });
-        Room::Some
+    /// A page of the values of the `state` interface, ordered by lane and key. An empty page is the end.
+    ///
+    /// # Errors
+    /// As [`read_state`](Self::read_state).
+    pub async fn module_state(&self, query: &StateQuery) -> Result<Vec<StateEntry>, Error> {
+        let StateQuery { name, topic, partition, key, after, max } = query.clone();
+        let position = |after: StateKey| {
+            let catalog = self.db.views.catalog();
+            let topics = lane_topics(active_settings(&catalog, &name, self.deployment_id(&name)?)?);
+            let record = catalog.topic(&after.topic).filter(|_| topics.contains(&after.topic));
+            let record = record.ok_or_else(|| no_lanes(&name, &after.topic))?;
+            let source = PartitionId::new(record.id, after.partition);
+            Ok::<_, Error>(PagePosition { source, key: after.key.into() }.encode())
+        };
+        let request = StateRequest {
+            key: key.map(Into::into),
+            unkeyed: true,
+            topic,
+            partition,
+            after: after.map(position).transpose()?,
+            max: Some(max.max(1)),
+            ..StateRequest::new(name)
+        };
+        let values = self.read_state(&request).await?.values.into_iter().take(max as usize);
+        let entries = values.map(|value| {
+            let key = String::from_utf8_lossy(&value.key).into_owned();
+            let place = StateKey { topic: value.topic, partition: value.partition, key };
+            StateEntry { place, value: value.value }
+        });
+        Ok(entries.collect())
     }
+
+    /// Waits until a record of a source has its final outcome, or precedes the lane's start. Later reads
+    /// of the state include its changes, since they wait for the revision of the lane's cursor.
+    ///
+    /// # Errors
+    /// [`Error::NotProcessed`] after `wait_ms`; [`Error::UnknownDeployment`], also if it is deleted
+    /// meanwhile; [`Error::UnknownPartition`]; [`Error::InvalidParameter`] if the topic is not a source
+    /// or the offset does not exist yet; [`Error::TooManyWaiters`].
+    pub async fn wait_until_processed(
+        &self,
+        name: &DeploymentName,
+        record: &SourceOffset,
+        wait_ms: u64,
+    ) -> Result<(), Error> {
+        if wait_ms > STATE_WAIT_MS_MAX {
+            let max = STATE_WAIT_MS_MAX / 1000;
+            return Err(Error::InvalidParameter(format!(
+                "wait must be at most {max}s, got {wait_ms}ms"
+            )));
+        }
+        let (id, running) = self.running_deployment(name)?;
+        // Subscribe first, so that no commit is missed. A deletion also writes to this partition.
+        let mut commits = self.db.views.watch(PartitionId::CURSORS);
+        if self.is_processed(name, id, record)? {
+            return Ok(());
+        }
+        let _permit =
+            running.waiters.try_acquire().map_err(|_| Error::TooManyWaiters(name.clone()))?;
+        let processed = async {
+            while !self.is_processed(name, id, record)? {
+                commits.changed().await.map_err(|_| Error::ShuttingDown)?;
+            }
+            Ok::<_, Error>(())
+        };
+        let processed = timeout(Duration::from_millis(wait_ms), processed).await;
+        processed
+            .map_err(|_| Error::NotProcessed { deployment: name.clone(), record: record.clone() })?
+    }
+
+    fn is_processed(
+        &self,
+        name: &DeploymentName,
+        deployment: DeploymentId,
+        record: &SourceOffset,
+    ) -> Result<bool, Error> {
+        let SourceOffset { topic, partition, offset } = record;
+        let catalog = self.db.views.catalog();
+        let settings = active_settings(&catalog, name, deployment)?;
+        // Checked before the lookup, which would reveal whether another tenant's topic exists.
+        if !settings.on.contains(topic) {
+            return Err(Error::InvalidParameter(format!(
+                "topic {topic} is not a source of {name}"
+            )));
+        }
+        if !settings.world().has_lanes() {
+            return Err(no_lanes(name, topic));
+        }
+        let source = self.db.partition(topic, *partition)?;
+        if *offset >= self.db.log.end_offset(source) {
+            return Err(Error::InvalidParameter(format!(
+                "{record} is beyond the end of the partition; use the offset of a produced record"
+            )));
+        }
+        let cursor = self.db.views.cursor(LaneId { deployment, source });
+        Ok(cursor.is_some_and(|cursor| cursor.waiting(name, *offset).is_none()))
+    }
+
+    fn running_deployment(
+        &self,
+        name: &DeploymentName,
+    ) -> Result<(DeploymentId, Arc<Deployment>), Error> {
+        let id = self.deployment_id(name)?;
+        // The supervisor learns of a new deployment after the catalog.
+        let running =
+            self.supervisor.get(name).ok_or_else(|| Error::StateNotReady(name.clone()))?;
+        Ok((id, running))
+    }
+
+    /// Recovers the state if it is not ready. That continues on its own task if the query is dropped.
+    async fn recover_state(
+        &self,
+        running: &Deployment,
+        store: &Arc<DeploymentStore>,
+    ) -> Result<(), Error> {
+        if store.is_ready() {
+            return Ok(());
+        }
+        let permit = Arc::clone(&running.state_recovery).acquire_owned().await;
+        let db = Arc::clone(&self.db);
+        let store = Arc::clone(store);
+        let name = running.name.clone();
+        let recovery = tokio::spawn(async move {
+            let _permit = permit;
+            store.recover(&db).await.inspect_err(|error| {
+                tracing::warn!(deployment = %name, %error, "failed to load the module state for a query");
+            })
+        });
+        recovery.await.map_err(|_| Error::Panicked("the recovery of module state panicked"))?
+    }
+
+    async fn read_page(
+        &self,
+        query: PageQuery,
+        lanes: Vec<QueriedLane>,
+    ) -> Result<StatePage, Error> {
+        let permit = Arc::clone(&self.state_queries).acquire_owned().await;
+        let read = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            query.read(&lanes)
+        });
+        read.await.map_err(|_| Error::Panicked("a query of module state panicked"))?
+    }
+}
+
+/// The active settings of a deployment, unless the name now belongs to another one.
+fn active_settings<'a>(
+    catalog: &'a Catalog,
+    name: &DeploymentName,
+    id: DeploymentId,
+) -> Result<&'a DeploymentSpec, Error> {
+    let is_same = catalog.deployment(name).is_some_and(|record| record.id == id);
+    let version = catalog.active_version(name).filter(|_| is_same);
+    Ok(&version.ok_or_else(|| Error::UnknownDeployment(name.clone()))?.settings)
+}
+
+/// The topics under whose partitions the lanes keep their state.
+fn lane_topics(settings: &DeploymentSpec) -> &[TopicName] {
+    match settings.stream() {
+        Some(stream) => std::slice::from_ref(&stream.timers),
+        None => &settings.on,
+    }
+}
+
+/// Does not reveal whether the topic exists.
+fn no_lanes(name: &DeploymentName, topic: &TopicName) -> Error {
+    Error::InvalidParameter(format!("{name} has no lanes of topic {topic}"))
 }

@@ -13,7 +13,7 @@ use tokio_util::sync::DropGuard;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::redrive::Redrive;
 use crate::lanes::status::{LaneStatus, SharedStatus};
-use crate::limits::RUNS_MAX;
+use crate::limits::{RUNS_MAX, STATE_WAITERS_MAX};
 use crate::matching::FailureCounter;
 use crate::modules::active_version::ActiveVersion;
 use crate::modules::log::ModuleLog;
@@ -40,6 +40,10 @@ pub(crate) struct Deployment {
     deployment_store: Mutex<Option<Arc<DeploymentStore>>>,
     /// Limits the deployment's workers, so that a slow deployment cannot starve others.
     pub(super) slots: Arc<Semaphore>,
+    /// Limits the requests that wait for it to process a record.
+    pub(crate) waiters: Semaphore,
+    /// Held by the task that recovers its state for queries, so that there is only one.
+    pub(crate) state_recovery: Arc<Semaphore>,
 }
 
 /// The lanes of a running deployment.
@@ -67,6 +71,8 @@ impl Deployment {
             lanes: Mutex::default(),
             deployment_store: Mutex::default(),
             slots: Arc::new(Semaphore::new(RUNS_MAX)),
+            waiters: Semaphore::new(STATE_WAITERS_MAX),
+            state_recovery: Arc::new(Semaphore::new(1)),
         }
     }
 

@@ -21,7 +21,9 @@ pub(crate) async fn control(client: &Client, bytes: &[u8], writer: FrameWriter) 
     };
     let queue =
         if let Request::QueuePoll(poll) = &request { Some(poll.0.queue.clone()) } else { None };
-    let is_cancelable = queue.is_some() || Cost::from(&request) == Cost::Slow;
+    let is_cancelable = queue.is_some()
+        || matches!(request, Request::StateWait(_))
+        || Cost::from(&request) == Cost::Slow;
     let response = client.caller.dispatch(request);
     let response =
         if is_cancelable { client.while_connected(response).await } else { Some(response.await) };

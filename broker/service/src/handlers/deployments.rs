@@ -246,18 +246,6 @@ impl Handler for ops::ModuleDelete {
     }
 }
 
-impl Handler for ops::ModuleState {
-    const COST: Cost = Cost::Slow;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::State(&self.0.name)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().module_state(&self.0).await
-    }
-}
-
 impl Handler for ops::ModuleLogs {
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.name)

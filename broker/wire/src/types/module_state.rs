@@ -1,11 +1,166 @@
 //! Queries of module state, and their results.
 
+use std::fmt;
+use std::str::FromStr;
+
 use bytes::Bytes;
-use logmill_model::{DeploymentName, TopicName};
+use logmill_model::{DeploymentName, Due, Offset, TimeDomain, Timestamp, TopicName};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-/// A query for a deployment's module state.
+use crate::BytesJson;
+
+/// A request for a page of a module's state.
+///
+/// For a stream module, the keys are record keys, and each has any number of named entries. For other
+/// modules, and with `unkeyed`, they are those of the `state` interface, and each has one value per lane.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StateRequest {
+    /// The deployment.
+    pub name: DeploymentName,
+    /// Only this key. It excludes `prefix`.
+    pub key: Option<Bytes>,
+    /// Only keys that begin with these bytes.
+    pub prefix: Option<Bytes>,
+    /// Only the entry with this name. It requires a stream module and `key`, and excludes `entry_prefix`.
+    pub entry: Option<String>,
+    /// Only entries whose names begin with this text. It requires a stream module and `key`.
+    pub entry_prefix: Option<String>,
+    /// Whether to read the values of the `state` interface, even if the module is a stream module.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unkeyed: bool,
+    /// Only lanes with this [`StateValue::topic`].
+    pub topic: Option<TopicName>,
+    /// Only lanes with this [`StateValue::partition`].
+    pub partition: Option<u32>,
+    /// The [`next`](StatePage::next) of the previous page.
+    pub after: Option<String>,
+    /// Maximum number of values: at least 1. By default, and at most,
+    /// [`STATE_ENTRIES_MAX`](crate::limits::STATE_ENTRIES_MAX).
+    pub max: Option<u32>,
+}
+
+impl StateRequest {
+    /// The first page of all of a deployment's state.
+    pub fn new(name: DeploymentName) -> Self {
+        Self {
+            name,
+            key: None,
+            prefix: None,
+            entry: None,
+            entry_prefix: None,
+            unkeyed: false,
+            topic: None,
+            partition: None,
+            after: None,
+            max: None,
+        }
+    }
+}
+
+/// A page of a module's state. It ends once it has 1 MiB.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct StatePage {
+    /// The values, ordered by lane, key and entry name.
+    pub values: Vec<StateValue>,
+    /// The opaque position at which to continue; None after the last page, which may be empty.
+    pub next: Option<String>,
+}
+
+/// A value of the `state` interface, or an entry of a stream module.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateValue {
+    /// The lane's source topic; for a stream module, its timers topic.
+    pub topic: TopicName,
+    /// The lane's partition; for a stream module, the lane's number.
+    pub partition: u32,
+    /// The key; for an entry, the record key.
+    pub key: Bytes,
+    /// The name of an entry.
+    pub name: Option<String>,
+    /// The value.
+    pub value: Bytes,
+    /// When an entry is removed, and whether it is a timer.
+    pub due: Option<Due>,
+}
+
+/// A [`StateValue`] as the HTTP API and the command line print it.
+#[skip_serializing_none]
+#[derive(Debug, Serialize)]
+pub struct StateJson<'a> {
+    topic: &'a TopicName,
+    partition: u32,
+    key: BytesJson,
+    name: Option<&'a str>,
+    value: BytesJson,
+    due: Option<DueJson>,
+}
+
+#[derive(Debug, Serialize)]
+struct DueJson {
+    time: TimeDomain,
+    at_ts: Timestamp,
+    timer: bool,
+}
+
+impl<'a> From<&'a StateValue> for StateJson<'a> {
+    fn from(StateValue { topic, partition, key, name, value, due }: &'a StateValue) -> Self {
+        Self {
+            topic,
+            partition: *partition,
+            key: BytesJson(key.clone()),
+            name: name.as_deref(),
+            value: BytesJson(value.clone()),
+            due: due.map(|due| DueJson { time: due.domain, at_ts: due.at, timer: due.is_timer }),
+        }
+    }
+}
+
+/// The position of a record in a deployment's source. As text: `TOPIC/PARTITION@OFFSET`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SourceOffset {
+    /// The topic.
+    pub topic: TopicName,
+    /// The partition.
+    pub partition: u32,
+    /// The record's offset.
+    pub offset: Offset,
+}
+
+/// A text is not a [`SourceOffset`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid record position {0:?}; use TOPIC/PARTITION@OFFSET, such as orders/0@17")]
+pub struct InvalidSourceOffset(String);
+
+impl FromStr for SourceOffset {
+    type Err = InvalidSourceOffset;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSourceOffset> {
+        let parse = || {
+            let (topic, rest) = text.split_once('/')?;
+            let (partition, offset) = rest.split_once('@')?;
+            Some(Self {
+                topic: topic.parse().ok()?,
+                partition: partition.parse().ok()?,
+                offset: Offset(offset.parse().ok()?),
+            })
+        };
+        parse().ok_or_else(|| InvalidSourceOffset(text.to_owned()))
+    }
+}
+
+impl fmt::Display for SourceOffset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}@{}", self.topic, self.partition, self.offset)
+    }
+}
+
+/// A query for the values of the `state` interface. [`StateRequest`] also has prefixes and entries.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -50,4 +205,40 @@ pub struct StateEntry {
     pub place: StateKey,
     /// The value.
     pub value: Bytes,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_values_print_as_those_of_a_record_do() {
+        let line = |value: &StateValue| serde_json::to_string(&StateJson::from(value)).unwrap();
+        let mut value = StateValue {
+            topic: "t".parse().unwrap(),
+            partition: 3,
+            key: "k".into(),
+            name: None,
+            value: "v".into(),
+            due: None,
+        };
+        assert_eq!(line(&value), r#"{"topic":"t","partition":3,"key":"k","value":"v"}"#);
+        value.key = Bytes::from_static(&[0xff]);
+        value.value = Bytes::from_static(&[0xff]);
+        value.name = Some("n".to_owned());
+        value.due = Some(Due { domain: TimeDomain::Event, at: Timestamp(5), is_timer: true });
+        let expected = concat!(
+            r#"{"topic":"t","partition":3,"key":{"base64":"/w=="},"name":"n","#,
+            r#""value":{"base64":"/w=="},"due":{"time":"event","at_ts":5,"timer":true}}"#
+        );
+        assert_eq!(line(&value), expected);
+    }
+
+    #[test]
+    fn a_source_offset_has_three_parts() {
+        assert_eq!("a.b/1@17".parse::<SourceOffset>().unwrap().to_string(), "a.b/1@17");
+        for bad in ["", "a", "a/1", "a@1", "/1@2", "a/x@2", "a/1@-2"] {
+            assert!(bad.parse::<SourceOffset>().is_err(), "{bad}");
+        }
+    }
 }

@@ -1,0 +1,57 @@
+//! Queries of module state.
+
+use logmill_engine::Error;
+use logmill_model::DeploymentName;
+use logmill_wire::ops;
+
+use super::Result;
+use crate::caller::{Context, Cost, Handler};
+use crate::permission::Permission;
+
+impl Handler for ops::StateRead {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::State(&self.0.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        query(cx, &self.0.name, cx.engine().deployments().read_state(&self.0)).await
+    }
+}
+
+impl Handler for ops::ModuleState {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::State(&self.0.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        query(cx, &self.0.name, cx.engine().deployments().module_state(&self.0)).await
+    }
+}
+
+impl Handler for ops::StateWait {
+    fn permission(&self) -> Permission<'_> {
+        Permission::State(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self { name, record, wait_ms } = &self;
+        query(cx, name, cx.engine().deployments().wait_until_processed(name, record, *wait_ms))
+            .await
+    }
+}
+
+/// Runs a query unless the shard stops, and authorizes it again: the deployment may have moved to other
+/// topics in the meantime.
+async fn query<T>(
+    cx: &Context,
+    name: &DeploymentName,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let result = cx.shard.unless_stopping(work).await.map_err(|_| Error::ShuttingDown)?;
+    Permission::State(name).check(cx.principal(), cx.engine())?;
+    result
+}
