@@ -153,7 +153,9 @@ async fn requests_that_reach_no_handler_get_json_errors() {
         assert!(allowed.is_some_and(|all| all.contains(&operation.method)), "{response:?}");
         assert_eq!(response.json::<Value>(405)[0]["code"], "bad request");
 
-        for parameter in operation.parameters("path") {
+        // A key of a module's state can be any bytes.
+        for parameter in operation.parameters("path").iter().filter(|value| value["name"] != "key")
+        {
             let path = operation.example_path().replace(text(&parameter["example"]), "%FF");
             let response = send(&broker, &format!("{} {path}", operation.method)).await;
             assert_eq!(response.json::<Value>(400)[0]["code"], "bad request");

@@ -112,6 +112,14 @@ impl Visitor {
         }
     }
 
+    /// Redirects if another broker owns the deployment.
+    pub(crate) async fn locate_deployment(&self, name: &DeploymentName) -> Result<(), Failure> {
+        match self.peer.service.locate_deployment(name).await? {
+            Owner::Here(_) => Ok(()),
+            Owner::Elsewhere(owner) => Err(self.redirect_to(&owner, &format!("deployment {name}"))),
+        }
+    }
+
     /// Builds an error that names the owner, as a redirect if the client can reach the owner.
     fn redirect_to(&self, owner: &BrokerView, what: &str) -> Failure {
         let address = &owner.address.http;

@@ -7,6 +7,7 @@
 //! | health, readiness, metrics | `monitor.rs` |
 //! | producing and reading records | `records.rs` |
 //! | receiving and settling the records of queues | `queues.rs` |
+//! | reading the state of modules | `state.rs` |
 //! | web console | `console.rs` |
 //! | webhook signatures | `signature.rs` |
 //! | Amazon SQS API | `sqs.rs` |
@@ -42,6 +43,7 @@ mod queues;
 mod records;
 mod signature;
 mod sqs;
+mod state;
 mod warnings;
 mod write_timeout;
 
@@ -184,6 +186,7 @@ fn guarded(endpoint: &Arc<Endpoint>) -> Router {
     let all = records::routes()
         .into_router()
         .merge(queues::routes().into_router())
+        .merge(state::routes().into_router())
         .merge(sqs::routes())
         .merge(console::routes(endpoint));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))

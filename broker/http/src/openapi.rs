@@ -20,28 +20,29 @@ use utoipa::openapi::tag::TagBuilder;
 use utoipa::openapi::{InfoBuilder, OpenApiBuilder, SecurityRequirement, Type};
 
 use crate::failure::ErrorBody;
-use crate::{monitor, queues, records, signature};
+use crate::{monitor, queues, records, signature, state};
 use describe::{BEARER, JSON, content, operation, response};
 
 pub(crate) use routes::Routes;
 
 const INTRODUCTION: &str = "\
-    Produce and read records, receive webhooks and CloudEvents, work on queues, and monitor a \
-    broker. Topics, queues and tokens are managed with the command line or the Rust client.\n\n\
+    Produce and read records, receive webhooks and CloudEvents, work on queues, read the state of \
+    modules, and monitor a broker. Topics, queues and tokens are managed with the command line or the Rust client.\n\n\
     The default address is `http://127.0.0.1:7461`. Except for monitoring without a token and for \
     the OpenAPI document, remote clients must use TLS on the same port, and requests from web \
     pages of other origins are denied.\n\n\
-    Operations on records and queues reject unknown query parameters, and repeated ones other than \
-    `header`. Errors are JSON objects with a message and a stable code. An unknown path gets \
+    Operations on records, queues and state reject unknown query parameters, and repeated ones \
+    other than `header`. Errors are JSON objects with a message and a stable code. An unknown path gets \
     status 404, and an unsupported method 405.\n\n\
     An `application/x-ndjson` body has one JSON object on each line. Its schema is an array, of \
     which each line is one item.\n\n\
     The same port serves the web console at `/` and the Amazon SQS API at `/sqs`, which are not \
     described here. Use an AWS SDK for the latter.";
 
-const TAGS: [(&str, &str); 3] = [
+const TAGS: [(&str, &str); 4] = [
     (records::TAG, "Append records to a topic, and read them by position."),
     (queues::TAG, "Lease the records of a queue, and settle each lease."),
+    (state::TAG, "Read the state of a module, by key or by prefix."),
     (monitor::TAG, "Probes, metrics and the description of this API."),
 ];
 
@@ -59,6 +60,7 @@ pub fn openapi() -> Value {
     let mut document = OpenApiBuilder::new().info(info.build()).tags(Some(tags)).build();
     document.merge(records::routes().into_document());
     document.merge(queues::routes().into_document());
+    document.merge(state::routes().into_document());
     document.merge(monitor::routes().into_document());
     document.merge(routes().schema::<ErrorBody>().into_document());
     let components = document.components.get_or_insert_default();

@@ -220,7 +220,7 @@ async fn open(
 }
 
 /// Parses a duration, in milliseconds.
-fn duration(name: &str, value: &str) -> Result<u64, Failure> {
+pub(super) fn duration(name: &str, value: &str) -> Result<u64, Failure> {
     let bad = || Failure::bad(format!("invalid {name} {value:?}; use a duration such as 30s"));
     parse_duration(value).ok_or_else(bad)
 }

@@ -145,6 +145,19 @@ impl Service {
         }
     }
 
+    /// Like [`locate`](Self::locate), for a deployment of any kind.
+    ///
+    /// # Errors
+    /// Not owner, shutting down.
+    pub async fn locate_deployment(&self, name: &DeploymentName) -> Result<Owner> {
+        let has_it = |shard: &&Arc<Shard>| !shard.engine.deployments().topics_of(name).is_empty();
+        let local = self.shards.borrow().values().find(has_it).cloned();
+        match local {
+            Some(shard) => Ok(Owner::Here(shard)),
+            None => self.locate_missing(Some(Error::UnknownDeployment(name.clone()))).await,
+        }
+    }
+
     /// Finds the owner of a name that no local shard has, or any owner for None.
     async fn locate_missing(&self, unknown: Option<Error>) -> Result<Owner> {
         let unowned =

@@ -23,6 +23,10 @@ pub(super) fn rows() -> Vec<Row> {
         settle("reject"),
         settle("extend"),
         settle("release"),
+        row("GET /modules/acme.worker/state?processed=acme.in/0@0", "", "state.read"),
+        // A missing key is no error of the operation.
+        row("GET /modules/acme.worker/state/k", "", "state.read")
+            .statuses(|statuses| statuses.allowed = "404 unknown key"),
         row("GET /healthz", "", "").access(Public),
         row("GET /openapi.json", "", "").access(Public),
         row("GET /readyz", "", "").access(Public),

@@ -21,9 +21,10 @@ pub(crate) const NEW_RECORD: &str = "NewRecord";
 pub(crate) const RECORD: &str = "Record";
 pub(crate) const RECORD_HEADER: &str = "RecordHeader";
 pub(crate) const SCHEDULED: &str = "ScheduledRecord";
+pub(crate) const STATE_VALUE: &str = "StateValue";
 
 /// Returns the schemas of this file with their names.
-pub(super) fn all() -> [(&'static str, RefOr<Schema>); 8] {
+pub(super) fn all() -> [(&'static str, RefOr<Schema>); 9] {
     [
         (BYTES, bytes().into()),
         (CLOUD_EVENT, cloud_event().into()),
@@ -33,6 +34,7 @@ pub(super) fn all() -> [(&'static str, RefOr<Schema>); 8] {
         (RECORD, record().into()),
         (RECORD_HEADER, record_header().into()),
         (SCHEDULED, scheduled().into()),
+        (STATE_VALUE, state_value().into()),
     ]
 }
 
@@ -104,6 +106,27 @@ fn bytes() -> OneOfBuilder {
         .item(encoded)
         .description(Some("A string if the bytes are UTF-8, and otherwise an object."))
         .examples([json!("hello"), json!({"base64": "/wA="})])
+}
+
+/// `logmill_wire::StateJson`.
+fn state_value() -> ObjectBuilder {
+    let topic = "The lane's source topic; for a stream module, its timers topic.";
+    let partition = "The lane's partition; for a stream module, the lane's number.";
+    let due = "When an entry is removed: once the clock `time` has passed `at_ts`, in milliseconds \
+               since 1970. If it is a `timer`, the module is then called with it.";
+    // A module can set any `u64`, as a producer can.
+    let due = object(due, &["time", "at_ts", "timer"])
+        .property("time", string().enum_values(Some(["processing", "event"])))
+        .property("at_ts", create_time())
+        .property("timer", typed(Type::Boolean));
+    let text = "A value of a module's state, or an entry of a stream module's record key.";
+    object(text, &["topic", "partition", "key", "value"])
+        .property("topic", string().description(Some(topic)))
+        .property("partition", integer().description(Some(partition)))
+        .property("key", named(BYTES))
+        .property("name", string().description(Some("The name of an entry.")))
+        .property("value", named(BYTES))
+        .property("due", due)
 }
 
 fn record_header() -> ArrayBuilder {
@@ -213,8 +236,8 @@ fn cloud_event() -> ObjectBuilder {
 mod tests {
     use std::collections::BTreeSet;
 
-    use logmill_model::{Header, Offset, Record, Timestamp};
-    use logmill_wire::{RecordJson, ScheduleDescription, record_from_json};
+    use logmill_model::{Due, Header, Offset, Record, TimeDomain, Timestamp};
+    use logmill_wire::{RecordJson, ScheduleDescription, StateJson, StateValue, record_from_json};
     use serde_json::Value;
 
     use super::*;
@@ -248,6 +271,21 @@ mod tests {
         let fields: BTreeSet<String> =
             expected.split('`').skip(1).step_by(2).map(str::to_owned).collect();
         assert_eq!(keys(&json!(new_record().build())["properties"]), fields);
+    }
+
+    #[test]
+    fn the_schema_of_a_state_value_has_its_fields() {
+        let print = |name: Option<String>, due: Option<Due>| {
+            let topic = "t".parse().unwrap();
+            let value =
+                StateValue { topic, partition: 0, key: "k".into(), name, value: "v".into(), due };
+            json!(StateJson::from(&value))
+        };
+        let due = Due { domain: TimeDomain::Event, at: Timestamp(1), is_timer: true };
+        let entry = print(Some("n".to_owned()), Some(due));
+        assert_describes(state_value(), &entry, &print(None, None));
+        let schema = json!(state_value().build());
+        assert_eq!(keys(&schema["properties"]["due"]["properties"]), keys(&entry["due"]));
     }
 
     #[test]
