@@ -1,4 +1,4 @@
-//! JSON representations of records, dead letters, module outputs and module state.
+//! JSON representations of records, dead letters and module outputs.
 
 use bytes::Bytes;
 use logmill_client::ConsumedRecord;
@@ -8,8 +8,7 @@ use logmill_model::{
 };
 use logmill_wire::{
     BytesJson, CronDescription, CronEntry, DeadLetterStatus, DelayedRecord, RecordJson,
-    ReplayDifference, ReplayOutcome, ReplayOutput, ReplayVerdict, ScheduleDescription, StateEntry,
-    StateKey,
+    ReplayDifference, ReplayOutcome, ReplayOutput, ReplayVerdict, ScheduleDescription,
 };
 use serde::Serialize;
 
@@ -58,20 +57,6 @@ struct Cause {
     history: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     edited_from: Option<Offset>,
-}
-
-/// A key of a module's state, for `module state`.
-#[derive(Debug, Serialize)]
-pub(crate) struct StateJson<'a> {
-    #[serde(flatten)]
-    place: &'a StateKey,
-    value: BytesJson,
-}
-
-impl<'a> From<&'a StateEntry> for StateJson<'a> {
-    fn from(StateEntry { place, value }: &'a StateEntry) -> Self {
-        Self { place, value: BytesJson(value.clone()) }
-    }
 }
 
 /// A record whose outcome differs in a replay.
@@ -189,18 +174,6 @@ mod tests {
     use logmill_model::{FailureReason, ModuleDigest};
 
     use super::*;
-
-    #[test]
-    fn a_key_of_the_state_prints_its_value_as_a_record_does() {
-        let place = StateKey { topic: "orders".parse().unwrap(), partition: 3, key: "k".into() };
-        for (value, printed) in [(&b"v"[..], r#""v""#), (&[0xff], r#"{"base64":"/w=="}"#)] {
-            let entry = StateEntry { place: place.clone(), value: Bytes::from_static(value) };
-            let line = serde_json::to_string(&StateJson::from(&entry)).unwrap();
-            let expected =
-                format!(r#"{{"topic":"orders","partition":3,"key":"k","value":{printed}}}"#);
-            assert_eq!(line, expected);
-        }
-    }
 
     #[test]
     fn a_dead_letter_prints_where_it_came_from() {

@@ -6,6 +6,7 @@ mod groups;
 mod moves;
 mod replays;
 mod schedules;
+mod state;
 mod tokens;
 pub(crate) mod topics;
 

@@ -102,11 +102,11 @@ pub use logmill_wire::{
     ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
     ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayVerdict, ReplayVerdicts,
     RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage,
-    SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, StartOffset,
-    StateEntry, StateKey, StateQuery, TopicDescription, TopicPartition, Total, Trace,
-    TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict,
-    UnconfirmedClock, Usage, VersionDescription, Waiting, WaitingReplay, WebhookHeader,
-    WebhookSecret, Welcome, ops,
+    SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, SourceOffset,
+    StartOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest, StateValue,
+    TopicDescription, TopicPartition, Total, Trace, TracedAttempt, TracedCopy, TracedDecision,
+    TracedOutput, TracedSource, TracedVerdict, UnconfirmedClock, Usage, VersionDescription,
+    Waiting, WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};

@@ -109,11 +109,12 @@ impl Admin {
         self.call(ops::ModuleDelete { name, owner: None }).await
     }
 
-    /// Reads a page of module state, by lane and key; an empty page is the end. The next page
-    /// starts `after` the last entry of this one.
+    /// Reads a page of the values of the `state` interface, by lane and key; an empty page is the end.
+    /// The next page starts `after` the last entry of this one. [`read_state`](Self::read_state) also
+    /// has prefixes and the entries of stream modules.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, unknown topic; corrupt if some state may be lost.
+    /// As [`read_state`](Self::read_state).
     pub async fn module_state(&self, query: StateQuery) -> Result<Vec<StateEntry>, Error> {
         self.call(ops::ModuleState(query)).await
     }

@@ -1,17 +1,19 @@
 //! `logmill module state`: prints the durable state of a module.
 
+use std::time::Duration;
+
 use anyhow::bail;
 use clap::Subcommand;
-use logmill_model::{DeploymentName, TopicName};
-use logmill_wire::{StateEntry, StateKey, StateQuery};
+use logmill_model::{DeploymentName, Due, TopicName};
+use logmill_wire::{SourceOffset, StateJson, StateRequest, StateValue};
 
-use crate::record_json::StateJson;
+use crate::quantity::{format_time, parse_ms};
 use crate::{Output, Result, Session, record_text};
 
 /// Show a module's durable state: the keys and values of its lanes
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  logmill module state counter get orders\n  logmill module state counter ls --topic clicks"
+    after_help = "Example:\n  logmill module state counter get orders\n  logmill module state counter ls --prefix eu/"
 )]
 pub(crate) struct Args {
     /// The deployment
@@ -22,64 +24,103 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Commands {
-    /// Show the value of a key in each lane that has it
+    /// Show the value of a key in each lane that has it, or the entries of a stream module's record key
     #[command(
-        after_help = "Example:\n  logmill module state counter get orders --topic clicks --partition 0"
+        after_help = "Example:\n  logmill module state counter get orders --topic clicks --partition 0\n  logmill module state counter get orders --processed clicks/0@17"
     )]
     Get {
-        /// The key, as the module uses it
+        /// The key, as the module uses it; for a stream module, the record key
         key: String,
+        /// Only the entry with this name, of a stream module
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["entry_prefix", "unkeyed"])]
+        entry: Option<String>,
+        /// Only entries whose names begin with this text, of a stream module
+        #[arg(long, value_name = "TEXT", conflicts_with = "unkeyed")]
+        entry_prefix: Option<String>,
         #[command(flatten)]
-        lanes: Lanes,
+        flags: ReadFlags,
     },
-    /// List all keys and values, by lane
-    #[command(after_help = "Example:\n  logmill module state counter ls -o json")]
+    /// List keys and values, by lane
+    #[command(after_help = "Example:\n  logmill module state counter ls --prefix eu/ -o json")]
     Ls {
+        /// Only keys that begin with this text
+        #[arg(long, value_name = "TEXT")]
+        prefix: Option<String>,
         #[command(flatten)]
-        lanes: Lanes,
+        flags: ReadFlags,
     },
 }
 
 #[derive(Debug, clap::Args)]
-struct Lanes {
+struct ReadFlags {
     /// Only lanes of this topic
     #[arg(long, value_name = "T")]
     topic: Option<TopicName>,
-    /// Only lanes of this partition
+    /// Only lanes of this partition; for a stream module, the lane with this number
     #[arg(long, value_name = "P")]
     partition: Option<u32>,
+    /// Show a stream module's values of the `state` interface instead of its entries
+    #[arg(long)]
+    unkeyed: bool,
+    /// First wait until the module has processed this record, given as TOPIC/PARTITION@OFFSET
+    #[arg(long, value_name = "RECORD")]
+    processed: Option<SourceOffset>,
+    /// How long to wait for that record, at most 30s
+    #[arg(long, value_name = "D", value_parser = parse_ms, default_value = "10s", requires = "processed")]
+    wait: u64,
 }
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let (key, Lanes { topic, partition }) = match self.command {
-            Commands::Get { key, lanes } => (Some(key), lanes),
-            Commands::Ls { lanes } => (None, lanes),
+        let name = self.name;
+        let all = StateRequest::new(name.clone());
+        let (request, flags) = match self.command {
+            Commands::Get { key, entry, entry_prefix, flags } => {
+                (StateRequest { key: Some(key.into()), entry, entry_prefix, ..all }, flags)
+            }
+            Commands::Ls { prefix, flags } => {
+                (StateRequest { prefix: prefix.map(Into::into), ..all }, flags)
+            }
         };
+        let ReadFlags { topic, partition, unkeyed, processed, wait } = flags;
+        let mut request = StateRequest { topic, partition, unkeyed, ..request };
         let admin = session.admin().await?;
-        let name = self.name.clone();
-        let mut query = StateQuery { topic, partition, key, ..StateQuery::all(self.name) };
-        loop {
-            let page = admin.module_state(query.clone()).await?;
-            let Some(last) = page.last() else { break };
-            query.after = Some(last.place.clone());
-            let is_list = query.key.is_none();
-            page.iter().try_for_each(|entry| show(&mut session.output, entry, is_list))?;
+        if let Some(record) = processed {
+            admin.wait_until_processed(name.clone(), record, Duration::from_millis(wait)).await?;
         }
-        match query.key {
-            _ if query.after.is_some() => Ok(()),
+        let is_list = request.key.is_none();
+        let mut is_found = false;
+        loop {
+            let page = admin.read_state(request.clone()).await?;
+            is_found |= !page.values.is_empty();
+            page.values.iter().try_for_each(|value| show(&mut session.output, value, is_list))?;
+            let Some(next) = page.next else { break };
+            request.after = Some(next);
+        }
+        let has_names = request.entry.is_some() || request.entry_prefix.is_some();
+        match request.key.as_deref().map(String::from_utf8_lossy) {
+            _ if is_found => Ok(()),
+            Some(key) if has_names => bail!("{name} has no such entry of the key {key:?}"),
             Some(key) => bail!(
                 "{name} has no key {key:?} in the selected lanes; `logmill module state {name} ls` lists its keys"
             ),
+            None if request.prefix.is_some() => {
+                session.output.text(format_args!("{name} has no keys with this prefix"))
+            }
             None => session.output.text(format_args!("{name} has no state in the selected lanes")),
         }
     }
 }
 
-/// Prints an entry, truncating long values in a list.
-fn show(output: &mut Output, entry: &StateEntry, is_list: bool) -> Result<()> {
-    let StateEntry { place, value } = entry;
-    let value = if is_list { record_text::excerpt_of(value) } else { record_text::text(value) };
-    let StateKey { topic, partition, key } = place;
-    output.show(&StateJson::from(entry), format_args!("{topic}/{partition}  {key}  {value}"))
+/// Prints a value, truncating long ones in a list.
+fn show(output: &mut Output, found: &StateValue, is_list: bool) -> Result<()> {
+    let StateValue { topic, partition, key, name, value, due } = found;
+    let mut columns = vec![format!("{topic}/{partition}"), record_text::text(key)];
+    columns.extend(name.clone());
+    columns.push(if is_list { record_text::excerpt_of(value) } else { record_text::text(value) });
+    columns.extend(due.map(|Due { domain, at, is_timer }| {
+        let event = if is_timer { "timer" } else { "expires" };
+        format!("({event} at {}, {domain} time)", format_time(at))
+    }));
+    output.show(&StateJson::from(found), columns.join("  "))
 }

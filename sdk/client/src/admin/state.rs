@@ -1,0 +1,118 @@
+//! Queries of module state. They need the right `read-state`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use logmill_model::{DeploymentName, as_ms};
+use logmill_wire::{SourceOffset, StatePage, StateRequest, StateValue, ops};
+
+use crate::{Admin, Error};
+
+impl Admin {
+    /// Returns the value of a key in each lane that has it; for a stream module, the entries of a record
+    /// key. The result is empty if there are none.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: logmill_client::Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// for found in admin.state("visits".parse()?, "anna").await? {
+    ///     println!("{}", String::from_utf8_lossy(&found.value));
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`read_state`](Self::read_state).
+    pub async fn state(
+        &self,
+        name: DeploymentName,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Vec<StateValue>, Error> {
+        let key = Some(Bytes::copy_from_slice(key.as_ref()));
+        self.all_pages(StateRequest { key, ..StateRequest::new(name) }).await
+    }
+
+    /// Like [`state`](Self::state), for all keys that begin with `prefix`. It collects all pages in memory;
+    /// use [`read_state`](Self::read_state) for large results.
+    ///
+    /// # Errors
+    /// As [`read_state`](Self::read_state).
+    pub async fn state_prefix(
+        &self,
+        name: DeploymentName,
+        prefix: impl AsRef<[u8]>,
+    ) -> Result<Vec<StateValue>, Error> {
+        let prefix = Some(Bytes::copy_from_slice(prefix.as_ref()));
+        self.all_pages(StateRequest { prefix, ..StateRequest::new(name) }).await
+    }
+
+    /// Reads a page of a module's state: at most 1000 values, and about 1 MiB. Each page is current when
+    /// it is read; several pages are not a snapshot.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: logmill_client::Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// use logmill_client::StateRequest;
+    ///
+    /// let mut request = StateRequest::new("visits".parse()?);
+    /// request.prefix = Some("eu/".into());
+    /// loop {
+    ///     let page = admin.read_state(request.clone()).await?;
+    ///     println!("{} values", page.values.len());
+    ///     let Some(next) = page.next else { break };
+    ///     request.after = Some(next);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment; bad request; corrupt if some state may be lost;
+    /// unavailable, which is retryable, while the state is being loaded or rebuilt.
+    pub async fn read_state(&self, request: StateRequest) -> Result<StatePage, Error> {
+        self.call(ops::StateRead(Box::new(request))).await
+    }
+
+    /// Waits until a record has its final outcome in a deployment, for at most 30 s. Later reads of the
+    /// state include the record's changes.
+    ///
+    /// ```no_run
+    /// # async fn example(client: logmill_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    ///
+    /// use logmill_client::{Record, SourceOffset};
+    ///
+    /// let producer = client.producer("clicks".parse()?).await?;
+    /// let click = Record { key: Some("anna".into()), value: Some("{}".into()), ..Record::default() };
+    /// let ack = producer.send(click).await?.wait().await?;
+    /// let record = SourceOffset { topic: "clicks".parse()?, partition: ack.partition, offset: ack.offset };
+    /// let admin = client.admin();
+    /// admin.wait_until_processed("visits".parse()?, record, Duration::from_secs(5)).await?;
+    /// let visits = admin.state("visits".parse()?, "anna").await?;
+    /// assert!(!visits.is_empty());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: not processed, which is retryable, after `timeout`; unknown deployment; unknown
+    /// partition; bad request if the topic is not a source, the offset does not exist yet, or `timeout` is
+    /// too long.
+    pub async fn wait_until_processed(
+        &self,
+        name: DeploymentName,
+        record: SourceOffset,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        self.call(ops::StateWait { name, record, wait_ms: as_ms(timeout) }).await
+    }
+
+    async fn all_pages(&self, mut request: StateRequest) -> Result<Vec<StateValue>, Error> {
+        let mut values = Vec::new();
+        loop {
+            let page = self.read_state(request.clone()).await?;
+            values.extend(page.values);
+            let Some(next) = page.next else { return Ok(values) };
+            request.after = Some(next);
+        }
+    }
+}
