@@ -10,6 +10,7 @@
 //! | topics, and their records | `topics.rs` |
 //! | a record and its lineage | `record.rs` |
 //! | modules, queues, webhooks and bindings | `deployments.rs` |
+//! | the state of a module | `state.rs` |
 //! | dead letters, and redrive previews | `dead_letters.rs` |
 //! | replays | `replays.rs` |
 //! | consumer groups | `groups.rs` |
@@ -37,6 +38,7 @@ mod layout;
 mod overview;
 mod record;
 mod replays;
+mod state;
 mod text;
 mod topics;
 mod value;
@@ -57,6 +59,7 @@ pub fn pages() -> Router {
         .merge(topics::routes())
         .merge(record::routes())
         .merge(deployments::routes())
+        .merge(state::routes())
         .merge(dead_letters::routes())
         .merge(replays::routes())
         .merge(groups::routes())

@@ -90,6 +90,11 @@ fn respond(request: &Request) -> Value {
                     "changed": []},
             ]),
         ),
+        R::StateRead(_) => (
+            "state_page",
+            json!({"values": [{"topic": "in", "partition": 0, "key": HOSTILE, "name": HOSTILE,
+                "value": HOSTILE, "due": ["event", 1, true]}], "next": "x"}),
+        ),
         R::ModuleLogs(_) => (
             "log",
             json!([{"sequence": 0, "ts": 1, "level": "warn", "topic": "in", "partition": 0, "offset": 1,
@@ -239,7 +244,7 @@ async fn get(console: &Router, path: &str) -> (StatusCode, String) {
     (status, String::from_utf8(body.into()).unwrap())
 }
 
-const PAGES: [&str; 15] = [
+const PAGES: [&str; 16] = [
     "/",
     "/topics",
     "/topics/in",
@@ -248,6 +253,7 @@ const PAGES: [&str; 15] = [
     "/topics/in/0/2",
     "/deployments",
     "/deployments/triage",
+    "/deployments/triage/state?prefix=k",
     "/dead-letters",
     "/dead-letters/triage?replay=7",
     "/dead-letters/triage/0/0",

@@ -54,6 +54,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         dead_letters("purge", "until=1", "dlq.ls"),
         get("/deployments", "module.ls").access(Authenticated).shows("acme.worker"),
         get("/deployments/acme.worker", "module.describe").shows("acme.out"),
+        get("/deployments/acme.worker/state", "state.read"),
         deployment("pause", ""),
         deployment("resume", ""),
         deployment("limits", "deadline=3000"),
