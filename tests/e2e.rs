@@ -69,6 +69,7 @@ mod e2e {
     mod shards;
     mod sqs;
     mod state;
+    mod state_queries;
     mod tenants;
     mod tokens;
     mod trace;
