@@ -33,12 +33,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use logmill_model::{CommitClass, LaneId, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::delivery::{DeliveryChanges, ExpiryPolicy, InputOffset, LaneDelivery as _};
+use logmill_state::store::LaneState;
 use logmill_wasm::Failure;
 use logmill_wire::LostOffsets;
+use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::Error;
@@ -70,7 +73,8 @@ pub(crate) struct Lane {
     context: Arc<LaneContext>,
     store: LaneStore,
     /// The instance cached between runs, and its memory permit.
-    handler: Option<(Box<dyn Handler>, OwnedSemaphorePermit)>,
+    /// The mutex is never locked: it only lets the lane be borrowed across an await.
+    handler: Mutex<Option<(Box<dyn Handler>, OwnedSemaphorePermit)>>,
     /// The result of the last run, until its commit is proposed.
     unsent: Option<(RunResult, Vec<(LaneId, DeliveryChanges)>)>,
     /// Record limit per run. Reduced when a run's outputs do not fit in one commit.
@@ -118,7 +122,7 @@ impl Lane {
             watermarks,
             observed_ts: Timestamp::ZERO,
             store: LaneStore::new(db, &context.deployment_store, *id, context.window_ms),
-            handler: None,
+            handler: Mutex::default(),
             unsent: None,
             records_max: context.run_records,
             failed: None,
@@ -151,6 +155,9 @@ impl Lane {
     pub(crate) async fn run(mut self) {
         if self.recover().await.is_continue() {
             while self.step().await.is_continue() {}
+        }
+        if !self.has_pending_commits() {
+            self.store.state.set_revision(LaneState::AT_REST);
         }
     }
 
@@ -265,6 +272,7 @@ impl Lane {
 
     /// Rejects all redrives, and waits until the lane is stopped.
     async fn halt(&mut self) {
+        self.store.state.set_revision(LaneState::AT_REST);
         self.drivers.iter_mut().for_each(|driver| driver.redrives.close());
         self.home().stop.cancelled().await;
     }
@@ -358,11 +366,7 @@ impl Lane {
             self.store.due.release(|holder| self.drivers.blocks(holder));
             return self.commit(RunResult::default()).await;
         }
-        match self.home().stop.run_until_cancelled(self.store.state.wait_for_room()).await {
-            Some(Ok(())) => {}
-            Some(Err(why)) => return Break(Interrupt::Recover(why.into())),
-            None => return Break(Interrupt::Restart),
-        }
+        self.wait_for_flush().await?;
         // Acquired before the read: a lane that waits for a worker holds no records in memory.
         let _slot = self.slot().await?;
         self.collect_candidates();
@@ -373,6 +377,19 @@ impl Lane {
         self.observe();
         let batches = self.read(&self.poison.exclude(due)).await?;
         self.handle_batches(batches).await
+    }
+
+    /// Waits while too many changes of the state await their flush, which needs all earlier commits applied.
+    async fn wait_for_flush(&mut self) -> Flow {
+        if let Some(Ok(())) = self.store.state.wait_for_room().now_or_never() {
+            return Continue(());
+        }
+        self.finish_commits().await?;
+        match self.home().stop.run_until_cancelled(self.store.state.wait_for_room()).await {
+            Some(Ok(())) => Continue(()),
+            Some(Err(why)) => Break(Interrupt::Recover(why.into())),
+            None => Break(Interrupt::Restart),
+        }
     }
 
     /// Acquires one of the deployment's workers. A lane waits for it only when all its commits are durable.
@@ -423,7 +440,7 @@ impl Lane {
             missing_topics: self.context.missing_topics(&catalog),
             expiry: self.drivers.iter().map(|driver| expiry(driver).unwrap_or_default()).collect(),
             catalog,
-            handler: self.handler.take().map(|(handler, _)| handler),
+            handler: self.handler.get_mut().take().map(|(handler, _)| handler),
             deliveries: self
                 .drivers
                 .iter_mut()
@@ -496,7 +513,7 @@ impl Lane {
 
     /// Caches an instance for the next run, unless cached instances use too much memory.
     fn keep(&mut self, handler: Option<Box<dyn Handler>>) {
-        self.handler = handler.and_then(|handler| {
+        *self.handler.get_mut() = handler.and_then(|handler| {
             let mib = u32::try_from(handler.memory_bytes() >> 20).unwrap_or(u32::MAX).max(1);
             let permit =
                 Arc::clone(&self.context.workers.instances).try_acquire_many_owned(mib).ok()?;

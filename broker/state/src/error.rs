@@ -558,7 +558,8 @@ impl From<Error> for Fault {
             | Error::ResetRejected { .. }
             | Error::MoveRejected { .. }
             | Error::LettersRejected(_) => ErrorCode::BadRequest,
-            Error::LettersFull | Error::StateUnavailable(_) => ErrorCode::Overloaded,
+            Error::LettersFull => ErrorCode::Overloaded,
+            Error::StateUnavailable(_) => ErrorCode::Unavailable,
             Error::RouterNotReady { .. } => ErrorCode::RouterNotReady,
             Error::RouterRejected { .. } => ErrorCode::RouterRejected,
             Error::FilterFailed { .. } | Error::TooSlow { .. } => ErrorCode::FilterFailed,

@@ -16,8 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_model::{
-    BatchBuilder, DiskLevel, FailureReason, Offset, PartitionId, Record, Timestamp, TopicName,
-    Verdict,
+    BatchBuilder, DiskLevel, FailureReason, Offset, PartitionId, Record, TopicName, Verdict,
 };
 use logmill_state::delivery::{
     Delivery, ExpiryPolicy, InputOffset, RecordInfo, RecordWrite, Settlement,

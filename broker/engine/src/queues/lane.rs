@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::future::pending;
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{BatchBuilder, CommitClass, Offset, Order, Timestamp};
@@ -374,7 +375,7 @@ impl QueueLane {
     fn announce(&mut self) {
         let has_available = || match self.remaining_delay() {
             Some(_) => self.driver.next_due() == Some(Duration::ZERO),
-            None => self.driver.has_available(),
+            None => self.driver.has_new() || self.driver.next_due() == Some(Duration::ZERO),
         };
         if self.can_deliver() && has_available() {
             self.is_awaited = false;

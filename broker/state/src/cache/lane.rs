@@ -24,7 +24,7 @@ use super::{
 use crate::internal::StateKey;
 
 /// How long a reader waits for a lane to apply a durable commit.
-const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The changes that a private state takes between two checks of its memory.
 const RESTORED_MAX: usize = 256;
 
@@ -47,7 +47,7 @@ impl Lane {
             source,
             layers: RwLock::new(Layers::new(disk)),
             bytes: AtomicU64::new(0),
-            revision: watch::Sender::new(0),
+            revision: watch::Sender::new(LaneState::AT_REST),
             is_listed: AtomicBool::new(true),
         }
     }
@@ -67,6 +67,9 @@ pub struct LaneState {
 }
 
 impl LaneState {
+    /// The [revision](Self::set_revision) of a state whose lane has no commit in flight and starts none.
+    pub const AT_REST: u64 = u64::MAX;
+
     /// An empty private state that never uses the disk.
     pub fn in_memory() -> Arc<Self> {
         DeploymentState::private(None).lane(PartitionId::CATALOG)
@@ -196,15 +199,16 @@ impl LaneState {
     }
 
     /// Waits until the changes up to this revision of the cursor are applied, so that a reader who
-    /// has seen an output of a record also sees the state that the record has set. The wait is
-    /// short, because a lane that is not running does not report its revision.
+    /// has seen an output of a record also sees the state that the record has set.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As [`get`](Self::get), and if the lane takes too long.
     pub async fn wait_for_revision(&self, revision: u64) -> Result<(), StateUnavailable> {
         let mut applied = self.lane.revision.subscribe();
-        // After a timeout, the reader gets the state as it is.
-        let _ = timeout(APPLY_WAIT_MAX, applied.wait_for(|applied| *applied >= revision)).await;
+        let wait = applied.wait_for(|applied| *applied >= revision);
+        if timeout(APPLY_WAIT_MAX, wait).await.is_err() {
+            return Err(StateUnavailable::new("its lane has not applied its last commit yet"));
+        }
         if self.owner.is_ready() { Ok(()) } else { Err(self.owner.unavailable()) }
     }
 

@@ -167,8 +167,7 @@ impl StateBuffer {
             let from = after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded);
             let page = self.lane.scan((from, end), fetch, bytes_max, &mut self.reads)?;
             let page_bytes: usize = page.iter().map(|(key, value)| key.len() + value.len()).sum();
-            // The state may count more bytes for each entry than we do.
-            let is_last = page.len() < fetch && page_bytes + page.len() * 256 < bytes_max;
+            let is_last = page.len() < fetch && page_bytes < bytes_max;
             let last = page.last().filter(|_| !is_last).map(|(key, _)| key.clone());
             let covered = (from, last.as_deref().map_or(end, Bound::Included));
             for (key, value) in self.overlay(covered, &page) {
