@@ -22,6 +22,9 @@ pub enum InvalidValue {
     /// A rate is zero.
     #[error("the rate must be positive")]
     ZeroRate,
+    /// An idle timeout is zero.
+    #[error("the idle timeout must be positive, or `never`")]
+    ZeroIdle,
     /// It is not a policy for unrouted records.
     #[error("invalid value {0:?}; use keep or refuse")]
     Unrouted(String),
@@ -52,6 +55,17 @@ pub fn parse_window(text: &str) -> Result<DedupeWindow, InvalidValue> {
     match text {
         "off" => Ok(DedupeWindow::Off),
         _ => parse_ms(text).map(DedupeWindow::Of).map_err(|why| InvalidValue::Limit(why, "off")),
+    }
+}
+
+/// Parses a positive duration to milliseconds, or `never` to 0.
+pub fn parse_idle(text: &str) -> Result<u64, InvalidValue> {
+    if text == "never" {
+        return Ok(0);
+    }
+    match parse_ms(text).map_err(|why| InvalidValue::Limit(why, "never"))? {
+        0 => Err(InvalidValue::ZeroIdle),
+        ms => Ok(ms),
     }
 }
 

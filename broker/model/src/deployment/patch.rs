@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Backoff, BuiltIn, DeploymentKind, DeploymentName, DeploymentSpec, Idempotency, ModuleLimits,
-    Order, OutputGrant, RecordSelection, StartPosition, TopicName, Unrouted, World,
+    Backoff, BuiltIn, DeploymentKind, DeploymentName, DeploymentSpec, EventTime, Idempotency,
+    MisplacedKeys, ModuleLimits, Order, OutputGrant, RecordSelection, StartPosition, TopicName,
+    Unrouted, World,
 };
 
 /// A setting that a kind of deployment does not have.
@@ -18,6 +19,9 @@ pub enum InapplicableSetting {
     /// The setting with this flag.
     #[error("{0} does not apply to a {1}; remove it")]
     Flag(&'static str, World),
+    /// The setting of stream modules with this flag.
+    #[error("{0} applies only to stream modules, which export `timers`; remove it")]
+    Stream(&'static str),
     /// The settings of a queue, binding or webhook.
     #[error("the built-in settings do not match a {0}")]
     BuiltIn(World),
@@ -29,8 +33,18 @@ struct Places<'a> {
     limits: &'a mut ModuleLimits,
 }
 
+/// The type of a setting's place: the one after `in`, or else that of the setting.
+macro_rules! place {
+    ($type:ty) => {
+        $type
+    };
+    ($type:ty, $stored:ty) => {
+        $stored
+    };
+}
+
 macro_rules! settings {
-    ($this:ident; $($(#[$doc:meta])* $name:ident: $type:ty, $flag:literal => $place:expr;)*) => {
+    ($this:ident; $($(#[$doc:meta])* $name:ident: $type:ty, $flag:literal $(in $stored:ty)? => $place:expr;)*) => {
         /// Changes of a deployment's settings and limits. None keeps a value.
         #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
         pub struct DeploymentPatch {
@@ -45,7 +59,7 @@ macro_rules! settings {
         }
 
         impl Places<'_> {
-            $(fn $name(&mut $this) -> Option<&mut $type> {
+            $(fn $name(&mut $this) -> Option<&mut place!($type $(, $stored)?)> {
                 Some(&mut $place)
             })*
 
@@ -79,12 +93,16 @@ macro_rules! settings {
                 let world = places.spec.world();
                 $(if let Some(value) = &self.$name {
                     let place = places.$name().ok_or(InapplicableSetting::Flag($flag, world))?;
-                    place.clone_from(value);
+                    assign(place, value);
                 })*
                 Ok(())
             }
         }
     };
+}
+
+fn assign<T: Clone, P: From<T>>(place: &mut P, value: &T) {
+    *place = P::from(value.clone());
 }
 
 settings! {
@@ -115,6 +133,21 @@ settings! {
     /// How long an idempotency key stays claimed, in milliseconds.
     idempotency_window_ms: u64, "--idempotency-window"
         => self.spec.consumer_mut()?.idempotency_window_ms;
+    /// How long superseded values of the module's state are kept, in milliseconds.
+    state_history_ms: u64, "--state-history" in Option<u64>
+        => self.spec.consumer_mut()?.state_history_ms;
+    /// The number of lanes of a stream module. An existing one rejects another number.
+    lanes: u32, "--lanes" => self.spec.stream_mut()?.lanes;
+    /// The source of a record's event time.
+    event_time: EventTime, "--event-time" => self.spec.stream_mut()?.event_time;
+    /// How far a partition's watermark stays behind its highest event time, in milliseconds.
+    grace_ms: u64, "--grace" => self.spec.stream_mut()?.grace_ms;
+    /// How long a partition without new records holds the watermark, in milliseconds; 0 for ever.
+    idle_ms: u64, "--idle" => self.spec.stream_mut()?.idle_ms;
+    /// The topics whose latest value per key the module may look up.
+    tables: Vec<TopicName>, "--table" => self.spec.stream_mut()?.tables;
+    /// The policy for a record whose key belongs to another lane.
+    misplaced_keys: MisplacedKeys, "--misplaced-keys" => self.spec.stream_mut()?.misplaced_keys;
     /// The policy for records without a route.
     unrouted: Unrouted, "--unrouted or --alternate" => *self.spec.unrouted_mut()?;
     /// Hosts that the module may send HTTP requests to.
@@ -141,6 +174,9 @@ impl DeploymentPatch {
         spec: &mut DeploymentSpec,
         limits: &mut ModuleLimits,
     ) -> Result<(), InapplicableSetting> {
+        if let Some(flag) = self.stream_flag().filter(|_| spec.stream().is_none()) {
+            return Err(InapplicableSetting::Stream(flag));
+        }
         self.write(&mut Places { spec, limits })?;
         if spec.kind == DeploymentKind::Filter && !spec.out.is_empty() {
             return Err(InapplicableSetting::Flag("--out", World::Filter));
@@ -159,6 +195,33 @@ impl DeploymentPatch {
         Ok(())
     }
 
+    /// The flag of a setting that it has, and that only stream modules have.
+    fn stream_flag(&self) -> Option<&'static str> {
+        let flags = [
+            ("--lanes", self.lanes.is_some()),
+            ("--event-time", self.event_time.is_some()),
+            ("--grace", self.grace_ms.is_some()),
+            ("--idle", self.idle_ms.is_some()),
+            ("--table", self.tables.is_some()),
+            ("--misplaced-keys", self.misplaced_keys.is_some()),
+        ];
+        flags.into_iter().find(|(_, is_set)| *is_set).map(|(flag, _)| flag)
+    }
+
+    /// Whether it has a setting that only stream modules have.
+    pub fn has_stream_settings(&self) -> bool {
+        self.stream_flag().is_some()
+    }
+
+    /// The defaults to apply it to if the module is not at hand. A consumer is taken for a stream module
+    /// if the patch has settings of one.
+    pub fn assumed_defaults(&self, name: &DeploymentName, world: World) -> DeploymentSpec {
+        match world == World::Consumer && self.has_stream_settings() {
+            true => DeploymentSpec::new_stream(name, 0),
+            false => DeploymentSpec::new(name, world),
+        }
+    }
+
     /// Returns the settings with these [names](Self::names) to the defaults of deployment `name`.
     pub fn reset(
         names: &BTreeSet<String>,
@@ -166,10 +229,8 @@ impl DeploymentPatch {
         spec: &mut DeploymentSpec,
         limits: &mut ModuleLimits,
     ) {
-        let mut defaults = Places {
-            spec: &mut DeploymentSpec::new(name, spec.world()),
-            limits: &mut ModuleLimits::default(),
-        };
+        let mut defaults =
+            Places { spec: &mut spec.defaults(name), limits: &mut ModuleLimits::default() };
         let mut places = Places { spec, limits };
         for setting in names {
             places.take(setting, &mut defaults);
@@ -180,7 +241,8 @@ impl DeploymentPatch {
     pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
         let outputs = self.out.iter().flatten().map(|grant| &grant.topic);
         let alternate = self.unrouted.as_ref().and_then(Unrouted::alternate);
-        self.on.iter().flatten().chain(outputs).chain(alternate).chain(&self.dlq)
+        let read = self.on.iter().chain(&self.tables).flatten();
+        read.chain(outputs).chain(alternate).chain(&self.dlq)
     }
 }
 
@@ -206,6 +268,26 @@ mod tests {
         DeploymentPatch::reset(&patch.names(), &name, &mut spec, &mut limits);
         expected.delivery_mut().unwrap().from = StartPosition::Earliest;
         assert_eq!((spec, limits), (expected, ModuleLimits::default()));
+    }
+
+    #[test]
+    fn a_reset_of_a_stream_module_keeps_its_lanes_and_its_default_order() {
+        let name = "d".parse().unwrap();
+        let patch = DeploymentPatch {
+            lanes: Some(4),
+            order: Some(Order::Partition),
+            event_time: Some(EventTime::CreateTime),
+            state_history_ms: Some(7),
+            ..DeploymentPatch::default()
+        };
+        let mut limits = ModuleLimits::default();
+        let plain = patch.apply(&mut DeploymentSpec::new(&name, World::Consumer), &mut limits);
+        assert_eq!(plain, Err(InapplicableSetting::Stream("--lanes")));
+        let mut spec = patch.assumed_defaults(&name, World::Consumer);
+        patch.apply(&mut spec, &mut limits).unwrap();
+        assert_eq!(spec.consumer().unwrap().state_history_ms, Some(7));
+        DeploymentPatch::reset(&patch.names(), &name, &mut spec, &mut limits);
+        assert_eq!(spec, DeploymentSpec::new_stream(&name, 4));
     }
 
     #[test]

@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::stored::StoredSpec;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
-    Backoff, DeploymentName, HttpGrants, Idempotency, Order, OutputGrant, RecordConditions,
-    RecordSelection, StartPosition, StreamSpec, Timestamp, TopicName, Unrouted, WebhookSettings,
-    World,
+    Backoff, DeploymentName, EventTime, HttpGrants, Idempotency, MisplacedKeys, Order, OutputGrant,
+    RecordConditions, RecordSelection, StartPosition, StreamSpec, Timestamp, TopicName, Unrouted,
+    WebhookSettings, World,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -169,6 +169,33 @@ impl DeploymentSpec {
         Self { on: Vec::new(), out: Vec::new(), config: Vec::new(), kind, placeholder_dlq }
     }
 
+    /// The defaults of a stream module with this many lanes; 0 if their number is not known yet.
+    pub fn new_stream(name: &DeploymentName, lanes: u32) -> Self {
+        let mut spec = Self::new(name, World::Consumer);
+        if let Some(consumer) = spec.consumer_mut() {
+            consumer.delivery.order = Order::Key;
+            consumer.stream = Some(Box::new(StreamSpec {
+                lanes,
+                timers: name.timers_topic(),
+                event_time: EventTime::None,
+                grace_ms: 0,
+                idle_ms: 0,
+                tables: Vec::new(),
+                misplaced_keys: MisplacedKeys::default(),
+            }));
+        }
+        spec
+    }
+
+    /// The defaults of deployment `name` that has these settings. Its kind and its lanes cannot change.
+    #[must_use]
+    pub fn defaults(&self, name: &DeploymentName) -> Self {
+        match self.stream() {
+            Some(stream) => Self::new_stream(name, stream.lanes),
+            None => Self::new(name, self.world()),
+        }
+    }
+
     /// Takes from the `active` version what a complete specification does not determine: the start
     /// position, the approval of hosts, and the [history](Self::QUEUE_HISTORY) of a queue.
     pub fn inherit_history(&mut self, active: &Self) {
@@ -211,6 +238,26 @@ impl DeploymentSpec {
     /// The settings of a stream module.
     pub fn stream(&self) -> Option<&StreamSpec> {
         self.consumer()?.stream.as_deref()
+    }
+
+    /// The settings of a stream module.
+    pub fn stream_mut(&mut self) -> Option<&mut StreamSpec> {
+        self.consumer_mut()?.stream.as_deref_mut()
+    }
+
+    /// The timers topic of a stream module.
+    pub fn timers(&self) -> Option<&TopicName> {
+        self.stream().map(|stream| &stream.timers)
+    }
+
+    /// The tables of a stream module; empty for other kinds.
+    pub fn tables(&self) -> &[TopicName] {
+        self.stream().map_or(&[], |stream| stream.tables.as_slice())
+    }
+
+    /// The topics whose partitions have cursors: its sources, then its timers topic.
+    pub fn inputs(&self) -> impl Iterator<Item = &TopicName> {
+        self.on.iter().chain(self.timers())
     }
 
     /// The target of a webhook.
@@ -311,14 +358,20 @@ impl DeploymentSpec {
         self.out.iter().map(|grant| &grant.topic).chain(alternate)
     }
 
-    /// The topics that it reads or writes, without its dead-letter topic. May repeat topics.
+    /// Its sources and output topics. May repeat topics.
     pub fn sources_and_outputs(&self) -> impl Iterator<Item = &TopicName> {
         self.on.iter().chain(self.outputs())
     }
 
-    /// Every topic that it reads or writes, including its dead-letter topic. May repeat topics.
+    /// The topics that require the right to deploy: all but its tables. May repeat topics.
+    pub fn managed_topics(&self) -> impl Iterator<Item = &TopicName> {
+        self.sources_and_outputs().chain(self.dlq()).chain(self.timers())
+    }
+
+    /// Every topic that it reads or writes, including its dead-letter topic, its timers topic and its
+    /// tables. May repeat topics.
     pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
-        self.sources_and_outputs().chain(self.dlq())
+        self.managed_topics().chain(self.tables())
     }
 
     /// The settings for display, with the encrypted secrets removed.

@@ -168,6 +168,13 @@ impl Deploy {
             dlq: deploy.dlq,
             idempotency: deploy.idempotency,
             idempotency_window_ms: deploy.idempotency_window_ms,
+            state_history_ms: deploy.state_history_ms,
+            lanes: deploy.lanes,
+            event_time: deploy.event_time,
+            grace_ms: deploy.grace_ms,
+            idle_ms: deploy.idle_ms,
+            tables: deploy.tables,
+            misplaced_keys: deploy.misplaced_keys,
             unrouted: deploy.alternate.map(Unrouted::Alternate).or(deploy.unrouted),
             allow_http: deploy.allow_http,
             allow_private: deploy.allow_private,
@@ -185,6 +192,7 @@ impl Deploy {
         let specs = [Some(spec), Some(default)];
         let delivery = [spec.delivery(), default.delivery()];
         let consumer = [spec.consumer(), default.consumer()];
+        let stream = [spec.stream(), default.stream()];
         let default_limits = ModuleLimits::default();
         let limits = [Some(&limits), Some(&default_limits)];
         Self {
@@ -199,6 +207,14 @@ impl Deploy {
             dlq: changed(delivery, |delivery| delivery.dlq.clone()),
             idempotency: changed(consumer, |consumer| consumer.idempotency.clone()),
             idempotency_window_ms: changed(consumer, |consumer| consumer.idempotency_window_ms),
+            state_history_ms: spec.consumer().and_then(|consumer| consumer.state_history_ms),
+            // Its default depends on the partitions that the sources had at first.
+            lanes: spec.stream().map(|stream| stream.lanes),
+            event_time: changed(stream, |stream| stream.event_time.clone()),
+            grace_ms: changed(stream, |stream| stream.grace_ms),
+            idle_ms: changed(stream, |stream| stream.idle_ms),
+            tables: changed(stream, |stream| stream.tables.clone()),
+            misplaced_keys: changed(stream, |stream| stream.misplaced_keys),
             allow_http: changed(specs, |spec| spec.http().hosts.clone()),
             allow_private: changed(specs, |spec| spec.http().allow_private),
             secrets: changed(specs, |spec| spec.http().secrets.iter().cloned().collect()),
@@ -240,7 +256,7 @@ impl Declarations {
     /// Declares a module, queue, binding or webhook with the settings that differ from the defaults.
     pub fn add_deployment(&mut self, deployment: ExportedDeployment<'_>) {
         let ExportedDeployment { name, spec, limits, component, secret, .. } = deployment;
-        let default = DeploymentSpec::new(name, spec.world());
+        let default = spec.defaults(name);
         let paused = deployment.paused.then_some(true);
         let deploy = Deploy { paused, ..Deploy::from_spec(spec, &default, limits) };
         let RecordSelection { expression, filter } = spec.selection();

@@ -7,9 +7,9 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
-    Backoff, CronName, DedupeWindow, DeploymentName, Grant, Idempotency, OnExpired, OnFull, Order,
-    OutputGrant, Pointer, ProjectName, RetentionLimit, ShardId, StartPosition, TokenName,
-    TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
+    Backoff, CronName, DedupeWindow, DeploymentName, EventTime, Grant, Idempotency, MisplacedKeys,
+    OnExpired, OnFull, Order, OutputGrant, Pointer, ProjectName, RetentionLimit, ShardId,
+    StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -73,6 +73,8 @@ scalars! {
     Backoff, TEXT, "a backoff such as fixed:1s", str::parse, |backoff| format!("{backoff:#}");
     Grant, TEXT, "RIGHT:KIND:PATTERN";
     Idempotency, TEXT, "header:NAME, key, json:/pointer or none";
+    EventTime, TEXT, "create-time, header:NAME, json:/pointer, upstream or none";
+    MisplacedKeys, TEXT, "halt, dead-letter or allow";
     StartPosition, INTEGER, "earliest, latest, an offset, @TIME or -DURATION";
     OutputGrant, TEXT, "[ALIAS=]TOPIC", str::parse, format_output;
     ConfigValue => String, ANY, "text, a number or a boolean";
@@ -93,6 +95,8 @@ scalars! {
     Window => Option<u64>, TEXT, "a duration such as 5m, or off",
         |text| values::parse_window(text).map(DedupeWindow::value),
         |ms| ms.map_or_else(|| "off".to_owned(), format_duration);
+    Idle => u64, TEXT, "a duration such as 1m, or never", values::parse_idle,
+        |ms| if *ms == 0 { "never".to_owned() } else { format_duration(*ms) };
     WebhookOrder => Order, TEXT, "partition or key", values::parse_webhook_order;
 }
 

@@ -5,13 +5,14 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use logmill_model::{
-    Backoff, CronName, DeploymentName, Grant, Idempotency, OnExpired, OnFull, Order, OutputGrant,
-    ShardId, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
+    Backoff, CronName, DeploymentName, EventTime, Grant, Idempotency, MisplacedKeys, OnExpired,
+    OnFull, Order, OutputGrant, ShardId, StartPosition, TokenName, TopicName, Unrouted,
+    WebhookScheme, World,
 };
 
 use super::form::{self, Form, Located, or, table};
 use super::scalars::{
-    Binary, ByteRate, Command, ConfigValue, Millis, ModuleSecret, Partitions, PointerText,
+    Binary, ByteRate, Command, ConfigValue, Idle, Millis, ModuleSecret, Partitions, PointerText,
     ProjectText, Size, SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret, Window,
 };
 use super::tree::{Invalid, Node};
@@ -283,7 +284,7 @@ table! {
         /// Default: `"exp:100ms..30s"`.
         "backoff" backoff: Option<Backoff> = None;
         /// Whether a record that awaits a retry blocks its `"partition"` or only its `"key"`. Consumers only.
-        /// Default: `"partition"`.
+        /// Default: `"partition"`, and `"key"` for a stream module.
         "order" order: Option<Order> = None;
         /// The maximum number of parked records per partition with `order = "key"`. Consumers only. Default: `10000`.
         "max_parked" max_parked: Option<u32> = None;
@@ -294,6 +295,27 @@ table! {
         "idempotency" idempotency: Option<Idempotency> = None;
         /// How long idempotency keys are kept, at most `"365d"`. Consumers only. Default: `"24h"`.
         "idempotency_window" idempotency_window_ms: Option<u64> as Option<Millis> = None;
+        /// How long superseded values of the module's state are kept for replays, such as `"1d"`. Consumers only.
+        /// Default: the broker's state history.
+        "state_history" state_history_ms: Option<u64> as Option<Millis> = None;
+        /// The number of lanes, which must divide the partition count of every source and cannot change. Stream
+        /// modules only. Default: the greatest common divisor of these counts at the first deployment.
+        "lanes" lanes: Option<u32> as Option<Partitions> = None;
+        /// The source of a record's event time: `"create-time"`, `"header:NAME"`, `"json:/pointer"`, or `"upstream"`
+        /// for the watermarks of the stream modules that write the sources. Stream modules only. Default: `"none"`.
+        "event_time" event_time: Option<EventTime> = None;
+        /// How far a partition's watermark stays behind its highest event time, such as `"4s"`. Requires an
+        /// `event_time` other than `"upstream"`. Default: `"0s"`.
+        "grace" grace_ms: Option<u64> as Option<Millis> = None;
+        /// The time without new records after which a partition no longer holds the watermark, such as `"1m"`.
+        /// Requires an `event_time` other than `"upstream"`. Default: `"never"`.
+        "idle" idle_ms: Option<u64> as Option<Idle> = None;
+        /// The topics whose latest value per key the module may look up, such as `["rates"]`. They are created if
+        /// they are missing. Stream modules only. Default: none.
+        "tables" tables: Option<Vec<TopicName>> = None;
+        /// The policy for a record whose key belongs to another lane: `"halt"` the lane, `"dead-letter"` the record,
+        /// or `"allow"` it. Stream modules only. Default: `"halt"`.
+        "misplaced_keys" misplaced_keys: Option<MisplacedKeys> = None;
         /// The hosts that the module may send HTTP requests to, such as `["api.example.com"]`. Consumers only.
         /// Default: none.
         "allow_http" allow_http: Option<Vec<String>> = None;

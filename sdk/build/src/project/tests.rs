@@ -95,10 +95,9 @@ fn a_file_may_describe_a_single_module() {
             allow_private: None,
             secrets: Some(vec![("token".into(), "env:TOKEN".into())]),
             unrouted: None,
-            selection: None,
-            built_in: None,
             memory_bytes: Some(64 << 20),
             deadline_ms: Some(250),
+            ..DeploymentPatch::default()
         },
         paused: true,
         expect: Some("/p/expected.ndjson".into()),

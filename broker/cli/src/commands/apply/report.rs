@@ -145,6 +145,9 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "lease_ms" => ("lease", duration),
         "deadline_ms" => ("deadline", duration),
         "idempotency_window_ms" => ("idempotency_window", duration),
+        "state_history_ms" => ("state_history", duration),
+        "grace_ms" => ("grace", duration),
+        "idle_ms" => ("idle", duration),
         "retention_bytes" => ("retention_bytes", size),
         "memory_bytes" => ("memory", size),
         "max_state_bytes" => ("max_state", size),
@@ -166,6 +169,10 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "retention_time" | "retention_bytes" | "ttl" => Some("unlimited"),
         "dedupe_window" | "webhook_secret" => Some("off"),
         "any" | "allow_private" => Some("false"),
+        "event_time" => Some("none"),
+        "grace" => Some("0s"),
+        "idle" => Some("never"),
+        "misplaced_keys" => Some("halt"),
         _ => None,
     };
     let header = key.strip_prefix("header.").or_else(|| key.strip_prefix("secret_header."));

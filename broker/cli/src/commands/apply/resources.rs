@@ -331,7 +331,7 @@ fn settings(request: &Request) -> Result<Option<DeploymentSpec>> {
         Request::Topic(_) | Request::Cron(_) | Request::Token(_) => return Ok(None),
     };
     let Some(world) = request.world else { return Ok(None) };
-    let mut settings = DeploymentSpec::new(&request.name, world);
+    let mut settings = request.patch.assumed_defaults(&request.name, world);
     request.patch.apply(&mut settings, &mut ModuleLimits::default())?;
     Ok(Some(settings))
 }

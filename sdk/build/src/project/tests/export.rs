@@ -29,7 +29,7 @@ fn resolve(
     world: World,
     patch: &DeploymentPatch,
 ) -> (DeploymentSpec, ModuleLimits) {
-    let mut spec = DeploymentSpec::new(name, world);
+    let mut spec = patch.assumed_defaults(name, world);
     let mut limits = ModuleLimits::default();
     patch.apply(&mut spec, &mut limits).unwrap();
     (spec, limits)

@@ -1,10 +1,11 @@
 //! The flags of `module deploy`, merged with the project file.
 
 use logmill_build::project::Module;
-use logmill_build::values::parse_unrouted;
+use logmill_build::values::{parse_idle, parse_unrouted};
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, Idempotency, InapplicableSetting,
-    ModuleDigest, ModuleLimits, Order, OutputGrant, StartPosition, TopicName, Unrouted, World,
+    Backoff, DeploymentName, DeploymentPatch, EventTime, Idempotency, InapplicableSetting,
+    MisplacedKeys, ModuleDigest, ModuleLimits, Order, OutputGrant, StartPosition, TopicName,
+    Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -40,8 +41,8 @@ pub(crate) struct Flags {
     /// Delay before a retry: fixed:D, exp:D..D or list:D,D,… Consumers only
     #[arg(long, value_name = "BACKOFF")]
     backoff: Option<Backoff>,
-    /// Ordering scope: a record awaiting retry blocks its partition, or only its key. Consumers
-    /// only
+    /// Ordering scope: a record awaiting retry blocks its partition, or only its key [default:
+    /// partition; key for a stream module]. Consumers only
     #[arg(long, value_name = "partition|key")]
     order: Option<Order>,
     /// Maximum parked records per partition with --order key. Consumers only
@@ -58,6 +59,33 @@ pub(crate) struct Flags {
     /// How long idempotency keys are kept, e.g. 24h; at most 365d. Consumers only
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     idempotency_window: Option<u64>,
+    /// How long superseded values of module state are kept for replays, e.g. 1d [default: the
+    /// broker's]. Consumers only
+    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    state_history: Option<u64>,
+    /// Number of lanes; it must divide the partition count of every source, and cannot change
+    /// [default: the greatest common divisor of these counts]. Stream modules only
+    #[arg(long, value_name = "N")]
+    lanes: Option<u32>,
+    /// Source of a record's event time: create-time, header:NAME, json:/pointer, upstream or none
+    /// [default: none]. Stream modules only
+    #[arg(long, value_name = "WHERE")]
+    event_time: Option<EventTime>,
+    /// How far a partition's watermark stays behind its highest event time, e.g. 4s [default: 0s].
+    /// Requires an --event-time other than upstream
+    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    grace: Option<u64>,
+    /// Time without new records after which a partition no longer holds the watermark, e.g. 1m
+    /// [default: never]. Requires an --event-time other than upstream
+    #[arg(long, value_name = "D|never", value_parser = parse_idle)]
+    idle: Option<u64>,
+    /// Topic whose latest value per key the module may look up; may be repeated; created if missing.
+    /// Stream modules only
+    #[arg(long, value_name = "TOPIC")]
+    table: Vec<TopicName>,
+    /// Policy for a record whose key belongs to another lane [default: halt]. Stream modules only
+    #[arg(long, value_name = "halt|dead-letter|allow")]
+    misplaced_keys: Option<MisplacedKeys>,
     /// Host that the module may send HTTP requests to; may be repeated. Consumers only
     #[arg(long, value_name = "HOST[:PORT]")]
     allow_http: Vec<String>,
@@ -116,8 +144,9 @@ impl Flags {
         if self.check_last.is_some() && world != World::Consumer {
             return Err(usage(InapplicableSetting::Flag("--check-last", world)));
         }
-        let mut defaults = DeploymentSpec::new(name, world);
-        self.patch()?.apply(&mut defaults, &mut ModuleLimits::default()).map_err(usage)
+        let patch = self.patch()?;
+        let mut defaults = patch.assumed_defaults(name, world);
+        patch.apply(&mut defaults, &mut ModuleLimits::default()).map_err(usage)
     }
 
     /// Builds the request. Flags override the project file.
@@ -149,6 +178,13 @@ impl Flags {
             dlq: flags.dlq,
             idempotency: flags.idempotency,
             idempotency_window_ms: flags.idempotency_window,
+            state_history_ms: flags.state_history,
+            lanes: flags.lanes,
+            event_time: flags.event_time,
+            grace_ms: flags.grace,
+            idle_ms: flags.idle,
+            tables: given(flags.table),
+            misplaced_keys: flags.misplaced_keys,
             unrouted: flags.unrouted.or_else(|| flags.alternate.map(Unrouted::Alternate)),
             allow_http: given(flags.allow_http),
             allow_private: flags.allow_private.then_some(true),
@@ -269,6 +305,9 @@ mod tests {
             ("--dlq d", &[World::Consumer]),
             ("--idempotency key", &[World::Consumer]),
             ("--idempotency-window 1h", &[World::Consumer]),
+            ("--state-history 1d", &[World::Consumer]),
+            ("--lanes 2 --event-time create-time --grace 1s --idle never", &[World::Consumer]),
+            ("--table a --table b --misplaced-keys allow", &[World::Consumer]),
             ("--unrouted keep", &[World::Router]),
             ("--alternate t", &[World::Router]),
         ] {
@@ -292,6 +331,8 @@ mod tests {
             "--idempotency id",
             "--idempotency-window -1h",
             "--deadline 1",
+            "--event-time now",
+            "--idle 0s",
         ] {
             assert!(parse::<Flags>(line).is_err(), "{line}");
         }
