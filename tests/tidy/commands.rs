@@ -32,7 +32,7 @@ const TABLE: &str = "broker/cli/src/cli.rs";
 /// These run other programs, or this one, with arbitrary flags.
 const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
-const SUBJECTS: [(&str, &str); 22] = [
+const SUBJECTS: [(&str, &str); 24] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/engine/src/deployments/cleanup.rs", "module deploy"),
     ("broker/engine/src/deployments/queues.rs", "queue release"),
@@ -43,6 +43,8 @@ const SUBJECTS: [(&str, &str); 22] = [
     ("broker/engine/src/topics/webhooks.rs", "topic alter"),
     ("broker/engine/src/tokens.rs", "token create"),
     ("broker/engine/src/settings.rs", "module deploy"),
+    ("broker/engine/src/settings/stream.rs", "module deploy"),
+    ("broker/engine/src/deployments/stream_lanes.rs", "module deploy"),
     ("broker/engine/src/modules/outputs.rs", "module deploy"),
     ("broker/engine/src/egress/access.rs", "module deploy"),
     ("broker/engine/src/replay/control.rs", "replay"),

@@ -163,6 +163,7 @@ fn class(kind: &ProblemKind) -> &'static str {
     match kind {
         ProblemKind::Waiting => "off",
         ProblemKind::Bypassed
+        | ProblemKind::Stalled
         | ProblemKind::DeadLetters
         | ProblemKind::NoWorker
         | ProblemKind::Retention => "warn",

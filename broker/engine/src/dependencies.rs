@@ -2,7 +2,7 @@
 //!
 //! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
-use logmill_model::{DeploymentSpec, TopicName, World};
+use logmill_model::{DeploymentSpec, EventTime, TopicName, World};
 
 /// The topics that a deployment writes to: those of its outputs or copies, and of its dead letters.
 pub(crate) fn written_topics(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
@@ -58,4 +58,28 @@ pub fn unfiltered_topic<'a>(
 #[must_use]
 pub fn keeps_selection(before: Option<&DeploymentSpec>, after: &DeploymentSpec) -> bool {
     before.is_some_and(|before| before.on == after.on && before.selection() == after.selection())
+}
+
+/// A source through which the watermark of `after` would depend on itself: a cycle of stream modules that each
+/// take the watermark of the one before.
+pub fn upstream_cycle<'a, 'b>(
+    after: &'a DeploymentSpec,
+    others: impl Iterator<Item = &'b DeploymentSpec>,
+) -> Option<&'a TopicName> {
+    let follows = |settings: &DeploymentSpec| {
+        settings.stream().is_some_and(|stream| stream.event_time == EventTime::Upstream)
+    };
+    if !follows(after) {
+        return None;
+    }
+    let mut followers: Vec<&DeploymentSpec> = others.filter(|other| follows(other)).collect();
+    let mut reached: Vec<&TopicName> = after.outputs().collect();
+    while let Some(topic) = reached.pop() {
+        if let Some(source) = after.on.iter().find(|source| *source == topic) {
+            return Some(source);
+        }
+        let readers = followers.extract_if(.., |other| other.on.contains(topic));
+        reached.extend(readers.flat_map(DeploymentSpec::outputs));
+    }
+    None
 }

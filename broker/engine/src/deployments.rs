@@ -11,6 +11,7 @@ mod plan;
 pub(crate) mod queues;
 mod reset;
 mod state;
+mod stream_lanes;
 pub(crate) mod versions;
 pub(crate) mod webhooks;
 
@@ -39,7 +40,9 @@ use crate::outbox::SetupError;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::outbox::webhook::Webhook;
 use crate::replay::Replays;
-use crate::settings::{MANUAL_PAUSE_REASON, check_owner, rejected, require_owner};
+use crate::settings::{
+    MANUAL_PAUSE_REASON, check_owner, rejected, require_complete_reset, require_owner,
+};
 use crate::supervisor::Supervisor;
 use crate::supervisor::deployment::ModuleStatus;
 use crate::{Error, Principal};
@@ -120,6 +123,7 @@ impl Deployments {
                 self.try_init(&plan.settings, plan.limits, module).await?;
             }
             let _control = control.lock_begun(name).await;
+            require_complete_reset(&self.db.views.catalog(), name)?;
             if resolve()? == plan {
                 return self.apply_deploy(request, plan).await;
             }
@@ -314,6 +318,7 @@ impl Deployments {
             let _control = this.supervisor.control.lock(&name).await;
             let found = this.db.views.catalog().existing(&name)?.owner.clone();
             check_owner(format_args!("deployment {name}"), found.as_ref(), owner.as_ref())?;
+            require_complete_reset(&this.db.views.catalog(), &name)?;
             this.commit_state(&name, state).await?;
             this.supervisor.activate(&name).await;
             Ok(())
@@ -339,10 +344,11 @@ impl Deployments {
             .await
     }
 
-    /// Deletes a deployment with its versions and cursors. Its topics remain.
+    /// Deletes a deployment with its versions, its cursors and its timers topic. Its other topics remain.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook;
+    /// [`Error::TopicInUse`] if another deployment reads its timers topic;
     /// [`Error::InvalidParameter`] if it does not have the given `owner`.
     pub async fn delete(&self, name: &DeploymentName, owner: Option<&Owner>) -> Result<(), Error> {
         let owner = owner.cloned();
@@ -383,6 +389,7 @@ impl Deployments {
                 for number in catalog.version_numbers(name) {
                     change.catalog.push(CatalogRecord::Version(name.clone(), number, None));
                 }
+                delete_timers(catalog, name, &mut change)?;
                 let views = &self.db.views;
                 let lanes = views.lanes_of(record.id).into_iter();
                 for (lane, cursor) in lanes.chain(views.requests_lane(record.id)) {
@@ -441,6 +448,25 @@ impl Deployments {
         };
         Err(Error::OtherShard { name: placed.to_string(), shard })
     }
+}
+
+/// Adds the deletion of a stream module's timers topic to a change.
+fn delete_timers(
+    catalog: &CatalogCopy,
+    name: &DeploymentName,
+    change: &mut CatalogChange,
+) -> Result<(), Error> {
+    let timers = catalog.active_version(name).and_then(|version| version.settings.timers());
+    let Some((timers, topic)) = timers.and_then(|timers| Some((timers, catalog.topic(timers)?)))
+    else {
+        return Ok(());
+    };
+    if let Some(user) = catalog.users_of(timers).into_iter().find(|user| *user != name) {
+        return Err(Error::TopicInUse { topic: timers.clone(), deployment: user.clone() });
+    }
+    change.catalog.push(CatalogRecord::Topic(timers.clone(), None));
+    change.segments.extend(topic.partition_ids().map(|id| SegmentsRecord::Start(id, None)));
+    Ok(())
 }
 
 /// Completes a change even if its caller is canceled, because lanes that were stopped for the

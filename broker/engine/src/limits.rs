@@ -243,6 +243,9 @@ const _: () = assert!(
 );
 const _: () = assert!(STATE_VALUE_BYTES_MAX + STATE_KEY_BYTES_MAX + 128 < STATE_CALL_BYTES_MAX);
 
+/// Partitions of the sources, tables and timers topic of a stream module. Their cursors are created in one batch.
+pub(crate) const STREAM_PARTITIONS_MAX: u32 = 10_000;
+
 /// Largest batch, in records, that is inspected inline instead of on another thread.
 pub(crate) const INLINE_RECORDS_MAX: u32 = 512;
 /// Records whose recorded outcomes a replay has in memory: 2.6 MB.

@@ -175,6 +175,37 @@ impl Principal {
         Ok(())
     }
 
+    /// Requires the right to read the state of each stream module whose timers topic is among these.
+    pub(crate) fn authorize_timers<'a>(
+        &self,
+        catalog: &Catalog,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<(), Error> {
+        let mut owners = topics.into_iter().filter_map(|topic| catalog.timers_owner(topic));
+        let may_read = |owner: &DeploymentName| {
+            let version = catalog.active_version(owner).into_iter();
+            let mut used = version.flat_map(|version| version.settings.sources_and_outputs());
+            self.may_read_state(owner) && used.all(|topic| self.allows(Right::ReadState, topic))
+        };
+        match owners.find(|owner| !may_read(owner)) {
+            Some(owner) => Err(self.denial(Right::ReadState, &format!("deployment {owner}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Authorizes running a version on its tables, and on the timers topics of other deployments.
+    pub(crate) fn authorize_reads(
+        &self,
+        catalog: &Catalog,
+        settings: &DeploymentSpec,
+    ) -> Result<(), Error> {
+        let tables = settings.tables();
+        self.require(Right::Consume, tables)?;
+        // The deploy creates those that are missing.
+        self.require(Right::Deploy, tables.iter().filter(|table| catalog.topic(table).is_none()))?;
+        self.authorize_timers(catalog, settings.on.iter().chain(tables))
+    }
+
     /// Authorizes replacing the `active` version of a deployment with one that has these settings.
     pub(crate) fn authorize_version(
         &self,
@@ -191,6 +222,9 @@ impl Principal {
                 false => format!("topic {dlq}, the dead-letter topic"),
             };
             return Err(self.denial(Right::Deploy, &resource));
+        }
+        if let Some(timers) = settings.timers().filter(|topic| !self.allows(Right::Deploy, topic)) {
+            return Err(self.denial(Right::Deploy, &format!("topic {timers}, the timers topic")));
         }
         if let Some(filter) = settings.selection().filter {
             // An administrator may have chosen the filter for these sources.

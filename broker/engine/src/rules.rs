@@ -3,7 +3,8 @@
 //! Each commit that appends to a user's topic passes [`Rules::apply`]: those of producers, delayed records,
 //! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
 //! the sequencer the idempotency keys. Only a topic's move to another shard does not pass it, because its
-//! records are stored already. A TTL needs no step here: it counts from the append, and readers check it.
+//! records are stored already, nor a lane's append to its own timers topic, which all others are denied.
+//! A TTL needs no step here: it counts from the append, and readers check it.
 
 mod copies;
 pub(crate) mod routers;
@@ -75,13 +76,18 @@ impl Rules {
     ///
     /// # Errors
     /// [`Error::RouterNotReady`] while a binding on the way cannot copy; [`Error::RouterRejected`];
-    /// [`Error::ShuttingDown`]. The appends must not be committed then.
+    /// [`Error::TimersTopic`]; [`Error::ShuttingDown`]. The appends must not be committed then.
     pub(crate) async fn apply(
         &self,
         table: &Arc<RoutingTable>,
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
     ) -> Result<Option<OwnedSemaphorePermit>, Error> {
+        for append in &*appends {
+            if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
+                table.catalog.require_ordinary(topic)?;
+            }
+        }
         add_keys(table, appends).await?;
         let Some((name, binding)) = table.first_binding(appends)? else { return Ok(None) };
         let permit = Arc::clone(&binding.permits).acquire_owned().await;

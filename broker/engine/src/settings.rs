@@ -2,6 +2,7 @@
 //! defaults. Checks that the result fits the module and its world.
 
 pub(crate) mod previous;
+pub(crate) mod stream;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -25,6 +26,9 @@ use previous::Previous;
 
 /// The pause reason of a deployment that was deployed paused, or paused by an operator.
 pub(crate) const MANUAL_PAUSE_REASON: &str = "by hand";
+/// The pause reason of a stream module while it is reset. Only a complete reset ends this pause.
+pub(crate) const RESET_PAUSE_REASON: &str =
+    "its reset is incomplete; run `logmill module reset` again, then resume it";
 const SOURCES_MAX: usize = 64;
 const OUTPUTS_MAX: usize = 64;
 const CONFIG_BYTES_MAX: usize = 64 * 1024;
@@ -46,6 +50,19 @@ pub(crate) struct ResolvedSettings {
 
 pub(crate) fn rejected(why: impl Display) -> Error {
     Error::DeploymentRejected(why.to_string())
+}
+
+/// Rejects a change that could start a stream module of which a part was reset.
+pub(crate) fn require_complete_reset(
+    catalog: &Catalog,
+    name: &DeploymentName,
+) -> Result<(), Error> {
+    match catalog.deployment(name).map(|record| &record.state) {
+        Some(DesiredState::Paused { reason }) if reason == RESET_PAUSE_REASON => {
+            Err(rejected(format!("{name} stays paused, because {reason}")))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Rejects a project's change of a resource that another project or environment owns.
@@ -85,17 +102,19 @@ impl ResolvedSettings {
         catalog: &Catalog,
     ) -> Result<Self, Error> {
         let worlds = module.map(|module| module.description().worlds.as_slice());
-        let resolved = Self::resolve_for_worlds(principal, request, worlds, catalog)?;
+        let is_stream = module.is_some_and(|module| module.description().is_stream);
+        let resolved = Self::resolve_for_worlds(principal, request, worlds, is_stream, catalog)?;
         principal.check_quotas(catalog, &request.name, resolved.limits.memory_bytes)?;
         Ok(resolved)
     }
 
     /// Like [`resolve`](Self::resolve), for a module that exports these worlds; None without a module.
-    /// It does not check quotas.
+    /// A consumer `is_stream` if it also exports `timers`. It does not check quotas.
     pub(crate) fn resolve_for_worlds(
         principal: &Principal,
         request: &DeployRequest,
         worlds: Option<&[World]>,
+        is_stream: bool,
         catalog: &Catalog,
     ) -> Result<Self, Error> {
         let existing = catalog.deployment(&request.name);
@@ -103,10 +122,11 @@ impl ResolvedSettings {
         let world = world(request, worlds, existing.map(|record| record.world))?;
         let name = &request.name;
         let active = before.map(|version| &version.settings);
+        let defaults = stream::defaults(name, world, is_stream, active)?;
         let inherited = active.zip(existing).filter(|_| !request.complete);
         let (mut settings, mut limits) = match inherited {
             Some((active, record)) => (active.clone(), record.limits),
-            None => (DeploymentSpec::new(name, world), ModuleLimits::default()),
+            None => (defaults, ModuleLimits::default()),
         };
         let declared = existing.map(|record| record.declared.clone()).unwrap_or_default();
         if request.declared.is_some() {
@@ -130,8 +150,10 @@ impl ResolvedSettings {
         if let Some(active) = active.filter(|_| request.complete) {
             settings.inherit_history(active);
         }
+        stream::resolve_lanes(&mut settings, request, active, catalog)?;
         check(&settings)?;
         principal.authorize_version(&settings, active)?;
+        principal.authorize_reads(catalog, &settings)?;
         let owner = existing.and_then(|record| record.owner.as_ref());
         check_owner(format_args!("{world} {name}"), owner, request.owner.as_ref())?;
         if let Some(consumer) = settings.consumer_mut() {
@@ -340,6 +362,7 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
         check_delivery(delivery, settings)?;
     }
     check_kind(settings)?;
+    stream::check(settings)?;
     let numeric = [DeploymentSpec::QUEUE_DELAY, DeploymentSpec::QUEUE_PREDECESSOR_DELETED];
     let mut numbers = config.iter().filter(|(name, _)| numeric.contains(&name.as_str()));
     if let Some((name, value)) = numbers.find(|(_, value)| value.parse::<u64>().is_err()) {

@@ -20,9 +20,9 @@ use logmill_state::maintenance::retention;
 use logmill_state::secrets_key::Secrets;
 use logmill_wire::TopicDescription;
 
-use crate::Error;
 use crate::settings::{check_owner, require_owner};
 use crate::supervisor::Supervisor;
+use crate::{Error, Principal};
 
 /// Manages topics, and writes and reads their records.
 #[derive(Clone)]
@@ -104,6 +104,7 @@ impl Topics {
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
                 check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
+                catalog.require_ordinary(name)?;
                 let policy = topic.policy.changed(requested)?;
                 // Allowed on a full disk, since a shorter retention frees space.
                 let class = CommitClass::Housekeeping;
@@ -151,6 +152,7 @@ impl Topics {
     ) -> Result<(), Error> {
         let db = &self.db;
         let topic = db.topic(name)?;
+        db.views.catalog().require_ordinary(name)?;
         let policy = topic.policy.changed(change)?;
         if confirmed {
             return Ok(());
@@ -202,6 +204,7 @@ impl Topics {
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
                 require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
+                catalog.require_ordinary(name)?;
                 if let Some(user) = catalog.users_of(name).first() {
                     let deployment = DeploymentName::clone(user);
                     return Err(Error::TopicInUse { topic: name.clone(), deployment });
@@ -212,6 +215,18 @@ impl Topics {
                 Ok((CatalogChange { catalog, segments, class, ..CatalogChange::default() }, ()))
             })
             .await
+    }
+
+    /// Authorizes reading topics beyond the right to consume them: a timers topic holds module state.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`].
+    pub fn authorize_read<'a>(
+        &self,
+        principal: &Principal,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<(), Error> {
+        principal.authorize_timers(&self.db.views.catalog(), topics)
     }
 
     /// The users' topics, by name.

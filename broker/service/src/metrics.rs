@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use logmill_engine::Engine;
+use logmill_engine::{Engine, Lag};
 use logmill_model::{DeploymentName, ResourceKind, Right, ShardId};
 use logmill_wire::{ErrorCode, Protocol, StreamKind};
 use metrics::{
@@ -29,7 +29,7 @@ use catalog::{
     DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, GROUP_LAG, JOURNAL_BYTES,
     Kind, LAG_RECORDS, LAG_SECONDS, Metric, OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY,
     RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES,
-    SENT_RECORDS, STREAMS, SYNCS,
+    SENT_RECORDS, STREAMS, SYNCS, TIMER_LAG, WATERMARK_LAG,
 };
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
@@ -96,6 +96,7 @@ pub fn poll_lags(service: &Service) {
             }
         }
     }
+    set_stream_lags(&lags);
     for lag in lags {
         let gauge = |gauge: &'static str| gauge!(gauge, "deployment" => lag.name.to_string());
         gauge(RUNS).set(f64::from(u8::from(lag.runs)));
@@ -105,6 +106,24 @@ pub fn poll_lags(service: &Service) {
             gauge(LAG_SECONDS).set(ms as f64 / 1000.0);
         }
         known.insert(lag.name);
+    }
+}
+
+/// Sets the gauges that only some deployments have, and resets those that no longer apply.
+fn set_stream_lags(lags: &[Lag]) {
+    static KNOWN: Mutex<BTreeSet<(&str, DeploymentName)>> = Mutex::new(BTreeSet::new());
+    let mut known = KNOWN.lock();
+    let mut values: BTreeMap<_, u64> =
+        std::mem::take(&mut *known).into_iter().map(|series| (series, 0)).collect();
+    for lag in lags {
+        for (metric, ms) in [(WATERMARK_LAG, lag.watermark_ms), (TIMER_LAG, lag.timers_ms)] {
+            let Some(ms) = ms else { continue };
+            known.insert((metric, lag.name.clone()));
+            values.insert((metric, lag.name.clone()), ms);
+        }
+    }
+    for ((metric, name), ms) in values {
+        gauge!(metric, "deployment" => name.to_string()).set(ms as f64 / 1000.0);
     }
 }
 

@@ -80,6 +80,10 @@ impl Permission<'_> {
             Self::AnyTopic(right) => topics(right, &[]),
             Self::Monitor => require(Consume, principal.allows_everywhere(Consume)),
             Self::Administrator | Self::Token(_) => require(Admin, false),
+            Self::Topic(Consume, topic) => {
+                require(Consume, principal.allows(Consume, topic))?;
+                engine.topics().authorize_read(principal, [topic])
+            }
             Self::Topic(right, topic) => require(right, principal.allows(right, topic)),
             Self::Describe(topic) => require(Consume, principal.sees(topic)),
             Self::Producer(name) => {
@@ -112,6 +116,9 @@ impl Permission<'_> {
                 }
                 let used = engine.deployments().topics_of(name);
                 topics(right, &used)?;
+                if right == Consume {
+                    engine.topics().authorize_read(principal, &used)?;
+                }
                 if !used.is_empty()
                     || principal.allows_name(right, ResourceKind::Topic, name.as_str())
                 {

@@ -20,12 +20,15 @@ impl Context {
             && (topics.is_empty() || !sees_all || !self.is_granted(name))
     }
 
-    /// The text of a wait reason, or a replacement if it names a binding or topic hidden from the caller.
+    /// The text of a wait reason, or a replacement if it names a deployment or topic hidden from the caller.
     pub(crate) fn format_wait_reason(&self, reason: &WaitReason) -> String {
         let is_hidden = match reason.blocked_by() {
             Some(BlockedBy::Binding(binding)) => self.hides(binding),
             Some(BlockedBy::Topic(topic)) => !self.principal().sees(topic),
-            None => false,
+            Some(BlockedBy::Writer(writer)) if self.hides(writer) => {
+                return "a deployment that writes a source, and that this token cannot access; ask an administrator".to_owned();
+            }
+            Some(BlockedBy::Writer(_)) | None => false,
         };
         match is_hidden {
             true => "its records are routed to a binding or topic that accepts none now, and that this token cannot access; ask an administrator".to_owned(),
@@ -64,6 +67,7 @@ impl Context {
             | Error::NoFirstShard
             | Error::UnknownTopic(_)
             | Error::TopicExists(_)
+            | Error::TimersTopic(_)
             | Error::PartitionCount { .. }
             | Error::FewerPartitions { .. }
             | Error::KeysRemapped { .. }

@@ -79,6 +79,11 @@ pub enum Error {
         /// The deployment.
         deployment: DeploymentName,
     },
+    /// The topic belongs to a stream module. Nothing was changed.
+    #[error(
+        "topic {0} holds the timers of a stream module; only the broker writes and changes it, and deletes it with the module"
+    )]
+    TimersTopic(TopicName),
     /// The requested number of partitions is out of range.
     #[error("partition count must be between 1 and {max}, got {asked}", max = logmill_model::limits::PARTITIONS_MAX)]
     PartitionCount {
@@ -522,12 +527,13 @@ impl From<Error> for Fault {
             Error::TopicInUse { .. } => ErrorCode::TopicInUse,
             Error::PartitionCount { .. }
             | Error::FewerPartitions { .. }
+            | Error::TimersTopic(_)
             | Error::ShardNumber { .. } => ErrorCode::BadRequest,
             Error::UnknownPartition { .. } => ErrorCode::UnknownPartition,
             Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Error::TopicFull { .. } => ErrorCode::TopicFull,
             Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
-            Error::StateNotReady(_) => ErrorCode::Unavailable,
+            Error::StateNotReady(_) | Error::StateUnavailable(_) => ErrorCode::Unavailable,
             Error::NotProcessed { .. } => ErrorCode::NotProcessed,
             Error::TooManyWaiters(_) => ErrorCode::Overloaded,
             Error::UnknownModule(_) => ErrorCode::UnknownModule,
@@ -553,7 +559,6 @@ impl From<Error> for Fault {
             | Error::NoCluster
             | Error::QueueRejected(_)
             | Error::NotAQueue { .. }
-            | Error::ReplayRejected(_)
             | Error::ScheduleRejected(_)
             | Error::ResetRejected { .. }
             | Error::MoveRejected { .. }

@@ -29,8 +29,8 @@ pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOf
 pub use describe::{
     BackupProgress, BrokerStatus, ClockJump, DeploymentDescription, DeploymentStatus,
     ExpressionFailures, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
-    PartitionDescription, RequestsDescription, SkippedLane, TopicDescription, UnconfirmedClock,
-    WaitingReplay,
+    PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription,
+    TopicDescription, UnconfirmedClock, WaitingReplay,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,

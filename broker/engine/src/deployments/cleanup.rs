@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, TopicName, World,
+    DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, World,
 };
 use logmill_state::store::DiskReads;
 use logmill_wire::DeployRequest;
@@ -73,8 +73,10 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let active = catalog.deployment(name).zip(catalog.active_version(name));
         let Some((record, active)) = active else { return Ok(Vec::new()) };
-        let mut losses = Vec::from_iter(self.source_loss(name, record.id, &settings.on).await?);
+        let mut losses = Vec::from_iter(self.source_loss(name, record.id, settings).await?);
         losses.extend(self.state_excess(name, max_state_bytes).await?);
+        losses.extend(self.history_loss(name, record.id, &active.settings, settings));
+        losses.extend(self.clock_change(name, record.id, &active.settings, settings));
         let window = |settings: &DeploymentSpec| Some(settings.consumer()?.idempotency_window_ms);
         let claims = PartitionId::claims_of(record.id);
         if window(settings) < window(&active.settings)
@@ -100,6 +102,46 @@ impl Deployments {
         Ok(losses)
     }
 
+    /// Describes the loss of a shorter state history.
+    fn history_loss(
+        &self,
+        name: &DeploymentName,
+        id: DeploymentId,
+        before: &DeploymentSpec,
+        after: &DeploymentSpec,
+    ) -> Option<String> {
+        let db = &self.db;
+        let after = after.consumer()?.state_history_ms;
+        if after == before.consumer()?.state_history_ms
+            || db.log.ends(PartitionId::state_of(id)?).is_empty()
+        {
+            return None;
+        }
+        let since =
+            after.map_or_else(|| db.state_since(), |ms| db.clock.confirmed_now().minus_ms(ms));
+        (since > db.state_since_of(id)).then(|| {
+            format!("shorten the state history of {name}, so that older records can no longer be replayed")
+        })
+    }
+
+    /// Describes the effect of another event time on a stream module whose clocks have moved.
+    fn clock_change(
+        &self,
+        name: &DeploymentName,
+        id: DeploymentId,
+        before: &DeploymentSpec,
+        after: &DeploymentSpec,
+    ) -> Option<String> {
+        let before = &before.stream()?.event_time;
+        let after = &after.stream()?.event_time;
+        let mut cursors = self.db.views.lanes_of(id).into_iter();
+        (before != after && cursors.any(|(_, cursor)| cursor.record.stream.is_some())).then(|| {
+            format!(
+                "change the event time of {name} from {before} to {after}, although its watermark never goes back and its timers keep their due times, so that records may be late and timers may fire at once"
+            )
+        })
+    }
+
     /// Describes the effect of lowering the state limit below the state of a lane.
     pub(super) async fn state_excess(
         &self,
@@ -119,12 +161,12 @@ impl Deployments {
         }))
     }
 
-    /// Describes the module state and unprocessed records of the lanes that do not read `sources`.
+    /// Describes the module state and unprocessed records of the lanes that a version with these settings lacks.
     pub(super) async fn source_loss(
         &self,
         name: &DeploymentName,
         id: DeploymentId,
-        sources: &[TopicName],
+        settings: &DeploymentSpec,
     ) -> Result<Option<String>, Error> {
         let catalog = self.db.views.catalog();
         let mut removed = BTreeSet::new();
@@ -132,7 +174,10 @@ impl Deployments {
         let mut lag = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
             let topic = catalog.topic_name(lane.source.topic);
-            let Some(topic) = topic.filter(|topic| !sources.contains(topic)) else { continue };
+            let Some(topic) = topic.filter(|topic| settings.inputs().all(|input| input != *topic))
+            else {
+                continue;
+            };
             removed.insert(topic.as_str());
             state_bytes += self.deployment_store(name, id).await?.lane(lane.source).bytes();
             lag += self.db.lag(lane, &cursor);

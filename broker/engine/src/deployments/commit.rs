@@ -17,7 +17,7 @@ use crate::deployments::Deployments;
 use crate::deployments::webhooks::check_filter_users;
 use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
 use crate::rules::routers;
-use crate::settings::ResolvedSettings;
+use crate::settings::{ResolvedSettings, stream};
 
 impl Deployments {
     pub(super) async fn commit_deploy(
@@ -66,6 +66,7 @@ impl Deployments {
         routers::check_deploy(catalog, name, &plan.settings, |topic| {
             self.replays.writes_to(topic)
         })?;
+        stream::check_deploy(catalog, name, &plan.settings)?;
         let existing = catalog.deployment(name);
         let id =
             existing.map_or_else(|| DeploymentId(change.next_offset(catalog)), |record| record.id);
@@ -80,7 +81,7 @@ impl Deployments {
         let versions = catalog.version_numbers(name);
         let version = versions.last().copied().unwrap_or(0) + 1;
         let records_before = existing.map_or(0, |record| {
-            self.end_version(name, record, catalog, &plan.settings.on, &mut change)
+            self.end_version(name, record, catalog, &plan.settings, &mut change)
         });
         change.catalog.push(CatalogRecord::Deployment(
             name.clone(),
@@ -126,7 +127,7 @@ impl Deployments {
                 None => Ok(starts.get(&partition).copied().unwrap_or_default()),
             };
             self.plan_requests(id, plan.settings.http(), &mut change);
-            self.db.plan_lanes(id, &plan.settings.on, start, catalog, &mut change)?
+            self.db.plan_lanes(id, &plan.settings, start, catalog, &mut change)?
         } else {
             Vec::new()
         };
@@ -148,7 +149,8 @@ impl Deployments {
     ///
     /// An output topic gets as many partitions as the largest source. A dead-letter topic gets one:
     /// its records are then in the order in which they failed, a redrive keeps the order of records
-    /// without a key, and an offset alone identifies a dead letter.
+    /// without a key, and an offset alone identifies a dead letter. A stream module's sources get one
+    /// per lane, and so does its timers topic, which is always created.
     pub(super) fn create_missing(
         &self,
         spec: &DeploymentSpec,
@@ -156,7 +158,8 @@ impl Deployments {
         change: &mut CatalogChange,
     ) -> Result<Vec<TopicName>, Error> {
         let sources = spec.on.iter().filter_map(|source| catalog.topic(source));
-        let output_partitions = sources.map(|source| source.partitions).max().unwrap_or(1);
+        let lanes = spec.stream().map_or(1, |stream| stream.lanes);
+        let output_partitions = sources.map(|source| source.partitions).max().unwrap_or(lanes);
         let mut created = Vec::new();
         for topic in spec.topics().collect::<BTreeSet<_>>() {
             match catalog.topic(topic) {
@@ -166,10 +169,17 @@ impl Deployments {
                     )));
                 }
                 Some(_) => {}
-                None if !self.create_topics => return Err(Error::UnknownTopic(topic.clone())),
+                None if !self.create_topics && spec.timers() != Some(topic) => {
+                    return Err(Error::UnknownTopic(topic.clone()));
+                }
                 None => {
-                    let is_output = spec.outputs().any(|output| output == topic);
-                    let partitions = if is_output { output_partitions } else { 1 };
+                    let partitions = if spec.outputs().any(|output| output == topic) {
+                        output_partitions
+                    } else if spec.inputs().any(|input| input == topic) {
+                        lanes
+                    } else {
+                        1
+                    };
                     change.create_topic(catalog, topic, partitions, TopicPolicy::default(), None);
                     created.push(topic.clone());
                 }

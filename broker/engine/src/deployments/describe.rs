@@ -13,6 +13,7 @@ use logmill_wire::{
 
 use crate::Error;
 use crate::deployments::Deployments;
+use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
 use crate::rules::routers::describe_bypass;
 use crate::rules::wait::{FormatReason, WaitReason};
@@ -85,6 +86,7 @@ impl Deployments {
             is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
         let order = version.settings.delivery().map(|delivery| delivery.order);
         let filter = version.settings.selection().filter;
+        let timers = version.settings.timers().and_then(|topic| catalog.topic(topic));
         let mut counts = Counts::default();
         let mut lanes = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
@@ -92,8 +94,7 @@ impl Deployments {
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
             let lost = self.db.lost(record.world, lane, &cursor);
             let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
-            let status =
-                running.as_ref().and_then(|running| running.lane_status(lane)).unwrap_or_default();
+            let status = partition_status(running.as_deref(), lane, timers);
             let lag = self.db.lag(lane, &cursor);
             let in_flight = status.in_flight + cursor.leased().count() as u64;
             let waiting = status.waiting.as_ref().map(format).or_else(|| {
@@ -143,6 +144,7 @@ impl Deployments {
             limits: record.limits,
             sources: version.settings.on.clone(),
             lanes,
+            stream_lanes: self.stream_lanes(catalog, name, format),
             counts,
             open_dead_letters: version
                 .settings
@@ -216,12 +218,12 @@ impl Deployments {
         Ok(if wait { log.next(after, max).await } else { log.read(after, max) })
     }
 
-    /// The topics that a deployment reads and writes, including its dead-letter topic.
+    /// The topics that a deployment reads and writes, including its dead-letter topic, but not its tables.
     #[must_use]
     pub fn topics_with_dlq(&self, name: &DeploymentName) -> Vec<TopicName> {
         let catalog = self.db.views.catalog();
         let version = catalog.active_version(name).into_iter();
-        version.flat_map(|version| version.settings.topics()).cloned().collect()
+        version.flat_map(|version| version.settings.managed_topics()).cloned().collect()
     }
 
     /// The topics that any stored version of a deployment reads and writes. Its logs and history may

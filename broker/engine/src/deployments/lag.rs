@@ -3,6 +3,7 @@
 use logmill_model::{DeploymentName, DesiredState};
 
 use crate::deployments::Deployments;
+use crate::rules::wait::WaitReason;
 
 /// The lag of a consumer, over all its lanes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,6 +18,11 @@ pub struct Lag {
     pub parked: u64,
     /// The age of the oldest of them, without redriven ones, in milliseconds; None if it cannot be read.
     pub age_ms: Option<u64>,
+    /// How far the lowest watermark of a stream module with event time is behind the broker's clock, in
+    /// milliseconds. A watermark that has never moved counts from the first deploy.
+    pub watermark_ms: Option<u64>,
+    /// The highest timer lag of a stream module's lanes, in milliseconds.
+    pub timers_ms: Option<u64>,
 }
 
 impl Deployments {
@@ -31,7 +37,18 @@ impl Deployments {
             let records = 0;
             let parked = 0;
             let age_ms = Some(0);
-            let mut lag = Lag { name: name.clone(), runs, records, parked, age_ms };
+            let stream_lanes = self.stream_lanes(&catalog, name, &WaitReason::to_string);
+            let timers_ms = stream_lanes.iter().map(|lane| lane.timer_lag_ms).max();
+            let stream = catalog.active_version(name).and_then(|version| version.settings.stream());
+            let watermark_ms =
+                stream.filter(|stream| !stream.event_time.is_none()).and_then(|stream| {
+                    let created_ts = catalog.topic(&stream.timers)?.created_ts;
+                    let watermarks =
+                        stream_lanes.iter().map(|lane| lane.watermark.unwrap_or(created_ts));
+                    Some(watermarks.min()?.ms_until(now))
+                });
+            let mut lag =
+                Lag { name: name.clone(), runs, records, parked, age_ms, watermark_ms, timers_ms };
             for (lane, cursor) in db.views.lanes_of(record.id) {
                 lag.records += db.lag(lane, &cursor);
                 lag.parked += cursor.parked();

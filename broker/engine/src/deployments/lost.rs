@@ -12,7 +12,7 @@ use super::run_to_completion;
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::limits::PARKED_RECORDS_MAX;
-use crate::settings::check_owner;
+use crate::settings::{check_owner, require_complete_reset};
 
 impl Deployments {
     /// Resumes like [`resume`](Self::resume), and moves each lost lane to the first available record. The
@@ -41,6 +41,7 @@ impl Deployments {
     ) -> Result<Vec<SkippedLane>, Error> {
         let found = self.db.views.catalog().existing(name)?.owner.clone();
         check_owner(format_args!("deployment {name}"), found.as_ref(), owner.as_ref())?;
+        require_complete_reset(&self.db.views.catalog(), name)?;
         let mut all = Vec::new();
         loop {
             let skipped = self.db.change_catalog(|catalog| self.plan_skip(name, catalog)).await?;

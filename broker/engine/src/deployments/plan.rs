@@ -14,12 +14,13 @@ use crate::deployments::Deployments;
 use crate::deployments::cleanup::replacement;
 use crate::deployments::webhooks::{check_filter_users, secret_header_effects};
 use crate::rules::routers;
-use crate::settings::{ResolvedSettings, rejected};
+use crate::settings::{ResolvedSettings, rejected, stream};
 use crate::{Error, Principal};
 
 impl Deployments {
     /// Reports the effect of [`deploy`](Self::deploy). A module that is not uploaded is assumed to export
-    /// the world of the request or deployment, and its `init` is not tried.
+    /// the world of the request or deployment, and its `init` is not tried. It is taken for a stream module if the
+    /// deployment is one, or if the request has settings of one.
     ///
     /// # Errors
     /// As `deploy`, except for those that the plan reports, and for quotas that other changes can make room in.
@@ -47,8 +48,18 @@ impl Deployments {
             }
             (None, None) => None,
         };
-        let resolved =
-            ResolvedSettings::resolve_for_worlds(principal, request, worlds.as_deref(), &catalog)?;
+        let is_stream = match (&module, catalog.active_version(name)) {
+            (Some(module), _) => module.description().is_stream,
+            (None, Some(active)) => active.settings.stream().is_some(),
+            (None, None) => request.patch.has_stream_settings(),
+        };
+        let resolved = ResolvedSettings::resolve_for_worlds(
+            principal,
+            request,
+            worlds.as_deref(),
+            is_stream,
+            &catalog,
+        )?;
         // Earlier steps of a project may make room, but not for a module that exceeds the quota by itself.
         // Its `init` must not run.
         let memory_bytes = resolved.limits.memory_bytes;
@@ -79,6 +90,7 @@ impl Deployments {
                     self.replays.writes_to(topic)
                 })
             });
+            let checked = checked.and_then(|()| stream::check_deploy(&catalog, name, settings));
             conflict = checked.err().or(conflict);
             confirmation = self.destructive_effects(name, &resolved, &catalog).await?;
         }
@@ -111,7 +123,7 @@ impl Deployments {
         Ok(())
     }
 
-    /// The topics of a version that do not exist. Fails if one is in another shard.
+    /// The topics of a version that do not exist, except its timers topic. Fails if one is in another shard.
     fn missing_topics(
         &self,
         name: &DeploymentName,
@@ -130,7 +142,7 @@ impl Deployments {
                 "topic {topic} is in shard {shard}, unlike other topics of {name}; move them to one shard with `logmill topic move`"
             )));
         }
-        Ok(missing.into_iter().cloned().collect())
+        Ok(missing.into_iter().filter(|topic| settings.timers() != Some(*topic)).cloned().collect())
     }
 
     /// What a new version destroys, or may destroy by the time that it is deployed.
@@ -147,7 +159,7 @@ impl Deployments {
         let mut effects = Vec::from_iter(replacement(name, resolved));
         effects.extend(self.version_losses(name, settings, max_state_bytes).await?);
         let removed = removed_sources(&active.settings, settings);
-        if !removed.is_empty() && self.source_loss(name, record.id, &settings.on).await?.is_none() {
+        if !removed.is_empty() && self.source_loss(name, record.id, settings).await?.is_none() {
             effects.push(format!("remove the source {removed} from {name}"));
         }
         let has_claims = PartitionId::claims_of(record.id)

@@ -1,6 +1,8 @@
 //! Resets the cursors of a deployment.
 
-use logmill_model::{CommitClass, DeploymentName, LaneId, OnExpired, PartitionId, StartPosition};
+use logmill_model::{
+    CommitClass, DeploymentName, DesiredState, LaneId, OnExpired, PartitionId, StartPosition,
+};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::{Delivery, DeliveryChanges};
 use logmill_state::internal::{SegmentsRecord, StartRecord};
@@ -15,6 +17,10 @@ use crate::Error;
 use crate::deployments::Deployments;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::rules::wait::WaitReason;
+use crate::settings::{MANUAL_PAUSE_REASON, RESET_PAUSE_REASON};
+
+/// The size of a cursor in a commit, at most, in units of a deleted parked record.
+const CURSOR_WEIGHT: usize = 8;
 
 /// The planned move of a lane's cursor.
 struct Move {
@@ -22,12 +28,17 @@ struct Move {
     cursor: LaneCursor,
     changes: DeliveryChanges,
     moved: MovedLane,
+    /// Whether it is in the timers topic of a stream module.
+    is_home: bool,
 }
 
 impl Deployments {
     /// Moves the cursors of a deployment: all, or those of a topic or partition. Pending retries
     /// are discarded, and their records are reprocessed when the cursor reaches them. Unhandled
     /// redriven records become open dead letters again. Counts are kept.
+    ///
+    /// A stream module is reset as a whole, with its state, timers and clocks. If that is interrupted, it
+    /// stays paused until a reset is complete.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::ResetRejected`] with the reason; [`Error::OffsetOutOfRange`].
@@ -107,6 +118,27 @@ impl Deployments {
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let moves = self.plan_moves(request).await?;
         self.confirm_resending(request, &moves)?;
+        if !moves.iter().any(|planned| planned.is_home) {
+            return self.apply_moves(request, moves).await;
+        }
+        // The reset takes several commits, and no lane may run on a part of the old state or clocks.
+        let name = &request.name;
+        let resetting = DesiredState::Paused { reason: RESET_PAUSE_REASON.to_owned() };
+        let mut state = self.db.views.catalog().existing(name)?.state.clone();
+        if state == resetting {
+            state = DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() };
+        }
+        self.commit_state(name, resetting).await?;
+        let moved = self.apply_moves(request, moves).await?;
+        self.commit_state(name, state).await?;
+        Ok(moved)
+    }
+
+    async fn apply_moves(
+        &self,
+        request: &ResetRequest,
+        moves: Vec<Move>,
+    ) -> Result<Vec<MovedLane>, Error> {
         let mut moved = Vec::new();
         let mut batch = Vec::<Move>::new();
         let lanes: Vec<LaneId> = moves.iter().map(|planned| planned.lane).collect();
@@ -118,13 +150,15 @@ impl Deployments {
         let mut claims = first.and_then(|lane| self.truncate_claims(*lane));
         let mut records = 0;
         for planned in moves {
-            records += 1 + planned.cursor.parked_records.len();
+            records += CURSOR_WEIGHT + planned.cursor.parked_records.len();
             if records > PARKED_RECORDS_MAX && !batch.is_empty() {
                 self.commit_moves(&batch, claims.take()).await?;
-                records = 1 + planned.cursor.parked_records.len();
+                records = CURSOR_WEIGHT + planned.cursor.parked_records.len();
                 batch.clear();
             }
-            moved.push(planned.moved.clone());
+            if !planned.is_home {
+                moved.push(planned.moved.clone());
+            }
             batch.push(planned);
         }
         self.commit_moves(&batch, claims).await?;
@@ -206,6 +240,13 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let unknown = || self.db.quarantine.no_deployment(name);
         let record = catalog.deployment(name).ok_or_else(unknown)?;
+        let timers = catalog.active_version(name).and_then(|version| version.settings.timers());
+        if timers.is_some() && (!request.forget_state || topic.is_some() || partition.is_some()) {
+            return Err(rejected(
+                name,
+                "the clocks of a stream module never go back, so it is reset as a whole, with its state and timers; add --forget-state, and omit the topic and the partition",
+            ));
+        }
         let mut moves = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
             let Some(source) = catalog.topic_name(lane.source.topic) else { continue };
@@ -218,22 +259,30 @@ impl Deployments {
             if let Some(why) = self.db.quarantine.lane(lane) {
                 return Err(Error::Quarantined(why.to_owned()));
             }
-            let to = self.db.position(lane.source, *to).await?;
+            let is_home = timers == Some(source);
+            let to = if is_home { StartPosition::Latest } else { *to };
+            let to = self.db.position(lane.source, to).await?;
             let topic = source.clone();
             let from = cursor.low_watermark();
             let moved = MovedLane { topic, partition: index, from, to };
             let changes = Delivery::move_cursor(&cursor, |delivery| {
                 delivery.reset_to(to);
+                if timers.is_some() {
+                    delivery.forget_clocks();
+                }
                 // Skipping forward keeps the keys of requests that were in flight.
                 if to < cursor.record.next {
                     delivery.renew_request_keys(self.db.now());
                 }
             });
-            moves.push(Move { lane, cursor, changes, moved });
+            moves.push(Move { lane, cursor, changes, moved, is_home });
         }
-        match (moves.len(), to) {
+        match (moves.iter().filter(|planned| !planned.is_home).count(), to) {
             (0, _) => {
                 Err(rejected(name, "it has no such lane; `logmill module describe` shows them"))
+            }
+            (2.., StartPosition::Offset(_)) if timers.is_some() => {
+                Err(rejected(name, "an offset requires a single partition; use a time"))
             }
             (2.., StartPosition::Offset(_)) => Err(rejected(
                 name,

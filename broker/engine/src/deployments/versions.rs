@@ -1,8 +1,8 @@
 //! Lists and compares versions, activates an earlier one, and changes limits.
 
 use logmill_model::{
-    Counts, DeploymentId, DeploymentName, DeploymentPatch, DesiredState, LimitsChange,
-    ModuleLimits, StartPosition, Timestamp, TopicId, TopicName,
+    Counts, DeploymentId, DeploymentName, DeploymentPatch, DeploymentSpec, DesiredState,
+    LimitsChange, ModuleLimits, StartPosition, Timestamp, TopicId,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
@@ -14,7 +14,7 @@ use crate::deployments::Deployments;
 use crate::deployments::webhooks::{check_filter_users, rollback_effects};
 use crate::rules::routers;
 use crate::settings::previous::{by_name, changes};
-use crate::settings::{check_limits, rejected, unknown_version};
+use crate::settings::{check_limits, rejected, require_complete_reset, stream, unknown_version};
 use crate::{Error, Principal};
 
 impl Deployments {
@@ -112,6 +112,8 @@ impl Deployments {
         let target = &version(&catalog, name, to)?.settings;
         let active = catalog.active_version(name).map(|version| &version.settings);
         principal.authorize_version(target, active)?;
+        principal.authorize_reads(&catalog, target)?;
+        require_complete_reset(&catalog, name)?;
         self.check_dependencies(name, target)?;
         let mut effects = rollback_effects(name, to, active, target);
         if !effects.is_empty() && !confirmed {
@@ -148,13 +150,15 @@ impl Deployments {
         routers::check_deploy(catalog, name, &target.settings, |topic| {
             self.replays.writes_to(topic)
         })?;
-        if let Some(missing) = on.iter().find(|topic| catalog.topic(topic).is_none()) {
+        stream::check_deploy(catalog, name, &target.settings)?;
+        let mut read = on.iter().chain(target.settings.tables());
+        if let Some(missing) = read.find(|topic| catalog.topic(topic).is_none()) {
             return Err(Error::UnknownTopic(missing.clone()));
         }
         let mut change = CatalogChange::default();
         let created = self.create_missing(&target.settings, catalog, &mut change)?;
         let before = version(catalog, name, record.active_version)?;
-        let records_before = self.end_version(name, record, catalog, on, &mut change);
+        let records_before = self.end_version(name, record, catalog, &target.settings, &mut change);
         let active_version = to;
         let state = DesiredState::Running;
         let activated =
@@ -166,7 +170,7 @@ impl Deployments {
                     let latest = self.db.untimed_position(partition, StartPosition::Latest);
                     latest.map(Option::unwrap_or_default)
                 };
-                self.db.plan_lanes(record.id, on, latest, catalog, &mut change)?
+                self.db.plan_lanes(record.id, &target.settings, latest, catalog, &mut change)?
             }
             false => Vec::new(),
         };
@@ -189,7 +193,7 @@ impl Deployments {
         name: &DeploymentName,
         record: &DeploymentRecord,
         catalog: &Catalog,
-        next_on: &[TopicName],
+        next: &DeploymentSpec,
         change: &mut CatalogChange,
     ) -> u64 {
         if let Some(active) = catalog.active_version(name) {
@@ -200,7 +204,7 @@ impl Deployments {
         }
         // Lanes on other topics are removed, with their counts.
         self.handled(record.id, |topic| {
-            catalog.topic_name(topic).is_some_and(|name| next_on.contains(name))
+            catalog.topic_name(topic).is_some_and(|name| next.inputs().any(|input| input == name))
         })
     }
 

@@ -48,7 +48,8 @@ pub(crate) fn check_deploy(
 /// Checks the topics that a new replay writes to. As for a deploy, those of the active version are accepted.
 ///
 /// # Errors
-/// [`Error::ReplayRejected`]. It does not name the router, which the caller may not see.
+/// [`Error::ReplayRejected`], which does not name the router, since the caller may not see it;
+/// [`Error::TimersTopic`].
 pub(crate) fn check_replay(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -56,6 +57,7 @@ pub(crate) fn check_replay(
 ) -> Result<(), Error> {
     let active = catalog.active_version(name).map(|version| &version.settings);
     for topic in topics {
+        catalog.require_ordinary(topic)?;
         let is_new = !active.is_some_and(|active| writes(active, topic));
         if is_new && active_settings(catalog).any(|(_, other)| routes(other, topic)) {
             return Err(Error::ReplayRejected(format!(

@@ -14,13 +14,15 @@ pub struct WaitReason {
     blocked_by: Option<BlockedBy>,
 }
 
-/// The binding or topic that accepts no records now.
+/// The binding or topic that accepts no records now, or the deployment that holds a watermark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BlockedBy {
     /// The reason names this binding, and possibly its topics.
     Binding(DeploymentName),
     /// The reason names this topic.
     Topic(TopicName),
+    /// The reason names this deployment, whose watermark a stream module waits for.
+    Writer(DeploymentName),
 }
 
 /// Whether the outputs themselves caused a rejection, so that a retry cannot succeed. After any other
@@ -39,6 +41,11 @@ impl WaitReason {
     /// A reason that names a topic.
     pub(crate) fn for_topic(topic: &TopicName, text: String) -> Self {
         Self { text, blocked_by: Some(BlockedBy::Topic(topic.clone())) }
+    }
+
+    /// A reason that names a deployment that writes a source.
+    pub(crate) fn for_writer(writer: DeploymentName, text: String) -> Self {
+        Self { text, blocked_by: Some(BlockedBy::Writer(writer)) }
     }
 
     /// Prefixes the text with the action that failed.

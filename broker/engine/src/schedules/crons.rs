@@ -29,6 +29,7 @@ impl Schedules {
         self.require_schedules()?;
         self.db.check_space(CommitClass::Produce)?;
         self.topics.open(&entry.topic).await?;
+        self.db.views.catalog().require_ordinary(&entry.topic)?;
         let next_ts = first_occurrence(&entry, self.db.clock.now())?;
         let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
@@ -63,6 +64,7 @@ impl Schedules {
         self.require_schedules()?;
         self.db.check_space(CommitClass::Produce)?;
         self.topics.open(&entry.topic).await?;
+        self.db.views.catalog().require_ordinary(&entry.topic)?;
         let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
         let old = self.existing_cron(&entry)?.ok_or_else(|| unknown(&entry.name))?;
@@ -89,6 +91,7 @@ impl Schedules {
     pub fn plan_cron(&self, entry: &CronEntry) -> Result<Plan, Error> {
         self.require_schedules()?;
         self.topics.require_shard(&entry.topic, None)?;
+        self.db.views.catalog().require_ordinary(&entry.topic)?;
         let old = self.existing_cron(entry)?;
         let changed = old.as_ref().map(|old| differences(&old.entry, entry)).unwrap_or_default();
         let mut plan = Plan { exists: old.is_some(), changed, ..Plan::default() };

@@ -30,6 +30,7 @@ impl Schedules {
         self.require_schedules()?;
         db.check_space(CommitClass::Produce)?;
         self.topics.open(&topic).await?;
+        db.views.catalog().require_ordinary(&topic)?;
         let id = db.partition(&topic, partition.unwrap_or(0))?;
         if db.topic(&topic)?.moving.is_some() {
             return Err(Rejection::Moving(id).into());

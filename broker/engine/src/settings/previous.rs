@@ -76,7 +76,8 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
         }
         _ => Ok(Value::Null),
     };
-    for part in [serde_json::to_value(settings), serde_json::to_value(limits), built_in] {
+    let stream = serde_json::to_value(settings.stream());
+    for part in [serde_json::to_value(settings), serde_json::to_value(limits), built_in, stream] {
         let Value::Object(part) = part.expect("map keys are strings") else { continue };
         named.extend(part.into_iter().map(|(name, value)| match value {
             Value::String(text) => (name, text),
@@ -94,8 +95,9 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     if let Some(webhook) = settings.webhook() {
         named.extend(webhook_by_name(webhook));
     }
-    named.remove("built_in");
-    named.remove("config");
+    for nested in ["built_in", "config", "stream", "timers"] {
+        named.remove(nested);
+    }
     let config = settings.config.iter();
     named.extend(config.map(|(name, value)| (format!("config.{name}"), value.clone())));
     named

@@ -101,6 +101,12 @@ impl Deployment {
         }
     }
 
+    /// The state of its lanes, if that is loaded and intact.
+    pub(crate) fn ready_store(&self, id: DeploymentId) -> Option<Arc<DeploymentStore>> {
+        let store = self.deployment_store.lock().clone();
+        store.filter(|store| store.deployment() == id && store.is_ready())
+    }
+
     /// Returns a lane's redrive sender, or `None` if the lane is not running. Stable while the
     /// caller holds the deployment's lock.
     pub(crate) fn redrives(&self, lane: LaneId) -> Option<mpsc::Sender<Redrive>> {

@@ -6,7 +6,7 @@ use logmill_state::internal::{CatalogRecord, TopicRecord};
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;
-use crate::settings::check_owner;
+use crate::settings::{check_owner, stream};
 use crate::topics::Topics;
 use crate::topics::plan::key_remapping;
 
@@ -17,7 +17,8 @@ impl Topics {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::PartitionCount`], [`Error::FewerPartitions`], [`Error::KeysRemapped`];
-    /// [`Error::InvalidParameter`] if it has an owner other than `owner`.
+    /// [`Error::TimersTopic`]; [`Error::InvalidParameter`] if it has an owner other than `owner`, or the count
+    /// does not fit the lanes of a stream module.
     pub async fn add_partitions(
         &self,
         name: &TopicName,
@@ -43,6 +44,8 @@ impl Topics {
             if partitions == topic.partitions {
                 return Ok((change, Vec::new()));
             }
+            catalog.require_ordinary(name)?;
+            stream::check_growth(catalog, name, partitions)?;
             let consumers = consumers_of(catalog, name);
             if !accepts_moved_keys
                 && let Some(consequence) = self.remapping(name, partitions, &visible)
@@ -53,9 +56,14 @@ impl Topics {
             change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
             for consumer in &consumers {
                 let id = catalog.existing(consumer)?.id;
-                let version = catalog.active_version(consumer);
-                let on = version.map(|version| version.settings.on.clone()).unwrap_or_default();
-                self.db.plan_lanes(id, &on, |_| Ok(Offset::ZERO), catalog, &mut change)?;
+                let Some(version) = catalog.active_version(consumer) else { continue };
+                self.db.plan_lanes(
+                    id,
+                    &version.settings,
+                    |_| Ok(Offset::ZERO),
+                    catalog,
+                    &mut change,
+                )?;
             }
             Ok((change, consumers))
         };
@@ -79,7 +87,7 @@ impl Topics {
         catalog.topic(name).filter(|topic| topic.partitions < partitions)?;
         let consumers = consumers_of(&catalog, name);
         let by_key =
-            consumers.iter().filter(|consumer| self.needs_key_affinity(&catalog, consumer));
+            consumers.iter().filter(|consumer| self.needs_key_affinity(&catalog, consumer, name));
         let (shown, hidden): (Vec<_>, Vec<_>) = by_key.partition(|consumer| visible(consumer));
         let others = hidden.first().map(|_| "some that this token cannot access");
         let by_key = shown.into_iter().map(DeploymentName::as_str).chain(others);
@@ -92,8 +100,19 @@ impl Topics {
         })
     }
 
-    /// Whether a consumer has state, or keeps the order of keys.
-    fn needs_key_affinity(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+    /// Whether a consumer has state, or keeps the order of keys. The keys of a stream module's source stay
+    /// in their lane, but the values of a table's key would have no order across two partitions.
+    fn needs_key_affinity(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        topic: &TopicName,
+    ) -> bool {
+        if let Some(stream) =
+            catalog.active_version(name).and_then(|version| version.settings.stream())
+        {
+            return stream.tables.contains(topic);
+        }
         let is_ordered = catalog
             .active_version(name)
             .and_then(|version| version.settings.delivery())
@@ -104,11 +123,13 @@ impl Topics {
     }
 }
 
-/// The consumers that read a topic.
+/// The consumers that read a topic, as a source or as a table.
 fn consumers_of(catalog: &Catalog, topic: &TopicName) -> Vec<DeploymentName> {
     let consumers = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
     let reads = |name: &DeploymentName| {
-        catalog.active_version(name).is_some_and(|version| version.settings.on.contains(topic))
+        catalog.active_version(name).is_some_and(|version| {
+            version.settings.on.contains(topic) || version.settings.tables().contains(topic)
+        })
     };
     consumers.map(|(name, _)| name).filter(|name| reads(name)).cloned().collect()
 }

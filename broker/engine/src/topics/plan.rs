@@ -7,8 +7,8 @@ use logmill_wire::ops::TopicPlan;
 use logmill_wire::{Plan, SettingChange};
 
 use crate::Error;
-use crate::settings::check_owner;
 use crate::settings::previous::{changes, present};
+use crate::settings::{check_owner, stream};
 use crate::topics::{Topics, check_settings};
 
 impl Topics {
@@ -46,6 +46,8 @@ impl Topics {
         if *partitions < topic.partitions {
             return Err(Error::FewerPartitions { topic: name.clone(), has: topic.partitions });
         }
+        self.db.views.catalog().require_ordinary(name)?;
+        stream::check_growth(&self.db.views.catalog(), name, *partitions)?;
         let mut effects = losses(name, policy, &topic.policy);
         match self.check_policy_change(name, &policy.as_change(), false).await {
             Ok(()) => {}

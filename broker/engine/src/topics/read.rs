@@ -91,6 +91,7 @@ impl Topics {
         before: Option<Offset>,
     ) -> Result<Offset, Error> {
         let id = self.db.partition(topic, partition)?;
+        self.db.views.catalog().require_ordinary(topic)?;
         let start = self.db.log.start_offset(id);
         let end = self.db.log.end_offset(id);
         let before = before.unwrap_or(end);

@@ -27,6 +27,7 @@ impl Topics {
         let change = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
+            catalog.require_ordinary(name)?;
             if !confirmed
                 && let Some(consequence) = self.webhook_loss(name, topic, webhook.as_ref())
             {

@@ -158,7 +158,9 @@ pub(crate) fn may_have_other_readers(
     topic: &TopicName,
 ) -> bool {
     let deployments = cx.engine().deployments().list(&WaitReason::to_string);
-    if deployments.iter().any(|other| other.name != *queue && other.sources.contains(topic)) {
+    let mut others = deployments.iter().filter(|other| other.name != *queue);
+    if others.any(|other| other.sources.contains(topic) || other.settings.tables().contains(topic))
+    {
         return true;
     }
     // Only the owner of the first shard knows the groups.

@@ -80,6 +80,8 @@ impl TopicReader {
         let chunk =
             self.cx.engine().topics().read_partition(&self.topic, partition, from, bytes_max).await;
         self.cx.verify()?;
+        // The name may have become that of a timers topic since the reader was opened.
+        self.cx.engine().topics().authorize_read(self.cx.principal(), [&self.topic])?;
         self.cx.confirmed(chunk).await
     }
 
@@ -130,8 +132,9 @@ impl TopicReader {
             );
             return Err(Fault::new(ErrorCode::TopicReplaced, text));
         }
-        let inner =
-            cx.engine().topics().subscribe(Subscribe { topic, partition, from, filter }).await?;
+        let subscribe = Subscribe { topic: topic.clone(), partition, from, filter };
+        let inner = cx.engine().topics().subscribe(subscribe).await?;
+        cx.engine().topics().authorize_read(cx.principal(), [&topic])?;
         Ok(Subscription { cx, inner, topic_id })
     }
 }

@@ -177,6 +177,10 @@ catalog! {
             "Unhandled records, by deployment.";
         LAG_SECONDS = "logmill_deployment_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
             "Age of the oldest unhandled record.";
+        WATERMARK_LAG = "logmill_deployment_watermark_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
+            "How far the lowest watermark of a stream module with event time is behind the broker's clock.";
+        TIMER_LAG = "logmill_deployment_timer_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
+            "How far the clocks of a stream module have passed the earliest timer that has not fired yet.";
         PARKED = "logmill_deployment_parked_records", Gauge, "records", [DEPLOYMENT],
             "Records awaiting retry, or blocked by one that is.";
         OPEN_DEAD_LETTERS = "logmill_open_dead_letters", Gauge, "records", [],

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, Timestamp, TopicName, World};
+use logmill_model::{
+    DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, Timestamp, TopicName, World,
+};
 use logmill_wire::{LostOffsets, StartOffset};
 
 use super::{CatalogChange, Database};
@@ -25,10 +27,11 @@ impl Database {
     }
 
     /// Creates a cursor for each new lane and deletes those of removed sources. Other lanes keep theirs.
+    /// Returns where the lanes of the sources start. Those of a timers topic start at its end.
     pub fn plan_lanes(
         &self,
         id: DeploymentId,
-        on: &[TopicName],
+        settings: &DeploymentSpec,
         start_offset: impl Fn(PartitionId) -> Result<Offset, Error>,
         catalog: &Catalog,
         change: &mut CatalogChange,
@@ -37,7 +40,12 @@ impl Database {
         for record in &change.catalog {
             with_new_topics.apply(record);
         }
-        let wanted: BTreeSet<LaneId> = with_new_topics.lanes(id, on).into_iter().collect();
+        let wanted: BTreeSet<LaneId> =
+            with_new_topics.lanes(id, &settings.on).into_iter().collect();
+        let homes = BTreeSet::from_iter(with_new_topics.lanes(id, settings.timers()));
+        for home in homes.iter().filter(|home| self.views.cursor(**home).is_none()) {
+            change.start_lane(*home, self.log.end_offset(home.source));
+        }
         let mut start = Vec::new();
         for lane in &wanted {
             let (cursor, skipped) = match self.views.cursor(*lane) {
@@ -57,7 +65,7 @@ impl Database {
             start.push(StartOffset { skipped, ..start_of(topic, *lane, &cursor) });
         }
         for (lane, cursor) in self.views.lanes_of(id) {
-            if !wanted.contains(&lane) {
+            if !wanted.contains(&lane) && !homes.contains(&lane) {
                 change.end_lane(lane, &cursor);
             }
         }

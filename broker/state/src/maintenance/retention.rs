@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use logmill_log::Log;
 use logmill_model::{
-    CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicPolicy,
+    CommitClass, LaneId, Offset, OnFull, PartitionId, Record, RecordBatch, Timestamp, TopicId,
+    TopicPolicy,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -107,7 +108,10 @@ impl Retention {
             if let Some(consumer) = version.settings.consumer() {
                 rules.extend(self.claims_rule(deployment, consumer.idempotency_window_ms, now));
             }
-            let on = version.settings.on.iter().filter_map(|topic| catalog.topic(topic));
+            if let Some(timers) = version.settings.timers().and_then(|topic| catalog.topic(topic)) {
+                rules.extend(self.timers_rules(db, deployment, timers, now));
+            }
+            let on = version.settings.inputs().filter_map(|topic| catalog.topic(topic));
             rules.extend(self.decisions_rule(deployment, on.map(|topic| &**topic), now));
             rules.extend(self.requests_rule(db, deployment, now));
         }
@@ -132,7 +136,33 @@ impl Retention {
         RetentionRule { cutoff, ..RetentionRule::new(topic, &topic.policy, now) }
     }
 
-    /// Decisions are kept as long as the records that they are about.
+    /// A timer is kept until it has an outcome, and as long as the history of the deployment's state.
+    fn timers_rules(
+        &mut self,
+        db: &Database,
+        deployment: &DeploymentRecord,
+        timers: &TopicRecord,
+        now: Timestamp,
+    ) -> Vec<RetentionRule> {
+        if self.cutoff(PartitionId::new(timers.id, 0), Some(DECISIONS_CHECK_MS), now).is_none() {
+            return Vec::new();
+        }
+        let cutoff = Some(db.state_since_of(deployment.id));
+        let rule = |source: PartitionId| {
+            let cursor = db.views.cursor(LaneId { deployment: deployment.id, source })?;
+            Some(RetentionRule {
+                topic: source.topic,
+                partitions: source.index..source.index.saturating_add(1),
+                cutoff,
+                bytes: None,
+                sources: None,
+                before: Some(cursor.low_watermark()),
+            })
+        };
+        timers.partition_ids().filter_map(rule).collect()
+    }
+
+    /// Decisions are kept as long as the records and timers that they are about.
     fn decisions_rule<'a>(
         &mut self,
         deployment: &DeploymentRecord,

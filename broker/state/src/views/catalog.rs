@@ -252,6 +252,23 @@ impl Catalog {
         self.version(name, self.deployment(name)?.active_version)
     }
 
+    /// The stream module whose timers topic this is.
+    pub fn timers_owner(&self, topic: &TopicName) -> Option<DeploymentName> {
+        let name = DeploymentName::from_timers_topic(topic)?;
+        self.active_version(&name)?.settings.stream().map(|_| name)
+    }
+
+    /// Checks that clients and deployments may write to a topic and change it.
+    ///
+    /// # Errors
+    /// [`Error::TimersTopic`].
+    pub fn require_ordinary(&self, topic: &TopicName) -> Result<(), Error> {
+        match self.timers_owner(topic) {
+            Some(_) => Err(Error::TimersTopic(topic.clone())),
+            None => Ok(()),
+        }
+    }
+
     /// The deployments whose active version reads from a topic, writes to it, or sends dead letters
     /// to it.
     pub fn users_of(&self, topic: &TopicName) -> Vec<&DeploymentName> {
@@ -261,8 +278,12 @@ impl Catalog {
     }
 
     /// The lanes of a deployment on those of these topics that exist.
-    pub fn lanes(&self, deployment: DeploymentId, on: &[TopicName]) -> Vec<LaneId> {
-        on.iter()
+    pub fn lanes<'a>(
+        &self,
+        deployment: DeploymentId,
+        on: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Vec<LaneId> {
+        on.into_iter()
             .filter_map(|name| self.topic(name))
             .flat_map(|topic| topic.partition_ids())
             .map(|source| LaneId { deployment, source })

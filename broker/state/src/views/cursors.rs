@@ -312,7 +312,10 @@ fn lanes_in(catalog: &Catalog) -> impl Iterator<Item = (LaneId, Order)> + '_ {
     catalog.deployments().flat_map(|(name, deployment)| {
         let spec = catalog.active_version(name).map(|version| &version.settings);
         spec.zip(spec.and_then(|spec| spec.delivery())).into_iter().flat_map(|(spec, delivery)| {
-            catalog.lanes(deployment.id, &spec.on).into_iter().map(|lane| (lane, delivery.order))
+            catalog
+                .lanes(deployment.id, spec.inputs())
+                .into_iter()
+                .map(|lane| (lane, delivery.order))
         })
     })
 }

@@ -1,5 +1,7 @@
 //! Descriptions that the broker returns. Field names are those of the CLI's JSON.
 
+use std::collections::BTreeSet;
+
 use derive_more::Display;
 use logmill_model::{
     CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel, DiskUsage, LogLevel,
@@ -101,8 +103,12 @@ pub struct DeploymentDescription {
     pub limits: ModuleLimits,
     /// The topics that it reads.
     pub sources: Vec<TopicName>,
-    /// Its lanes; empty for a router or filter.
+    /// Its lanes; empty for a router or filter. A stream module has an element for each partition of its
+    /// sources and of its timers topic.
     pub lanes: Vec<LaneDescription>,
+    /// The lanes of a stream module, in order; empty for other kinds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stream_lanes: Vec<StreamLaneDescription>,
     /// Record counts of all lanes.
     pub counts: Counts,
     /// Number of open records in its dead-letter topic. In a shared topic only its own count, and
@@ -144,6 +150,33 @@ impl DeploymentDescription {
         self.lanes.iter().map(|lane| lane.lag).sum()
     }
 
+    /// Whether an element of [`lanes`](Self::lanes) is a partition of its timers topic.
+    #[must_use]
+    pub fn is_timers(&self, lane: &LaneDescription) -> bool {
+        self.settings.timers() == Some(&lane.topic)
+    }
+
+    /// Whether to list an element of [`lanes`](Self::lanes) among the sources. A partition of the timers topic
+    /// is listed only if it has unsettled timers, or is damaged.
+    #[must_use]
+    pub fn is_listed(&self, lane: &LaneDescription) -> bool {
+        !self.is_timers(lane)
+            || lane.lag > 0
+            || matches!(lane.state, LaneState::Lost | LaneState::Corrupt)
+    }
+
+    /// The number of its lanes that have a partition whose state matches.
+    fn count_lanes(&self, matches: impl Fn(LaneState) -> bool) -> usize {
+        let partitions = self.lanes.iter().filter(|lane| matches(lane.state));
+        match self.settings.stream() {
+            Some(stream) => {
+                let lanes = partitions.map(|lane| lane.partition % stream.lanes.max(1));
+                lanes.collect::<BTreeSet<_>>().len()
+            }
+            None => partitions.count(),
+        }
+    }
+
     /// Whether the deployment is running but some of its lanes are not.
     #[must_use]
     pub fn has_halted_lanes(&self) -> bool {
@@ -159,13 +192,17 @@ impl DeploymentDescription {
             return state.to_owned();
         }
         let count = |state| self.lanes.iter().filter(|lane| lane.state == state).count();
-        let all = self.lanes.len();
-        let halted = all - count(LaneState::Running);
+        let all = self.count_lanes(|_| true);
+        let halted = self.count_lanes(|state| state != LaneState::Running);
+        let limit = match self.settings.stream() {
+            Some(_) => "at the state limit or a misplaced key",
+            None => "at the state limit",
+        };
         let state = if halted == all { "halted" } else { state };
         let causes = [
             (LaneState::Corrupt, "corrupt"),
             (LaneState::Lost, "lost"),
-            (LaneState::Halted, "at the state limit"),
+            (LaneState::Halted, limit),
         ];
         let causes = causes.into_iter().filter(|(cause, _)| count(*cause) > 0);
         let why = causes.map(|(_, text)| text).collect::<Vec<_>>().join(" or ");
@@ -198,7 +235,7 @@ named_enum! {
         Lost = "lost",
         /// Halted until the loss is accepted: its next records or its cursor cannot be read.
         Corrupt = "corrupt",
-        /// Halted until the state limit of its deployment is raised.
+        /// Halted until the state limit of its deployment is raised, or a misplaced key is dealt with.
         Halted = "halted",
     }
 }
@@ -254,6 +291,31 @@ pub struct LaneDescription {
 impl LaneDescription {
     /// The reason for waiting of a queue lane without workers.
     pub const NO_WORKER: &str = "no worker has polled for its records in the last minute";
+}
+
+/// A lane of a stream module. Lane `i` reads each partition `p` with `p % lanes == i`.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StreamLaneDescription {
+    /// Its number, from 0.
+    pub lane: u32,
+    /// Its committed watermark; None until it has moved, and without event time.
+    pub watermark: Option<Timestamp>,
+    /// Its committed processing time; None before its first commit.
+    pub processing_time: Option<Timestamp>,
+    /// The size of its state as it counts towards the limit, in bytes; None until the state is loaded.
+    pub state_bytes: Option<u64>,
+    /// The cause that keeps the watermark from moving on, with the remedy.
+    pub watermark_held_by: Option<String>,
+    /// Whether that cause needs an operator's attention.
+    pub is_stalled: bool,
+    /// How far its clocks have passed the earliest timer that has not fired yet, in milliseconds.
+    pub timer_lag_ms: u64,
+    /// Records of its tables that it has not copied yet.
+    pub table_lag: u64,
+    /// Records whose event time was too far ahead of their append time to move the watermark.
+    pub future_records: u64,
 }
 
 /// A line of a module's log.

@@ -2,13 +2,16 @@
 
 use logmill_model::{
     CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName, DiskLevel, World,
-    named_enum,
+    format_duration, named_enum,
 };
 
 use crate::{
     BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState,
     WaitingReplay,
 };
+
+/// The timer lag from which a stream module has a problem, in milliseconds.
+const TIMER_LAG_REPORTED_MS: u64 = 60_000;
 
 named_enum! {
     /// A kind of problem, the most urgent first.
@@ -27,7 +30,7 @@ named_enum! {
         Paused = "paused",
         /// Retention has removed records that a lane had not handled.
         Lost = "lost",
-        /// A lane has reached its state limit.
+        /// A lane has reached its state limit, or a misplaced key.
         Halted = "halted",
         /// The expression of a queue or webhook fails, and it has dropped records but delivered none.
         Dropping = "dropping",
@@ -37,6 +40,8 @@ named_enum! {
         Retention = "retention",
         /// No worker is polling a queue.
         NoWorker = "no worker",
+        /// The watermark of a stream module cannot move, so its event-time timers do not fire.
+        Stalled = "stalled",
         /// Records could not be handled.
         DeadLetters = "dead letters",
         /// A deployment writes to the topic of a router, which does not see those records.
@@ -150,16 +155,35 @@ impl DeploymentDescription {
         if let Some(kind) = halted {
             problems.push(new(kind, self.reason.as_deref().unwrap_or("no reason given").into()));
         }
+        // The partitions of a stream module's lane repeat the condition of its timers partition.
+        let homes = self.lanes.iter().filter(|lane| self.is_timers(lane));
+        let homes: Vec<&LaneDescription> = homes.collect();
         for lane in &self.lanes {
             let why = lane.waiting.as_ref().filter(|why| *why != LaneDescription::NO_WORKER);
             let Some(why) = why else { continue };
+            let index = (lane.partition as usize).checked_rem(homes.len());
+            let place = match index.map(|index| homes[index]) {
+                Some(_) if self.is_timers(lane) => format!("lane {}", lane.partition),
+                Some(home) if home.waiting == lane.waiting => continue,
+                _ => format!("{}/{}", lane.topic, lane.partition),
+            };
             let kind = match lane.state {
                 LaneState::Running => ProblemKind::Waiting,
                 LaneState::Lost => ProblemKind::Lost,
                 LaneState::Halted => ProblemKind::Halted,
                 LaneState::Corrupt => ProblemKind::Corrupt,
             };
-            problems.push(new(kind, format!("{}/{}: {why}", lane.topic, lane.partition)));
+            problems.push(new(kind, format!("{place}: {why}")));
+        }
+        if let Some(lane) = self.stream_lanes.iter().find(|lane| lane.is_stalled) {
+            let cause = lane.watermark_held_by.as_deref().unwrap_or_default();
+            let text = format!("the watermark of lane {} is held by {cause}", lane.lane);
+            problems.push(new(ProblemKind::Stalled, text));
+        }
+        let timer_lag_ms = self.stream_lanes.iter().map(|lane| lane.timer_lag_ms).max();
+        if let Some(ms) = timer_lag_ms.filter(|ms| *ms >= TIMER_LAG_REPORTED_MS) {
+            let text = format!("timers are {} behind", format_duration(ms - ms % 60_000));
+            problems.push(new(ProblemKind::Waiting, text));
         }
         if let Some(time) = self.lanes.iter().filter_map(|lane| lane.removed_ts).max() {
             let text = format!(

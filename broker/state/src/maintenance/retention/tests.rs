@@ -297,6 +297,11 @@ fn consumer(window_ms: u64) -> [Record; 2] {
     let consumer = settings.consumer_mut().unwrap();
     consumer.idempotency = Idempotency::Key;
     consumer.idempotency_window_ms = window_ms;
+    deployment(name, settings)
+}
+
+/// The catalog records of deployment 3.
+fn deployment(name: DeploymentName, settings: DeploymentSpec) -> [Record; 2] {
     let digest = Some(ModuleDigest([7; 32]));
     let created_ts = Timestamp(0);
     let deployment = DeploymentRecord {
@@ -343,6 +348,42 @@ fn claims_older_than_their_window_are_removed_permanently() {
         bench.close().await;
         let bench = Bench::open(&storage, &mock_clock);
         assert_eq!((start(&bench), bench.db.log.end_offset(claims)), (Offset(16), Offset(20)));
+        bench.close().await;
+    });
+}
+
+#[test]
+fn timers_are_kept_until_their_outcome_and_for_the_state_history_and_so_are_decisions() {
+    run(async {
+        let storage = FaultyStorage::new();
+        let mock_clock = MockClock::new();
+        let bench = Bench::open(&storage, &mock_clock);
+        let name: DeploymentName = "s".parse().unwrap();
+        let mut settings = DeploymentSpec::new_stream(&name, 1);
+        settings.stream_mut().unwrap().timers = "t".parse().unwrap();
+        settings.consumer_mut().unwrap().state_history_ms = Some(10_000);
+        bench.set(TopicPolicy::default()).await;
+        bench.append(PartitionId::CATALOG, &deployment(name, settings)).await;
+        let lane = LaneId { deployment: DeploymentId(3), source: PARTITION };
+        let cursor = |revision, next| {
+            let mut cursor = crate::views::cursors::LaneCursor::new(1, Offset(next)).record;
+            cursor.revision = revision;
+            [crate::internal::CursorsRecord::Cursor(lane, Some(cursor)).encode()]
+        };
+        let decisions = PartitionId::decisions_of(lane.deployment).unwrap();
+        for _ in 0..3 {
+            bench.produce(10).await;
+            bench.append(decisions, &[Record::default()]).await;
+            mock_clock.advance(6_000);
+        }
+        for (revision, next, start) in [(1, 1, 1), (2, 3, 2)] {
+            bench.append(PartitionId::CURSORS, &cursor(revision, next)).await;
+            // Decisions follow their timers in the next pass.
+            bench.pass().await;
+            bench.pass().await;
+            assert_eq!(bench.ends().0, Offset(start));
+            assert_eq!(bench.db.log.start_offset(decisions), Offset(start));
+        }
         bench.close().await;
     });
 }

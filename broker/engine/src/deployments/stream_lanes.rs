@@ -1,0 +1,158 @@
+//! Describes the lanes of stream modules: their clocks, and what holds them back.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use logmill_model::{
+    DeploymentName, DesiredState, EventTime, LaneId, PartitionId, StreamSpec, TimeDomain,
+    Timestamp, TopicId, TopicName, format_duration,
+};
+use logmill_state::internal::TopicRecord;
+use logmill_state::views::catalog::Catalog;
+use logmill_state::views::cursors::LaneCursor;
+use logmill_wire::StreamLaneDescription;
+
+use crate::deployments::Deployments;
+use crate::lanes::status::LaneStatus;
+use crate::lanes::stream::upstream::{Upstream, slowest_writer};
+use crate::rules::wait::{FormatReason, WaitReason};
+use crate::supervisor::deployment::Deployment;
+
+/// What holds a watermark.
+#[derive(Clone)]
+struct Holder {
+    /// A noun phrase, followed by the remedy.
+    cause: String,
+    /// Whether it needs an operator's attention.
+    is_stalled: bool,
+}
+
+/// The status of a partition. If a stream module reads it, that includes the condition of its whole lane,
+/// which the lane reports for its partition of the `timers` topic.
+pub(super) fn partition_status(
+    running: Option<&Deployment>,
+    lane: LaneId,
+    timers: Option<&Arc<TopicRecord>>,
+) -> LaneStatus {
+    let status = |lane| running.and_then(|running| running.lane_status(lane)).unwrap_or_default();
+    let mut own = status(lane);
+    if let Some(timers) = timers.filter(|_| own.waiting.is_none()) {
+        let source = PartitionId::new(timers.id, lane.source.index % timers.partitions);
+        let home = status(LaneId { source, ..lane });
+        own.waiting = home.waiting;
+        own.is_halted = home.is_halted;
+    }
+    own
+}
+
+impl Deployments {
+    /// The lanes of a stream module; empty for other kinds. Reads only memory.
+    pub(super) fn stream_lanes(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        format: FormatReason<'_>,
+    ) -> Vec<StreamLaneDescription> {
+        let stream = catalog.active_version(name).and_then(|version| version.settings.stream());
+        let Some((record, stream)) = catalog.deployment(name).zip(stream) else {
+            return Vec::new();
+        };
+        let running = self.supervisor.get(name);
+        let store = running.as_ref().and_then(|running| running.ready_store(record.id));
+        let cursors = BTreeMap::from_iter(self.db.views.lanes_of(record.id));
+        let mut has_event_time = vec![false; stream.lanes as usize];
+        for (lane, cursor) in &cursors {
+            has_event_time[(lane.source.index % stream.lanes) as usize] |=
+                cursor.record.event_ts.is_some();
+        }
+        let mut writers = BTreeMap::<TopicId, Holder>::new();
+        let mut holder = |source: PartitionId| {
+            let lane = LaneId { deployment: record.id, source };
+            let cursor = cursors.get(&lane)?;
+            let topic = catalog.topic_name(source.topic)?;
+            let partition = format!("{topic}/{}", source.index);
+            Some(if cursor.record.next < self.db.log.end_offset(source) {
+                Holder {
+                    cause: format!("{partition}, which has unread records"),
+                    is_stalled: false,
+                }
+            } else if stream.event_time == EventTime::Upstream {
+                let find = || self.upstream_holder(catalog, topic, format);
+                writers.entry(source.topic).or_insert_with(find).clone()
+            } else {
+                let others_have_time = has_event_time[(source.index % stream.lanes) as usize];
+                quiet_holder(&partition, cursor, stream, others_have_time)
+            })
+        };
+        let mut lanes = Vec::new();
+        for home in catalog.lanes(record.id, [&stream.timers]) {
+            let progress = cursors.get(&home).and_then(|cursor| cursor.record.stream.as_deref());
+            let clocks = progress.map(|progress| progress.clocks).unwrap_or_default();
+            let status = running.as_ref().and_then(|running| running.lane_status(home)?.stream);
+            let status = status.unwrap_or_default();
+            let timer_lags = TimeDomain::ALL.into_iter().filter_map(|domain| {
+                Some(status.next_due[domain as usize]?.ms_until(clocks.get(domain)))
+            });
+            let held = status.watermark_holder.and_then(&mut holder);
+            let moved = |time: Timestamp| Some(time).filter(|time| *time > Timestamp::ZERO);
+            lanes.push(StreamLaneDescription {
+                lane: home.source.index,
+                watermark: moved(clocks.watermark).filter(|_| !stream.event_time.is_none()),
+                processing_time: moved(clocks.processing),
+                state_bytes: store.as_ref().map(|store| store.lane(home.source).bytes()),
+                is_stalled: held.as_ref().is_some_and(|holder| holder.is_stalled),
+                watermark_held_by: held.map(|holder| holder.cause),
+                timer_lag_ms: timer_lags.max().unwrap_or(0),
+                table_lag: status.table_lag,
+                future_records: progress.map_or(0, |progress| progress.future_records),
+            });
+        }
+        lanes
+    }
+
+    /// The writer of a source that holds the watermark of a module that takes it from upstream.
+    fn upstream_holder(
+        &self,
+        catalog: &Catalog,
+        topic: &TopicName,
+        format: FormatReason<'_>,
+    ) -> Holder {
+        let is_paused = |writer: &DeploymentName| {
+            catalog.deployment(writer).is_some_and(|record| record.state != DesiredState::Running)
+        };
+        let (writer, remedy, is_stalled) = match slowest_writer(&self.db, topic) {
+            Upstream::At(_, writer) if is_paused(&writer) => (writer, "is paused; resume it", true),
+            Upstream::At(_, writer) => {
+                (writer, "has not passed it yet; its description shows why", false)
+            }
+            Upstream::WithoutEventTime(writer) => {
+                (writer, "has no event time; give it one, or use another --event-time here", true)
+            }
+            Upstream::NoWriter => {
+                let cause = format!(
+                    "topic {topic}, which no stream module writes; deploy one, or use another --event-time"
+                );
+                return Holder { cause, is_stalled: true };
+            }
+        };
+        let text = format!("{writer}, which writes topic {topic} and {remedy}");
+        Holder { cause: format(&WaitReason::for_writer(writer, text)), is_stalled }
+    }
+}
+
+/// A partition that is read to its end. It stalls its lane if it has had no record, unlike others.
+fn quiet_holder(
+    partition: &str,
+    cursor: &LaneCursor,
+    stream: &StreamSpec,
+    others_have_time: bool,
+) -> Holder {
+    let is_empty = cursor.record.event_ts.is_none();
+    let state = if is_empty { "has had no records" } else { "has no newer records" };
+    let remedy = match stream.idle_ms {
+        0 => "produce to it, or deploy with --idle to ignore quiet partitions".to_owned(),
+        ms => format!("it is ignored after {} without any", format_duration(ms)),
+    };
+    let is_stalled = is_empty && others_have_time && stream.idle_ms == 0;
+    Holder { cause: format!("{partition}, which {state}; {remedy}"), is_stalled }
+}
