@@ -116,6 +116,11 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     let log = log.into_iter().rev().take(LOG_LINES_SHOWN).collect();
     let history = broker.history();
     let row = Row::new(&deployment, &history);
+    let mut listed = std::mem::take(&mut deployment.lanes);
+    listed.retain(|lane| deployment.is_listed(lane));
+    deployment.lanes = listed;
+    deployment.stream_lanes.sort_by_key(|lane| (!lane.is_stalled, lane.watermark));
+    deployment.stream_lanes.truncate(LANES_MAX);
     let lanes = deployment.lanes.len();
     let has_lost = deployment.lanes.iter().any(|lane| lane.state == LaneState::Lost);
     deployment.lanes.sort_by_key(|lane| (lane.waiting.is_none(), std::cmp::Reverse(lane.lag)));
@@ -158,6 +163,20 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     }
     if let Some(consumer) = settings.consumer().filter(|consumer| !consumer.idempotency.is_none()) {
         all.push(("idempotency", consumer.idempotency.to_string()));
+    }
+    let history_ms = settings.consumer().and_then(|consumer| consumer.state_history_ms);
+    all.extend(history_ms.map(|ms| ("state history", text::duration(&ms))));
+    if let Some(stream) = settings.stream() {
+        let duration = |ms: u64| if ms == 0 { String::new() } else { text::duration(&ms) };
+        all.extend([
+            ("lanes", stream.lanes.to_string()),
+            ("event time", stream.event_time.to_string()),
+            ("grace", duration(stream.grace_ms)),
+            ("idle", duration(stream.idle_ms)),
+            ("tables", joined(stream.tables.iter().map(ToString::to_string).collect())),
+            ("misplaced keys", stream.misplaced_keys.to_string()),
+            ("timers", stream.timers.to_string()),
+        ]);
     }
     if let DeploymentKind::Queue { lease_ms, .. } = &settings.kind {
         all.push(("lease", text::duration(lease_ms)));

@@ -120,7 +120,8 @@ impl Export {
         let project = project.or_else(|| common.cloned());
         let name = project.as_ref().map_or(DEFAULT_PROJECT, ProjectName::as_str);
         self.declarations.project = Some(name.to_owned());
-        for topic in live.topics.iter().filter(|topic| !is_shadow(topic, live)) {
+        let topics = live.topics.iter();
+        for topic in topics.filter(|topic| !is_shadow(topic, live) && !is_timers(topic, live)) {
             self.add_topic(topic);
         }
         for deployment in &live.deployments {
@@ -260,6 +261,11 @@ impl Export {
         self.variables.insert(variable.clone(), secret);
         SecretSource::Variable(variable)
     }
+}
+
+/// Whether a stream module creates the topic for its timers.
+fn is_timers(topic: &TopicDescription, live: &Live) -> bool {
+    live.deployments.iter().any(|deployment| deployment.settings.timers() == Some(&topic.name))
 }
 
 /// Whether a topic only holds the outputs of a shadow replay: `TOPIC.replay-ID`.

@@ -3,11 +3,13 @@
 //! The broker checks a request against the deployments that exist now. To find an order, and to reject a
 //! project that has none before anything changes, this follows the deployments through the steps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
-use logmill_engine::dependencies::{bypassed_topic, keeps_selection, unfiltered_topic};
-use logmill_model::{DeploymentSpec, TopicName, World};
+use logmill_engine::dependencies::{
+    bypassed_topic, keeps_selection, unfiltered_topic, upstream_cycle,
+};
+use logmill_model::{DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_wire::{DeploymentStatus, Plan, SettingChange};
 
 use super::resources::{Kind, Live, Request};
@@ -22,7 +24,7 @@ pub(super) fn sort<'a>(
     live: &Live,
     undeclared: &[(Kind, String)],
 ) -> Result<Vec<Step<'a>>> {
-    let mut deployments = Deployments::new(live);
+    let mut deployments = Deployments::new(live, &changes);
     let pauses = defer_pauses(&mut changes, &deployments);
     for step in changes.iter().filter(|step| deployments.obstacle(step).is_none()) {
         // No step resolves it: the cause is a replay, or a deployment that the client may not see.
@@ -59,10 +61,13 @@ pub(super) fn sort<'a>(
     }
     let end = sorted.iter().rposition(|step| step.kind.is_deployment()).map_or(0, |at| at + 1);
     sorted.splice(end..end, pauses);
-    let is_filter =
-        |name: &str| live.deployment(name).is_some_and(|found| found.world == World::Filter);
+    // Other deployments may use a filter, or read a timers topic.
+    let may_be_used = |name: &str| {
+        live.deployment(name)
+            .is_some_and(|found| found.world == World::Filter || found.settings.stream().is_some())
+    };
     deletions.sort_by_key(|step| match step.kind {
-        Kind::Module if is_filter(&step.name) => 1,
+        Kind::Module if may_be_used(&step.name) => 1,
         Kind::Topic => 2,
         Kind::Token => 3,
         _ => 0,
@@ -73,7 +78,8 @@ pub(super) fn sort<'a>(
                 deployments.topic_user(&step.name).or_else(|| cron_on(&step.name, live, &sorted))
             }
             Kind::Module => {
-                deployments.filter_user(&step.name, &[]).map(|(user, _)| user.to_owned())
+                let user = deployments.filter_user(&step.name, &[]).map(|(user, _)| user);
+                user.or_else(|| deployments.timers_user(&step.name)).map(str::to_owned)
             }
             _ => None,
         };
@@ -98,7 +104,7 @@ fn defer_pauses<'a>(changes: &mut Vec<Step<'a>>, deployments: &Deployments) -> V
         step.defers_pause = step.kind == Kind::Module
             && step.resource.is_some_and(|resource| resource.paused == Some(true))
             && used.iter().any(|filter| filter.as_str() == step.name)
-            && deployments.0.get(&step.name).is_none_or(|before| before.is_running);
+            && deployments.by_name.get(&step.name).is_none_or(|before| before.is_running);
         if !step.defers_pause {
             return true;
         }
@@ -140,43 +146,57 @@ struct Deployment {
     is_running: bool,
 }
 
-/// The deployments after some steps, by name.
-struct Deployments(BTreeMap<String, Deployment>);
+/// The deployments after some steps.
+struct Deployments {
+    by_name: BTreeMap<String, Deployment>,
+    /// The partition counts of the topics that exist or were declared.
+    partitions: BTreeMap<TopicName, u32>,
+    /// The modules that a later step creates.
+    pending: BTreeSet<String>,
+}
 
 impl Deployments {
-    fn new(live: &Live) -> Self {
+    fn new(live: &Live, changes: &[Step<'_>]) -> Self {
         let all = live.deployments.iter().map(|found| {
             let is_running =
                 matches!(found.state, DeploymentStatus::Running | DeploymentStatus::Compiling);
             (found.name.to_string(), Deployment { settings: found.settings.clone(), is_running })
         });
-        Self(all.collect())
+        let topics = live.topics.iter();
+        let partitions = topics.map(|topic| (topic.name.clone(), topic.partitions.len() as u32));
+        let created = changes.iter().filter(|step| step.kind == Kind::Module && !step.plan.exists);
+        let pending = created.map(|step| step.name.clone()).collect();
+        Self { by_name: all.collect(), partitions: partitions.collect(), pending }
     }
 
     /// Records the effect of a step, and returns it.
     fn apply<'a>(&mut self, step: Step<'a>) -> Step<'a> {
+        if let Some(Request::Topic(topic)) = step.resource.map(|resource| &resource.request) {
+            self.partitions.insert(topic.topic.clone(), topic.partitions);
+        }
         if !step.kind.is_deployment() {
             return step;
         }
-        let before = self.0.remove(&step.name);
+        self.pending.remove(&step.name);
+        let before = self.by_name.remove(&step.name);
         if let Some(resource) = step.resource
             && let Some(settings) = resource.settings.clone()
         {
             let is_running = (resource.paused != Some(true) || step.defers_pause)
                 && (step.resume.is_some() || before.is_none_or(|before| before.is_running));
-            self.0.insert(step.name.clone(), Deployment { settings, is_running });
+            self.by_name.insert(step.name.clone(), Deployment { settings, is_running });
         }
         step
     }
 
     fn all(&self) -> impl Iterator<Item = (&str, &DeploymentSpec)> {
-        self.0.iter().map(|(name, deployment)| (name.as_str(), &deployment.settings))
+        self.by_name.iter().map(|(name, deployment)| (name.as_str(), &deployment.settings))
     }
 
     fn obstacle(&self, step: &Step<'_>) -> Option<Obstacle> {
         let name = step.name.as_str();
         let after = step.resource?.settings.as_ref()?;
-        let before = self.0.get(name).map(|deployment| &deployment.settings);
+        let before = self.by_name.get(name).map(|deployment| &deployment.settings);
         for (other, settings) in
             self.all().filter(|(other, _)| *other != name).chain([(name, after)])
         {
@@ -192,8 +212,11 @@ impl Deployments {
                 format!("it must stay on topic {topic} as long as it is the filter of {user}");
             return Some(Obstacle { deployment: Some(user.to_owned()), why });
         }
+        if let Some(why) = self.stream_obstacle(name, before, after) {
+            return Some(Obstacle { deployment: None, why });
+        }
         let filter = after.selection().filter.filter(|_| !keeps_selection(before, after))?;
-        let is_usable = match self.0.get(filter.as_str()) {
+        let is_usable = match self.by_name.get(filter.as_str()) {
             Some(Deployment { settings, is_running }) => {
                 *is_running
                     && settings.world() == World::Filter
@@ -206,9 +229,46 @@ impl Deployments {
         (!is_usable).then_some(Obstacle { deployment: None, why })
     }
 
+    /// Why the rules of stream modules reject a change now.
+    fn stream_obstacle(
+        &self,
+        name: &str,
+        before: Option<&DeploymentSpec>,
+        after: &DeploymentSpec,
+    ) -> Option<String> {
+        let stream = before.and_then(DeploymentSpec::stream).or_else(|| after.stream());
+        // A new module without a number of lanes gets one that fits.
+        if let Some(lanes) = stream.map(|stream| stream.lanes).filter(|lanes| *lanes > 0) {
+            let mut counts =
+                after.on.iter().filter_map(|topic| self.partitions.get_key_value(topic));
+            if let Some((topic, count)) = counts.find(|(_, count)| !count.is_multiple_of(lanes)) {
+                return Some(format!(
+                    "the partition count of topic {topic} must be a multiple of its {lanes} lanes, but would be {count}"
+                ));
+            }
+        }
+        let others = self.all().filter(|(other, _)| *other != name).map(|(_, other)| other);
+        if let Some(topic) = upstream_cycle(after, others) {
+            return Some(format!("its watermark would depend on itself through topic {topic}"));
+        }
+        let missing = after.on.iter().chain(after.tables());
+        let missing = missing.filter(|topic| !self.partitions.contains_key(*topic));
+        let mut modules = missing.filter_map(DeploymentName::from_timers_topic);
+        let module = modules
+            .find(|module| module.as_str() != name && self.pending.contains(module.as_str()))?;
+        Some(format!("it reads the timers of {module}, which cannot be deployed before it"))
+    }
+
+    /// Another deployment that reads the timers topic of a stream module.
+    fn timers_user(&self, module: &str) -> Option<&str> {
+        let timers = self.by_name.get(module)?.settings.timers()?;
+        let mut others = self.all().filter(|(name, _)| *name != module);
+        others.find(|(_, user)| user.topics().any(|used| used == timers)).map(|(name, _)| name)
+    }
+
     /// A queue or webhook that needs this filter on a topic that is not `kept`.
     fn filter_user(&self, filter: &str, kept: &[TopicName]) -> Option<(&str, &TopicName)> {
-        let active = &self.0.get(filter)?.settings;
+        let active = &self.by_name.get(filter)?.settings;
         self.all()
             .find_map(|(name, user)| Some((name, unfiltered_topic(filter, active, kept, user)?)))
     }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 use itertools::Itertools as _;
-use logmill_model::{DeploymentSpec, Offset, ShardId, StartPosition, Timestamp, TopicName};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Offset, ShardId, StartPosition, Timestamp, TopicName,
+};
 use logmill_wire::{DeploymentStatus, Plan, ReplayDescription, TopicDescription};
 
 use super::order;
@@ -180,7 +182,9 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
     let is_cron = resource.kind == Kind::Cron;
     let deployments = || desired.resources.iter().filter_map(|other| other.settings.as_ref());
     let will_exist = |topic: &TopicName| {
+        let module = DeploymentName::from_timers_topic(topic);
         desired.declares(Kind::Topic, topic.as_str())
+            || module.is_some_and(|module| desired.declares(Kind::Module, module.as_str()))
             || (is_cron && deployments().any(|other| other.topics().any(|used| used == topic)))
     };
     if let Some(topic) = plan.required_topics.iter().find(|topic| !will_exist(topic)) {

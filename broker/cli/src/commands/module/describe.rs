@@ -3,12 +3,16 @@
 use std::fmt::Display;
 
 use itertools::Itertools as _;
-use logmill_model::{Counts, DeploymentKind, Order, OutputGrant, World, format_duration};
-use logmill_wire::{DeploymentDescription, LaneDescription, RequestsDescription};
+use logmill_model::{
+    Counts, DeploymentKind, Order, OutputGrant, StreamSpec, Timestamp, World, format_duration,
+};
+use logmill_wire::{
+    DeploymentDescription, LaneDescription, RequestsDescription, StreamLaneDescription,
+};
 
 use crate::commands::binding;
 use crate::output::row;
-use crate::quantity::format_bytes;
+use crate::quantity::{self, counted, format_bytes, format_time};
 use crate::{Output, Result};
 
 const COLUMNS: [&str; 8] =
@@ -54,12 +58,46 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
             output.text(format_args!("  {name:<14}{value}"))?;
         }
     }
-    let rows = deployment.lanes.iter().map(|lane| {
+    let listed = deployment.lanes.iter().filter(|lane| deployment.is_listed(lane));
+    let rows = listed.map(|lane| {
         let LaneDescription { topic, partition, cursor, lag, parked, in_flight, state, .. } = lane;
         let waiting = lane.waiting.as_deref().unwrap_or_default();
         row![format!("{topic}/{partition}"), cursor, lag, parked, in_flight, state, waiting]
     });
-    output.table(&["lane", "cursor", "lag", "parked", "in flight", "state", "waiting"], rows)
+    let unit = if deployment.settings.stream().is_some() { "partition" } else { "lane" };
+    output.table(&[unit, "cursor", "lag", "parked", "in flight", "state", "waiting"], rows)?;
+    let head = ["lane", "watermark", "processing time", "state size", "notes"];
+    output.table(&head, deployment.stream_lanes.iter().map(stream_lane))
+}
+
+fn stream_lane(lane: &StreamLaneDescription) -> Vec<String> {
+    let time = |time: Option<Timestamp>| time.map_or_else(|| "-".to_owned(), format_time);
+    let size = lane.state_bytes.map_or_else(|| "-".to_owned(), format_bytes);
+    let some = |count: u64| Some(count).filter(|count| *count > 0);
+    let notes = [
+        some(lane.timer_lag_ms)
+            .map(|ms| format!("timers are {} behind", quantity::format_duration(ms))),
+        some(lane.table_lag).map(|lag| format!("tables are {} behind", counted(lag, "record"))),
+        some(lane.future_records)
+            .map(|count| format!("{} from the future", counted(count, "record"))),
+        lane.watermark_held_by.as_ref().map(|cause| format!("the watermark is held by {cause}")),
+    ];
+    let notes = notes.into_iter().flatten().join("; ");
+    row![lane.lane, time(lane.watermark), time(lane.processing_time), size, notes]
+}
+
+fn stream_settings(stream: &StreamSpec) -> Vec<(&'static str, String)> {
+    let StreamSpec { lanes, timers, event_time, grace_ms, idle_ms, tables, misplaced_keys } =
+        stream;
+    let duration = |ms: u64| if ms == 0 { String::new() } else { format_duration(ms) };
+    vec![
+        ("lanes", format!("{lanes}; misplaced keys: {misplaced_keys}")),
+        ("event-time", event_time.to_string()),
+        ("grace", duration(*grace_ms)),
+        ("idle", duration(*idle_ms)),
+        ("tables", joined(tables)),
+        ("timers", timers.to_string()),
+    ]
 }
 
 /// The settings and counts that apply to its world.
@@ -93,6 +131,8 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             let secrets = http.secrets.iter().map(|(name, source)| format!("{name}={source}"));
             all.extend([("allow-http", joined(&http.hosts)), ("secrets", joined(secrets))]);
             all.extend(http.allow_private.then(|| ("allow-private", "yes".to_owned())));
+            all.extend(settings.stream().into_iter().flat_map(stream_settings));
+            all.extend(consumer.state_history_ms.map(|ms| ("state-history", format_duration(ms))));
             if !consumer.idempotency.is_none() {
                 let window = format_duration(consumer.idempotency_window_ms);
                 all.push(("idempotency", format!("{} within {window}", consumer.idempotency)));

@@ -13,7 +13,8 @@ use crate::{Result, Session};
 /// resent with new idempotency keys. Pending retries are discarded; those records are processed
 /// when the cursor reaches them. A paused deployment stays paused. Module state and claimed
 /// idempotency keys are kept, so records with claimed keys are still duplicates; see
-/// --forget-claims and --forget-state.
+/// --forget-claims and --forget-state. A stream module is reset as a whole and requires
+/// --forget-state, which also deletes its timers and clocks.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill module reset triage --to earliest --yes\n  \
     logmill module reset triage --to 1200 --topic github.events --partition 3 --yes")]
