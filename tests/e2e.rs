@@ -70,6 +70,7 @@ mod e2e {
     mod sqs;
     mod state;
     mod state_queries;
+    mod streams;
     mod tenants;
     mod tokens;
     mod trace;

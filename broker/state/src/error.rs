@@ -559,12 +559,12 @@ impl From<Error> for Fault {
             | Error::NoCluster
             | Error::QueueRejected(_)
             | Error::NotAQueue { .. }
+            | Error::ReplayRejected(_)
             | Error::ScheduleRejected(_)
             | Error::ResetRejected { .. }
             | Error::MoveRejected { .. }
             | Error::LettersRejected(_) => ErrorCode::BadRequest,
             Error::LettersFull => ErrorCode::Overloaded,
-            Error::StateUnavailable(_) => ErrorCode::Unavailable,
             Error::RouterNotReady { .. } => ErrorCode::RouterNotReady,
             Error::RouterRejected { .. } => ErrorCode::RouterRejected,
             Error::FilterFailed { .. } | Error::TooSlow { .. } => ErrorCode::FilterFailed,

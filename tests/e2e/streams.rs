@@ -1,0 +1,3 @@
+//! Stream modules: keyed state, timers and event time.
+
+mod deploy;

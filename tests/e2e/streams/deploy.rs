@@ -1,0 +1,156 @@
+//! Deploying and operating stream modules: their lanes, their timers topic and their description.
+
+use logmill_client::{Deployed, World};
+use logmill_tests::{Broker, CommandResult, Connector, guest, scrape};
+
+use crate::PROGRAM;
+
+async fn try_deploy(broker: &Connector, name: &str, flags: &str) -> CommandResult {
+    broker.try_deploy(name, World::Consumer, &guest("stream").await, flags).await
+}
+
+async fn deploy(broker: &Connector, name: &str, flags: &str) -> Deployed {
+    try_deploy(broker, name, flags).await.ok().json_line()
+}
+
+async fn partitions(broker: &Connector, topic: &str) -> usize {
+    broker.admin().await.topic(topic.parse().unwrap()).await.unwrap().partitions.len()
+}
+
+#[tokio::test]
+async fn lanes_follow_the_sources_which_grow_only_to_multiples() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("a", 4).await;
+    broker.create_topic("b", 6).await;
+    let deployed = deploy(&broker, "s", "--on a b new").await;
+    assert_eq!(deployed.start.len(), 12, "the timers partitions are not listed");
+    assert_eq!((partitions(&broker, "new").await, partitions(&broker, "s.timers").await), (2, 2));
+    broker.run("produce a v --key k").await.ok();
+    assert_eq!(broker.settled("s").await.stream_lanes.len(), 2);
+
+    broker.run("topic alter a --partitions 5 --yes").await.rejected(1, "multiple of 2, not 5");
+    broker.run("topic alter a --partitions 8").await.ok();
+    broker.run("produce a v --key k").await.ok();
+    assert_eq!(broker.settled("s").await.counts.done, 2);
+
+    try_deploy(&broker, "s", "--lanes 1").await.rejected(1, "fixed at 2");
+    let plain = guest("scripted").await;
+    broker.try_deploy("s", World::Consumer, &plain, "").await.rejected(1, "is a stream module");
+    deploy(&broker, "s", "--on a").await;
+    broker.run("topic alter b --partitions 7").await.ok();
+    broker.run("module rollback s").await.rejected(1, "multiple of 2, not 7");
+}
+
+#[tokio::test]
+async fn the_timers_topic_belongs_to_its_module() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("taken.timers", 1).await;
+    try_deploy(&broker, "taken", "--on in").await.rejected(1, "taken.timers already exists");
+    deploy(&broker, "s", "--on in").await;
+    for line in [
+        "produce s.timers v",
+        "produce s.timers v --delay 5m",
+        "cron create c --on s.timers @daily v",
+        "binding create b --on in --to s.timers",
+        "binding create b --on s.timers --to copies",
+        "topic alter s.timers --partitions 2 --yes",
+        "topic alter s.timers --retention-time 1h --yes",
+        "topic delete s.timers --yes",
+    ] {
+        broker.run(line).await.rejected(1, "holds the timers of a stream module");
+    }
+    assert!(!broker.run("export").await.ok().stdout.contains("s.timers"));
+
+    broker.run("queue create q --on s.timers").await.ok();
+    broker.run("module delete s --yes").await.rejected(1, "in use by deployment q");
+    broker.run("module delete q --yes").await.ok();
+    broker.run("module delete s --yes").await.ok();
+    assert!(!broker.has_topic("s.timers").await);
+}
+
+#[tokio::test]
+async fn timers_need_the_right_to_read_state_and_tables_the_right_to_consume() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("rates", 1).await;
+    let flags = "--on shop.in --table rates";
+    let deployer = broker.with_token("deployer", "--grant deploy:topic:shop.*").await;
+    try_deploy(&deployer, "shop.s", flags).await.rejected(1, "consume right on topic rates");
+    let grants = "--grant deploy:topic:shop.* --grant consume:topic:rates";
+    deploy(&broker.with_token("reader", grants).await, "shop.s", flags).await;
+    broker.run("topic delete rates --yes").await.rejected(1, "in use by deployment shop.s");
+
+    let grants = "--grant consume:topic:* --grant read-state:topic:other";
+    let consumer = broker.with_token("consumer", grants).await;
+    consumer.run("consume shop.s.timers").await.rejected(1, "read-state right");
+    let grants = "--grant consume:topic:* --grant read-state:topic:shop.*";
+    broker.with_token("auditor", grants).await.run("consume shop.s.timers").await.ok();
+}
+
+#[tokio::test]
+async fn only_a_reset_of_the_whole_module_moves_its_clocks_back() {
+    let broker = Broker::start(PROGRAM).await;
+    deploy(&broker, "s", "--on in --event-time create-time").await;
+    broker.run("produce in v --key k").await.ok();
+    assert!(broker.settled("s").await.stream_lanes[0].watermark.is_some());
+    try_deploy(&broker, "s", "--event-time none").await.rejected(2, "never goes back");
+
+    broker.run("module pause s").await.ok();
+    for flags in ["", " --forget-state --topic in"] {
+        let line = format!("module reset s --to earliest --yes{flags}");
+        broker.run(&line).await.rejected(1, "reset as a whole");
+    }
+    let reset = broker.run("module reset s --to earliest --forget-state --yes").await.ok();
+    assert!(!reset.stdout.contains("s.timers"), "{reset}");
+    assert_eq!(broker.describe("s").await.stream_lanes[0].watermark, None);
+    broker.run("module resume s").await.ok();
+    assert_eq!(broker.settled("s").await.counts.done, 2);
+}
+
+#[tokio::test]
+async fn a_description_names_what_holds_the_watermark() {
+    let broker = Broker::start(PROGRAM).await;
+    deploy(&broker, "shop.up", "--on busy quiet --out shop.mid --event-time create-time").await;
+    deploy(&broker, "shop.down", "--on shop.mid --event-time upstream").await;
+    broker.run("produce busy v --key k").await.ok();
+    broker.described("shop.up", |found| found.stream_lanes[0].is_stalled).await;
+    let status = broker.run("status").await.ok();
+    assert!(status.stdout.contains("quiet/0, which has had no records"), "{status}");
+    let described = broker.run("module describe shop.up").await.ok();
+    assert!(described.stdout.contains("--idle"), "{described}");
+    let metric = "logmill_deployment_watermark_lag_seconds{deployment=\"shop.up\"}";
+    assert!(scrape(&broker).await.contains(metric));
+
+    broker.run("module pause shop.up").await.ok();
+    let down = broker.described("shop.down", |found| found.stream_lanes[0].is_stalled).await;
+    let cause = down.stream_lanes[0].watermark_held_by.as_deref().unwrap();
+    assert!(cause.contains("shop.up, which writes topic shop.mid and is paused"), "{cause}");
+    let tenant = broker.with_token("tenant", "--grant deploy:topic:shop.*").await;
+    let redacted = tenant.run("module describe shop.down").await.ok();
+    assert!(redacted.stdout.contains("this token cannot access"), "{redacted}");
+    assert!(!redacted.stdout.contains("shop.up"), "{redacted}");
+}
+
+#[tokio::test]
+async fn a_project_grows_a_source_for_its_lanes_and_keeps_them() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 2).await;
+    let component = guest("stream").await;
+    let dir = tempfile::tempdir().unwrap();
+    let apply = async |partitions: u32, lanes: &str| {
+        let text = format!(
+            "project = 'shop'\n[[topic]]\nname = 'in'\npartitions = {partitions}\n\
+             [[module]]\nname = 's'\nworld = 'consumer'\ncomponent = {component:?}\n\
+             [module.deploy]\non = ['in']\nevent_time = 'create-time'\n{lanes}"
+        );
+        std::fs::write(dir.path().join("logmill.toml"), text).unwrap();
+        broker.logmill(&["apply", dir.path().to_str().unwrap()]).await
+    };
+    apply(6, "lanes = 4").await.rejected(1, "would be 6");
+    assert_eq!(partitions(&broker, "in").await, 2);
+    apply(4, "lanes = 4").await.ok();
+    apply(6, "").await.rejected(1, "multiple of 4, not 6");
+    apply(8, "").await.ok();
+    let described = broker.describe("s").await;
+    assert_eq!((described.active_version, described.stream_lanes.len()), (1, 4));
+    assert!(broker.run("export").await.ok().stdout.contains("lanes = 4"));
+}
