@@ -2,6 +2,7 @@
 //! broker. This binary is re-executed as that process, so it uses its own test harness.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[expect(dead_code, reason = "shared with the other test binary")]
 #[path = "components/support.rs"]
 mod support;
 

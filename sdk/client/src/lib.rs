@@ -104,10 +104,10 @@ pub use logmill_wire::{
     ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayVerdict, ReplayVerdicts,
     RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage,
     SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, SourceOffset,
-    StartOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest, StateValue, StreamLaneDescription,
-    TopicDescription, TopicPartition, Total, Trace, TracedAttempt, TracedCopy, TracedDecision,
-    TracedOutput, TracedSource, TracedVerdict, UnconfirmedClock, Usage, VersionDescription,
-    Waiting, WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
+    StartOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest, StateValue,
+    StreamLaneDescription, TopicDescription, TopicPartition, Total, Trace, TracedAttempt,
+    TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict, UnconfirmedClock, Usage,
+    VersionDescription, Waiting, WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};

@@ -5,9 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, World,
-};
+use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, World};
 use logmill_state::store::DiskReads;
 use logmill_wire::DeployRequest;
 

@@ -12,6 +12,7 @@ mod poison;
 mod redrive;
 mod space;
 mod state;
+mod streams;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -45,6 +46,7 @@ use super::driver::LaneChannels;
 use super::redrive::Redrive;
 use super::spec::LaneSpec;
 use super::status::SharedStatus;
+use super::stream::StreamContext;
 use super::*;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::modules::handler::HandlerFactory;
@@ -240,8 +242,17 @@ impl Bench {
     }
 
     fn lane_at(&self, lane: LaneId, topic: &str, handlers: Arc<dyn HandlerFactory>) -> Lane {
+        self.lane_over(&[(lane, topic)], None, handlers)
+    }
+
+    fn lane_over(
+        &self,
+        inputs: &[(LaneId, &str)],
+        stream: Option<StreamContext>,
+        handlers: Arc<dyn HandlerFactory>,
+    ) -> Lane {
         let name = |text: &str| text.parse::<TopicName>().unwrap();
-        let spec = LaneSpec {
+        let spec = |(lane, topic): &(LaneId, &str)| LaneSpec {
             deployment: "scripted".parse().unwrap(),
             version: 1,
             digest: Some(ModuleDigest([0; 32])),
@@ -254,9 +265,9 @@ impl Bench {
             tracer: None,
         };
         let consumer = Consumer {
-            inputs: vec![spec.clone()],
-            stream: None,
-            created_ts: logmill_model::Timestamp(0),
+            inputs: inputs.iter().map(spec).collect(),
+            stream,
+            created_ts: Timestamp(0),
             grants: Grants::new(&[OutputGrant { alias: None, topic: name("out") }]),
             handlers,
             before_call: None,
@@ -277,14 +288,16 @@ impl Bench {
             deployment_store: Arc::clone(&self.deployment_store),
             activities: None,
         };
-        let cursor = self.db.views.cursor(lane).unwrap();
-        let (redrives, requests) = mpsc::channel(1);
-        *self.redrives.lock() = Some(redrives);
-        let stop = self.stop.lock().token().clone();
-        let rules = crate::rules::Rules::new(&self.db, self.workers.front_pool.clone());
-        let channels = LaneChannels { redrives: requests, status: self.status.clone(), stop };
-        let driver = LaneDriver::new(Arc::clone(&self.db), lane, spec, &cursor, channels);
-        Lane::new(vec![driver], rules, context)
+        let driver = |input: &(LaneId, &str)| {
+            let cursor = self.db.views.cursor(input.0).unwrap();
+            let (redrives, requests) = mpsc::channel(1);
+            *self.redrives.lock() = Some(redrives);
+            let stop = self.stop.lock().token().clone();
+            let channels = LaneChannels { redrives: requests, status: self.status.clone(), stop };
+            LaneDriver::new(Arc::clone(&self.db), input.0, spec(input), &cursor, channels)
+        };
+        let rules = Rules::new(&self.db, self.workers.front_pool.clone());
+        Lane::new(inputs.iter().map(driver).collect(), rules, context)
     }
 
     /// Stops all lanes, including those created before the next [`allow_lanes`](Self::allow_lanes).
@@ -325,7 +338,7 @@ impl Bench {
                 cursors.changed().await.unwrap();
             }
             self.stop_lanes();
-            std::future::pending::<()>().await
+            pending::<()>().await
         };
         soon(async {
             tokio::select! {
@@ -358,6 +371,12 @@ impl Bench {
         // With the journal failed, closing it fails as well.
         let _ = self.db.sequencer.close().await;
     }
+}
+
+/// The whole durable state of a lane.
+fn state_of(store: &DeploymentStore, source: PartitionId) -> Vec<(bytes::Bytes, bytes::Bytes)> {
+    let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
+    store.lane(source).scan(all, usize::MAX, usize::MAX, &mut Default::default()).unwrap()
 }
 
 async fn soon<T>(future: impl Future<Output = T>) -> T {

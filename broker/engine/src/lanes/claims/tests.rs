@@ -98,7 +98,7 @@ async fn a_lane_stops_waiting_for_a_key_when_its_holder_commits_or_fails() {
     };
     for is_committed in [false, true] {
         let mut a = lane(&claims, 0);
-        let (key, lookup) = a.try_claim("k".into(), Offset(1), NOW);
+        let (key, lookup) = a.try_claim("k".into(), first_lane_at(1), NOW);
         assert_eq!(lookup, ClaimLookup::First);
         let waiting = waits(key);
         for _ in 0..10 {

@@ -177,3 +177,24 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
         self.state.reads.time
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use logmill_state::store::LaneState;
+
+    use super::*;
+    use crate::lanes::store::{DueEntries, StateAhead, StateBuffer};
+
+    #[test]
+    fn a_call_changes_no_more_than_its_limit() {
+        let state =
+            StateBuffer::new(LaneState::in_memory(), StateAhead::default(), DueEntries::default());
+        let mut buffered =
+            Buffered { state, claims: (), stream: None, removal: None, read_error: None };
+        let half = Some(Bytes::from(vec![0; STATE_CALL_BYTES_MAX / 2]));
+        buffered.write("a".into(), half.clone()).unwrap();
+        // Setting it again adds nothing.
+        buffered.write("a".into(), half.clone()).unwrap();
+        assert_eq!(buffered.write("b".into(), half), Err(CALL_FULL.into()));
+    }
+}

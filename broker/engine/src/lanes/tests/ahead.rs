@@ -10,6 +10,8 @@ use logmill_wire::Decision;
 
 use super::super::breaker::FailureStreak;
 use super::claims::claiming;
+use logmill_state::internal::RecordPosition;
+
 use super::*;
 use crate::lanes::claims::{ClaimLookup, HeldKeys};
 use crate::limits::{BROKEN_RECORDS_MAX, COMMITS_AHEAD_MAX};
@@ -163,6 +165,9 @@ async fn a_commit_that_is_rejected_during_the_next_run_undoes_that_run() {
     bench.close().await;
 }
 
+/// A record of another lane.
+const OTHER: RecordPosition = RecordPosition { partition: DEAD, offset: Offset(0) };
+
 /// Counts its records in the state while nothing is durable. If `is_rejected`, the cursor has moved to 20 before.
 async fn count_ahead(is_rejected: bool) -> Vec<String> {
     let (storage, bench, _) = held().await;
@@ -170,7 +175,7 @@ async fn count_ahead(is_rejected: bool) -> Vec<String> {
     let counted = Arc::clone(&calls);
     let lane = bench.lane_of(claiming(move |state, _| {
         let mut state = state.lock();
-        let before = state.get("count").map_or(0, |value| value[0]);
+        let before = state.get("count").unwrap().map_or(0, |value| value[0]);
         state.set("count", vec![before + 1].into()).unwrap();
         counted.fetch_add(1, Ordering::Relaxed);
         Ok(Called::Verdict(Verdict::Done(vec![output((before + 1).into(), 0)])))
@@ -221,7 +226,7 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     let mut other = HeldKeys::none(claims, DEAD);
     soon(async {
         loop {
-            match other.try_claim("key".into(), Offset(0), bench.db.clock.now()).1 {
+            match other.try_claim("key".into(), OTHER, bench.db.clock.now()).1 {
                 ClaimLookup::Held => tokio::task::yield_now().await,
                 ClaimLookup::Seen(_) => break,
                 lookup => panic!("{lookup:?}"),
@@ -273,7 +278,7 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
     let claims = bench.deployment_store.claims(bench.window_ms);
     let mut other = HeldKeys::none(claims, DEAD);
     for key in RUN_RECORDS..3 * RUN_RECORDS {
-        let (_, lookup) = other.try_claim(key.to_string().into(), Offset(0), bench.db.clock.now());
+        let (_, lookup) = other.try_claim(key.to_string().into(), OTHER, bench.db.clock.now());
         assert!(matches!(lookup, ClaimLookup::Seen(_)), "{key}: {lookup:?}");
     }
     bench.close().await;

@@ -64,8 +64,8 @@ async fn a_run_decompresses_a_limited_number_of_bytes() {
     let mut lane = bench.lane(&module);
     let batches = bench.db.read(SOURCE, Offset(0), READ_BYTES_MAX).await.unwrap();
     assert_eq!(batches.len(), 21, "one read returns all batches");
-    let run = lane.next_run();
-    let result = run.execute(Batches { new: batches, ..Batches::default() }).result;
+    let Continue(batches) = lane.read(&[]).await else { panic!("the read was interrupted") };
+    let result = lane.next_run().execute(batches).result;
     assert!(result.blocker.is_none());
     // The record of the first batch, and two of each of three batches.
     assert!(result.records <= 1 + 2 * 3, "{} records", result.records);

@@ -178,7 +178,7 @@ async fn changes_of_state_wait_for_a_full_disk_as_outputs_do() {
     until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
     bench.stop_lanes();
     soon(lane).await.unwrap();
-    assert_eq!(bench.deployment_store.lane(SOURCE).read().after(None).count() as u64, INPUTS - 10);
+    assert_eq!(state_of(&bench.deployment_store, SOURCE).len() as u64, INPUTS - 10);
     bench.close().await;
 }
 

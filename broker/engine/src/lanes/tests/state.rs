@@ -36,7 +36,7 @@ impl Handler for Counting {
 }
 
 fn count(state: &SharedStateBackend, key: &str) -> u64 {
-    let value = state.lock().get(key);
+    let value = state.lock().get(key).unwrap();
     value.map_or(0, |value| String::from_utf8(value.to_vec()).unwrap().parse().unwrap())
 }
 
@@ -56,9 +56,8 @@ fn counting(bench: &Bench, padding: usize) -> Lane {
 
 /// The keys of the lane and their values.
 fn keys_of(deployment_store: &DeploymentStore) -> BTreeMap<String, String> {
-    let state = deployment_store.lane(SOURCE);
     let text = |value: &bytes::Bytes| String::from_utf8(value.to_vec()).unwrap();
-    state.read().after(None).map(|(key, value)| (key.clone(), text(value))).collect()
+    state_of(deployment_store, SOURCE).iter().map(|(key, value)| (text(key), text(value))).collect()
 }
 
 /// The outputs have each count of each key once and in order, and the state has the last ones.
@@ -143,7 +142,7 @@ async fn a_lane_that_may_have_lost_state_is_halted_until_the_loss_is_accepted() 
     bench.prepare(INPUTS as usize).await;
     bench.run_lane(counting(&bench, 0), INPUTS).await;
     bench.close().await;
-    let lane = StateRecord { source: SOURCE, key: "key".to_owned(), value: None }.encode();
+    let lane = StateRecord { source: SOURCE, key: "key".into(), value: None }.encode();
     damage(&storage, &lane.key.unwrap());
     let bench = Bench::open(&storage);
     bench.append(SOURCE, &[Record::default()]).await;

@@ -1,0 +1,182 @@
+//! Retries, restarts and a full table of parked records change nothing that a key of a stream module sees.
+
+use logmill_model::{Due, EventTime, MisplacedKeys, StreamSpec, TimeDomain, Timer};
+use logmill_state::seed::mix;
+use logmill_wasm::SharedStateBackend;
+
+use super::*;
+
+const MORE: PartitionId = PartitionId::new(TopicId(19), 0);
+const HOME: PartitionId = PartitionId::new(TopicId(20), 0);
+const RECORDS: u64 = 120;
+/// Closes all windows.
+const END_MS: u64 = 1_000_000;
+
+/// Sets, replaces and cancels timers and entries that expire, and reports all that it sees.
+#[derive(Clone, Copy)]
+struct Windows {
+    /// Chooses the attempts that fail; `None` if none does.
+    failures: Option<u64>,
+}
+
+impl Windows {
+    fn verdict(self, state: &SharedStateBackend, key: &[u8], what: &str, attempt: u32) -> Called {
+        let entries = state.lock().scan_entries("", None, 1000).unwrap();
+        let names: Vec<_> = entries.iter().map(|entry| entry.name.as_str()).collect();
+        let id = logmill_state::seed::key_hash(Some(what.as_bytes()), Offset::ZERO);
+        let fails = self.failures.is_some_and(|seed| mix(seed, id, attempt).is_multiple_of(3));
+        if fails && attempt < MAX_ATTEMPTS {
+            return Called::Verdict(retry());
+        }
+        let key = Some(key.to_vec().into());
+        let value = Some(format!("{what} {names:?}").into());
+        Called::Verdict(Verdict::Done(vec![Output { key, value, ..Output::default() }]))
+    }
+}
+
+fn due(at: u64, is_timer: bool) -> Option<Due> {
+    Some(Due { domain: TimeDomain::Event, at: Timestamp(at), is_timer })
+}
+
+impl Handler for Windows {
+    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
+        let shared = call.state.unwrap();
+        let mut state = shared.lock();
+        let time = state.event_time().0;
+        let id = format!("{}@{}", message.topic, message.offset.unwrap());
+        match time % 5 {
+            _ if time == END_MS => {}
+            0 => state.delete_entry("session").unwrap(),
+            1 => state.set_entry(&id, "".into(), due(time + 25, false)).unwrap(),
+            2 => state.set_entry(&id, "again".into(), due(time + 7, true)).unwrap(),
+            _ => state.set_entry("session", id.clone().into(), due(time + 15, true)).unwrap(),
+        }
+        let what = format!("{id} at {time} under {}", state.clocks().watermark.0);
+        drop(state);
+        Ok(self.verdict(&shared, message.record.key.as_ref().unwrap(), &what, message.attempt))
+    }
+
+    fn on_timer(
+        &mut self,
+        timer: &Timer,
+        attempt: u32,
+        call: CallContext<'_>,
+    ) -> Result<Called, Failure> {
+        let shared = call.state.unwrap();
+        assert!(shared.lock().clocks().watermark > timer.at, "no timer is early");
+        if timer.entry.value == "again" {
+            shared
+                .lock()
+                .set_entry(&timer.entry.name, "".into(), due(timer.at.0 + 9, true))
+                .unwrap();
+        }
+        let what = format!("timer {:?} at {}", timer.entry, timer.at.0);
+        Ok(self.verdict(&shared, &timer.key, &what, attempt))
+    }
+}
+
+impl HandlerFactory for Windows {
+    fn instantiate(&self, _: CallContext<'_>) -> Result<Box<dyn Handler>, Failure> {
+        Ok(Box::new(*self))
+    }
+}
+
+fn input(source: PartitionId) -> LaneId {
+    LaneId { source, ..LANE }
+}
+
+/// Writes records that are slightly out of order to two sources, each in a batch of its own.
+async fn prepare(bench: &Bench, seed: u64) {
+    bench.prepare(0).await;
+    for (name, source) in [("more", MORE), ("timers", HOME)] {
+        bench.create(name, source.topic).await;
+        let cursor =
+            CursorsRecord::Cursor(input(source), Some(LaneCursor::new(1, Offset(0)).record));
+        bench.append(PartitionId::CURSORS, &[cursor.encode()]).await;
+    }
+    let record = |key: String, time| Record {
+        key: Some(key.into()),
+        create_ts: Timestamp(time),
+        ..Record::default()
+    };
+    for index in 0..RECORDS {
+        let [source, key, delay] = [1, 2, 3].map(|part| mix(seed, index, part));
+        let source = if source.is_multiple_of(2) { SOURCE } else { MORE };
+        bench.append(source, &[record(format!("k{}", key % 5), 3 * index + delay % 12)]).await;
+    }
+    for source in [SOURCE, MORE] {
+        bench.append(source, &[record("end".to_owned(), END_MS)]).await;
+    }
+}
+
+fn stream_lane(bench: &Bench, module: Windows) -> Lane {
+    let spec = StreamSpec {
+        lanes: 1,
+        timers: "timers".parse().unwrap(),
+        event_time: EventTime::CreateTime,
+        grace_ms: 5,
+        idle_ms: 0,
+        tables: Vec::new(),
+        misplaced_keys: MisplacedKeys::Halt,
+    };
+    let context = StreamContext::new(&spec, &bench.db.views.catalog());
+    let inputs = [(input(HOME), "timers"), (LANE, "in"), (input(MORE), "more")];
+    bench.lane_over(&inputs, Some(context), Arc::new(module))
+}
+
+fn output_watermark(bench: &Bench) -> u64 {
+    let progress = bench.db.views.cursor(input(HOME)).unwrap().record.stream;
+    progress.map_or(0, |progress| progress.output_watermark.0)
+}
+
+/// Runs a lane to its end, with a restart at each of these output watermarks. Returns the outputs by key.
+async fn outputs(
+    bench: Bench,
+    seed: u64,
+    module: Windows,
+    restarts: &[u64],
+) -> BTreeMap<bytes::Bytes, Vec<Record>> {
+    prepare(&bench, seed).await;
+    let is_settled =
+        |source| bench.db.lag(input(source), &bench.db.views.cursor(input(source)).unwrap()) == 0;
+    for stop_at in restarts {
+        bench
+            .run_lane_until(stream_lane(&bench, module), |_| output_watermark(&bench) >= *stop_at)
+            .await;
+    }
+    let is_done = |_| {
+        output_watermark(&bench) == END_MS - 5 && [SOURCE, MORE, HOME].into_iter().all(is_settled)
+    };
+    bench.run_lane_until(stream_lane(&bench, module), is_done).await;
+    assert_eq!(state_of(&bench.deployment_store, HOME), [], "every entry and its index is gone");
+    assert_eq!(bench.read(DEAD), []);
+    let mut by_key = BTreeMap::<_, Vec<_>>::new();
+    for record in bench.read(OUT) {
+        by_key.entry(record.key.clone().unwrap()).or_default().push(record);
+    }
+    bench.close().await;
+    by_key
+}
+
+#[tokio::test]
+async fn each_key_has_the_same_results_with_and_without_failures() {
+    for seed in 0..12 {
+        let open = |order, records| {
+            let parked_limits = ParkedLimits { records, bytes: 1 << 20 };
+            Bench { order, parked_limits, ..Bench::open(&MemoryStore::default()) }
+        };
+        let expected = outputs(open(Order::Key, 100), seed, Windows { failures: None }, &[]).await;
+        let timers = expected
+            .values()
+            .flatten()
+            .filter(|record| record.value.as_ref().unwrap().starts_with(b"timer"));
+        assert!(timers.count() > 20);
+        let (order, records) =
+            [(Order::Key, 100), (Order::Key, 3), (Order::Partition, 1)][seed as usize % 3];
+        let mut bench = open(order, records);
+        // Long runs park many records of a key, and hold its entries behind them.
+        bench.run_records = [RUN_RECORDS, 64][seed as usize % 2];
+        let found = outputs(bench, seed, Windows { failures: Some(seed) }, &[40, 150, 300]).await;
+        assert_eq!(found, expected, "seed {seed}");
+    }
+}
