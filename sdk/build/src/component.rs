@@ -78,7 +78,7 @@ pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
         &component,
     );
     if built.worlds.is_empty() {
-        let what = "exports no consumer, router or filter; write `logmill_module::consumer!(YourType);` (or router!, filter!) in it";
+        let what = "exports no consumer, router or filter; write `logmill_module::consumer!(YourType);` (or stream!, router!, filter!) in it";
         return Err(Error::not_module(crate_.dir, what));
     }
     write(&built.path, &component)?;

@@ -48,8 +48,8 @@ pub trait Consumer: Sized {
 macro_rules! consumer {
     ($module:ty) => {
         $crate::__export! {
-            $module: Consumer, consumer, export_consumer,
-            handle -> $crate::guest::types::Verdict, Into::into
+            $module: $crate::Consumer, consumer, export_consumer,
+            handle -> $crate::guest::types::Verdict, Into::into, batch
         }
     };
 }

@@ -42,7 +42,7 @@ pub trait Filter: Sized {
 macro_rules! filter {
     ($module:ty) => {
         $crate::__export! {
-            $module: Filter, filter, export_filter,
+            $module: $crate::Filter, filter, export_filter,
             matches -> bool, std::convert::identity
         }
     };

@@ -6,8 +6,10 @@ use std::panic;
 
 use crate::bindings::common::logmill::module::log;
 use crate::bindings::memory::logmill::module::{http, idempotency};
+use crate::bindings::timers::logmill::module::keyed;
 use crate::http::{HeaderValue, Request};
 use crate::log::Level;
+use crate::stream::{Due, Entry, TimeDomain, Timer};
 use crate::{Claim, Config, Header, Message, Output, Position, Result, Retry, Verdict};
 
 pub(crate) use crate::bindings::common::logmill::module::clock::now as now_ms;
@@ -16,7 +18,13 @@ pub use crate::bindings::common::logmill::module::types;
 pub(crate) use crate::bindings::memory::logmill::module::state::{
     delete as state_delete, get as state_get, set as state_set,
 };
-pub use crate::bindings::{consumer, filter, router};
+pub use crate::bindings::timers::exports::logmill::module::timers::Timer as RawTimer;
+pub(crate) use crate::bindings::timers::logmill::module::keyed::{
+    delete as keyed_delete, event_time as event_time_ms, get as keyed_get,
+    processing_time as processing_time_ms, watermark as watermark_ms,
+};
+pub(crate) use crate::bindings::timers::logmill::module::tables::get as table_get;
+pub use crate::bindings::{batch, consumer, filter, router, timers};
 
 /// A module, created by `init`. Guests have a single thread.
 pub struct Instance<T>(RefCell<Option<T>>);
@@ -47,13 +55,26 @@ impl<T> Instance<T> {
         let module = module.as_mut().ok_or("called before init")?;
         work(module).map_err(|error| error.to_string())
     }
+
+    /// Calls the module for each record of a batch, for as long as the broker allows.
+    pub fn call_batch(&self, records: &[u8], handle: impl Fn(&mut T, Message) -> Result<Verdict>) {
+        crate::batch::run(
+            records,
+            |message| self.call(|module| handle(module, message)),
+            batch::logmill::module::settlement::settle,
+        );
+    }
 }
 
-/// Exports a module: `$call` is its per-record function, and `$convert` converts the result.
+/// Exports a module: `$call` is its per-record function, and `$convert` converts the result. Each
+/// `$extra` adds an interface.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __export {
-    ($module:ty: $trait:ident, $world:ident, $export:ident, $call:ident -> $output:ty, $convert:expr) => {
+    (
+        $module:ty: $trait:path, $world:ident, $export:ident,
+        $call:ident -> $output:ty, $convert:expr $(, $extra:ident)*
+    ) => {
         const _: () = {
             std::thread_local! {
                 static INSTANCE: $crate::guest::Instance<$module> =
@@ -64,20 +85,43 @@ macro_rules! __export {
 
             impl $crate::guest::$world::exports::logmill::module::$world::Guest for Export {
                 fn init(config: $crate::guest::types::Config) -> Result<(), String> {
-                    INSTANCE
-                        .with(|instance| instance.init(config, <$module as $crate::$trait>::init))
+                    INSTANCE.with(|instance| instance.init(config, <$module as $trait>::init))
                 }
 
                 fn $call(message: $crate::guest::types::Message) -> Result<$output, String> {
                     let call = |module: &mut $module| {
-                        $crate::$trait::$call(module, message.into()).map($convert)
+                        <$module as $trait>::$call(module, message.into()).map($convert)
                     };
                     INSTANCE.with(|instance| instance.call(call))
                 }
             }
 
-    $crate::guest::$world::$export!(Export with_types_in $crate::guest::$world);
+            $crate::guest::$world::$export!(Export with_types_in $crate::guest::$world);
+            $($crate::__export!(@$extra $module: $trait);)*
         };
+    };
+    (@batch $module:ty: $trait:path) => {
+        impl $crate::guest::batch::exports::logmill::module::batch::Guest for Export {
+            fn handle_batch(records: Vec<u8>) {
+                INSTANCE.with(|instance| instance.call_batch(&records, <$module as $trait>::handle));
+            }
+        }
+
+        $crate::guest::batch::export_batch!(Export with_types_in $crate::guest::batch);
+    };
+    (@timers $module:ty: $trait:path) => {
+        impl $crate::guest::timers::exports::logmill::module::timers::Guest for Export {
+            fn on_timer(
+                timer: $crate::guest::RawTimer,
+            ) -> Result<$crate::guest::types::Verdict, String> {
+                let call = |module: &mut $module| {
+                    <$module as $trait>::on_timer(module, timer.into()).map(Into::into)
+                };
+                INSTANCE.with(|instance| instance.call(call))
+            }
+        }
+
+        $crate::guest::timers::export_timers!(Export with_types_in $crate::guest::timers);
     };
 }
 
@@ -108,6 +152,32 @@ pub(crate) fn http_send(request: Request) {
         HeaderValue::Secret { prefix, name } => (header, http::HeaderValue::Secret((prefix, name))),
     });
     http::send(&http::Request { method, url, headers: headers.collect(), body, reply_to });
+}
+
+pub(crate) fn keyed_set(name: &str, value: &[u8], due: Option<Due>) {
+    let due = due.map(|Due { domain, at_ms, is_timer }| {
+        let time = match domain {
+            TimeDomain::Processing => keyed::Time::Processing,
+            TimeDomain::Event => keyed::Time::Event,
+        };
+        keyed::Due { time, at: at_ms, call: is_timer }
+    });
+    keyed::set(name, value, due);
+}
+
+pub(crate) fn keyed_scan(prefix: &str, after: Option<&str>, max: u32) -> Vec<Entry> {
+    let entries = keyed::scan(prefix, after, max).into_iter();
+    entries.map(|keyed::Entry { name, value }| Entry { name, value }).collect()
+}
+
+impl From<RawTimer> for Timer {
+    fn from(RawTimer { key, entry, due, attempt }: RawTimer) -> Self {
+        let domain = match due.time {
+            keyed::Time::Processing => TimeDomain::Processing,
+            keyed::Time::Event => TimeDomain::Event,
+        };
+        Self { key, name: entry.name, value: entry.value, domain, at_ms: due.at, attempt }
+    }
 }
 
 impl From<types::Message> for Message {

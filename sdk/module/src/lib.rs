@@ -1,11 +1,12 @@
 //! SDK for writing Logmill modules: components that run inside the broker. `README.md` is the guide
 //! for module authors.
 //!
-//! A module implements one or more of three traits, each exported by a macro:
+//! A module implements one or more of these traits, each exported by a macro:
 //!
 //! | trait | exported by | returns |
 //! |---|---|---|
 //! | [`Consumer`] | [`consumer!`] | a [`Verdict`] for each record of its topics |
+//! | [`StreamModule`](stream::StreamModule) | [`stream!`] | the same, also for each timer; it has state per key, windows and joins |
 //! | [`Router`] | [`router!`] | additional [`Output`]s for a record that is being produced |
 //! | [`Filter`] | [`filter!`] | a `bool`: whether a subscriber gets the record |
 //!
@@ -55,16 +56,22 @@
 //! ```
 //!
 //! A consumer stores data in [`state`], uses [`idempotency`] to do something only once, and sends requests with
-//! [`http`].
+//! [`http`]. The [`stream`](mod@stream) module has state per key, timers, windows, joins and tables.
+//!
+//! The feature `json` adds `Message::json`, `Output::json` and `stream::Json`, for types that implement serde's traits.
 //!
 //! Modules have no access to files, sockets, environment variables or threads. The broker aborts a
 //! call that exceeds its limits of time or memory, and a panic discards only the instance. All effects
 //! of a record are committed together, or not at all.
 
+#[cfg(any(test, target_arch = "wasm32"))]
+mod batch;
 mod config;
 mod consumer;
 mod error;
 mod filter;
+#[cfg(feature = "json")]
+mod json;
 mod message;
 mod output;
 mod router;
@@ -76,6 +83,7 @@ pub mod idempotency;
 pub mod log;
 pub mod random;
 pub mod state;
+pub mod stream;
 
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;

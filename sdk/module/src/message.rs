@@ -90,6 +90,13 @@ impl Message {
         self
     }
 
+    /// Sets the create time.
+    #[must_use]
+    pub fn with_create_time_ms(mut self, ms: u64) -> Self {
+        self.create_time_ms = ms;
+        self
+    }
+
     /// Sets the attempt, from 1.
     #[must_use]
     pub fn with_attempt(mut self, attempt: u32) -> Self {

@@ -71,4 +71,11 @@ impl Output {
         self.headers.push(Header::new(name, value));
         self
     }
+
+    /// The size of its topic, key, value and headers.
+    pub(crate) fn bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|header| header.name.len() + header.value.len());
+        let parts = [&self.key, &self.value].into_iter().flatten().map(Vec::len);
+        self.topic.as_ref().map_or(0, String::len) + parts.chain(headers).sum::<usize>()
+    }
 }

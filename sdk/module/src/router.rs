@@ -51,7 +51,7 @@ pub trait Router: Sized {
 macro_rules! router {
     ($module:ty) => {
         $crate::__export! {
-            $module: Router, router, export_router,
+            $module: $crate::Router, router, export_router,
             route -> Vec<$crate::guest::types::Output>, $crate::guest::outputs
         }
     };

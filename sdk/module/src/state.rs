@@ -26,9 +26,9 @@
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! A key has at most 1 KiB and a value at most 1 MiB. The broker keeps the state of a partition in
-//! memory, so use it for small values: counters, the current step of a saga, the last value of a
-//! key. An attempt that exceeds a limit fails as `state-limit`.
+//! A key has at most 1 KiB and a value at most 1 MiB. An attempt that exceeds a limit fails as
+//! `state-limit`. For state that expires, or that several topics share, write a
+//! [stream module](mod@crate::stream).
 
 use crate::{Context, Result};
 

@@ -11,6 +11,14 @@
 //! Without a [`TestHost`], the log and changes of the state are discarded, the time and the seed
 //! are 0, and every key is new. A host applies to the thread that created it; `cargo test` runs
 //! each test in its own thread.
+//!
+//! A [`TestHost`] serves direct calls of a handler. A [`TestDriver`] also makes the calls, as the
+//! broker does: it passes records of several topics, fires timers, applies verdicts and returns
+//! HTTP responses. Stream modules need it.
+
+mod driver;
+mod entries;
+mod reply;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,6 +27,13 @@ use std::marker::PhantomData;
 use crate::http::Request;
 use crate::log::Level;
 use crate::{Claim, Position};
+
+pub use driver::{Call, EventTime, Failure, Input, TestDriver};
+pub(crate) use entries::{
+    event_time_ms, keyed_delete, keyed_get, keyed_scan, keyed_set, processing_time_ms, table_get,
+    watermark_ms,
+};
+pub use reply::Response;
 
 struct State {
     now_ms: u64,
@@ -31,6 +46,7 @@ struct State {
     /// Keys claimed by the test.
     claims: Vec<String>,
     requests: Vec<Request>,
+    lane: entries::Lane,
 }
 
 impl State {
@@ -42,6 +58,7 @@ impl State {
         claimed: BTreeMap::new(),
         claims: Vec::new(),
         requests: Vec::new(),
+        lane: entries::Lane::EMPTY,
     };
 }
 
@@ -146,9 +163,9 @@ impl Drop for TestHost {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __export {
-    ($module:ty: $trait:ident, $($export:tt)*) => {
+    ($module:ty: $trait:path, $($export:tt)*) => {
         const _: () = {
-            const fn is_implemented<T: $crate::$trait>() {}
+            const fn is_implemented<T: $trait>() {}
             is_implemented::<$module>();
         };
     };
@@ -171,6 +188,7 @@ pub(crate) fn state_get(key: &str) -> Option<Vec<u8>> {
 }
 
 pub(crate) fn state_set(key: &str, value: &[u8]) {
+    entries::count_change(key, value);
     with_state(|state| {
         if state.log.is_some() {
             state.state.insert(key.to_owned(), value.to_owned());
@@ -179,6 +197,7 @@ pub(crate) fn state_set(key: &str, value: &[u8]) {
 }
 
 pub(crate) fn state_delete(key: &str) {
+    entries::count_change(key, &[]);
     with_state(|state| {
         state.state.remove(key);
     });

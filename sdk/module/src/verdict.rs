@@ -51,4 +51,14 @@ impl Verdict {
     pub fn drop(reason: impl Into<String>) -> Self {
         Self::Drop(reason.into())
     }
+
+    /// Combines the verdicts of two steps: done with the outputs of both, or else the first verdict
+    /// that is not done, which discards the changes of both.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Done(first), Self::Done(second)) => Self::done(first.into_iter().chain(second)),
+            (Self::Done(_), verdict) | (verdict, _) => verdict,
+        }
+    }
 }

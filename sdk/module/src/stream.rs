@@ -1,0 +1,174 @@
+//! Stream modules: consumers with state per key, timers, windows, joins and tables.
+//!
+//! The broker stores *entries* for each record key, shared by all source topics. An entry has a name
+//! and a value, and may be due at a time: then it expires, or is passed to
+//! [`on_timer`](StreamModule::on_timer). [`keyed`] accesses them directly, and these types build on it:
+//!
+//! | type | keeps, for each key |
+//! |---|---|
+//! | [`ValueState`] | one value, optionally with a time to live or a timer |
+//! | [`MapState`] | a sorted map of such values |
+//! | [`Tumbling`], [`Hopping`], [`Sessions`] | an aggregate for each window |
+//! | [`IntervalJoin`] | the records of two sides, to pair those that are close in time |
+//!
+//! ```
+//! use logmill_module::testing::{EventTime, TestDriver};
+//! use logmill_module::{prelude::*, stream::*};
+//!
+//! const VISITS: Sessions<u64> = Sessions::new("visit", Duration::from_secs(10), |a, b| a + b);
+//!
+//! /// Counts the clicks of each visit.
+//! struct Visits;
+//!
+//! impl StreamModule for Visits {
+//!     fn init(_config: &Config) -> Result<Self> {
+//!         Ok(Self)
+//!     }
+//!
+//!     fn handle(&mut self, _message: Message) -> Result<Verdict> {
+//!         VISITS.add(1) // done, or the dead letter "late"
+//!     }
+//!
+//!     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
+//!         let clicks = VISITS.close(&timer)?.value;
+//!         Ok(Verdict::done([Output::new().key(timer.key).value(clicks.to_string())]))
+//!     }
+//! }
+//!
+//! logmill_module::stream!(Visits);
+//!
+//! let mut driver = TestDriver::new(Visits, ["clicks"]).with_event_time(EventTime::CreateTime);
+//! for time_ms in [1_000, 5_000, 60_000] {
+//!     driver.send("clicks", Message::new("").with_key("ada").with_create_time_ms(time_ms));
+//! }
+//! assert_eq!(driver.take_outputs(), [Output::new().key("ada").value("2")]);
+//! ```
+//!
+//! # Names
+//!
+//! Each of these types has a name, with which the names of its entries begin. It must be unique within
+//! the module, and is how a module with several of them tells their timers apart: use their method
+//! `owns`, or match on [`Timer::owner`]. Entries outlive the module's version, so choose a new name
+//! when you change a value's type or the length of a window.
+//!
+//! # Errors
+//!
+//! Unless stated otherwise, a function here only returns an error if a [`Codec`] fails. The error then
+//! names the entry. Changes are committed if the verdict is done, and discarded otherwise.
+
+mod codec;
+mod join;
+mod name;
+#[cfg(test)]
+mod tests;
+mod typed;
+mod window;
+
+pub mod keyed;
+pub mod tables;
+
+#[doc(no_inline)]
+pub use std::time::Duration;
+
+#[cfg(feature = "json")]
+pub use crate::json::Json;
+use crate::{Config, Error, Message, Result, Verdict};
+pub use codec::Codec;
+pub use join::{IntervalJoin, Pair};
+pub use keyed::{Due, Entry, TimeDomain};
+pub use name::MapKey;
+pub use tables::Table;
+pub use typed::{MapState, ValueState};
+pub use window::{Hopping, Sessions, Tumbling, Window};
+
+/// Returns a [`Verdict`] for each record of its topics, and for each timer. Export it with
+/// [`stream!`](crate::stream!). It may use everything that a [`Consumer`](crate::Consumer) may.
+pub trait StreamModule: Sized {
+    /// Creates an instance, before any record or timer. Use its fields only as a cache.
+    ///
+    /// # Errors
+    /// The deployment then fails with the error's text.
+    fn init(config: &Config) -> Result<Self>;
+
+    /// Handles one record, with the entries of its key.
+    ///
+    /// # Errors
+    /// As [`Consumer::handle`](crate::Consumer::handle).
+    fn handle(&mut self, message: Message) -> Result<Verdict>;
+
+    /// Handles a timer, with the entries of its key. The timer's own entry has been removed.
+    ///
+    /// # Errors
+    /// The attempt fails: a timer is retried, dead-lettered and redriven like a record. The default
+    /// implementation, for modules without timers, always fails.
+    fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
+        Err(Error::new(format!("timer {:?} fired, but `on_timer` is not implemented", timer.name)))
+    }
+}
+
+/// Exports a [`StreamModule`] as `logmill:module/consumer` and `logmill:module/timers`. Use it once
+/// per crate, instead of [`consumer!`](crate::consumer!).
+#[macro_export]
+macro_rules! stream {
+    ($module:ty) => {
+        $crate::__export! {
+            $module: $crate::stream::StreamModule, consumer, export_consumer,
+            handle -> $crate::guest::types::Verdict, Into::into, batch, timers
+        }
+    };
+}
+
+/// An entry whose due time has passed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Timer {
+    /// The record key that the entry belonged to.
+    pub key: Vec<u8>,
+    /// The entry's name.
+    pub name: String,
+    /// The entry's value.
+    pub value: Vec<u8>,
+    /// The clock of its due time.
+    pub domain: TimeDomain,
+    /// Its due time, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// 1 for the first attempt.
+    pub attempt: u32,
+}
+
+impl Timer {
+    /// The name up to its first `/`: that of the state, window or join that set the timer.
+    #[must_use]
+    pub fn owner(&self) -> &str {
+        self.name.split_once('/').map_or(&self.name, |(owner, _)| owner)
+    }
+}
+
+/// The policy for a record that arrives after the watermark has closed its window, or has expired
+/// records that it could have joined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Late {
+    /// The verdict is a dead letter with the reason `late`.
+    #[default]
+    DeadLetter,
+    /// The verdict is a drop with the reason `late`.
+    Drop,
+    /// The record causes separate results, which have `is_late` set.
+    Emit,
+}
+
+impl Late {
+    /// The verdict on a late record; None if it is processed.
+    fn rejection(self) -> Option<Verdict> {
+        match self {
+            Self::DeadLetter => Some(Verdict::dead_letter("late")),
+            Self::Drop => Some(Verdict::drop("late")),
+            Self::Emit => None,
+        }
+    }
+}
+
+/// Whole milliseconds, saturating.
+pub(crate) const fn as_ms(duration: Duration) -> u64 {
+    let ms = duration.as_millis();
+    if ms > u64::MAX as u128 { u64::MAX } else { ms as u64 }
+}

@@ -1,0 +1,187 @@
+//! Converts typed values to the bytes of entries, and back.
+
+use std::borrow::Cow;
+use std::io::Write as _;
+
+use crate::{Context, Result};
+
+const FIELD_END: u8 = b'|';
+const ITEM_END: u8 = b';';
+const ESCAPE: u8 = b'\\';
+
+/// A type that can be stored in an entry, or read from a table.
+///
+/// The provided encodings are text, so that `logmill module state` shows readable values. They are
+/// stable across versions of this crate.
+///
+/// | type | encoding |
+/// |---|---|
+/// | numbers, `bool` | as by `Display` |
+/// | `String`, `Vec<u8>` | the bytes |
+/// | `()` | no bytes |
+/// | tuples | the fields, separated by `\|` |
+/// | `Vec<T>` | the items, each followed by `;` |
+/// | `Json<T>` | JSON, for any type with serde's traits; needs the feature `json` |
+///
+/// In items, and in fields other than the last, a backslash precedes each separator and backslash.
+///
+/// ```
+/// use logmill_module::stream::Codec;
+///
+/// let top = vec![(70_u64, "ada".to_owned()), (65, "grace".to_owned())];
+/// assert_eq!(top.to_bytes()?, b"70|ada;65|grace;");
+/// assert_eq!(<(u64, f64)>::decode(b"3|0.5")?, (3, 0.5));
+/// # Ok::<(), logmill_module::Error>(())
+/// ```
+pub trait Codec: Sized {
+    /// Appends the value's bytes.
+    ///
+    /// # Errors
+    /// If the value has no encoding.
+    fn encode(&self, out: &mut Vec<u8>) -> Result<()>;
+
+    /// Reads a value from all of `bytes`.
+    ///
+    /// # Errors
+    /// If they are not the encoding of a value.
+    fn decode(bytes: &[u8]) -> Result<Self>;
+
+    /// Returns the value's bytes.
+    ///
+    /// # Errors
+    /// If the value has no encoding.
+    fn to_bytes(&self) -> Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(64);
+        self.encode(&mut bytes)?;
+        Ok(bytes)
+    }
+}
+
+macro_rules! as_text {
+    ($($type:ty),+) => {$(
+        impl Codec for $type {
+            fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+                Ok(write!(out, "{self}")?)
+            }
+
+            fn decode(bytes: &[u8]) -> Result<Self> {
+                Ok(str::from_utf8(bytes)?.parse()?)
+            }
+        }
+    )+};
+}
+
+as_text!(u16, u32, u64, u128, i16, i32, i64, i128, f32, f64, bool, String);
+
+impl Codec for Vec<u8> {
+    fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+        out.extend_from_slice(self);
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self> {
+        Ok(bytes.to_vec())
+    }
+}
+
+impl Codec for () {
+    fn encode(&self, _out: &mut Vec<u8>) -> Result<()> {
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self> {
+        bytes.is_empty().then_some(()).context("expected no bytes")
+    }
+}
+
+impl<T: Codec> Codec for Vec<T> {
+    fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+        self.iter().try_for_each(|item| put_part(out, item, ITEM_END))
+    }
+
+    fn decode(mut bytes: &[u8]) -> Result<Self> {
+        let mut items = Self::new();
+        while !bytes.is_empty() {
+            items.push(take_part(&mut bytes, ITEM_END)?);
+        }
+        Ok(items)
+    }
+}
+
+macro_rules! tuple {
+    ($($field:ident $index:tt),+; $last:ident $last_index:tt) => {
+        impl<$($field: Codec,)+ $last: Codec> Codec for ($($field,)+ $last) {
+            fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+                $(put_part(out, &self.$index, FIELD_END)?;)+
+                self.$last_index.encode(out)
+            }
+
+            fn decode(mut bytes: &[u8]) -> Result<Self> {
+                Ok(($(take_part::<$field>(&mut bytes, FIELD_END)?,)+ $last::decode(bytes)?))
+            }
+        }
+    };
+}
+
+tuple!(A 0; B 1);
+tuple!(A 0, B 1; C 2);
+tuple!(A 0, B 1, C 2; D 3);
+tuple!(A 0, B 1, C 2, D 3; E 4);
+tuple!(A 0, B 1, C 2, D 3, E 4; F 5);
+
+/// Appends an escaped value and `end`.
+fn put_part(out: &mut Vec<u8>, value: &impl Codec, end: u8) -> Result<()> {
+    let start = out.len();
+    value.encode(out)?;
+    let is_special = |byte: &u8| *byte == end || *byte == ESCAPE;
+    if out[start..].iter().any(is_special) {
+        for byte in out.split_off(start) {
+            out.extend(is_special(&byte).then_some(ESCAPE));
+            out.push(byte);
+        }
+    }
+    out.push(end);
+    Ok(())
+}
+
+/// Reads what [`put_part`] wrote.
+fn take_part<T: Codec>(bytes: &mut &[u8], end: u8) -> Result<T> {
+    let mut part = Cow::Borrowed(&[][..]);
+    loop {
+        let special = bytes.iter().position(|byte| *byte == end || *byte == ESCAPE);
+        let (plain, rest) = bytes.split_at(special.unwrap_or(bytes.len()));
+        if part.is_empty() {
+            part = Cow::Borrowed(plain);
+        } else {
+            part.to_mut().extend_from_slice(plain);
+        }
+        match rest {
+            [ESCAPE, escaped, rest @ ..] => {
+                part.to_mut().push(*escaped);
+                *bytes = rest;
+            }
+            [first, rest @ ..] if *first == end => {
+                *bytes = rest;
+                return T::decode(&part);
+            }
+            _ => return Err(format!("expected `{}`", char::from(end)).into()),
+        }
+    }
+}
+
+/// Decodes the value of the entry `name`.
+pub(super) fn decode_entry<T: Codec>(name: &str, value: &[u8]) -> Result<T> {
+    T::decode(value).context(format_args!("invalid value in entry {name}"))
+}
+
+/// Reads an entry of the current key.
+pub(super) fn load<T: Codec>(name: &str) -> Result<Option<T>> {
+    super::keyed::get(name).map(|value| decode_entry(name, &value)).transpose()
+}
+
+/// Writes an entry of the current key.
+pub(super) fn store(name: &str, value: &impl Codec, due: Option<super::Due>) -> Result<()> {
+    let value = value.to_bytes().context(format_args!("cannot encode entry {name}"))?;
+    super::keyed::set(name, value, due);
+    Ok(())
+}

@@ -1,0 +1,246 @@
+//! Typed state per key: a value, or a sorted map.
+
+use std::marker::PhantomData;
+use std::ops::{Bound, RangeBounds};
+use std::time::Duration;
+
+use super::codec::{decode_entry, load, store};
+use super::name::Owner;
+use super::{Codec, Due, Entry, MapKey, TimeDomain, Timer, as_ms, keyed};
+use crate::Result;
+
+/// A time to live in milliseconds, if any.
+#[derive(Debug, Clone, Copy)]
+struct Ttl(Option<(TimeDomain, u64)>);
+
+impl Ttl {
+    /// The due time of an entry that is written now.
+    fn due(self) -> Option<Due> {
+        let (domain, ms) = self.0?;
+        // An out-of-order record must not write an entry that has already expired.
+        let from_ms = domain.time_ms().max(domain.clock_ms());
+        Some(Due::expiry(domain, from_ms.saturating_add(ms)))
+    }
+
+    fn update<T: Codec + Default>(self, name: &str, change: impl FnOnce(&mut T)) -> Result<T> {
+        let mut value = load(name)?.unwrap_or_default();
+        change(&mut value);
+        store(name, &value, self.due())?;
+        Ok(value)
+    }
+}
+
+/// One value for each record key.
+///
+/// ```
+/// use logmill_module::{prelude::*, stream::*};
+///
+/// const TOP: ValueState<Vec<u64>> =
+///     ValueState::new("top").ttl(TimeDomain::Event, Duration::from_secs(3600));
+///
+/// /// Reports the three highest bids of each auction.
+/// fn handle(message: Message) -> Result<Verdict> {
+///     let price = message.value_text()?.parse()?;
+///     let top = TOP.update(|top| {
+///         top.insert(top.partition_point(|other| *other >= price), price);
+///         top.truncate(3);
+///     })?;
+///     Ok(Verdict::done([Output::new().value(format!("{top:?}"))]))
+/// }
+/// ```
+#[derive(Debug)]
+pub struct ValueState<T> {
+    owner: Owner,
+    ttl: Ttl,
+    value: PhantomData<fn(T) -> T>,
+}
+
+impl<T: Codec> ValueState<T> {
+    /// Declares a value that is kept until it is deleted.
+    ///
+    /// # Panics
+    /// If the name contains `/`.
+    #[must_use]
+    pub const fn new(name: &'static str) -> Self {
+        Self { owner: Owner::new(name), ttl: Ttl(None), value: PhantomData }
+    }
+
+    /// Makes the value expire this long after it was last written. In event time, that counts from the
+    /// time of the record that wrote it, or from the watermark if that is later.
+    #[must_use]
+    pub const fn ttl(mut self, domain: TimeDomain, ttl: Duration) -> Self {
+        self.ttl = Ttl(Some((domain, as_ms(ttl))));
+        self
+    }
+
+    /// Returns the value.
+    pub fn get(&self) -> Result<Option<T>> {
+        load(self.owner.0)
+    }
+
+    /// Replaces the value, and its due time with the time to live.
+    pub fn set(&self, value: &T) -> Result<()> {
+        store(self.owner.0, value, self.ttl.due())
+    }
+
+    /// Replaces the value, with this timer or expiry instead of the time to live.
+    pub fn set_until(&self, value: &T, due: Due) -> Result<()> {
+        store(self.owner.0, value, Some(due))
+    }
+
+    /// Changes the value, or the default if there is none; then [sets](Self::set) and returns it.
+    pub fn update(&self, change: impl FnOnce(&mut T)) -> Result<T>
+    where
+        T: Default,
+    {
+        self.ttl.update(self.owner.0, change)
+    }
+
+    /// Removes the value, which cancels its timer.
+    pub fn delete(&self) {
+        keyed::delete(self.owner.0);
+    }
+
+    /// Whether this value set the timer.
+    #[must_use]
+    pub fn owns(&self, timer: &Timer) -> bool {
+        self.owner.owns(timer)
+    }
+
+    /// Returns the value of a timer from [`set_until`](Self::set_until).
+    ///
+    /// # Errors
+    /// Also if it does not [own](Self::owns) the timer.
+    pub fn fired(&self, timer: &Timer) -> Result<T> {
+        let value = (timer.name == self.owner.0).then_some(&timer.value);
+        decode_entry(&timer.name, self.owner.require(&timer.name, value)?)
+    }
+}
+
+/// A sorted map for each record key. Each of its values is an entry with its own due time, so the cost
+/// of an access does not depend on the map's size.
+///
+/// ```
+/// use logmill_module::{prelude::*, stream::*};
+///
+/// const DAY_MS: u64 = 86_400_000;
+/// const KEEP: Duration = Duration::from_millis(2 * DAY_MS);
+/// const SEEN: MapState<(u64, String), ()> = MapState::new("seen").ttl(TimeDomain::Event, KEEP);
+/// const USERS: MapState<u64, u64> = MapState::new("users").ttl(TimeDomain::Event, KEEP);
+///
+/// /// Reports the number of distinct users of each page and day.
+/// fn handle(message: Message) -> Result<Verdict> {
+///     let day = keyed::event_time_ms() / DAY_MS;
+///     let is_new = SEEN.set_if_absent(&(day, message.value_text()?.to_owned()), &())?;
+///     let users = USERS.update(&day, |users| *users += u64::from(is_new))?;
+///     Ok(Verdict::done([Output::new().value(users.to_string())]))
+/// }
+/// ```
+#[derive(Debug)]
+pub struct MapState<K, V> {
+    owner: Owner,
+    ttl: Ttl,
+    entry: PhantomData<fn(K, V) -> V>,
+}
+
+impl<K: MapKey, V: Codec> MapState<K, V> {
+    /// Declares a map whose values are kept until they are deleted.
+    ///
+    /// # Panics
+    /// If the name contains `/`.
+    #[must_use]
+    pub const fn new(name: &'static str) -> Self {
+        Self { owner: Owner::new(name), ttl: Ttl(None), entry: PhantomData }
+    }
+
+    /// Makes each value expire, as [`ValueState::ttl`] does.
+    #[must_use]
+    pub const fn ttl(mut self, domain: TimeDomain, ttl: Duration) -> Self {
+        self.ttl = Ttl(Some((domain, as_ms(ttl))));
+        self
+    }
+
+    /// Returns the value of a key.
+    pub fn get(&self, key: &K) -> Result<Option<V>> {
+        load(&self.owner.name("", key))
+    }
+
+    /// Replaces the value of a key, and its due time with the time to live.
+    pub fn set(&self, key: &K, value: &V) -> Result<()> {
+        store(&self.owner.name("", key), value, self.ttl.due())
+    }
+
+    /// Replaces the value of a key, with this timer or expiry instead of the time to live.
+    pub fn set_until(&self, key: &K, value: &V, due: Due) -> Result<()> {
+        store(&self.owner.name("", key), value, Some(due))
+    }
+
+    /// [Sets](Self::set) a key unless it has a value, and returns whether it did.
+    pub fn set_if_absent(&self, key: &K, value: &V) -> Result<bool> {
+        let name = self.owner.name("", key);
+        let is_absent = keyed::get(&name).is_none();
+        if is_absent {
+            store(&name, value, self.ttl.due())?;
+        }
+        Ok(is_absent)
+    }
+
+    /// Changes the value of a key, or the default if there is none; then [sets](Self::set) and returns it.
+    pub fn update(&self, key: &K, change: impl FnOnce(&mut V)) -> Result<V>
+    where
+        V: Default,
+    {
+        self.ttl.update(&self.owner.name("", key), change)
+    }
+
+    /// Removes a key, which cancels its timer.
+    pub fn delete(&self, key: &K) {
+        keyed::delete(&self.owner.name("", key));
+    }
+
+    /// Iterates over all keys and values, in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = Result<(K, V)>> + use<K, V> {
+        self.range(..)
+    }
+
+    /// Iterates over a range of keys, in ascending order. It reads pages as it goes, within the limits
+    /// of the call.
+    pub fn range<R: RangeBounds<K>>(
+        &self,
+        range: R,
+    ) -> impl Iterator<Item = Result<(K, V)>> + use<K, V, R> {
+        let owner = self.owner;
+        let start = range.start_bound().map(|key| owner.name("", key));
+        let end = range.end_bound().map(|key| owner.name("", key));
+        let (first, after) = match start {
+            Bound::Unbounded => (None, None),
+            Bound::Excluded(name) => (None, Some(name)),
+            Bound::Included(name) => {
+                (keyed::get(&name).map(|value| Entry { name: name.clone(), value }), Some(name))
+            }
+        };
+        let entries = first.into_iter().chain(keyed::entries(&owner.prefix(""), after.as_deref()));
+        let names = (Bound::Unbounded, end);
+        entries
+            .take_while(move |entry| names.contains(&entry.name))
+            .map(move |entry| decode_pair(owner, &entry.name, &entry.value))
+    }
+
+    /// Whether this map set the timer.
+    #[must_use]
+    pub fn owns(&self, timer: &Timer) -> bool {
+        self.owner.owns(timer)
+    }
+
+    /// Returns the key and value of a timer from [`set_until`](Self::set_until).
+    ///
+    /// # Errors
+    /// Also if it does not [own](Self::owns) the timer.
+    pub fn fired(&self, timer: &Timer) -> Result<(K, V)> {
+        decode_pair(self.owner, &timer.name, &timer.value)
+    }
+}
+
+fn decode_pair<K: MapKey, V: Codec>(owner: Owner, name: &str, value: &[u8]) -> Result<(K, V)> {
+    Ok((owner.require_key("", name)?, decode_entry(name, value)?))
+}

@@ -1,0 +1,502 @@
+//! Calls a module as one lane of the broker would.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use std::panic::{self, AssertUnwindSafe};
+use std::time::Duration;
+
+use super::entries::Attempt;
+use super::reply::Pending;
+use super::{Response, TestHost, with_state};
+use crate::http::Request;
+use crate::stream::{StreamModule, TimeDomain, Timer, as_ms};
+use crate::{Consumer, Context, Message, Output, Position, Result, Verdict};
+
+/// 2030-01-01T00:00:00Z: later than the event times of most tests, and the start of most windows.
+const START_MS: u64 = 1_893_456_000_000;
+/// An event time that is further ahead of its record's append time moves no watermark.
+const FUTURE_MS_MAX: u64 = 60_000;
+const OUTPUT_BYTES_MAX: usize = 4 << 20;
+/// The topic in the position of a timer.
+const TIMERS_TOPIC: &str = "test.timers";
+
+/// The source of a record's event time, like a deployment's `event_time`. Times are whole milliseconds
+/// since the Unix epoch.
+#[derive(Debug, Clone, Copy)]
+pub enum EventTime {
+    /// The record's create time. Use it for `upstream` too.
+    CreateTime,
+    /// The first header of this name.
+    Header(&'static str),
+    /// The number at this JSON pointer into the value. Needs the feature `json`.
+    #[cfg(feature = "json")]
+    Json(&'static str),
+    /// What this function returns.
+    With(fn(&Message) -> Result<u64>),
+}
+
+impl EventTime {
+    fn extract(self, message: &Message) -> Result<u64> {
+        match self {
+            Self::CreateTime => Ok(message.create_time_ms),
+            Self::Header(name) => {
+                Ok(message.header_text(name).context("no such header")?.parse()?)
+            }
+            #[cfg(feature = "json")]
+            Self::Json(pointer) => match message.json::<serde_json::Value>()?.pointer(pointer) {
+                Some(serde_json::Value::String(text)) => Ok(text.parse()?),
+                found => found.and_then(serde_json::Value::as_u64).context("no such number"),
+            },
+            Self::With(extract) => extract(message),
+        }
+    }
+}
+
+/// What a module was called with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Input {
+    /// A record.
+    Record(Message),
+    /// A timer.
+    Timer(Timer),
+}
+
+/// A failed attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    /// The broker's name for its cause, such as `error`, `missing-key`, `state-limit` or `invalid-record`.
+    pub reason: &'static str,
+    /// The text of the module's error, or a description of the cause.
+    pub detail: String,
+}
+
+/// An attempt at a record or timer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Call {
+    /// The record or timer.
+    pub input: Input,
+    /// Its result.
+    pub result: Result<Verdict, Failure>,
+}
+
+/// Runs a module natively, with the broker's rules for verdicts, clocks, timers and limits.
+///
+/// ```
+/// use logmill_module::testing::{Response, TestDriver};
+/// use logmill_module::{prelude::*, stream::*};
+///
+/// const ORDER: ValueState<String> = ValueState::new("order");
+///
+/// /// Charges each order, and cancels it unless the charge is confirmed within a minute.
+/// struct Payments;
+///
+/// impl StreamModule for Payments {
+///     fn init(_config: &Config) -> Result<Self> {
+///         Ok(Self)
+///     }
+///
+///     fn handle(&mut self, message: Message) -> Result<Verdict> {
+///         if message.topic == "charged" {
+///             ORDER.delete();
+///         } else {
+///             let timeout = Due::timer(TimeDomain::Processing, keyed::processing_time_ms() + 60_000);
+///             ORDER.set_until(&message.value_text()?.to_owned(), timeout)?;
+///             http::post("https://pay.example.com/charges").reply_to("charged").send();
+///         }
+///         Ok(Verdict::done([]))
+///     }
+///
+///     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
+///         Ok(Verdict::done([Output::to("canceled").value(ORDER.fired(&timer)?)]))
+///     }
+/// }
+///
+/// let mut driver = TestDriver::new(Payments, ["orders", "charged"]);
+/// driver.send("orders", Message::new("tea").with_key("1"));
+/// driver.send("orders", Message::new("coffee").with_key("2"));
+/// driver.respond(Response::new(200, "ok"));
+/// assert_eq!(driver.take_outputs()[0].topic.as_deref(), Some("charged"));
+/// driver.advance(Duration::from_secs(61));
+/// assert_eq!(driver.take_outputs(), [Output::to("canceled").value("coffee")]);
+/// ```
+///
+/// - Each source has one partition, and all are read by one lane. No source is ever idle.
+/// - Time passes only in [`advance`](Self::advance). It starts at 2030-01-01T00:00:00Z.
+/// - Due timers fire before a method returns: those in processing time first, then by time, key and name.
+/// - A record or timer that is not done changes nothing, and is not retried until you call
+///   [`retry`](Self::retry). A panic of the module is a panic of the test.
+/// - The module reads the replies to its requests, but not its outputs.
+///
+/// It contains a [`TestHost`], so create only one of either at a time.
+#[derive(Debug)]
+pub struct TestDriver<M> {
+    module: M,
+    handle: fn(&mut M, Message) -> Result<Verdict>,
+    /// None for a consumer.
+    on_timer: Option<fn(&mut M, Timer) -> Result<Verdict>>,
+    host: TestHost,
+    sources: BTreeMap<String, Source>,
+    aliases: BTreeMap<String, String>,
+    event_time: Option<EventTime>,
+    grace_ms: u64,
+    /// The [`state`](crate::state) of a consumer, which has one for each source.
+    states: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
+    timers_fired: u64,
+    requests: VecDeque<Pending>,
+    outputs: Vec<Output>,
+    calls: Vec<Call>,
+}
+
+#[derive(Debug, Default)]
+struct Source {
+    next_offset: u64,
+    highest_event_ms: u64,
+}
+
+impl<M> TestDriver<M> {
+    /// Runs a stream module on these topics, without event time.
+    pub fn new<'a>(module: M, sources: impl IntoIterator<Item = &'a str>) -> Self
+    where
+        M: StreamModule,
+    {
+        Self { on_timer: Some(M::on_timer), ..Self::with_handler(module, M::handle, sources) }
+    }
+
+    /// Runs a consumer on these topics.
+    pub fn for_consumer<'a>(module: M, sources: impl IntoIterator<Item = &'a str>) -> Self
+    where
+        M: Consumer,
+    {
+        Self::with_handler(module, M::handle, sources)
+    }
+
+    fn with_handler<'a>(
+        module: M,
+        handle: fn(&mut M, Message) -> Result<Verdict>,
+        sources: impl IntoIterator<Item = &'a str>,
+    ) -> Self {
+        let sources = sources.into_iter().map(|topic| (topic.to_owned(), Source::default()));
+        let driver = Self {
+            module,
+            handle,
+            on_timer: None,
+            host: TestHost::new(),
+            sources: sources.collect(),
+            aliases: BTreeMap::new(),
+            event_time: None,
+            grace_ms: 0,
+            states: BTreeMap::new(),
+            timers_fired: 0,
+            requests: VecDeque::new(),
+            outputs: Vec::new(),
+            calls: Vec::new(),
+        };
+        driver.at_ms(START_MS)
+    }
+
+    /// Sets the time at which the test starts. As in the broker, an event time that is more than a
+    /// minute ahead of the clock moves no watermark.
+    #[must_use]
+    pub fn at_ms(self, now_ms: u64) -> Self {
+        self.set_time_ms(now_ms);
+        self
+    }
+
+    /// Sets the deployment's `event_time`. The watermark is then the lowest of the sources' highest
+    /// event times, minus the grace; it stays 0 until each source has had a record.
+    #[must_use]
+    pub fn with_event_time(mut self, event_time: EventTime) -> Self {
+        self.event_time = Some(event_time);
+        with_state(|state| state.lane.watermark_ms = Some(0));
+        self
+    }
+
+    /// Sets the deployment's `grace`.
+    #[must_use]
+    pub fn with_grace(mut self, grace: Duration) -> Self {
+        self.grace_ms = as_ms(grace);
+        self
+    }
+
+    /// Adds an empty table, whose rows you [`send`](Self::send).
+    #[must_use]
+    pub fn with_table(self, topic: &str) -> Self {
+        with_state(|state| state.lane.tables.insert(topic.to_owned(), BTreeMap::new()));
+        self
+    }
+
+    /// Declares that an output's alias means this topic, for requests that reply to the alias.
+    #[must_use]
+    pub fn with_alias(mut self, alias: &str, topic: &str) -> Self {
+        self.aliases.insert(alias.to_owned(), topic.to_owned());
+        self
+    }
+
+    /// Appends a record to a source or table, with the next offset and the current time as its append
+    /// time. The module handles a source's record, and then the timers that have become due.
+    ///
+    /// # Panics
+    /// If the topic is neither, or a table's record has no key.
+    pub fn send(&mut self, topic: &str, message: Message) {
+        let is_table = with_state(|state| {
+            let Some(table) = state.lane.tables.get_mut(topic) else { return false };
+            let key = message.key.clone().expect("a record of a table must have a key");
+            match message.value.clone() {
+                Some(value) => table.insert(key, value),
+                None => table.remove(&key),
+            };
+            true
+        });
+        let Some(source) = self.sources.get_mut(topic) else {
+            assert!(is_table, "{topic:?} is neither a source nor a table of the driver");
+            return;
+        };
+        let offset = Some(source.next_offset);
+        source.next_offset += 1;
+        let append_time_ms = Some(self.now_ms());
+        let topic = topic.to_owned();
+        self.call(
+            Input::Record(Message { topic, partition: 0, offset, append_time_ms, ..message }),
+            0,
+        );
+        self.fire_timers();
+    }
+
+    /// Lets time pass, and fires each timer as it becomes due. With event time, the watermark stays.
+    pub fn advance(&mut self, by: Duration) {
+        let until_ms = self.now_ms().saturating_add(as_ms(by));
+        while self.now_ms() < until_ms {
+            let next_ms = with_state(|state| state.lane.next_due_ms());
+            self.set_time_ms(next_ms.map_or(until_ms, |ms| ms.saturating_add(1).min(until_ms)));
+            self.fire_timers();
+        }
+    }
+
+    /// Moves the watermark forward to this time, and fires the timers before it. Use `u64::MAX` to
+    /// close all windows.
+    ///
+    /// # Panics
+    /// If there is no event time; the watermark then moves with [`advance`](Self::advance).
+    pub fn advance_watermark(&mut self, to_ms: u64) {
+        assert!(self.event_time.is_some(), "the driver has no event time; call `advance` instead");
+        raise_watermark(to_ms);
+        self.fire_timers();
+    }
+
+    /// Makes the next attempt at the input of an earlier call. It sees the current clocks, like a
+    /// redriven dead letter.
+    pub fn retry(&mut self, mut input: Input) {
+        match &mut input {
+            Input::Timer(timer) => timer.attempt += 1,
+            Input::Record(message) => {
+                message.attempt += 1;
+                message.first_failed_time_ms =
+                    message.first_failed_time_ms.or(message.append_time_ms);
+            }
+        }
+        self.call(input, 0);
+        self.fire_timers();
+    }
+
+    /// Responds to the oldest [pending request](Self::pending_requests). A success becomes an output to
+    /// its `reply_to`, which the module also handles if that is one of its sources. After a status that
+    /// the broker retries, the request is still pending; after any other, it has no reply.
+    ///
+    /// # Panics
+    /// If no request is pending.
+    pub fn respond(&mut self, response: Response) {
+        assert!(!self.requests.is_empty(), "no HTTP request awaits a response");
+        let pending = self.requests.pop_front_if(|_| !response.is_retried());
+        let Some(reply) = pending.and_then(|pending| pending.reply(response)) else { return };
+        self.outputs.push(reply.clone());
+        let Output { topic, key, value, headers } = reply;
+        let topic = topic.unwrap_or_default();
+        let topic = self.aliases.get(&topic).cloned().unwrap_or(topic);
+        if self.sources.contains_key(&topic) {
+            let create_time_ms = self.now_ms();
+            self.send(&topic, Message { key, value, headers, create_time_ms, ..Message::new("") });
+        }
+    }
+
+    /// The requests of done calls that await a response, oldest first.
+    pub fn pending_requests(&self) -> impl Iterator<Item = &Request> {
+        self.requests.iter().map(|pending| &pending.request)
+    }
+
+    /// Returns and clears the outputs of done calls, and the replies.
+    ///
+    /// # Panics
+    /// If an attempt has failed since the last [`take_calls`](Self::take_calls), so that a test cannot
+    /// overlook it.
+    #[track_caller]
+    pub fn take_outputs(&mut self) -> Vec<Output> {
+        let failed = self.calls.iter().find(|call| call.result.is_err());
+        assert!(failed.is_none(), "an attempt has failed: {failed:?}");
+        mem::take(&mut self.outputs)
+    }
+
+    /// Returns and clears the calls so far, in order.
+    pub fn take_calls(&mut self) -> Vec<Call> {
+        mem::take(&mut self.calls)
+    }
+
+    /// The entries of a record key, by name.
+    #[must_use]
+    pub fn entries(&self, key: impl AsRef<[u8]>) -> BTreeMap<String, Vec<u8>> {
+        with_state(|state| {
+            let entries = state.lane.entries.iter().filter(|(id, _)| id.0 == key.as_ref());
+            entries.map(|((_, name), stored)| (name.clone(), stored.value.clone())).collect()
+        })
+    }
+
+    /// The processing time.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        super::processing_time_ms()
+    }
+
+    /// The watermark.
+    #[must_use]
+    pub fn watermark_ms(&self) -> u64 {
+        super::watermark_ms()
+    }
+
+    /// The host, for the log and the [`state`](crate::state); for a consumer, that of the source that it
+    /// last read.
+    #[must_use]
+    pub fn host(&self) -> &TestHost {
+        &self.host
+    }
+
+    fn set_time_ms(&self, now_ms: u64) {
+        self.host.set_now_ms(now_ms);
+        with_state(|state| state.lane.processing_ms = now_ms);
+    }
+
+    fn fire_timers(&mut self) {
+        while let Some((timer, depth)) = with_state(|state| state.lane.take_timer()) {
+            self.call(Input::Timer(timer), depth);
+        }
+    }
+
+    fn call(&mut self, input: Input, depth: u32) {
+        let result = match &input {
+            Input::Record(message) => self.call_handle(message),
+            Input::Timer(timer) => self.call_on_timer(timer, depth),
+        };
+        self.calls.push(Call { input, result });
+    }
+
+    fn call_handle(&mut self, message: &Message) -> Result<Verdict, Failure> {
+        let now_ms = self.now_ms();
+        let found = self.event_time.map_or(Ok(now_ms), |source| source.extract(message));
+        let event_time_ms = found.map_err(|error| Failure {
+            reason: "invalid-record",
+            detail: format!("the record has no event time: {error}"),
+        })?;
+        let topic = &message.topic;
+        let position =
+            Position { topic: topic.clone(), partition: 0, offset: message.offset.unwrap_or(0) };
+        let attempt = Attempt { key: message.key.clone(), event_time_ms, ..Attempt::default() };
+        let is_consumer = self.on_timer.is_none();
+        if is_consumer {
+            with_state(|state| state.state = self.states.remove(topic).unwrap_or_default());
+        }
+        let handle = self.handle;
+        let result = self.attempt(attempt, position, |module| handle(module, message.clone()));
+        if is_consumer {
+            self.states.insert(topic.clone(), self.host.state());
+        }
+        if let Some(source) = self.sources.get_mut(topic)
+            && event_time_ms <= now_ms.saturating_add(FUTURE_MS_MAX)
+        {
+            source.highest_event_ms = source.highest_event_ms.max(event_time_ms);
+        }
+        let lowest_ms = self.sources.values().map(|source| source.highest_event_ms).min();
+        raise_watermark(lowest_ms.unwrap_or(0).saturating_sub(self.grace_ms));
+        result
+    }
+
+    fn call_on_timer(&mut self, timer: &Timer, depth: u32) -> Result<Verdict, Failure> {
+        let on_timer = self.on_timer.expect("only a stream module has timers");
+        let event_time_ms = match timer.domain {
+            TimeDomain::Event => timer.at_ms,
+            TimeDomain::Processing => self.watermark_ms(),
+        };
+        let attempt = Attempt {
+            key: Some(timer.key.clone()),
+            event_time_ms,
+            timer: Some((timer.clone(), depth)),
+            ..Attempt::default()
+        };
+        let position =
+            Position { topic: TIMERS_TOPIC.into(), partition: 0, offset: self.timers_fired };
+        self.timers_fired += 1;
+        self.attempt(attempt, position, |module| on_timer(module, timer.clone()))
+    }
+
+    /// Calls the module, and keeps or discards its effects.
+    fn attempt(
+        &mut self,
+        attempt: Attempt,
+        position: Position,
+        call: impl FnOnce(&mut M) -> Result<Verdict>,
+    ) -> Result<Verdict, Failure> {
+        let key = attempt.key.clone();
+        let (state_before, claims_before, requests_before) = with_state(|state| {
+            state.lane.attempt = Some(Attempt { is_stream: self.on_timer.is_some(), ..attempt });
+            (state.state.clone(), state.claims.len(), state.requests.len())
+        });
+        let result = match panic::catch_unwind(AssertUnwindSafe(|| call(&mut self.module))) {
+            Ok(Ok(verdict)) => check_outputs(verdict),
+            Ok(Err(error)) => Err(Failure { reason: "error", detail: error.to_string() }),
+            Err(payload) => {
+                Err(*payload.downcast().unwrap_or_else(|other| panic::resume_unwind(other)))
+            }
+        };
+        with_state(|state| {
+            let undo = state.lane.attempt.take().map(|attempt| attempt.undo).unwrap_or_default();
+            if !matches!(result, Ok(Verdict::Done(_) | Verdict::Drop(_))) {
+                state.claims.truncate(claims_before);
+            }
+            let claims = state.claims[claims_before..].iter();
+            state.claimed.extend(claims.map(|claim| (claim.clone(), position.clone())));
+            if let Ok(Verdict::Done(outputs)) = &result {
+                self.outputs.extend_from_slice(outputs);
+            } else {
+                state.state = state_before;
+                state.requests.truncate(requests_before);
+                for (id, old) in undo.into_iter().rev() {
+                    state.lane.replace(id, old);
+                }
+            }
+            for (index, request) in state.requests[requests_before..].iter().cloned().enumerate() {
+                let number = requests_before + index;
+                let source = position.clone();
+                self.requests.push_back(Pending {
+                    request,
+                    source,
+                    key: key.clone(),
+                    index,
+                    number,
+                });
+            }
+        });
+        result
+    }
+}
+
+/// Does nothing without event time.
+fn raise_watermark(to_ms: u64) {
+    with_state(|state| state.lane.watermark_ms = state.lane.watermark_ms.map(|ms| ms.max(to_ms)));
+}
+
+fn check_outputs(verdict: Verdict) -> Result<Verdict, Failure> {
+    let Verdict::Done(outputs) = &verdict else { return Ok(verdict) };
+    let bytes: usize = outputs.iter().map(Output::bytes).sum();
+    if bytes > OUTPUT_BYTES_MAX {
+        let detail = format!("outputs must have at most {OUTPUT_BYTES_MAX} bytes, got {bytes}");
+        return Err(Failure { reason: "output-limit", detail });
+    }
+    Ok(verdict)
+}
