@@ -292,7 +292,7 @@ pub(crate) async fn run(dir: &Path, line: &str) -> CommandResult {
 async fn a_new_module_of_each_world_builds_passes_its_tests_and_deploys() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
-    for world in ["consumer", "router", "filter"] {
+    for world in ["consumer", "stream", "router", "filter"] {
         let dir = tempfile::tempdir().unwrap();
         let project = dir.path().join(format!("my-{world}"));
         let path = project.to_str().unwrap();
@@ -306,7 +306,7 @@ async fn a_new_module_of_each_world_builds_passes_its_tests_and_deploys() {
         let name = format!("my-{world}");
         broker.logmill(&["module", "deploy", &name, path, "--on", "t"]).await.ok();
         let running = broker.running(&name).await;
-        assert_eq!(running.world.as_str(), world);
+        assert_eq!(running.world.as_str(), if world == "stream" { "consumer" } else { world });
         let again = PROGRAM.run(&["module", "new", path, "--world", world]).await;
         assert_eq!(again.code, Some(1), "an existing directory is left unchanged: {again}");
     }

@@ -305,7 +305,7 @@ mod tests {
             ("logmill topic frobnicate", "unrecognized subcommand 'frobnicate'"),
             ("logmill consume", "required arguments were not provided: <TOPIC>"),
             ("logmill consume a/b", "invalid topic name \"a/b\""),
-            ("logmill module new x --world cat", "use consumer, router or filter"),
+            ("logmill module new x --world cat", "use consumer, stream, router or filter"),
             ("logmill module new x --world cat", "see `logmill module new --help`"),
             ("logmill consume t --partitions 3", "a similar argument exists: '--partition'"),
             ("logmill topic create t --partitions -1", "invalid value '-1' for '--partitions <N>'"),

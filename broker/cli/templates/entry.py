@@ -1,4 +1,4 @@
-"""The entry point of the component: exports the class in app.py and seeds `random` before each call.
+"""The entry point of the component: exports the classes in app.py and seeds `random` before each call.
 
 Python seeds `random` once per instance. Every instance would then repeat the same numbers, and a replay would get other
 numbers than the first run. `os.urandom` returns the broker's bytes for the current call.
@@ -20,8 +20,15 @@ def seeded(method):
     return call
 
 
-for name, handler in [("Consumer", "handle"), ("Router", "route"), ("Filter", "matches")]:
+EXPORTS = {
+    "Consumer": ["init", "handle"],
+    "Timers": ["on_timer"],
+    "Router": ["init", "route"],
+    "Filter": ["init", "matches"],
+}
+
+for name, methods in EXPORTS.items():
     if export := getattr(app, name, None):
         globals()[name] = export
-        for method in ["init", handler]:
+        for method in methods:
             setattr(export, method, seeded(getattr(export, method)))

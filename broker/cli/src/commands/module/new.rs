@@ -7,10 +7,10 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 use anyhow::{Context as _, ensure};
 use logmill_log::storage::is_unused;
-use logmill_model::World;
 
 use crate::{Result, Session, embedded, usage};
 
@@ -30,8 +30,8 @@ pub(crate) struct Args {
     /// Directory to create; its name becomes the project's name
     dir: PathBuf,
     /// Kind of module
-    #[arg(long, default_value = "consumer", value_name = "consumer|router|filter")]
-    world: World,
+    #[arg(long, default_value = "consumer", value_name = "consumer|stream|router|filter")]
+    world: Kind,
     /// Language of the module
     #[arg(long, default_value = "rust", value_enum)]
     lang: Lang,
@@ -44,7 +44,43 @@ enum Lang {
     Js,
 }
 
-/// The files that differ between the worlds.
+/// The kind of module that a template has. A stream module is a consumer that also exports timers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Consumer,
+    Stream,
+    Router,
+    Filter,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("invalid kind of module {0:?}; use consumer, stream, router or filter")]
+struct InvalidKind(String);
+
+impl Kind {
+    const ALL: [Self; 4] = [Self::Consumer, Self::Stream, Self::Router, Self::Filter];
+
+    /// With `-module`, this is its world in the WIT package.
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Consumer => "consumer",
+            Self::Stream => "stream",
+            Self::Router => "router",
+            Self::Filter => "filter",
+        }
+    }
+}
+
+impl FromStr for Kind {
+    type Err = InvalidKind;
+
+    fn from_str(text: &str) -> std::result::Result<Self, InvalidKind> {
+        let found = Self::ALL.into_iter().find(|kind| kind.as_str() == text);
+        found.ok_or_else(|| InvalidKind(text.to_owned()))
+    }
+}
+
+/// The files that differ between the kinds.
 struct Template {
     rust: &'static str,
     python: &'static str,
@@ -54,7 +90,7 @@ struct Template {
     expected: &'static str,
 }
 
-fn template(world: World) -> Template {
+fn template(kind: Kind) -> Template {
     macro_rules! template {
         ($world:literal) => {
             Template {
@@ -67,13 +103,11 @@ fn template(world: World) -> Template {
             }
         };
     }
-    match world {
-        World::Consumer => template!("consumer"),
-        World::Router => template!("router"),
-        World::Filter => template!("filter"),
-        World::Queue | World::Binding | World::Webhook => {
-            unreachable!("built-in worlds have no module")
-        }
+    match kind {
+        Kind::Consumer => template!("consumer"),
+        Kind::Stream => template!("stream"),
+        Kind::Router => template!("router"),
+        Kind::Filter => template!("filter"),
     }
 }
 
@@ -85,11 +119,12 @@ impl Args {
             write(&self.dir.join(path), &content)?;
         }
         let shown = self.dir.display();
-        let created = serde_json::json!({"dir": self.dir, "name": name, "world": self.world});
+        let kind = self.world.as_str();
+        let noun = if self.world == Kind::Stream { "stream module" } else { kind };
+        let created = serde_json::json!({"dir": self.dir, "name": name, "world": kind});
         session.output.json(&created)?;
         session.output.lines(format_args!(
-            "created {shown}, a {}. Next:\n  logmill module test {shown}     to run it on its input\n  logmill module deploy {shown}   to deploy it to the running broker, or\n  logmill dev {shown}             to run it on a development broker",
-            self.world
+            "created {shown}, a {noun}. Next:\n  logmill module test {shown}     to run it on its input\n  logmill module deploy {shown}   to deploy it to the running broker, or\n  logmill dev {shown}             to run it on a development broker"
         ))
     }
 }
@@ -120,8 +155,8 @@ fn require_empty(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn files(name: &str, world: World, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
-    let template = template(world);
+fn files(name: &str, kind: Kind, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
+    let template = template(kind);
     let build = match lang {
         Lang::Rust => "",
         Lang::Python => "build = \"sh build.sh\"\ncomponent = \"module.wasm\"\n",
@@ -130,7 +165,7 @@ fn files(name: &str, world: World, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
         }
     };
     let named = |text: &str| {
-        let text = text.replace("{{name}}", name).replace("{{world}}", world.as_str());
+        let text = text.replace("{{name}}", name).replace("{{world}}", kind.as_str());
         text.replace("{{build}}", build).into_bytes()
     };
     let mut files: Vec<(PathBuf, Vec<u8>)> = vec![
@@ -166,7 +201,7 @@ pub(crate) fn write_rust_project(
     source: &str,
     dependencies: &str,
 ) -> Result<()> {
-    for (path, content) in files(name, World::Consumer, Lang::Rust) {
+    for (path, content) in files(name, Kind::Consumer, Lang::Rust) {
         let content = match path.to_str() {
             Some("src/lib.rs") => source.into(),
             Some("Cargo.toml") => {
@@ -195,8 +230,8 @@ mod tests {
 
     #[test]
     fn a_project_includes_everything_that_its_build_needs() {
-        for world in World::MODULE_WORLDS {
-            let files = files("greeter", world, Lang::Rust);
+        for kind in Kind::ALL {
+            let files = files("greeter", kind, Lang::Rust);
             for expected in [
                 "Cargo.toml",
                 "src/lib.rs",
@@ -216,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_project_is_its_own_workspace() {
-        let manifests = files("greeter", World::Consumer, Lang::Rust)
+        let manifests = files("greeter", Kind::Consumer, Lang::Rust)
             .into_iter()
             .filter(|(path, _)| path.ends_with("Cargo.toml"))
             .map(|(_, content)| String::from_utf8(content).unwrap());
