@@ -252,6 +252,12 @@ pub(crate) const INLINE_RECORDS_MAX: u32 = 512;
 pub(crate) const REPLAY_CHUNK: u64 = 1 << 16;
 /// Bytes of other records' decisions that a replay reads before it considers an outcome lost.
 pub(crate) const REPLAY_LOOK_AHEAD_BYTES: usize = 16 << 20;
+/// Bytes that a replay reads ahead in each partition.
+pub(crate) const REPLAY_READ_BYTES: usize = 256 << 10;
+/// Bytes of changes that a replay collects before it applies them to its copy of the state.
+pub(crate) const REPLAY_CHANGES_BYTES: usize = 1 << 20;
+/// Redriven dead letters whose positions a replay has in memory: 6 MB.
+pub(crate) const REPLAY_REDRIVEN_MAX: usize = 1 << 16;
 /// How often a replay commits its progress.
 pub(crate) const REPLAY_COMMIT_EVERY: Duration = Duration::from_secs(1);
 /// Differences that are kept of a replay.

@@ -5,6 +5,7 @@
 
 mod compare;
 pub(crate) mod control;
+pub(crate) mod history;
 pub(crate) mod module_test;
 mod partition;
 mod recorded;
@@ -17,7 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use logmill_log::StoredBatch;
 use logmill_model::{
     CommitClass, ConsumerSpec, Csn, ModuleDigest, Offset, PartitionId, Record, RecordBatch,
     Timestamp, TopicName, World,
@@ -36,7 +36,7 @@ use tokio::task::JoinHandle;
 
 use crate::Error;
 use crate::lanes::call::Consumer;
-use crate::lanes::claims::{Claims, claim_at};
+use crate::lanes::claims::Claims;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::spec::LaneSpec;
 use crate::lanes::status::SharedStatus;
@@ -47,7 +47,7 @@ use crate::rules::Rules;
 use crate::rules::wait::WaitReason;
 use crate::supervisor::Supervisor;
 use partition::End;
-use store::{FindClaim, Source};
+use store::{FindClaim, Source, find_claim};
 
 /// Maximum sleep between cancellation checks.
 const SLEEP: Duration = Duration::from_millis(50);
@@ -374,25 +374,7 @@ impl Job {
         let window_ms = active.map_or(window_ms, |consumer| consumer.idempotency_window_ms);
         let claims = self.store.claims(window_ms);
         self.wait(claims.recover(&self.db))?;
-        let db = Arc::clone(&self.db);
-        let runtime = self.runtime.clone();
-        let partition = PartitionId::claims_of(self.record.deployment);
-        let mut last: Option<StoredBatch> = None;
-        let find = move |position: Offset| {
-            let found = |batch: &StoredBatch| {
-                Some((claim_at(batch, position).ok()?, batch.envelope.append_ts))
-            };
-            if let Some(claim) = last.as_ref().and_then(found) {
-                return Ok(Some(claim));
-            }
-            let Some(partition) = partition else { return Ok(None) };
-            last = match runtime.block_on(db.read(partition, position, 1)) {
-                Err(Error::OffsetOutOfRange { .. }) => None,
-                batches => batches?.into_iter().next(),
-            };
-            Ok(last.as_ref().and_then(found))
-        };
-        Ok((claims, Box::new(find)))
+        Ok((claims, find_claim(&self.db, &self.runtime, self.record.deployment)))
     }
 
     /// The decisions at an offset of `_decisions`, with their commit.

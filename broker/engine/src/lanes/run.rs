@@ -41,6 +41,7 @@ use crate::modules::outputs::{BatchAccumulator, OutputsHash};
 pub(crate) use blocker::Blocker;
 pub(super) use budget::RunBudget;
 pub(super) use order::RunOrder;
+pub(crate) use records::OpenBatch;
 pub(super) use stream::StreamRun;
 
 pub(super) struct Run {

@@ -1,18 +1,20 @@
-//! Reprocesses the records of one partition sequentially, each until it is settled.
+//! Makes the calls of one lane against a private copy of its state.
 //!
-//! The caller supplies the time. In a dry run that is when the record was first handled, or when
-//! its retry is due, so **no real time passes** and results are deterministic. Nothing is written;
-//! outputs are returned to the caller.
+//! The caller decides their order and supplies the time, so **no real time needs to pass** and results
+//! are deterministic. Nothing is written; outputs are returned to the caller.
 
-use logmill_model::{Envelope, Offset, Record, Timestamp};
+use bytes::Bytes;
+use logmill_model::{Clocks, Order, PartitionId, Timer, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
-use logmill_state::internal::ParkedRecord;
+use logmill_state::internal::{ParkedRecord, StateKey};
 use logmill_wasm::Failure;
 use logmill_wire::Decision;
 
 use super::store::ReplayStore;
-use crate::lanes::call::{CallOutcome, Consumer};
+use crate::lanes::call::{Call, CallOutcome, Consumer};
 use crate::lanes::run::Blocker;
+use crate::lanes::store::DueEntry;
+use crate::lanes::stream::holder_of;
 use crate::modules::handler::Handler;
 
 /// One module instance and its accumulated state.
@@ -23,9 +25,10 @@ pub(crate) struct Runner {
     handler: Option<Box<dyn Handler>>,
 }
 
-/// The outcome of a record.
+/// The outcome of one or more attempts at a record or timer.
 #[derive(Debug)]
 pub(crate) struct Handled {
+    /// That of the last attempt.
     pub(crate) decision: Decision,
     pub(crate) outputs: Vec<RecordWrite>,
     pub(crate) dead_letter: Option<RecordWrite>,
@@ -33,6 +36,24 @@ pub(crate) struct Handled {
     pub(crate) failures: Vec<(Failure, Option<u64>)>,
     /// The module's reason for dropping the record.
     pub(crate) dropped: Option<String>,
+}
+
+impl Handled {
+    pub(super) fn new(decision: Decision) -> Self {
+        let (outputs, dead_letter, failures, dropped) = Default::default();
+        Self { decision, outputs, dead_letter, failures, dropped }
+    }
+
+    /// Whether no attempt follows.
+    pub(crate) fn is_final(&self) -> bool {
+        !matches!(self.decision, Decision::Retried(_))
+    }
+
+    /// This outcome, with the failures of earlier attempts before its own.
+    pub(super) fn after(self, mut failures: Vec<(Failure, Option<u64>)>) -> Self {
+        failures.extend(self.failures);
+        Self { failures, ..self }
+    }
 }
 
 impl Runner {
@@ -46,7 +67,7 @@ impl Runner {
     }
 
     /// Selects the seeds of the next records. A change drops the instance, as the upgrade did.
-    pub(super) fn use_legacy_seeds(&mut self, is_legacy: bool) {
+    pub(crate) fn use_legacy_seeds(&mut self, is_legacy: bool) {
         if std::mem::replace(&mut self.consumer.uses_legacy_seeds, is_legacy) != is_legacy {
             self.restart();
         }
@@ -57,58 +78,135 @@ impl Runner {
         self.handler.as_ref().map_or(0, |handler| handler.memory_bytes())
     }
 
-    /// Handles a record. `time` maps an attempt's number, from 1, and due time to the time at which
-    /// it runs, or to `None` to cancel it.
+    /// The index of a partition among the inputs; `None` if this version does not read it.
+    pub(crate) fn input_of(&self, partition: PartitionId) -> Option<usize> {
+        self.consumer.inputs.iter().position(|input| input.source == partition)
+    }
+
+    /// Makes one attempt and keeps the changes that its outcome allows. With a `failure`, the attempt fails
+    /// without a call. Unless the outcome [is final](Handled::is_final), `call` becomes the next attempt, at
+    /// the time when that is due.
     ///
     /// # Errors
-    /// The record was not handled.
-    pub(crate) fn handle(
+    /// The attempt was not made.
+    pub(crate) fn attempt(
         &mut self,
-        offset: Offset,
-        envelope: &Envelope,
-        record: Record,
-        time: &dyn Fn(u32, Timestamp) -> Option<Timestamp>,
+        call: &mut Call,
+        failure: Option<Failure>,
     ) -> Result<Handled, Blocker> {
-        let now = time(1, envelope.append_ts).ok_or(Blocker::Canceled)?;
-        let mut call = self.consumer.first_attempt(offset, envelope, record, now);
-        let mut failures = Vec::new();
-        let mut dead_letter = None;
-        let mut dropped = None;
-        loop {
-            let outcome = self.consumer.call(&mut self.handler, &self.store, &call, None)?;
-            let (decision, outputs) = match outcome {
-                CallOutcome::Done(outputs) => (Decision::Done, outputs),
-                CallOutcome::Dropped(why) => {
-                    dropped = Some(why);
-                    (Decision::Dropped, Vec::new())
-                }
-                CallOutcome::Duplicate => (Decision::Duplicate, Vec::new()),
-                CallOutcome::TooManyHops => (Decision::TooManyHops, Vec::new()),
-                CallOutcome::Expired => (Decision::Expired, Vec::new()),
-                CallOutcome::Failed(failure, after_ms) => {
-                    let reason = failure.reason;
-                    let result = AttemptResult::Failed { reason, at: call.now, after_ms };
-                    let failed = call.failed.take().map(Box::new);
-                    let before = ParkedRecord { failed, ..ParkedRecord::new(0, 0) };
-                    let policy = &self.consumer.spec.policy;
-                    let (failed, is_last) =
-                        policy.fail(offset, Some(&before), result).expect("the attempt failed");
-                    if is_last {
-                        let letter = self.consumer.dead_letter(&call, &failure, &failed);
-                        dead_letter = Some(letter);
-                        failures.push((failure, None));
-                        (Decision::DeadLettered(reason), Vec::new())
-                    } else {
-                        self.store.settle(Decision::Retried(reason));
-                        failures.push((failure, after_ms));
-                        let next = time(failed.attempts.saturating_add(1), failed.retry_at);
-                        call.retry(next.ok_or(Blocker::Canceled)?, failed);
-                        continue;
-                    }
-                }
+        let handled = match self.consumer.call(&mut self.handler, &self.store, call, failure)? {
+            CallOutcome::Done(outputs) => Handled { outputs, ..Handled::new(Decision::Done) },
+            CallOutcome::Dropped(why) => {
+                Handled { dropped: Some(why), ..Handled::new(Decision::Dropped) }
+            }
+            CallOutcome::Duplicate => Handled::new(Decision::Duplicate),
+            CallOutcome::TooManyHops => Handled::new(Decision::TooManyHops),
+            CallOutcome::Expired => Handled::new(Decision::Expired),
+            CallOutcome::Failed(failure, after_ms) => self.fail(call, failure, after_ms),
+        };
+        self.store.settle(handled.decision)?;
+        Ok(handled)
+    }
+
+    fn fail(&self, call: &mut Call, failure: Failure, after_ms: Option<u64>) -> Handled {
+        let reason = failure.reason;
+        let result = AttemptResult::Failed { reason, at: call.now, after_ms };
+        let failed = call.failed.take().map(Box::new);
+        let before = ParkedRecord { failed, ..ParkedRecord::new(0, 0) };
+        let policy = &self.consumer.inputs[call.at.input].policy;
+        let (failed, is_last) =
+            policy.fail(call.at.offset, Some(&before), result).expect("the attempt failed");
+        if is_last {
+            let dead_letter = Some(self.consumer.dead_letter(call, &failure, &failed));
+            let failures = vec![(failure, None)];
+            return Handled {
+                dead_letter,
+                failures,
+                ..Handled::new(Decision::DeadLettered(reason))
             };
-            self.store.settle(decision);
-            return Ok(Handled { decision, outputs, dead_letter, failures, dropped });
+        }
+        call.retry(failed.retry_at, failed);
+        Handled { failures: vec![(failure, after_ms)], ..Handled::new(Decision::Retried(reason)) }
+    }
+
+    /// Makes attempts until one is final. `retry_time` maps the time when a retry is due to the time at which
+    /// it runs, or to `None` to cancel it; with `&Some`, time is virtual.
+    ///
+    /// # Errors
+    /// The call has no final outcome. It may be passed again.
+    pub(crate) fn finish(
+        &mut self,
+        call: &mut Call,
+        retry_time: &dyn Fn(Timestamp) -> Option<Timestamp>,
+    ) -> Result<Handled, Blocker> {
+        let mut handled = self.attempt(call, None)?;
+        while !handled.is_final() {
+            call.now = retry_time(call.now).ok_or(Blocker::Canceled)?;
+            handled = self.attempt(call, None)?.after(handled.failures);
+        }
+        Ok(handled)
+    }
+
+    /// The first timer that is due by these clocks, after removing the entries that expire before it. It
+    /// stays in the state until its call, from [`Consumer::fire`], is attempted.
+    pub(crate) fn next_timer(&mut self, clocks: Clocks) -> Result<Option<Timer>, Blocker> {
+        self.next_timer_except(clocks, |_| false)
+    }
+
+    /// As [`next_timer`](Self::next_timer), but leaves alone the entries of the keys whose [`holder`]
+    /// `is_held`.
+    pub(crate) fn next_timer_except(
+        &mut self,
+        clocks: Clocks,
+        is_held: impl Fn(u64) -> bool,
+    ) -> Result<Option<Timer>, Blocker> {
+        self.store.lock().state.due.release(&is_held);
+        let held = |key: &[u8]| Some(holder(key)).filter(|holder| is_held(*holder));
+        loop {
+            let entry = self.store.lock().state.next_due(clocks, held)?;
+            match entry {
+                Some(DueEntry::Expired(key)) => self.store.change(key, None)?,
+                Some(DueEntry::Timer(timer)) => return Ok(Some(timer)),
+                None => return Ok(None),
+            }
         }
     }
+
+    /// As [`next_timer`](Self::next_timer), for the entries of one key.
+    pub(crate) fn next_timer_of(
+        &mut self,
+        key: &[u8],
+        clocks: Clocks,
+    ) -> Result<Option<Timer>, Blocker> {
+        loop {
+            let entry = self.store.lock().state.first_due_of(holder(key), clocks, holder)?;
+            match entry {
+                Some(DueEntry::Expired(key)) => self.store.change(key, None)?,
+                Some(DueEntry::Timer(timer)) => return Ok(Some(timer)),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// The timer of a key with this name, whether it is due or not.
+    pub(crate) fn timer(&self, key: &[u8], name: &str) -> Result<Option<Timer>, Blocker> {
+        Ok(self.store.lock().state.timer(key, name)?)
+    }
+
+    /// Removes a timer without calling the module.
+    pub(crate) fn remove_timer(&mut self, timer: &Timer) -> Result<(), Blocker> {
+        Ok(self.store.change(StateKey::entry(&timer.key, &timer.entry.name).into(), None)?)
+    }
+
+    /// Sets or deletes rows of tables, as [`History::rows`](super::history::History::rows) returns them.
+    pub(crate) fn copy_rows(&mut self, rows: &[(Bytes, Option<Bytes>)]) -> Result<(), Blocker> {
+        Ok(rows
+            .iter()
+            .try_for_each(|(key, value)| self.store.change(key.clone(), value.clone()))?)
+    }
+}
+
+/// Identifies a record key among those whose entries are held.
+pub(crate) fn holder(key: &[u8]) -> u64 {
+    holder_of(Order::Key, key)
 }

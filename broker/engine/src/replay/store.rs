@@ -7,31 +7,43 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicName};
-use logmill_state::internal::ClaimRecord;
-use logmill_state::views::keyed_state::{KeyedState, SharedKeyedState};
+use logmill_log::StoredBatch;
+use logmill_model::{
+    Csn, DeploymentId, DeploymentSpec, Offset, PartitionId, RecordSource, Timestamp, TopicName,
+};
+use logmill_state::database::Database;
+use logmill_state::internal::{RecordPosition, StateKey};
+use logmill_state::store::LaneState;
+use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{Claim, StateLimitExceeded};
 use logmill_wire::Decision;
+use tokio::runtime::Handle;
 
 use crate::Error;
 use crate::lanes::claims::{
-    ClaimLookup, Claims, Fingerprint, HELD_OVERHEAD_BYTES, HeldKeys, Table,
+    ClaimLookup, Claims, Fingerprint, HELD_OVERHEAD_BYTES, HeldKeys, Table, claim_at,
 };
 use crate::lanes::store::{
-    Buffered, CALL_FULL, CallClaims, CallStore, ClaimCheck, ClaimWait, Kept, StateAhead,
-    StateBuffer, kept,
+    CALL_FULL, CallClaims, CallStore, ClaimCheck, ClaimWait, DueEntries, Kept, ReadError,
+    StateAhead, StateBuffer, kept,
 };
-use crate::limits::{CLAIMS_CALL_BYTES_MAX, EXPIRE_MAX};
+use crate::limits::{CLAIMS_CALL_BYTES_MAX, EXPIRE_MAX, REPLAY_CHANGES_BYTES};
 
-/// Finds the record whose claim is at an offset of `_claims`, and when it was committed. None if
-/// retention has removed it.
-pub(crate) type FindClaim =
-    Box<dyn FnMut(Offset) -> Result<Option<(ClaimRecord, Timestamp)>, Error> + Send>;
+/// Finds the claim at an offset of `_claims`. None if retention has removed it.
+pub(crate) type FindClaim = Box<dyn FnMut(Offset) -> Result<Option<FoundClaim>, Error> + Send>;
 
-/// The store of a replay on one partition.
+/// A durable claim: the record that made it, and its commit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FoundClaim {
+    record: RecordPosition,
+    csn: Csn,
+    append_ts: Timestamp,
+}
+
+/// The store of a replay on one lane.
 pub(crate) type ReplayStore = CallStore<ReplayClaims>;
 
-/// The partition that is replayed.
+/// An input of the lane that is replayed.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     pub(crate) topic: TopicName,
@@ -40,14 +52,20 @@ pub(crate) struct Source {
 
 /// The claims visible to a replay.
 pub(crate) struct ReplayClaims {
-    source: Source,
+    /// The inputs of the lane; at least one.
+    sources: Vec<Source>,
+    /// The copy of the state, and the size of the changes that are not applied to it yet.
+    state: Arc<LaneState>,
+    unapplied_bytes: usize,
     /// The claims of the deployment, and their records; None for a module without one.
     deployment: Option<(Arc<Claims>, FindClaim)>,
     /// The keys that this replay has claimed.
     own: OwnClaims,
     /// The current record, and the time when it is handled.
-    offset: Offset,
+    record: RecordPosition,
     now: Timestamp,
+    /// The commit that recorded the current attempt, if any.
+    commit: Option<Csn>,
     wait: Option<ClaimWait>,
     /// A failed read of a claim, which invalidates the outcome of the current record.
     error: Option<Error>,
@@ -72,7 +90,7 @@ struct PrivateClaims {
     /// `None` until the first claim, whose time is the table's base.
     table: Option<Table>,
     /// The records of the claims in the table, oldest first, and the number of the next one.
-    owners: VecDeque<Offset>,
+    owners: VecDeque<RecordPosition>,
     next: u64,
     /// The keys that the current call has claimed, and their size in bytes.
     call: Vec<Fingerprint>,
@@ -80,10 +98,11 @@ struct PrivateClaims {
 }
 
 impl ReplayStore {
-    /// Creates a store with private claims, starting from `state`.
+    /// Creates a store with private claims, for a lane with these inputs. It changes `state`, which must be
+    /// private.
     pub(crate) fn new(
-        state: KeyedState,
-        source: Source,
+        state: Arc<LaneState>,
+        sources: Vec<Source>,
         deployment: Option<(Arc<Claims>, FindClaim)>,
         window_ms: u64,
     ) -> Self {
@@ -95,46 +114,54 @@ impl ReplayStore {
             call: Vec::new(),
             call_bytes: 0,
         });
-        Self::with(state, source, deployment, own)
+        Self::with(state, sources, deployment, own)
     }
 
     /// Creates a store for a live replay.
     pub(crate) fn live(
-        state: KeyedState,
-        source: Source,
+        state: Arc<LaneState>,
+        sources: Vec<Source>,
         claims: Arc<Claims>,
         find: FindClaim,
     ) -> Self {
-        let own = OwnClaims::Live(HeldKeys::for_replay(Arc::clone(&claims), source.partition));
-        Self::with(state, source, Some((claims, find)), own)
+        let own = OwnClaims::Live(HeldKeys::for_replay(Arc::clone(&claims), sources[0].partition));
+        Self::with(state, sources, Some((claims, find)), own)
     }
 
     fn with(
-        state: KeyedState,
-        source: Source,
+        state: Arc<LaneState>,
+        sources: Vec<Source>,
         deployment: Option<(Arc<Claims>, FindClaim)>,
         own: OwnClaims,
     ) -> Self {
-        let lane = Arc::new(SharedKeyedState::default());
-        lane.restore(state);
+        let buffer =
+            StateBuffer::new(Arc::clone(&state), StateAhead::default(), DueEntries::default());
         let claims = ReplayClaims {
-            source,
+            record: RecordPosition { partition: sources[0].partition, offset: Offset::ZERO },
+            sources,
+            state,
+            unapplied_bytes: 0,
             deployment,
             own,
-            offset: Offset::ZERO,
             now: Timestamp::ZERO,
+            commit: None,
             wait: None,
             error: None,
             recorded: None,
             is_silent: false,
             has_changed: false,
         };
-        Self::from_parts(StateBuffer::new(lane, StateAhead::default()), claims)
+        Self::from_parts(buffer, claims)
     }
 
     /// Sets the claim result that the next record's declared key had when it was first handled.
     pub(crate) fn expect(&self, recorded: Option<ClaimCheck>) {
         self.lock().claims.recorded = recorded;
+    }
+
+    /// Sets the commit that recorded the next attempts. They see only the deployment's claims before it.
+    pub(crate) fn set_commit(&self, commit: Option<Csn>) {
+        self.lock().claims.commit = commit;
     }
 
     /// Sets whether the next record only changes the copy of the state.
@@ -143,20 +170,54 @@ impl ReplayStore {
     }
 
     /// Keeps the changes of a record, as far as its outcome allows.
-    pub(crate) fn settle(&self, decision: Decision) {
+    pub(crate) fn settle(&self, decision: Decision) -> Result<(), ReadError> {
         let mut buffered = self.lock();
-        let Buffered { state, claims } = &mut *buffered;
-        let kept = kept(decision);
-        if kept == Kept::All && state.is_changed() {
-            claims.has_changed = true;
-            state.apply();
-        }
+        let bytes = buffered.settle_state(decision);
+        let claims = &mut buffered.claims;
         let keeps_claims = !(claims.is_silent && claims.is_live());
-        if kept != Kept::Nothing && keeps_claims {
+        if kept(decision) != Kept::Nothing && keeps_claims {
             claims.has_changed |= claims.keep();
         }
         // Release the keys that were not kept.
         claims.release();
+        drop(buffered);
+        self.add_changes(bytes)
+    }
+
+    /// Sets or deletes a key of the state between calls.
+    pub(crate) fn change(&self, key: Bytes, value: Option<Bytes>) -> Result<(), ReadError> {
+        let bytes = self.lock().state.change_now(key, value)?;
+        self.add_changes(bytes)
+    }
+
+    fn add_changes(&self, bytes: usize) -> Result<(), ReadError> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        let mut buffered = self.lock();
+        buffered.claims.has_changed = true;
+        buffered.claims.unapplied_bytes += bytes;
+        let is_due = buffered.claims.unapplied_bytes >= REPLAY_CHANGES_BYTES;
+        drop(buffered);
+        if is_due { self.state().map(drop) } else { Ok(()) }
+    }
+
+    /// Applies the pending changes to the copy of the state, and returns it. May write to the disk.
+    pub(crate) fn state(&self) -> Result<Arc<LaneState>, ReadError> {
+        let mut buffered = self.lock();
+        let (changes, _) = buffered.state.take();
+        let logged = changes.into_iter().filter(|(key, _)| !StateKey::is_derived(key));
+        buffered.claims.state.restore(logged.map(|(key, change)| (key, change.value)))?;
+        buffered.claims.unapplied_bytes = 0;
+        Ok(Arc::clone(&buffered.claims.state))
+    }
+
+    /// Continues with another private state, as after a reset. The claims stay.
+    pub(crate) fn replace_state(&self, state: Arc<LaneState>) {
+        let mut buffered = self.lock();
+        buffered.state =
+            StateBuffer::new(Arc::clone(&state), StateAhead::default(), DueEntries::default());
+        (buffered.claims.state, buffered.claims.unapplied_bytes) = (state, 0);
     }
 
     /// Fails if a claim could not be read since the last check.
@@ -177,7 +238,7 @@ impl ReplayStore {
     /// Takes the keys that a live replay has to commit.
     pub(super) fn take_claims(&self) -> Option<HeldKeys> {
         let mut buffered = self.lock();
-        let source = buffered.claims.source.partition;
+        let source = buffered.claims.sources[0].partition;
         let (claims, _) = buffered.claims.deployment.as_ref()?;
         let none = HeldKeys::for_replay(Arc::clone(claims), source);
         let OwnClaims::Live(held) = &mut buffered.claims.own else { return None };
@@ -188,9 +249,9 @@ impl ReplayStore {
 }
 
 impl CallClaims for ReplayClaims {
-    fn begin(&mut self, offset: Offset, now: Timestamp) {
+    fn begin(&mut self, record: RecordPosition, now: Timestamp) {
         self.release();
-        (self.offset, self.now, self.wait) = (offset, now, None);
+        (self.record, self.now, self.wait) = (record, now, None);
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
@@ -247,8 +308,8 @@ impl ReplayClaims {
                 if own.call.contains(&fingerprint) {
                     return Claim::First;
                 }
-                if let Some(offset) = own.owner(fingerprint, self.now) {
-                    return Claim::Seen(self.source.record(offset));
+                if let Some(record) = own.owner(fingerprint, self.now) {
+                    return Claim::Seen(name(&self.sources, record));
                 }
                 let now = self.now;
                 let deployment = self.deployment.as_mut();
@@ -258,12 +319,16 @@ impl ReplayClaims {
                     self.error = Some(error);
                     None
                 });
-                let is_earlier = |(claim, at): &(ClaimRecord, Timestamp)| match claim.source {
-                    source if source == self.source.partition => claim.offset < self.offset,
-                    _ => *at <= now,
+                let (record, commit) = (self.record, self.commit);
+                let is_earlier = |claim: &FoundClaim| match commit {
+                    Some(commit) if claim.csn != commit => claim.csn < commit,
+                    _ if claim.record.partition == record.partition => claim.record < record,
+                    // The replay has its own claims of this commit.
+                    Some(_) => false,
+                    None => claim.append_ts <= now,
                 };
                 match owner.filter(is_earlier) {
-                    Some((owner, _)) => Claim::Seen(self.source.claimant(&owner)),
+                    Some(owner) => Claim::Seen(name(&self.sources, owner.record)),
                     None => {
                         own.call.push(fingerprint);
                         own.call_bytes += HELD_OVERHEAD_BYTES + key.len();
@@ -271,17 +336,13 @@ impl ReplayClaims {
                     }
                 }
             }
-            OwnClaims::Live(held) => match held.try_claim(key, self.offset, self.now).1 {
+            OwnClaims::Live(held) => match held.try_claim(key, self.record, self.now).1 {
                 ClaimLookup::First | ClaimLookup::Own => Claim::First,
-                ClaimLookup::Earlier(offset) => Claim::Seen(self.source.record(offset)),
+                ClaimLookup::Earlier(record) => Claim::Seen(name(&self.sources, record)),
                 ClaimLookup::Seen(position) => match self.find(position) {
-                    Some((owner, _))
-                        if (owner.source, owner.offset) == (self.source.partition, self.offset) =>
-                    {
-                        Claim::First
-                    }
-                    Some((owner, _)) => Claim::Seen(self.source.claimant(&owner)),
-                    None => Claim::Seen(self.source.record(self.offset)),
+                    Some(owner) if owner.record == self.record => Claim::First,
+                    Some(owner) => Claim::Seen(name(&self.sources, owner.record)),
+                    None => Claim::Seen(name(&self.sources, self.record)),
                 },
                 ClaimLookup::Held => {
                     self.wait = Some(ClaimWait::Key(fingerprint));
@@ -292,7 +353,7 @@ impl ReplayClaims {
         }
     }
 
-    fn find(&mut self, position: Offset) -> Option<(ClaimRecord, Timestamp)> {
+    fn find(&mut self, position: Offset) -> Option<FoundClaim> {
         let (_, find) = self.deployment.as_mut()?;
         find(position).unwrap_or_else(|error| {
             self.error = Some(error);
@@ -303,35 +364,77 @@ impl ReplayClaims {
     /// Keeps the keys of the call; returns whether there are any.
     fn keep(&mut self) -> bool {
         match &mut self.own {
-            OwnClaims::Private(own) => own.keep(self.offset, self.now),
+            OwnClaims::Private(own) => own.keep(self.record, self.now),
             OwnClaims::Live(held) => held.keep() > 0,
         }
     }
 }
 
 impl Source {
-    fn record(&self, offset: Offset) -> RecordSource {
-        RecordSource { topic: self.topic.to_string(), partition: self.partition.index, offset }
-    }
-
-    /// The record that made a claim. Other topics are named by ID.
-    fn claimant(&self, claim: &ClaimRecord) -> RecordSource {
-        let topic = match claim.source.topic == self.partition.topic {
-            true => self.topic.to_string(),
-            false => claim.source.topic.to_string(),
-        };
-        RecordSource { topic, partition: claim.source.index, offset: claim.offset }
+    /// The inputs of the lane whose first input is `home`, for a version with these settings. Sources that do
+    /// not exist are omitted. `None` if the topic of `home` was deleted.
+    pub(crate) fn of_lane(
+        catalog: &Catalog,
+        settings: &DeploymentSpec,
+        home: PartitionId,
+    ) -> Option<Vec<Self>> {
+        let topic = catalog.topic_name(home.topic)?.clone();
+        let mut sources = vec![Self { topic, partition: home }];
+        let Some(stream) = settings.stream() else { return Some(sources) };
+        for topic in &settings.on {
+            let Some(record) = catalog.topic(topic) else { continue };
+            let indices = (0..record.partitions).filter(|at| stream.lane_of(*at) == home.index);
+            sources.extend(indices.map(|index| Self {
+                topic: topic.clone(),
+                partition: PartitionId::new(record.id, index),
+            }));
+        }
+        Some(sources)
     }
 }
 
+/// Names a record. A topic that the lane does not read is named by its ID.
+fn name(sources: &[Source], RecordPosition { partition, offset }: RecordPosition) -> RecordSource {
+    let source = sources.iter().find(|source| source.partition.topic == partition.topic);
+    let topic = source.map_or_else(|| partition.topic.to_string(), |one| one.topic.to_string());
+    RecordSource { topic, partition: partition.index, offset }
+}
+
+/// Returns a function that reads the claims of a deployment. It blocks.
+pub(crate) fn find_claim(db: &Arc<Database>, runtime: &Handle, id: DeploymentId) -> FindClaim {
+    let db = Arc::clone(db);
+    let runtime = runtime.clone();
+    let mut last: Option<StoredBatch> = None;
+    Box::new(move |position: Offset| {
+        let found = |batch: &StoredBatch| {
+            let claim = claim_at(batch, position).ok()?;
+            let record = RecordPosition { partition: claim.source, offset: claim.offset };
+            Some(FoundClaim {
+                record,
+                csn: batch.envelope.csn,
+                append_ts: batch.envelope.append_ts,
+            })
+        };
+        if let Some(claim) = last.as_ref().and_then(found) {
+            return Ok(Some(claim));
+        }
+        let Some(partition) = PartitionId::claims_of(id) else { return Ok(None) };
+        last = match runtime.block_on(db.read(partition, position, 1)) {
+            Err(Error::OffsetOutOfRange { .. }) => None,
+            batches => batches?.into_iter().next(),
+        };
+        Ok(last.as_ref().and_then(found))
+    })
+}
+
 impl PrivateClaims {
-    fn owner(&self, key: Fingerprint, now: Timestamp) -> Option<Offset> {
+    fn owner(&self, key: Fingerprint, now: Timestamp) -> Option<RecordPosition> {
         let number = self.table.as_ref()?.get(key, now)?.0;
         let first = self.next - self.owners.len() as u64;
         self.owners.get(usize::try_from(number.checked_sub(first)?).ok()?).copied()
     }
 
-    fn keep(&mut self, offset: Offset, now: Timestamp) -> bool {
+    fn keep(&mut self, record: RecordPosition, now: Timestamp) -> bool {
         let keys = std::mem::take(&mut self.call);
         if keys.is_empty() {
             return false;
@@ -341,7 +444,7 @@ impl PrivateClaims {
         let table = self.table.get_or_insert_with(new);
         for key in &keys {
             table.insert(Offset(self.next), now, *key);
-            self.owners.push_back(offset);
+            self.owners.push_back(record);
             self.next += 1;
         }
         table.expire(now, EXPIRE_MAX);
@@ -353,7 +456,7 @@ impl PrivateClaims {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{DeploymentId, TopicId};
+    use logmill_model::TopicId;
 
     use super::*;
 
@@ -362,20 +465,24 @@ mod tests {
         Source { topic: "in".parse().unwrap(), partition }
     }
 
+    fn at(offset: u64) -> RecordPosition {
+        RecordPosition { partition: source().partition, offset: Offset(offset) }
+    }
+
     fn claim_key(store: &ReplayStore, offset: u64, key: &str) -> Claim {
-        store.begin(Offset(offset), Timestamp(offset));
+        store.begin(at(offset), Timestamp(offset), None).unwrap();
         let claim = store.shared().lock().claim(key).unwrap();
-        store.settle(Decision::Done);
+        store.settle(Decision::Done).unwrap();
         claim
     }
 
     fn seen(offset: u64) -> Claim {
-        Claim::Seen(source().record(Offset(offset)))
+        Claim::Seen(name(&[source()], at(offset)))
     }
 
     #[test]
     fn a_key_is_claimed_once_within_the_window() {
-        let store = ReplayStore::new(KeyedState::default(), source(), None, 10);
+        let store = ReplayStore::new(LaneState::in_memory(), vec![source()], None, 10);
         assert_eq!(claim_key(&store, 1, "a"), Claim::First);
         assert_eq!(claim_key(&store, 2, "b"), Claim::First);
         assert_eq!((claim_key(&store, 3, "a"), claim_key(&store, 4, "b")), (seen(1), seen(2)));
@@ -388,14 +495,18 @@ mod tests {
     #[test]
     fn the_claim_limit_of_a_call_applies_to_replays() {
         let claims = Arc::new(Claims::new(DeploymentId(3), 10));
-        let live =
-            ReplayStore::live(KeyedState::default(), source(), claims, Box::new(|_| Ok(None)));
-        let dry = ReplayStore::new(KeyedState::default(), source(), None, 10);
+        let live = ReplayStore::live(
+            LaneState::in_memory(),
+            vec![source()],
+            claims,
+            Box::new(|_| Ok(None)),
+        );
+        let dry = ReplayStore::new(LaneState::in_memory(), vec![source()], None, 10);
         for store in [dry, live] {
             let shared = store.shared();
             let claim = |key: &str| shared.lock().claim(key);
             for offset in 0..2 {
-                store.begin(Offset(offset), Timestamp(1));
+                store.begin(at(offset), Timestamp(1), None).unwrap();
                 assert_eq!(claim(&format!("{offset}")), Ok(Claim::First));
                 let large = "k".repeat(CLAIMS_CALL_BYTES_MAX);
                 assert_eq!(claim(&large), Err(CALL_FULL));
@@ -407,17 +518,15 @@ mod tests {
     fn only_the_original_claimant_can_reclaim_a_key() {
         let claims = Arc::new(Claims::new(DeploymentId(3), 1000));
         let mut held = HeldKeys::none(Arc::clone(&claims), source().partition);
-        held.try_claim("k".into(), Offset(5), Timestamp(5));
+        held.try_claim("k".into(), at(5), Timestamp(5));
         held.keep();
         held.mark_durable(Offset(0), Timestamp(5));
         let find = || -> FindClaim {
-            let partition = source().partition;
-            Box::new(move |_| {
-                let claim = ClaimRecord { source: partition, offset: Offset(5) };
-                Ok(Some((claim, Timestamp(5))))
-            })
+            let claim = FoundClaim { record: at(5), csn: Csn(9), append_ts: Timestamp(5) };
+            Box::new(move |_| Ok(Some(claim)))
         };
-        let live = ReplayStore::live(KeyedState::default(), source(), Arc::clone(&claims), find());
+        let live =
+            ReplayStore::live(LaneState::in_memory(), vec![source()], Arc::clone(&claims), find());
         assert_eq!((claim_key(&live, 5, "k"), claim_key(&live, 4, "k")), (Claim::First, seen(5)));
         assert!(live.take_claims().is_none());
         assert_eq!(
@@ -426,10 +535,14 @@ mod tests {
         );
         assert!(live.take_claims().is_some());
         // A dry run repeats history: the earlier record had the key to itself.
-        let dry = ReplayStore::new(KeyedState::default(), source(), Some((claims, find())), 1000);
+        let dry =
+            ReplayStore::new(LaneState::in_memory(), vec![source()], Some((claims, find())), 1000);
         assert_eq!(claim_key(&dry, 6, "k"), seen(5));
+        // Unless it was retried, and claimed the key only after this attempt.
+        dry.set_commit(Some(Csn(8)));
+        assert_eq!(claim_key(&dry, 7, "k"), Claim::First);
         let dry_claims = dry.lock().claims.deployment.take();
-        let dry = ReplayStore::new(KeyedState::default(), source(), dry_claims, 1000);
+        let dry = ReplayStore::new(LaneState::in_memory(), vec![source()], dry_claims, 1000);
         assert_eq!((claim_key(&dry, 4, "k"), claim_key(&dry, 5, "k")), (Claim::First, seen(4)));
     }
 }

@@ -7,8 +7,8 @@ use logmill_model::{Envelope, Offset, PlainBatch, Record, RecordBatch, RecordRef
 use super::Blocker;
 
 /// A decompressed batch, and a position in it.
-pub(super) struct OpenBatch {
-    pub(super) envelope: Envelope,
+pub(crate) struct OpenBatch {
+    pub(crate) envelope: Envelope,
     records: PlainBatch,
     /// The bytes of the records that were taken or skipped, and the offset after them.
     position: usize,
@@ -18,7 +18,7 @@ pub(super) struct OpenBatch {
 }
 
 impl OpenBatch {
-    pub(super) fn new(stored: &StoredBatch) -> Result<Self, Blocker> {
+    pub(crate) fn new(stored: &StoredBatch) -> Result<Self, Blocker> {
         let envelope = stored.envelope;
         let records = stored.batch.decompressed(BATCH_BYTES_MAX);
         let records = records.map_err(|error| Blocker::Batch(envelope.base_offset, error))?;
@@ -42,7 +42,7 @@ impl OpenBatch {
     }
 
     /// Takes the first record at or after an offset, and moves the position past it.
-    pub(super) fn take_from(&mut self, from: Offset) -> Option<(Offset, Record)> {
+    pub(crate) fn take_from(&mut self, from: Offset) -> Option<(Offset, Record)> {
         let base = self.envelope.base_offset;
         if from < self.next {
             self.position = 0;

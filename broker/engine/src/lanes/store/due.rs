@@ -156,6 +156,29 @@ impl StateBuffer {
         while let Some(index) = self.first_due(clocks)? {
             self.due.hold(holder_of(&record_key(&index)), index);
         }
+        self.next_held(holder, clocks)
+    }
+
+    /// As [`next_due_of`](Self::next_due_of), but holds only the entries up to the one that it returns.
+    pub(crate) fn first_due_of(
+        &mut self,
+        holder: u64,
+        clocks: Clocks,
+        holder_of: impl Fn(&[u8]) -> u64,
+    ) -> Result<Option<DueEntry>, ReadError> {
+        while let Some(index) = self.first_due(clocks)? {
+            let owner = holder_of(&record_key(&index));
+            let is_found = owner == holder && self.load(&index)?.is_some();
+            self.due.hold(owner, index);
+            if is_found {
+                break;
+            }
+        }
+        self.next_held(holder, clocks)
+    }
+
+    /// The first held entry of one holder that is due by its clocks.
+    fn next_held(&mut self, holder: u64, clocks: Clocks) -> Result<Option<DueEntry>, ReadError> {
         while let Some(keys) = self.due.held.get(&holder) {
             let first =
                 |domain| keys.range(Bytes::from_iter(StateKey::index_prefix(domain))..).next();
