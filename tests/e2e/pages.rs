@@ -55,6 +55,11 @@ fn declarative_setup() {
 }
 
 #[test]
+fn windows_timeouts_and_joins() {
+    run_page("broker/docs/guides/streams.md");
+}
+
+#[test]
 #[ignore = "needs python"]
 fn migration_from_kafka() {
     run_page("broker/docs/migration/kafka.md");
