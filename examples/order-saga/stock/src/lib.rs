@@ -1,8 +1,8 @@
 //! Shows state: the stock of each article, and what each order has reserved.
 //!
 //! The state is committed together with the verdict: an order is reserved and sent to payment, or
-//! neither, even after a crash. State belongs to a partition, so the key of `orders` is the
-//! article: then all its orders use the same state.
+//! neither, even after a crash. A plain consumer's state belongs to a partition, so the key of
+//! `orders` is the article: then all its orders use the same state.
 
 use logmill_module::prelude::*;
 use serde::{Deserialize, Serialize};
