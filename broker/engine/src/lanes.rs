@@ -373,7 +373,7 @@ impl Lane {
         if let Some(record) = self.next_candidate(&due) {
             return self.handle_isolated(record).await;
         }
-        self.observed_ts = self.db.clock.confirmed_now();
+        self.observed_ts = self.db.clock.now();
         self.observe();
         let batches = self.read(&self.poison.exclude(due)).await?;
         self.handle_batches(batches).await

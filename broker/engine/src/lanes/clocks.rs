@@ -39,7 +39,7 @@ impl Lane {
         if let Some(watermarks) =
             self.watermarks.as_mut().filter(|_| !context.spec.event_time.is_none())
         {
-            let now = self.db.clock.confirmed_now();
+            let now = self.db.clock.now();
             let sources = self.drivers.iter().enumerate().skip(TIMERS + 1);
             for (topic, inputs) in &sources.chunk_by(|(_, driver)| &driver.spec.topic) {
                 let writer = (context.spec.event_time == EventTime::Upstream)
@@ -97,7 +97,7 @@ impl Lane {
             return false;
         }
         let mut clocks = progress.clocks;
-        clocks.processing = clocks.processing.max(self.db.clock.confirmed_now());
+        clocks.processing = clocks.processing.max(self.db.clock.now());
         let has_event_time = !context.spec.event_time.is_none();
         let target =
             if has_event_time { watermarks.target(&self.drivers) } else { clocks.processing };
@@ -128,7 +128,7 @@ impl Lane {
         let [processing, event] = self.store.due.next_times();
         let by_clock = processing.into_iter().chain(event.filter(|_| spec.event_time.is_none()));
         let timer = by_clock.min().filter(|_| self.accepts_new()).map(|at: Timestamp| {
-            let wait_ms = self.db.clock.confirmed_now().ms_until(at.plus_ms(1));
+            let wait_ms = self.db.clock.now().ms_until(at.plus_ms(1));
             // The wall clock may be adjusted meanwhile.
             Duration::from_millis(wait_ms).min(SCHEDULE_CHECK)
         });

@@ -140,9 +140,7 @@ impl Run {
     /// Advances the processing time to the append time of the oldest unread record, if there is one.
     pub(super) fn advance_processing_time(&mut self, oldest_unread: Option<Timestamp>) {
         let Some(stream) = &mut self.stream else { return };
-        // The clock never goes back, so it must not follow a wall clock that is in doubt.
-        let time = oldest_unread
-            .map_or(stream.observed_ts, |time| time.min(self.context.clock.confirmed_now()));
+        let time = oldest_unread.unwrap_or(stream.observed_ts);
         let clocks = &mut stream.progress.clocks;
         clocks.processing = clocks.processing.max(time);
     }
