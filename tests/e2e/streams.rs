@@ -1,3 +1,10 @@
 //! Stream modules: keyed state, timers and event time.
 
 mod deploy;
+mod event_time;
+mod faults;
+mod fixture;
+mod keys;
+mod replay;
+mod tables;
+mod timers;

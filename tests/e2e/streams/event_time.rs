@@ -1,0 +1,144 @@
+//! Watermarks close windows, and move neither too early nor backward.
+
+use std::collections::BTreeMap;
+
+use logmill_client::{DeploymentDescription, Timestamp, World};
+use logmill_model::partition_of_key;
+use logmill_tests::{guest, read_all, record, until};
+
+use super::fixture::{
+    Fixture, GATED, MINUTE_MS, TIMED, find_key, of_key, parked, timed, tombstone,
+};
+
+const YEAR_2100_MS: u64 = 4_102_444_800_000;
+
+/// The lowest watermark of the lanes, in milliseconds.
+fn watermark(deployment: &DeploymentDescription) -> u64 {
+    let lanes = deployment.stream_lanes.iter();
+    lanes.map(|lane| lane.watermark.unwrap_or_default().0).min().unwrap()
+}
+
+#[tokio::test]
+async fn the_slowest_partition_closes_windows_after_the_grace() {
+    let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
+    let flags = format!("--on a b {TIMED} --grace 500ms --max-attempts 2 --backoff fixed:1ms");
+    fixture.deploy_script(&flags).await;
+    // Each has the topic, the event time, the script and the watermark afterward.
+    for (topic, time_ms, script, expected) in [
+        ("a", 1100, "window 1000", 0),
+        ("a", 9000, "timer t event 1700 times", 0),
+        ("b", 2200, "window 1000", 1700),
+        ("b", 1900, "window 1000", 1700),
+        ("b", 2499, "times", 1999),
+        ("b", 1000, "window 1000", 1999),
+        ("b", YEAR_2100_MS, "times", 1999),
+        // Its retry sees the watermark from before its own time, which closes the first window.
+        ("b", 2500, "fail 1; times", 2000),
+        ("a", 1999, "window 1000", 2000),
+    ] {
+        fixture.send(topic, timed("k", time_ms, script)).await;
+        assert_eq!(watermark(&fixture.settled("s").await), expected, "{topic} {time_ms}");
+    }
+    let future = format!("{YEAR_2100_MS}/1999");
+    let expected = ["2499/1700", "1700/1999", future.as_str(), "2500/1999", "1000:3"];
+    assert_eq!(of_key(&fixture.outputs(5).await, "k"), expected);
+    let outputs = read_all(&fixture.client, "out").await;
+    let times = Vec::from_iter(outputs.iter().map(|output| output.record.create_ts.0));
+    assert_eq!(times, [2499, 1700, YEAR_2100_MS, 2500, 1999]);
+
+    let now = fixture.send("a", record("k", "say untimed")).await.append_ts;
+    let (letters, details) = fixture.dead_letters(2).await;
+    assert_eq!(letters, ["rejected: window 1000", "invalid-record: say untimed"]);
+    assert!(details[0] == "late" && details[1].contains("header:time"), "{details:?}");
+    assert_eq!(fixture.describe("s").await.stream_lanes[0].future_records, 1);
+
+    // The time of each partition and the open window survive.
+    let fixture = fixture.restart_at(now.plus_ms(MINUTE_MS)).await;
+    assert_eq!(fixture.ask("b", timed("k", 20_000, "")).await, "k 2000:1");
+    assert_eq!(watermark(&fixture.settled("s").await), 8500);
+}
+
+#[tokio::test]
+async fn idle_partitions_and_lanes_do_not_hold_the_watermark() {
+    const BUSY_MS: u64 = 100 * MINUTE_MS;
+    let fixture = Fixture::start(&[("in", 4)]).await;
+    fixture.deploy_script(&format!("--on in --lanes 2 {TIMED} --idle 200ms")).await;
+    let [quiet, busy] = [0, 1].map(|index| find_key(|key| partition_of_key(key, 4) == index));
+    let script = format!("timer t event {} say followed", BUSY_MS - 1);
+    fixture.send("in", timed(&quiet, 0, &script)).await;
+    let outputs = until("the idle lane follows the busy one", async || {
+        fixture.send("in", timed(&busy, BUSY_MS, "")).await;
+        Some(fixture.outputs(0).await).filter(|outputs| !outputs.is_empty())
+    })
+    .await;
+    assert_eq!(outputs, [format!("{quiet} followed")]);
+
+    // Once all are idle, the watermark advances with the clock.
+    let far = timed(&busy, BUSY_MS, &format!("timer far event +{} say far", 30 * MINUTE_MS));
+    let now = fixture.send("in", far).await.append_ts;
+    let near = |time_ms: u64| timed(&busy, time_ms, "timer near event +100 say near");
+    assert_eq!(fixture.ask("in", near(BUSY_MS + MINUTE_MS)).await, format!("{busy} near"));
+
+    // Neither an outage nor the time until the clock is confirmed counts as idle.
+    let fixture = fixture.restart_at(now.plus_ms(200 * MINUTE_MS)).await;
+    fixture.send("in", near(BUSY_MS + 5 * MINUTE_MS)).await;
+    fixture.settled("s").await;
+    fixture.run("clock accept --yes").await.ok();
+    assert_eq!(of_key(&fixture.outputs(3).await, &busy), ["near", "near"]);
+    let lanes = fixture.describe("s").await.stream_lanes;
+    let limit = Some(Timestamp(BUSY_MS + 10 * MINUTE_MS));
+    assert!(lanes.iter().all(|lane| lane.watermark < limit), "{lanes:?}");
+}
+
+#[tokio::test]
+async fn nothing_is_late_behind_a_module_that_changes_keys() {
+    let fixture = Fixture::start(&[("in", 2), ("mid", 2), ("gates", 1)]).await;
+    let flags = format!("--on in --out mid {TIMED} {GATED} --backoff fixed:5ms");
+    fixture.deploy("up", World::Consumer, &guest("stream").await, &flags).await;
+    fixture.deploy_script("--on mid --event-time upstream").await;
+    let keys = [0, 1].map(|index| find_key(|key| partition_of_key(key, 2) == index));
+    let advance = async |time_ms: u64| {
+        fixture.send_all("in", keys.iter().map(|key| timed(key, time_ms, ""))).await;
+        fixture.described("up", |found| watermark(found) == time_ms).await;
+    };
+
+    let mut counts = BTreeMap::<(String, u64), u64>::new();
+    let mut backlog = Vec::new();
+    for index in 0..300_u64 {
+        let (group, time_ms) = (format!("g{}", index % 5), index * 10);
+        let script = match index % 13 {
+            0 => format!("fail 1; forward {group} window 1000"),
+            1 => format!("timer t{index} event +0 fail 1; forward {group} window 1000"),
+            _ => format!("forward {group} window 1000"),
+        };
+        backlog.push(timed(&format!("k{}", index % 8), time_ms, &script));
+        *counts.entry((group, time_ms / 1000 * 1000)).or_default() += 1;
+    }
+    fixture.send_all("in", backlog).await;
+    advance(10_000).await;
+    let mut outputs = fixture.outputs(counts.len()).await;
+    outputs.sort();
+    let expected = counts.iter().map(|((group, start), count)| format!("{group} {start}:{count}"));
+    assert_eq!(outputs, Vec::from_iter(expected));
+
+    // A parked record holds the readers at the watermark at which it arrived.
+    fixture.send("in", timed("parked", 10_500, "gate one; forward h window 1000")).await;
+    advance(20_000).await;
+    fixture.send("gates", record("one", "")).await;
+    assert_eq!(fixture.outputs(16).await[15..], ["h 10000:1"]);
+
+    // So does a due timer that waits for a redriven record of its key.
+    fixture.send("gates", record("two", "reject")).await;
+    fixture.send("in", timed("held", 20_000, "timer t event 25000 forward h window 1000")).await;
+    fixture.send("in", timed("held", 20_000, "gate two")).await;
+    fixture.described("up", |found| found.counts.dead_lettered == 1).await;
+    fixture.send("gates", tombstone("two")).await;
+    fixture.run("dlq redrive up").await.ok();
+    fixture.described("up", |found| parked(found) == 1).await;
+    advance(30_000).await;
+    let reader = fixture.described("s", |found| watermark(found) >= 25_000).await;
+    assert_eq!(watermark(&reader), 25_000);
+    fixture.send("gates", record("two", "")).await;
+    assert_eq!(fixture.outputs(17).await[16..], ["h 25000:1"]);
+    assert_eq!(fixture.settled("s").await.counts.dead_lettered, 0);
+}

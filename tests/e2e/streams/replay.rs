@@ -1,0 +1,60 @@
+//! A replay follows the recorded order of records, timers and table changes.
+
+use logmill_tests::record;
+use serde_json::{Value, json};
+
+use super::fixture::{Fixture, GATED, TIMED, parked, timed, tombstone};
+
+/// The differences of a replay that has compared every record.
+async fn differences(fixture: &Fixture, flags: &str) -> Vec<Value> {
+    let result = fixture.run(&format!("replay s --from earliest {flags} -o json")).await;
+    let mut lines: Vec<Value> = result.json();
+    let summary = lines.pop().unwrap_or_else(|| panic!("{result}"));
+    let found = [&summary["state"], &summary["not_compared"], &summary["differences"]];
+    assert_eq!(found, [&json!("done"), &json!(0), &json!(lines.len())], "{result}");
+    assert!(summary["records"].as_u64() >= Some(12), "{summary}");
+    lines
+}
+
+#[tokio::test]
+async fn only_a_changed_version_differs_from_a_history_with_retries_and_timers() {
+    let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
+    fixture.deploy_script(&format!("--on a b {TIMED} {GATED} --backoff fixed:5ms")).await;
+    fixture.send_all("gates", [record("rate", "1"), record("broken", "reject")]).await;
+    fixture.send("a", timed("k", 100, "count n; lookup gates rate; window 1000")).await;
+    fixture.send("b", timed("k", 200, "count n; gate broken; say redriven")).await;
+    fixture.send("b", timed("k", 300, "fail 1; count n; set e v event 1500; window 1000")).await;
+    fixture.send("a", timed("parked", 400, "timer t event 900 say timeout")).await;
+    fixture.settled("s").await;
+    fixture.send("b", timed("parked", 500, "gate slow; delete t; claim once; times")).await;
+    fixture.described("s", |found| parked(found) == 1).await;
+
+    // Other keys overtake the parked record, with a changed table and a later watermark.
+    fixture.send("gates", record("rate", "2")).await;
+    let timer = "timer t processing +0 trap 1; count n; random; clock; lookup gates rate";
+    fixture.send("a", timed("other", 600, &format!("claim once; {timer}"))).await;
+    fixture.send("a", timed("k", 2000, "get e; lookup gates rate")).await;
+    fixture.send("b", timed("k", 2000, "times; clock")).await;
+    fixture.outputs(12).await;
+    fixture.send_all("gates", [record("slow", ""), record("broken", ""), tombstone("rate")]).await;
+    fixture.run("dlq redrive s").await.ok();
+    fixture.send("a", timed("k", 2100, "count n; get e; lookup gates rate")).await;
+    fixture.send("b", timed("k", 700, "window 1000")).await;
+    fixture.send("a", timed("k", 2200, "timer pending event 5000 say never")).await;
+    fixture.send("b", timed("k", 2200, "scan p 10")).await;
+    let counts = fixture.settled("s").await.counts;
+    assert_eq!((counts.dropped, counts.dead_lettered), (1, 2));
+    let outputs = fixture.outputs(19).await;
+    assert_eq!(differences(&fixture, "").await, Vec::<Value>::new());
+
+    // The tag changes only the outputs of timers: the window, the timeout, and that of `other`.
+    fixture.deploy_script("--config tag=x").await;
+    let changed = differences(&fixture, "").await;
+    let topics = Vec::from_iter(changed.iter().map(|line| line["topic"].as_str().unwrap()));
+    assert_eq!(topics, ["s.timers"; 3], "{changed:?}");
+    let first_value = |outcome: &Value| outcome["outputs"][0]["value"].clone();
+    let window = changed.iter().find(|line| first_value(&line["before"]) == "k 0:2").unwrap();
+    assert_eq!(first_value(&window["after"]), "k 0:2x");
+    assert_eq!(differences(&fixture, "--version 1").await, Vec::<Value>::new());
+    assert_eq!(fixture.outputs(0).await, outputs, "a dry run writes nothing");
+}
