@@ -118,6 +118,8 @@ pub(crate) const DUE_WINDOW_BYTES: usize = 1 << 20;
 pub(crate) const DUE_HELD_BYTES: usize = 4 << 20;
 /// Timers in a row that may each set the next to a time that has already passed.
 pub(crate) const TIMER_DEPTH_MAX: u32 = 65_536;
+/// Such timers are not counted if, at their interval, they would reach the clock within this many steps.
+pub(crate) const TIMER_CATCH_UP_MAX: u64 = 1 << 24;
 /// An event time that is further ahead of its append time moves no watermark, in milliseconds.
 pub(crate) const EVENT_TIME_AHEAD_MS: u64 = 60_000;
 /// How often a lane checks for idle partitions and upstream watermarks, and for new table records.

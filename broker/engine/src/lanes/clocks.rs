@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use logmill_model::{EventTime, Offset, PartitionId, TimeDomain, Timestamp};
+use logmill_model::{EventTime, Offset, PartitionId, Timestamp};
 use logmill_state::delivery::LaneDelivery as _;
 use logmill_state::internal::StreamProgress;
 
@@ -31,11 +31,8 @@ impl Lane {
             .iter()
             .map(|(_, unread)| unread.start.distance_to(unread.end))
             .sum();
-        let mut status = StreamStatus {
-            next_due: self.store.due.next_times(),
-            table_lag,
-            watermark_holder: None,
-        };
+        let next_due = self.store.due.next_times().map(|at| at.filter(|at| *at > Timestamp::ZERO));
+        let mut status = StreamStatus { next_due, table_lag, watermark_holder: None };
         if let Some(watermarks) =
             self.watermarks.as_mut().filter(|_| !context.spec.event_time.is_none())
         {
@@ -103,8 +100,7 @@ impl Lane {
             if has_event_time { watermarks.target(&self.drivers) } else { clocks.processing };
         let advance_ms = clocks.watermark.ms_until(target);
         clocks.watermark = clocks.watermark.max(target);
-        let mut next_due = TimeDomain::ALL.into_iter().zip(self.store.due.next_times());
-        if next_due.any(|(domain, at)| at.is_some_and(|at| clocks.get(domain) > at)) {
+        if self.store.due.has_due(clocks) {
             return true;
         }
         match watermarks.followed {

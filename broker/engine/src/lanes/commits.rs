@@ -80,6 +80,8 @@ impl Lane {
     fn may_run_ahead(&self, result: &RunResult) -> bool {
         (result.records > 0 || !result.write_set.state.is_empty())
             && result.blocker.is_none()
+            // The retry of a timer reads its record.
+            && result.timers.iter().all(|timer| timer.value.is_none())
             && result.failures.after(self.context.breaker.length()) == 0
             && self.records_max == self.context.run_records
             && self.poison.is_empty()
@@ -209,7 +211,7 @@ impl Lane {
     fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Interrupt {
         match rejection {
             Rejection::DiskFull => Interrupt::WaitForSpace(commit.class),
-            _ if is_permanent(&rejection) => {
+            _ if is_permanent(&rejection) && commit.result.records > 0 => {
                 if commit.result.records > 1 {
                     // Halve the run until the record with these outputs is isolated.
                     self.records_max = commit.result.records / 2;

@@ -17,6 +17,8 @@ const OVERHEAD_BYTES: usize = 128;
 const PAGE_BYTES: usize = 1 << 20;
 /// The most timers in a row that may each set the next to a time that has passed.
 const DEPTH_MAX: u32 = 65_536;
+/// They are not counted if, at their interval, they would reach the clock within this many steps.
+const CATCH_UP_MAX: u64 = 1 << 24;
 
 /// A record key and the name of an entry.
 type EntryId = (Vec<u8>, String);
@@ -126,7 +128,7 @@ impl Lane {
 
     /// The depth of a timer that the call sets.
     fn depth(&mut self, name: &str, due: Due) -> u32 {
-        let has_passed = due.at_ms < self.clock_ms(due.domain);
+        let behind_ms = self.clock_ms(due.domain).saturating_sub(due.at_ms);
         let Some((timer, depth)) = &self.attempt().timer else { return 0 };
         if timer.name == name && timer.domain == due.domain && due.at_ms <= timer.at_ms {
             let detail = format!(
@@ -135,6 +137,9 @@ impl Lane {
             );
             fail("invalid-output", detail);
         }
+        let step_ms =
+            if timer.domain == due.domain { due.at_ms.saturating_sub(timer.at_ms) } else { 0 };
+        let has_passed = behind_ms > step_ms.saturating_mul(CATCH_UP_MAX);
         if has_passed && *depth >= DEPTH_MAX {
             let detail = "timers in a row have set the next one to a time that had passed";
             fail("invalid-output", format!("{DEPTH_MAX} {detail}"));

@@ -28,6 +28,8 @@ pub(in crate::lanes) struct RunOrder {
     pub(super) is_over: bool,
     /// Whether any record may be parked. While none is, a new record costs no hash or lookup.
     pub(super) has_parked: bool,
+    /// Whether the run has parked a suspect. That must be durable before the next call, which may crash too.
+    pub(super) has_isolated: bool,
     due: VecDeque<DueRecord>,
     due_batches: Vec<StoredBatch>,
     /// The batch of the last due record, by its index.
@@ -89,11 +91,19 @@ impl Run {
             self.order.due.pop_front();
             return Ok(None);
         };
-        if at.input != TIMERS
-            && let Some(arrival) = &parked.arrival
-            && let Some(entry) = self.next_entry_before(&parked, **arrival)?
-        {
-            return self.take_entry(entry, arrival.clocks);
+        let key_clocks = self.stream.as_ref().and_then(|_| self.deliveries.key_clocks(at));
+        let clocks =
+            self.stream.as_ref().map(|stream| key_clocks.unwrap_or(stream.progress.clocks));
+        if let Some(clocks) = clocks.filter(|_| at.input != TIMERS) {
+            // A redriven record has the lane's clocks. It lets a backlog of timers go first, which would
+            // otherwise all be held.
+            if key_clocks.is_none() && self.order.new.is_some() && self.has_entry_backlog(clocks) {
+                self.order.due.pop_front();
+                return Ok(None);
+            }
+            if let Some(entry) = self.next_entry_before(&parked, clocks)? {
+                return self.take_entry(entry, clocks);
+            }
         }
         self.order.due.pop_front();
         let open = match self.order.open_due.take_if(|(index, _)| *index == batch) {
@@ -112,9 +122,7 @@ impl Run {
         }
         let call = if parked.place.is_some() { call.into_redriven() } else { call };
         self.note(at, false);
-        let Some(stream) = &self.stream else { return Ok(Some(call)) };
-        let clocks = self.deliveries.key_clocks(at).unwrap_or(stream.progress.clocks);
-        Ok(Some(self.context.with_clocks(call, clocks)))
+        Ok(Some(self.context.with_clocks(call, clocks.unwrap_or_default())))
     }
 
     /// Takes one step among the new records and the due entries. Returns `None` if it has led to no call.
@@ -145,6 +153,7 @@ impl Run {
         let call = self.context.with_clocks(call, clocks.unwrap_or_default());
         let admission = match self.order.has_parked {
             _ if self.is_suspect(at) => Admission::Later,
+            _ if self.order.has_isolated => Admission::Full,
             true => self.deliveries.admission(record_info(offset, &call.message.record).key),
             false => Admission::Now,
         };
@@ -199,6 +208,7 @@ impl Run {
         let info = || record_info(offset, &call.message.record);
         self.deliveries[input].settle(offset, AttemptResult::Released, info);
         self.order.has_parked = true;
+        self.order.has_isolated |= self.is_suspect(call.at);
         self.arrive(call, &Settlement::Retry);
         self.count_record();
     }

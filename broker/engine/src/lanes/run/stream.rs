@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, Clocks, EventTime, LogLevel, Offset, Order, PartitionId, TimeDomain, Timer,
-    Timestamp,
+    BatchBuilder, Clocks, EventTime, LogLevel, Offset, Order, PartitionId, Timer, Timestamp,
 };
 use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement};
 use logmill_state::internal::{Arrival, ParkedRecord, StateKey, StreamDecisions, StreamProgress};
@@ -51,6 +50,15 @@ impl Run {
         }
         self.order.is_over = !tables.is_complete;
         for (partition, next) in tables.skipped {
+            let from = stream.progress.table_position(partition);
+            if from > Offset::ZERO {
+                let topic = self.catalog.display_topic(partition.topic);
+                let text = format!(
+                    "offsets {from} to {next} (exclusive) of table {topic}/{} were removed before they were copied, so rows may be out of date; use compaction instead of retention for tables",
+                    partition.index
+                );
+                self.context.spec().log.write(self.order.now, LogLevel::Error, None, &text);
+            }
             set_position(&mut stream.progress, partition, next);
         }
         for stored in &tables.batches {
@@ -182,18 +190,24 @@ impl Run {
         Ok(entry)
     }
 
+    /// Whether entries that are not held are due, and the run may go on to fire them.
+    pub(super) fn has_entry_backlog(&self, clocks: Clocks) -> bool {
+        let due = &self.store.lock().state.due;
+        due.has_due(clocks) && !due.is_held_full() && self.deliveries.has_room()
+    }
+
     /// The next entry of a parked record's key that is due by the record's clocks.
     pub(super) fn next_entry_before(
         &mut self,
         parked: &ParkedRecord,
-        arrival: Arrival,
+        clocks: Clocks,
     ) -> Result<Option<DueEntry>, Blocker> {
         let Some(stream) = &mut self.stream else { return Ok(None) };
-        stream.firing_before = Some(arrival.sequence);
+        stream.firing_before = Some(parked.arrival.as_ref().map_or(0, |arrival| arrival.sequence));
         let order = self.context.spec().policy.order;
         let holder = if order == Order::Partition { 0 } else { parked.key };
         let state = &mut self.store.lock().state;
-        Ok(state.next_due_of(holder, arrival.clocks, |key| holder_of(order, key))?)
+        Ok(state.next_due_of(holder, clocks, |key| holder_of(order, key))?)
     }
 
     /// Stops holding the entries of keys that no longer have parked records.
@@ -221,6 +235,10 @@ impl Run {
         let offset = self.deliveries[TIMERS].cursor().next;
         let call = self.context.fire(timer, offset, clocks, self.order.now);
         if !self.is_suspect(call.at) {
+            if self.order.has_isolated {
+                self.order.is_over = true;
+                return Ok(None);
+            }
             self.note(call.at, true);
             return Ok(Some(call));
         }
@@ -282,10 +300,7 @@ impl Run {
             return;
         }
         let progress = &mut stream.progress;
-        let mut settled = self.deliveries.settled_clocks(progress.clocks);
-        for (domain, at) in TimeDomain::ALL.into_iter().zip(state.due.next_times()) {
-            settled = at.map_or(settled, |at| settled.held_at(domain, at));
-        }
+        let settled = state.due.settled_clocks(self.deliveries.settled_clocks(progress.clocks));
         progress.output_watermark = progress.output_watermark.max(settled.watermark);
         if let Some(partitioners) = &context.partitioners {
             progress.excluded_partitioners = partitioners.excluded();

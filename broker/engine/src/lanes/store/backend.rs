@@ -12,7 +12,8 @@ use super::state::ReadError;
 use super::{Buffered, CallClaims};
 use crate::lanes::stream::StreamCall;
 use crate::limits::{
-    SCAN_PAGE_BYTES, STATE_CALL_BYTES_MAX, STATE_CALL_DISK_READS_MAX, TIMER_DEPTH_MAX,
+    SCAN_PAGE_BYTES, STATE_CALL_BYTES_MAX, STATE_CALL_DISK_READS_MAX, TIMER_CATCH_UP_MAX,
+    TIMER_DEPTH_MAX,
 };
 
 const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
@@ -87,7 +88,10 @@ fn timer_depth(call: &StreamCall, name: &str, due: Due) -> Result<u32, StateErro
         );
         return Err(fail(FailureReason::InvalidOutput, detail));
     }
-    match due.has_passed(call.clocks) {
+    // A periodic timer that is catching up after a pause reaches the clock by itself.
+    let step_ms = if timer.domain == due.domain { timer.at.ms_until(due.at) } else { 0 };
+    let behind_ms = due.at.ms_until(call.clocks.get(due.domain));
+    match behind_ms > step_ms.saturating_mul(TIMER_CATCH_UP_MAX) {
         false => Ok(0),
         true if timer.depth < TIMER_DEPTH_MAX => Ok(timer.depth + 1),
         true => Err(fail(

@@ -6,6 +6,7 @@
 //! until the key is free.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Bound;
 
 use bytes::Bytes;
 use logmill_model::{Clocks, Due, Entry, TimeDomain, Timer, Timestamp};
@@ -71,6 +72,22 @@ impl DueEntries {
             (None, WindowEnd::Unread) => Some(Timestamp::ZERO),
             (None, WindowEnd::Complete) => None,
         })
+    }
+
+    /// Whether an entry that is not held may be due by these clocks.
+    pub(crate) fn has_due(&self, clocks: Clocks) -> bool {
+        let mut next = TimeDomain::ALL.into_iter().zip(self.next_times());
+        next.any(|(domain, at)| at.is_some_and(|at| clocks.get(domain) > at))
+    }
+
+    /// The `clocks`, held back to the earliest due times.
+    pub(crate) fn settled_clocks(&self, clocks: Clocks) -> Clocks {
+        let next = TimeDomain::ALL.into_iter().zip(self.next_times());
+        let held =
+            self.held.values().flat_map(first_of_each).flatten().filter_map(|key| split(key));
+        next.filter_map(|(domain, at)| Some((domain, at?)))
+            .chain(held.map(|(domain, at, _)| (domain, at)))
+            .fold(clocks, |clocks, (domain, at)| clocks.held_at(domain, at))
     }
 
     /// Whether no more entries should be held.
@@ -180,11 +197,7 @@ impl StateBuffer {
     /// The first held entry of one holder that is due by its clocks.
     fn next_held(&mut self, holder: u64, clocks: Clocks) -> Result<Option<DueEntry>, ReadError> {
         while let Some(keys) = self.due.held.get(&holder) {
-            let first =
-                |domain| keys.range(Bytes::from_iter(StateKey::index_prefix(domain))..).next();
-            let Some(index) = earliest_due(TimeDomain::ALL.map(first), clocks).cloned() else {
-                break;
-            };
+            let Some(index) = earliest_due(first_of_each(keys), clocks).cloned() else { break };
             if let Some(entry) = self.load(&index)? {
                 return Ok(Some(entry));
             }
@@ -262,6 +275,14 @@ fn to_timer(entry_key: &[u8], stored: StoredEntry) -> Option<Timer> {
     let StateKey::Entry { key, name } = StateKey::decode(entry_key)? else { return None };
     let entry = Entry { name: name.to_owned(), value };
     Some(Timer { key: key.into(), entry, domain, at, hops, depth })
+}
+
+/// The first index key of each clock, or of a later one if it has none.
+fn first_of_each(keys: &BTreeSet<Bytes>) -> [Option<&Bytes>; 2] {
+    TimeDomain::ALL.map(|domain| {
+        let prefix = StateKey::index_prefix(domain);
+        keys.range::<[u8], _>((Bound::Included(&prefix[..]), Bound::Unbounded)).next()
+    })
 }
 
 /// Of these index keys, the first by time, key and name among those that are due.
