@@ -5,13 +5,14 @@ pub(crate) mod clock;
 mod disk;
 pub(crate) mod receiver;
 pub(crate) mod snapshot;
+mod stream;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Engine, Options, SecretsKey};
+use logmill_engine::{Engine, Options, SecretsKey, StateBudget};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{Record, ShardId, TopicName};
 use logmill_service::{
@@ -27,6 +28,9 @@ use disk::Disk;
 use receiver::Receiver;
 
 const TOKEN: &str = "operator";
+/// The memory for module state on a machine that spills, and its changes between checkpoints.
+const SPILL_MEMORY_BYTES: u64 = 4 << 10;
+const SPILL_CHECKPOINT_BYTES: u64 = 1 << 10;
 
 /// Everything that outlives a broker process.
 pub(crate) struct Machine {
@@ -35,6 +39,8 @@ pub(crate) struct Machine {
     pub(crate) storage: FaultyStorage,
     /// Has the files that are not part of the log, such as compiled modules.
     pub(crate) data_dir: TempDir,
+    /// Whether a few entries exhaust the memory for module state.
+    pub(crate) spills: bool,
 }
 
 impl Machine {
@@ -44,6 +50,16 @@ impl Machine {
             receiver: Receiver::default(),
             storage: FaultyStorage::new(),
             data_dir: tempfile::tempdir().unwrap(),
+            spills: false,
+        }
+    }
+
+    pub(crate) fn delete_state_cache(&self) {
+        let cache = self.data_dir.path().join("cache/state");
+        if cache.exists() {
+            // A rename is atomic, and the threads of a killed broker may still be writing there.
+            let trash = tempfile::tempdir_in(self.data_dir.path()).unwrap();
+            std::fs::rename(cache, trash.path().join("state")).unwrap();
         }
     }
 
@@ -65,7 +81,7 @@ impl Broker {
     pub(crate) async fn start(machine: &Machine) -> Checked<Self> {
         let data_dir = machine.data_dir.path();
         let disk = Disk::new(machine.storage.clone(), data_dir);
-        let options = Options {
+        let mut options = Options {
             create_topics: false,
             clock: Clock::new(Box::new(machine.clock.clone())),
             retention_interval: clock::TICK,
@@ -73,6 +89,9 @@ impl Broker {
             http_client: Some(Arc::new(machine.receiver.clone())),
             ..Options::new(Arc::new(disk.clone()), data_dir.to_owned())
         };
+        if machine.spills {
+            options.state_budget = StateBudget::new(SPILL_MEMORY_BYTES, SPILL_CHECKPOINT_BYTES);
+        }
         let failed = |error| Violation::new("the broker starts", format!("{error}"));
         let engine = Engine::open(options).await.map_err(failed)?;
         let (phase, phases) = watch::channel(Phase::Serving);

@@ -5,6 +5,7 @@ mod deployments;
 mod faults;
 mod module;
 mod panics;
+mod stream;
 mod topics;
 mod workers;
 
@@ -39,6 +40,8 @@ struct Driver {
     /// The crash that the current or next operation suffers.
     crash: Option<Crash>,
     backup: Option<(TempDir, Model)>,
+    /// Whether the cache of module state is deleted before the next start.
+    deletes_cache: bool,
     /// Whether the next snapshot reads all records again.
     needs_audit: bool,
     /// The exchanges that no snapshot has had yet.
@@ -75,6 +78,7 @@ impl Driver {
             patience,
             crash: None,
             backup: None,
+            deletes_cache: false,
             needs_audit: false,
             exchanges: Vec::new(),
             bodies: BTreeMap::new(),
@@ -148,6 +152,15 @@ impl Driver {
             Operation::Backup => self.back_up().await,
             Operation::Restore => self.restore().await,
             Operation::Restart => self.restart().await,
+            Operation::Stream(operation) => Box::pin(self.perform_on_stream(operation)).await,
+            Operation::Spill => {
+                self.machine.spills = true;
+                self.restart().await
+            }
+            Operation::DeleteCache => {
+                self.deletes_cache = true;
+                Ok(())
+            }
             Operation::Receiver(health) => {
                 self.machine.receiver.set_health(*health);
                 Ok(())
@@ -249,6 +262,7 @@ impl Driver {
             for name in self.model.deployments.keys().cloned().collect::<Vec<_>>() {
                 self.unblock(&name).await?;
             }
+            self.unblock_stream().await?;
             self.step(&Operation::Advance { ms: if round < 4 { 1100 } else { 61_000 } }).await?;
         }
         self.needs_audit = true;

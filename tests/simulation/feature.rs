@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::operation::TOPICS;
+
 macro_rules! features {
     ($($name:ident)*) => {
         /// Something that a seed may enable.
@@ -18,13 +20,24 @@ macro_rules! features {
 features! {
     Dedupe Ttl Delay Cron Retention Compaction Full Bindings Routers Modules State Claims Http Queues
     LateSettle KeyRuns Release Selection Webhooks Breaker Groups Redrive Edit Replay Deploy Rollback
-    Pause Seek Partitions Recreate Restore Crash Apply
+    Pause Seek Partitions Recreate Restore Crash Apply Streams
 }
 
 /// The pairs that cannot meet, and why.
 const EXCLUSIVE: [(Feature, Feature, &str); 2] = [
     (Feature::Dedupe, Feature::Compaction, "a compacted topic cannot have a dedupe window"),
     (Feature::Compaction, Feature::Full, "a compacted topic cannot reject records when it is full"),
+];
+
+/// The features that can act on the stream module, which has topics of its own.
+const ON_STREAMS: [Feature; 7] = [
+    Feature::Redrive,
+    Feature::Replay,
+    Feature::Deploy,
+    Feature::Pause,
+    Feature::Partitions,
+    Feature::Restore,
+    Feature::Crash,
 ];
 
 impl Feature {
@@ -49,6 +62,11 @@ impl Exercised {
     pub(crate) fn mark(&mut self, topic: usize, feature: Feature) {
         self.0.entry(topic).or_default().insert(feature);
     }
+
+    /// Each feature counts as a topic of its own, so that it meets no other one there.
+    pub(crate) fn mark_stream(&mut self, feature: Feature) {
+        self.0.insert(TOPICS + feature as usize, [feature, Feature::Streams].into());
+    }
 }
 
 /// For each pair that can meet, the number of topics on which it did.
@@ -60,6 +78,8 @@ impl Coverage {
         for (first, second, _) in EXCLUSIVE {
             counts.remove(&(first, second));
         }
+        counts
+            .retain(|(first, second), _| *second != Feature::Streams || ON_STREAMS.contains(first));
         Self(counts)
     }
 
@@ -94,6 +114,7 @@ impl fmt::Display for Coverage {
         for (first, second, why) in EXCLUSIVE {
             writeln!(f, "  cannot meet: {first:?} and {second:?}: {why}")?;
         }
+        writeln!(f, "  Streams can meet only {ON_STREAMS:?}")?;
         if !missing.is_empty() {
             writeln!(f, "  not exercised: {missing:?}")?;
         }

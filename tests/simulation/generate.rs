@@ -3,12 +3,15 @@
 //! Each seed enables a random subset of the features, and most of its operations concern one topic
 //! ("Swarm Testing", Groce et al., 2012). So the enabled features meet often.
 
+mod stream;
+
 use logmill_tests::Rng;
 
 use crate::feature::Feature;
 use crate::operation::{
     Answer, Health, Input, Kind, Leases, Operation, Policy, Spec, TOPICS, Target,
 };
+use stream::StreamGenerator;
 
 const STEPS: usize = 45;
 
@@ -75,7 +78,10 @@ struct Generator {
 pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
     let mut rng = Rng::from_seed(seed);
     let share = rng.between(4, 9);
-    let features = available.iter().copied().filter(|_| rng.between(1, 10) <= share).collect();
+    let others = available.iter().copied().filter(|feature| *feature != Feature::Streams);
+    let features: Vec<_> = others.filter(|_| rng.between(1, 10) <= share).collect();
+    let mut stream =
+        StreamGenerator::new(seed, &features).filter(|_| available.contains(&Feature::Streams));
     let mut verbs = vec!["pass", "reject"];
     verbs.extend(
         ["fan", "rekey", "drop", "fail", "fail", "flaky"].iter().filter(|_| rng.once_in(2)),
@@ -90,8 +96,10 @@ pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
         deployments: Vec::new(),
         postponed: Vec::new(),
     };
-    let mut operations = generator.set_up();
+    let mut operations = stream.as_mut().map(StreamGenerator::set_up).unwrap_or_default();
+    operations.extend(generator.set_up());
     for _ in 0..STEPS {
+        operations.extend(stream.iter_mut().flat_map(StreamGenerator::step));
         operations.extend(generator.step());
     }
     let choose_form = |operation: Operation| {

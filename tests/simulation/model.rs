@@ -11,6 +11,7 @@ pub(crate) mod modules;
 pub(crate) mod queues;
 mod requests;
 mod senders;
+pub(crate) mod stream;
 pub(crate) mod timers;
 pub(crate) mod topics;
 pub(crate) mod writes;
@@ -27,6 +28,7 @@ use crate::violation::{Checked, Violation, ensure};
 use deployments::{Deployment, describe};
 use modules::Replay;
 use senders::Host;
+use stream::Stream;
 use timers::Timers;
 use topics::{Position, Topic};
 use writes::Write;
@@ -38,6 +40,7 @@ pub(crate) struct Model {
     pub(crate) topics: [Topic; TOPICS],
     pub(crate) deployments: BTreeMap<String, Deployment>,
     pub(crate) timers: Timers,
+    pub(crate) stream: Option<Stream>,
     /// The replay that is running.
     pub(crate) replay: Option<Replay>,
     /// The records that the next snapshot must have.
@@ -65,7 +68,11 @@ impl Model {
         self.observe_requests(&appended, &snapshot.status)?;
         self.check_senders()?;
         self.observe_replay(snapshot.replay.as_ref())?;
-        let has_changed = has_decided || !appended.is_empty() || !snapshot.exchanges.is_empty();
+        let mut has_changed = has_decided || !appended.is_empty() || !snapshot.exchanges.is_empty();
+        if let Some(stream) = &mut self.stream {
+            has_changed |=
+                stream.observe(&snapshot.status, snapshot.history.as_ref(), self.now_ms)?;
+        }
         self.account_for(appended)?;
         self.check_deployments(&snapshot.status)?;
         self.check_owners(snapshot)?;
@@ -98,13 +105,14 @@ impl Model {
     pub(crate) fn check_idle(&self, status: &BrokerStatus) -> Checked {
         self.check_timers_idle()?;
         self.check_replay_idle()?;
+        self.stream.iter().try_for_each(|stream| stream.check_idle(status, self.now_ms))?;
         self.check_lanes_idle(status)
     }
 
     /// Describes a record that has no outcome yet, if there is one.
     pub(crate) fn unfinished(&self) -> Option<String> {
         let delayed = self.timers.delayed.first().map(|delayed| format!("{:?}", delayed.write));
-        delayed.or_else(|| {
+        delayed.or_else(|| self.stream.as_ref()?.unfinished()).or_else(|| {
             self.deployments.iter().find_map(|(name, deployment)| {
                 let mut entries = deployment.lanes.values().flat_map(|lane| lane.pending.values());
                 entries

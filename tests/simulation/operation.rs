@@ -19,6 +19,8 @@ pub(crate) const BACKOFF_MS: u64 = 1_050;
 pub(crate) const LEASE_MS: u64 = 2_050;
 pub(crate) const CLAIM_MS: u64 = 20_050;
 pub(crate) const CRON_MS: u64 = 10_000;
+pub(crate) const GRACE_MS: u64 = 1_050;
+pub(crate) const IDLE_MS: u64 = 5_050;
 
 /// The number of keys that a lane's state can have under the tight limit.
 pub(crate) const STATE_KEYS: usize = 2;
@@ -127,6 +129,11 @@ pub(crate) enum Operation {
     /// creates has an owner. It replaces a cron entry in place, and the settings of a webhook but not its
     /// secret. A deployment keeps its pause, and loses its state limit.
     Apply(Box<Self>),
+    Stream(StreamOperation),
+    /// Restarts with so little memory for module state that it goes to the cache, and has checkpoints.
+    Spill,
+    /// Deletes the cache of module state before the next start.
+    DeleteCache,
     Receiver(Health),
     Advance {
         ms: u64,
@@ -157,6 +164,57 @@ impl Operation {
                 | Self::Deploy { .. }
         )
     }
+}
+
+/// An operation on the one stream module. A `side` is one of its two sources, 0 or 1.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StreamOperation {
+    /// Creates the module and its topics.
+    Create(StreamSpec),
+    Produce {
+        side: usize,
+        records: Vec<StreamInput>,
+    },
+    /// Replaces a row of its table.
+    Row {
+        key: String,
+    },
+    /// Doubles the partitions of a source, once.
+    Grow {
+        side: usize,
+    },
+    /// Deploys the next revision.
+    Deploy,
+    Pause,
+    Resume,
+    /// Redrives an open dead letter, counted from the oldest.
+    Redrive {
+        letter: usize,
+    },
+    /// Replays everything as a dry run.
+    Replay,
+}
+
+/// The settings of the stream module.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct StreamSpec {
+    pub(crate) lanes: u32,
+    /// Whether the order is by key. Otherwise it is by partition.
+    pub(crate) by_key: bool,
+    pub(crate) event_time: bool,
+    /// Whether a partition without new records stops holding the watermark.
+    pub(crate) idle: bool,
+}
+
+/// A record for the stream module.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamInput {
+    pub(crate) key: String,
+    /// Its value after the ID, which `tests/guests/simulated-stream` describes.
+    pub(crate) script: String,
+    /// How far its event time is behind the clock.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) age_ms: u64,
 }
 
 /// A record of a client. `tests/guests/simulated` describes its value.

@@ -1,6 +1,6 @@
 //! Shortens a failing list of operations, by delta debugging.
 
-use crate::operation::{Input, Operation, Policy, Spec};
+use crate::operation::{Input, Operation, Policy, Spec, StreamOperation};
 
 /// Returns a list that still `fails`, and from which no operation can be removed.
 pub(crate) fn shrink(
@@ -69,6 +69,11 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
         ]
         .map(|spec| Operation::Create { name: name.clone(), spec })
         .into(),
+        Operation::Stream(StreamOperation::Produce { side, records }) if records.len() > 1 => {
+            let without = |at: usize| [&records[..at], &records[at + 1..]].concat();
+            let produce = |records| Operation::Stream(StreamOperation::Produce { side, records });
+            (0..records.len()).map(without).map(produce).collect()
+        }
         Operation::Apply(inner) => {
             let simpler = simplifications(&inner).into_iter().map(Box::new).map(Operation::Apply);
             [*inner].into_iter().chain(simpler).collect()

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeadLetter, DeliverAt, FailureReason, HeaderRole, Idempotency, Offset, Record, RecordBatch,
-    StartPosition, TTL_HEADER, TopicName, World,
+    DeadLetter, DeliverAt, Envelope, FailureReason, HeaderRole, Idempotency, Offset, Record,
+    RecordBatch, StartPosition, TTL_HEADER, TopicName, World,
 };
 use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
 use logmill_wire::ops::{LeaseFilter, PendingLease};
@@ -16,6 +16,7 @@ use super::receiver::Exchange;
 use super::{Broker, Machine, clock};
 use crate::model::Model;
 use crate::model::queues::worker_name;
+use crate::model::stream::History;
 use crate::model::topics::{Content, Provenance, Stored};
 use crate::operation::{Kind, Leases, TOPICS};
 
@@ -37,6 +38,8 @@ pub(crate) struct Snapshot {
     pub(crate) crons: BTreeMap<TopicName, CronDescription>,
     pub(crate) replay: Option<ReplayDescription>,
     pub(crate) exchanges: Vec<Exchange>,
+    /// That of the stream module, if it was read.
+    pub(crate) history: Option<History>,
 }
 
 /// All records of a partition from an offset on.
@@ -89,6 +92,10 @@ impl From<&Record> for Content {
             letter,
         }
     }
+}
+
+fn modeled(record: Record, envelope: &Envelope) -> Stored {
+    Stored { content: Content::from(&record), append_ms: envelope.append_ts.0, csn: envelope.csn.0 }
 }
 
 impl Snapshot {
@@ -148,7 +155,7 @@ impl Broker {
                 let seen = seen.filter(|_| !audit && !known.was_compacted);
                 let from = seen.map_or(0, |seen| seen.end).max(partition.start.0);
                 let end = partition.end.0;
-                let records = self.records(&name, partition.partition, from..end).await?;
+                let records = self.records(&name, partition.partition, from..end, modeled).await?;
                 chunks.push(Chunk { start: partition.start.0, from, end, records });
             }
             topics.push(chunks);
@@ -178,7 +185,15 @@ impl Broker {
             }
             None => None,
         };
-        Ok(Snapshot { status, topics, deployments, delayed, crons, replay, exchanges: Vec::new() })
+        let history = match &model.stream {
+            Some(stream) if audit || !stream.is_paused => {
+                let known = (!audit).then_some(&stream.history);
+                Some(Box::pin(self.history(&status, known)).await?)
+            }
+            _ => None,
+        };
+        let exchanges = Vec::new();
+        Ok(Snapshot { status, topics, deployments, delayed, crons, replay, exchanges, history })
     }
 
     pub(crate) async fn leases(
@@ -191,12 +206,13 @@ impl Broker {
         Ok(self.call(pending).await?.leases)
     }
 
-    async fn records(
+    pub(super) async fn records<T>(
         &self,
         topic: &TopicName,
         partition: u32,
         offsets: std::ops::Range<u64>,
-    ) -> Result<BTreeMap<u64, Stored>, Fault> {
+        convert: fn(Record, &Envelope) -> T,
+    ) -> Result<BTreeMap<u64, T>, Fault> {
         let mut found = BTreeMap::new();
         let mut next = offsets.start;
         while next < offsets.end {
@@ -207,12 +223,8 @@ impl Broker {
                 for record in &records {
                     let offset =
                         RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);
-                    let content = Content::from(&record.to_record(records.bytes()));
-                    let append_ms = stored.envelope.append_ts.0;
-                    found.insert(
-                        offset.0,
-                        Stored { content, append_ms, csn: stored.envelope.csn.0 },
-                    );
+                    let record = record.to_record(records.bytes());
+                    found.insert(offset.0, convert(record, &stored.envelope));
                 }
             }
         }

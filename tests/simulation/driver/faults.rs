@@ -82,8 +82,12 @@ impl Driver {
 
     async fn start_again(&mut self, feature: Feature) -> Checked {
         module::install(&self.machine);
+        if std::mem::take(&mut self.deletes_cache) {
+            self.machine.delete_state_cache();
+        }
         self.broker = Broker::start(&self.machine).await?;
         self.needs_audit = true;
+        self.mark_stream(feature);
         let has_router =
             self.model.deployments.values().any(|found| found.spec.kind == Kind::Router);
         for topic in 0..TOPICS {

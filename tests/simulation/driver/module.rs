@@ -13,6 +13,7 @@ use crate::operation::Kind;
 struct Modules {
     consumer: Bytes,
     router: Bytes,
+    stream: Bytes,
     /// The files of the cache of compiled code.
     cache: Vec<(OsString, Vec<u8>)>,
 }
@@ -29,11 +30,13 @@ static MODULES: LazyLock<Modules> = LazyLock::new(|| {
         };
         let consumer = compile("simulated").await;
         let router = compile("simulated-router").await;
+        let stream = compile("simulated-stream").await;
         broker.shut_down().await.unwrap();
         let files =
             fs::read_dir(machine.data_dir.path().join("cache")).unwrap().map(Result::unwrap);
+        let files = files.filter(|file| file.path().is_file());
         let cache = files.map(|file| (file.file_name(), fs::read(file.path()).unwrap())).collect();
-        Modules { consumer, router, cache }
+        Modules { consumer, router, stream, cache }
     }))
 });
 
@@ -45,6 +48,10 @@ pub(crate) fn prepare() {
 pub(super) fn upload(kind: Kind) -> ops::ModuleUpload {
     let component = if kind == Kind::Router { &MODULES.router } else { &MODULES.consumer };
     ops::ModuleUpload { component: component.clone() }
+}
+
+pub(super) fn upload_stream() -> ops::ModuleUpload {
+    ops::ModuleUpload { component: MODULES.stream.clone() }
 }
 
 /// Fills a machine's cache of compiled code. The broker removes the code that no deployment uses.

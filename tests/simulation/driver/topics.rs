@@ -47,7 +47,7 @@ fn record(input: &Input) -> Record {
     }
 }
 
-fn creation(topic: TopicName, owner: Option<Owner>) -> ops::TopicCreate {
+pub(super) fn creation(topic: TopicName, owner: Option<Owner>) -> ops::TopicCreate {
     ops::TopicCreate { topic, partitions: 1, policy: TopicPolicy::default(), shard: None, owner }
 }
 

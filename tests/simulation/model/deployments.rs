@@ -169,7 +169,7 @@ impl Model {
     pub(super) fn check_deployments(&self, status: &BrokerStatus) -> Checked {
         ensure!(status.corrupt.is_empty(), "a crash corrupts nothing", "{:?}", status.corrupt);
         ensure!(
-            status.deployments.len() == self.deployments.len(),
+            status.deployments.len() == self.deployments.len() + usize::from(self.stream.is_some()),
             "exactly the created deployments exist",
             "{:?}",
             status.deployments
