@@ -73,7 +73,13 @@ fn single(path: &Path, name: &str, source: Source) -> Project {
         paused: false,
         expect: None,
     };
-    Project { dir: path.to_owned(), modules: vec![module], input: None, has_other_resources: false }
+    Project {
+        dir: path.to_owned(),
+        modules: vec![module],
+        input: None,
+        test: None,
+        has_other_resources: false,
+    }
 }
 
 /// The validated input of a project.

@@ -20,8 +20,8 @@ pub use convert::ExportedDeployment;
 pub use file::json_schema;
 pub use form::Located;
 pub use tables::{
-    Binding, Cron, Declarations, Deploy, Expect, Input, ModuleDeclaration, Queue, Token, Topic,
-    Webhook,
+    Binding, Cron, Declarations, Deploy, Expect, Input, ModuleDeclaration, Queue, Test, Token,
+    Topic, Webhook,
 };
 pub use tree::Location;
 pub use variables::Variables;
@@ -41,6 +41,8 @@ pub struct Project {
     pub modules: Vec<Module>,
     /// Their test input.
     pub input: Option<Input>,
+    /// The file with the steps of their test, which replaces the input in `logmill module test`.
+    pub test: Option<PathBuf>,
     /// Whether the file also declares resources that are not modules.
     pub has_other_resources: bool,
 }
@@ -115,6 +117,7 @@ impl Project {
             has_other_resources: others.iter().any(|count| *count > 0),
             modules: declarations.modules.iter().map(|module| module.module(dir)).collect(),
             input: input.map(|input| Input { file: dir.join(input.file), ..input }),
+            test: declarations.test.as_ref().map(|test| dir.join(&test.file)),
         }
     }
 }

@@ -52,7 +52,9 @@ fn normalize(root: &mut Node) -> Result<Vec<Entry>, Invalid> {
              [[webhook]], [[cron]] or [[token]] table, with the flags of its command as keys",
         ));
     }
-    root.check_keys(&[&["project", "input", "env"][..], &KINDS[..], &MODULE_KEYS[..]].concat())?;
+    root.check_keys(
+        &[&["project", "input", "test", "env"][..], &KINDS[..], &MODULE_KEYS[..]].concat(),
+    )?;
     if root.entries()?.is_empty() {
         let what = "the file is empty; add a `project`, or the `name` of a module";
         return Err(root.location.invalid(what));

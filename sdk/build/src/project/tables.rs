@@ -27,8 +27,10 @@ table! {
         /// The project that owns the resources: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Required by
         /// `logmill plan` and `logmill apply`. Default: the top-level `name` of a file with one module.
         "project" project: Option<String> as Option<ProjectText> = None;
-        /// The records that `logmill dev` produces and `logmill module test` passes to the modules.
+        /// The records that `logmill dev` produces and, without `test`, `logmill module test` passes to the modules.
         "input" input: Option<Input> = None;
+        /// The steps that `logmill module test` runs instead of `input`. Default: none.
+        "test" test: Option<Test> = None;
         /// The topics, each in a `[[topic]]` table.
         "topic" topics: Vec<Located<Topic>> = Vec::new();
         /// The modules, each in a `[[module]]` table. A single module may be declared at the top level instead.
@@ -61,6 +63,14 @@ table! {
         "headers" headers: BTreeMap<String, String> as BTreeMap<String, PointerText> = BTreeMap::new();
         /// A JSON pointer to the idempotency key, such as `"/delivery"`. Default: none.
         "idempotency-key" idempotency_key: Option<String> as Option<PointerText> = None;
+    }
+}
+
+table! {
+    /// A test file. Each line is a record of any topic, an advance of a clock, or the response to an HTTP request.
+    Test {
+        /// The path of the file, such as `"test.ndjson"`.
+        "file" file: PathBuf;
     }
 }
 

@@ -35,6 +35,7 @@ const TRIAGE: &str = r#"
 name = "triage"
 world = "consumer"
 input = { file = "input.ndjson", topic = "github.events", key = "/a/b", value = "/payload", headers = { event = "/event" }, idempotency-key = "/delivery" }
+test = { file = "test.ndjson" }
 [deploy]
 on = ["github.events"]
 out = ["issues=issues.opened", "alerts"]
@@ -103,6 +104,7 @@ fn a_file_may_describe_a_single_module() {
         expect: Some("/p/expected.ndjson".into()),
     };
     assert_eq!(project.modules, [module]);
+    assert_eq!(project.test, Some("/p/test.ndjson".into()));
     assert_eq!(
         project.input,
         Some(Input {
