@@ -47,7 +47,7 @@ pub(crate) enum BadLine {
 }
 
 /// The error without its line, which is always 1.
-fn in_line(error: &serde_json::Error) -> String {
+pub(crate) fn in_line(error: &serde_json::Error) -> String {
     error.to_string().replace(" at line 1 column ", " at column ")
 }
 

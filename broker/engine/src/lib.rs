@@ -60,7 +60,9 @@ pub use crate::precompile::compile_ahead;
 pub use crate::principal::{Principal, Token};
 pub use crate::queues::QueuedRecord;
 pub use crate::replay::Replays;
-pub use crate::replay::module_test::{ModuleTest, TestedAttempt, TestedRecord};
+pub use crate::replay::module_test::{
+    ModuleTest, TestResponse, TestedAttempt, TestedRecord, TestedTimer,
+};
 pub use crate::rules::wait::{BlockedBy, FormatReason, WaitReason};
 pub use crate::schedules::Schedules;
 pub use crate::spans::{Span, Tracer, Work};

@@ -10,7 +10,7 @@ mod cloud_events;
 mod gate;
 mod masking;
 pub(crate) mod module_requests;
-mod outcome;
+pub(crate) mod outcome;
 pub(crate) mod request_key;
 pub(crate) mod sender;
 pub(crate) mod signature;

@@ -95,7 +95,7 @@ impl ModuleRequests {
 
 /// Converts a response to a record, if the request has a reply topic. Its headers name the request
 /// and the source record.
-pub(super) fn reply(
+pub(crate) fn reply(
     record: &Record,
     hops: u8,
     id: &str,

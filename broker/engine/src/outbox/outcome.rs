@@ -26,14 +26,14 @@ const QUOTED_MAX: usize = 200;
 
 /// The result of a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Outcome {
-    pub(super) result: AttemptResult,
-    pub(super) detail: String,
+pub(crate) struct Outcome {
+    pub(crate) result: AttemptResult,
+    pub(crate) detail: String,
     pub(super) health: Health,
 }
 
 impl Outcome {
-    pub(super) fn from_response(
+    pub(crate) fn from_response(
         response: &Result<HttpResponse, HttpError>,
         now: Timestamp,
     ) -> Self {

@@ -1,8 +1,12 @@
 //! Runs a module as a deployment would, but without a broker or delays, for `logmill module test`.
 
+mod clocks;
+mod lane;
+mod requests;
+
 use logmill_model::{
-    Csn, Envelope, FailureReason, Message, ModuleLimits, Offset, Output, PartitionId, Record,
-    RecordBatch, Timestamp, TopicId, TopicName, World,
+    Csn, DeploymentSpec, Envelope, EventTime, FailureReason, Message, ModuleLimits, Offset, Output,
+    Record, RecordBatch, Timer, Timestamp, TopicName, World,
 };
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::VersionRecord;
@@ -11,31 +15,42 @@ use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
 use logmill_wire::{Decision, DeployRequest, TracedVerdict};
 
-use super::runner::{Handled, Runner};
-use super::store::{ReplayStore, Source};
-use crate::lanes::call::Consumer;
-use crate::lanes::spec::LaneSpec;
+use super::runner::Handled;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::Guest;
 use crate::modules::outputs::Grants;
 use crate::modules::seed::SeedKey;
-use crate::settings::ResolvedSettings;
+use crate::settings::{ResolvedSettings, rejected};
 use crate::{Error, Principal};
+use clocks::TestClocks;
+use lane::TestLane;
 
-/// The time that modules see in tests: 2026-01-01, plus one millisecond per record.
-const BEGIN: u64 = 1_767_225_600_000;
+pub use requests::TestResponse;
 
-/// A module under test. It handles records of one partition, in order.
+/// A module under test. Each of its sources has one partition, and time passes only on request.
 pub struct ModuleTest {
     guest: Guest,
-    on: Vec<TopicName>,
+    settings: DeploymentSpec,
     kind: Kind,
-    next: u64,
+    now: Timestamp,
+    /// The next offset of each source.
+    next: Vec<Offset>,
+    /// See [`ModuleTest::merge_sources`].
+    is_merged: bool,
 }
 
 enum Kind {
-    Consumer(Box<Runner>),
+    Consumer(Box<TestLane>),
     Other { grants: Grants, seed: u64, instance: Option<Instance> },
+}
+
+/// A timer that has fired.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TestedTimer {
+    /// The timer, as the module got it.
+    pub timer: Timer,
+    /// Its attempts and outputs.
+    pub result: TestedRecord,
 }
 
 /// The result of running a module on a record.
@@ -59,6 +74,8 @@ pub struct TestedAttempt {
 impl ModuleTest {
     /// The maximum hop count of a record.
     pub const HOPS_MAX: u8 = HOPS_MAX;
+    /// The time at which a test starts: 2026-01-01T00:00:00Z.
+    pub const START: Timestamp = Timestamp(1_767_225_600_000);
 
     /// Prepares a module with the settings that a deploy of it would have.
     ///
@@ -82,33 +99,37 @@ impl ModuleTest {
             log: std::sync::Arc::default(),
             cancel: CancelFlag::default(),
         };
-        let on = settings.on.clone();
         let name = &request.name;
-        let topic = on.first().cloned().ok_or(Error::Panicked("a deployment has a source"))?;
-        let kind = if let Some(spec) = settings.consumer().cloned() {
-            let digest = request.digest;
-            let created_ts = Timestamp(BEGIN);
-            let window_ms = spec.idempotency_window_ms;
-            let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
-            let partition = PartitionId::new(TopicId(TopicId::FIRST_USER), 0);
-            let source = Source { topic: topic.clone(), partition };
-            let store = ReplayStore::new(Default::default(), source, None, window_ms);
-            let lane = LaneSpec::new(name, 1, &version, &topic, None, 0, &guest.log)
-                .expect("a consumer has lanes");
-            let consumer = Consumer::new(lane, &version, &spec, &guest);
-            Kind::Consumer(Box::new(Runner::new(consumer, store)))
+        let topic = settings.on.first().ok_or(Error::Panicked("a deployment has a source"))?;
+        let kind = if let Some(spec) = settings.consumer() {
+            let version = VersionRecord {
+                digest: request.digest,
+                settings: settings.clone(),
+                created_ts: Self::START,
+                note: None,
+                records: 0,
+            };
+            Kind::Consumer(Box::new(TestLane::new(name, &version, spec, &guest)))
         } else {
             let grants = Grants::new(&settings.out);
-            let seed = seed(name, &topic, 0);
+            let seed = seed(name, topic, 0);
             Kind::Other { grants, seed, instance: None }
         };
-        Ok(Self { guest, on, kind, next: 0 })
+        let next = vec![Offset::ZERO; settings.on.len()];
+        Ok(Self { guest, settings, kind, now: Self::START, next, is_merged: false })
     }
 
-    /// The topics that it reads.
+    /// Treats all sources as one partition, in which each record takes a millisecond. Has no effect on a
+    /// stream module.
+    pub fn merge_sources(&mut self) {
+        self.is_merged = self.settings.stream().is_none();
+    }
+
+    /// Whether a topic is one of its sources or tables.
     #[must_use]
-    pub fn on(&self) -> &[TopicName] {
-        &self.on
+    pub fn reads(&self, topic: &TopicName) -> bool {
+        let is_table = self.settings.stream().is_some_and(|stream| stream.tables.contains(topic));
+        is_table || self.settings.on.contains(topic)
     }
 
     /// The limits of its instance.
@@ -121,7 +142,7 @@ impl ModuleTest {
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         match &self.kind {
-            Kind::Consumer(runner) => runner.memory_bytes(),
+            Kind::Consumer(lane) => lane.runner.memory_bytes(),
             Kind::Other { instance, .. } => instance.as_ref().map_or(0, Instance::memory_bytes),
         }
     }
@@ -129,32 +150,117 @@ impl ModuleTest {
     /// Drops the instance but keeps the state. The next record gets a new instance.
     pub fn restart(&mut self) {
         match &mut self.kind {
-            Kind::Consumer(runner) => runner.restart(),
+            Kind::Consumer(lane) => lane.runner.restart(),
             Kind::Other { instance, .. } => *instance = None,
         }
     }
 
-    /// Handles a record until it is settled. Retries are immediate.
+    fn lane(&self) -> Option<&TestLane> {
+        if let Kind::Consumer(lane) = &self.kind { Some(lane) } else { None }
+    }
+
+    fn lane_mut(&mut self) -> Option<&mut TestLane> {
+        if let Kind::Consumer(lane) = &mut self.kind { Some(lane) } else { None }
+    }
+
+    fn clocks_mut(&mut self) -> Option<&mut TestClocks> {
+        self.lane_mut()?.clocks.as_mut()
+    }
+
+    /// Advances the processing time. To let each timer see its own time, stop at each
+    /// [wakeup](Self::next_wakeup) and [fire](Self::fire_timer) the timers that are due.
+    pub fn advance_time(&mut self, to: Timestamp) {
+        let now = self.now.max(to);
+        self.now = now;
+        if let Some(clocks) = self.clocks_mut() {
+            clocks.advance_time(now);
+        }
+    }
+
+    /// The next processing time at which a timer may become due. Valid while none is due.
+    #[must_use]
+    pub fn next_wakeup(&self) -> Option<Timestamp> {
+        let lane = self.lane()?;
+        let next_due = lane.runner.store.lock().state.due.next_times();
+        lane.clocks.as_ref()?.next_wakeup(next_due)
+    }
+
+    /// The watermark; `None` unless it is a stream module with event time.
+    #[must_use]
+    pub fn watermark(&self) -> Option<Timestamp> {
+        let clocks = self.lane()?.clocks.as_ref()?;
+        (!clocks.spec.event_time.is_none()).then_some(clocks.current.watermark)
+    }
+
+    /// With the event time `upstream`, the lowest watermark of the modules that write its sources. `None` if a
+    /// source has no writer, or one without a watermark. Valid once it has handled all their outputs.
+    pub fn upstream_watermark(&self, modules: &[&Self]) -> Option<Timestamp> {
+        self.settings.stream().filter(|stream| stream.event_time == EventTime::Upstream)?;
+        let lowest = |source: &TopicName| {
+            let writers = modules
+                .iter()
+                .filter(|module| module.settings.out.iter().any(|grant| grant.topic == *source));
+            writers.map(|writer| writer.watermark()).min().flatten()
+        };
+        self.settings.on.iter().map(lowest).min().flatten()
+    }
+
+    /// Advances the [watermark](Self::watermark), whatever its sources have had. Returns whether it moved.
+    pub fn advance_watermark(&mut self, to: Timestamp) -> bool {
+        let is_later = self.watermark().is_some_and(|watermark| watermark < to);
+        if let Some(clocks) = self.clocks_mut().filter(|_| is_later) {
+            clocks.advance_watermark(to);
+        }
+        is_later
+    }
+
+    /// Handles the first timer that is due, by time, key and name, until it is settled.
     ///
     /// # Errors
-    /// If the module's `init` fails.
+    /// If the module's `init` fails, or its state is full.
+    pub fn fire_timer(&mut self) -> Result<Option<TestedTimer>, Error> {
+        self.lane_mut().map_or(Ok(None), TestLane::fire_timer)
+    }
+
+    /// The method and URL of its oldest HTTP request that awaits a response.
+    #[must_use]
+    pub fn oldest_request(&self) -> Option<&str> {
+        self.lane()?.requests.oldest()
+    }
+
+    /// Responds to an HTTP request; `None` if no pending one matches. The result has the attempt to send it,
+    /// and its reply record, if any. After the verdict `retry`, the request is still pending.
+    ///
+    /// # Errors
+    /// If the content type is not a valid header value.
+    pub fn respond(&mut self, response: &TestResponse) -> Result<Option<TestedRecord>, Error> {
+        let now = self.now;
+        self.lane_mut().map_or(Ok(None), |lane| lane.requests.respond(response, now))
+    }
+
+    /// Copies the record of a table, and handles that of a source until it is settled. Retries are immediate
+    /// and move no clock. Returns `None` if the topic is not a source.
+    ///
+    /// # Errors
+    /// If the module's `init` fails, its state is full, or the record of a table has no valid key.
     pub fn handle(
         &mut self,
         topic: &TopicName,
         record: Record,
         hops: u8,
-    ) -> Result<TestedRecord, Error> {
-        let offset = Offset(self.next);
-        self.next += 1;
-        let now = Timestamp(BEGIN + offset.0);
-        let failed = Error::DeploymentRejected;
+    ) -> Result<Option<TestedRecord>, Error> {
+        self.lane().map_or(Ok(()), |lane| lane.copy_row(topic, &record))?;
+        let Some(source) = self.settings.on.iter().position(|source| source == topic) else {
+            return Ok(None);
+        };
+        let source = if self.is_merged { 0 } else { source };
+        let offset = self.next[source];
+        self.next[source] = offset.next();
+        let now = if self.is_merged { self.now.plus_ms(offset.0) } else { self.now };
         match &mut self.kind {
-            Kind::Consumer(runner) => {
-                runner.consumer.spec.topic.clone_from(topic);
+            Kind::Consumer(lane) => {
                 let batch = RecordBatch::from_records([&record])?;
-                let envelope = envelope(offset, now, hops, &batch);
-                let handled = runner.handle(offset, &envelope, record, &|_, due| Some(due));
-                Ok(handled.map_err(|blocker| failed(blocker.to_string()))?.into())
+                lane.handle(source, topic, &envelope(offset, now, hops, &batch), record).map(Some)
             }
             Kind::Other { grants, seed, instance } => {
                 let seed = self.guest.seed_key.for_call(*seed, offset.0, now, 1);
@@ -164,7 +270,7 @@ impl ModuleTest {
                     Some(instance) => instance,
                     None => {
                         let started = self.guest.logged_instance(now);
-                        instance.insert(started.map_err(|why| failed(why.to_string()))?)
+                        instance.insert(started.map_err(rejected)?)
                     }
                 };
                 let message = Message {
@@ -188,7 +294,7 @@ impl ModuleTest {
                 let written = result.and_then(|(is_kept, outputs)| {
                     Ok((is_kept, grants.writes(outputs, hops.saturating_add(1), now)?))
                 });
-                Ok(tested_record(written))
+                Ok(Some(tested_record(written)))
             }
         }
     }
@@ -199,8 +305,7 @@ fn tested_record(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRe
     match written {
         Ok((is_kept, writes)) => {
             let verdict = if is_kept { TracedVerdict::Done } else { TracedVerdict::Drop };
-            let outputs =
-                writes.into_iter().map(|write| (write.topic, write.record, write.hops)).collect();
+            let outputs = writes.into_iter().map(output).collect();
             TestedRecord { attempts: vec![attempt(verdict)], outputs }
         }
         Err(failure) => {
@@ -209,6 +314,10 @@ fn tested_record(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRe
             TestedRecord { attempts: vec![rejected], outputs: Vec::new() }
         }
     }
+}
+
+fn output(write: RecordWrite) -> (TopicName, Record, u8) {
+    (write.topic, write.record, write.hops)
 }
 
 fn attempt(verdict: TracedVerdict) -> TestedAttempt {
@@ -256,8 +365,6 @@ impl From<Handled> for TestedRecord {
         if !matches!(decision, Decision::DeadLettered(_)) {
             attempts.push(TestedAttempt { reason: dropped, ..attempt(decision.into()) });
         }
-        let outputs =
-            outputs.into_iter().map(|write| (write.topic, write.record, write.hops)).collect();
-        Self { attempts, outputs }
+        Self { attempts, outputs: outputs.into_iter().map(output).collect() }
     }
 }

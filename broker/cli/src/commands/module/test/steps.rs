@@ -1,0 +1,238 @@
+//! Reads the steps of a module test: the lines of a project's test file, or the records of its input.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use bytes::Bytes;
+use logmill_build::project::Project;
+use logmill_engine::TestResponse;
+use logmill_model::{Header, Record, Timestamp, TopicName, decode_text, parse_duration};
+use logmill_wire::BytesJson;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::Result;
+use crate::input::{Line, Records};
+use crate::mapping::in_line;
+use crate::project::ProjectInput;
+
+const NOT_A_STEP: &str =
+    "a step must be a JSON object with `topic`, `advance_time`, `advance_watermark` or `respond`";
+
+pub(super) struct Steps {
+    pub(super) file: PathBuf,
+    /// The topic of the project's input; `None` for a test file.
+    pub(super) input_topic: Option<TopicName>,
+    /// Each with its line number, from 1.
+    pub(super) lines: Vec<(u64, Step)>,
+}
+
+pub(super) enum Step {
+    /// Without `create_ts`, the record is created at the processing time.
+    Record {
+        topic: TopicName,
+        record: Record,
+        create_ts: Option<Timestamp>,
+    },
+    Advance(Advance),
+    Respond(TestResponse),
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Advance {
+    #[serde(rename = "advance_time")]
+    pub(super) time: Option<Target>,
+    #[serde(rename = "advance_watermark")]
+    pub(super) watermark: Option<Target>,
+}
+
+/// Where a clock moves.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "Value")]
+pub(super) enum Target {
+    /// In milliseconds.
+    By(u64),
+    To(Timestamp),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RecordLine {
+    topic: TopicName,
+    key: Option<Content>,
+    /// Required: a tombstone is an explicit null.
+    #[serde(deserialize_with = "Option::deserialize")]
+    value: Option<Content>,
+    #[serde(default)]
+    headers: Vec<(String, Content)>,
+    create_ts: Option<Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RespondLine {
+    respond: String,
+    key: Option<Content>,
+    status: Option<u16>,
+    content_type: Option<String>,
+    body: Option<Content>,
+}
+
+/// The text of a string, the bytes of `{"base64":"…"}`, or the source of any other JSON value.
+#[derive(Deserialize)]
+#[serde(try_from = "Box<RawValue>")]
+struct Content(Bytes);
+
+/// The names in a JSON object.
+type Fields = BTreeMap<String, IgnoredAny>;
+
+impl Steps {
+    /// Returns `None` if the project has neither a test file nor an input.
+    pub(super) async fn read(project: &Project) -> Result<Option<Self>> {
+        if let Some(file) = &project.test {
+            let text = std::fs::read(file).and_then(decode_text);
+            let text = text.with_context(|| format!("cannot read {}", file.display()))?;
+            let mut lines = Vec::new();
+            for (number, line) in (1..).zip(text.lines()) {
+                if !line.trim().is_empty() {
+                    let place = || format!("{}, line {number}", file.display());
+                    lines.push((number, Step::parse(line).with_context(place)?));
+                }
+            }
+            return Ok(Some(Self { file: file.clone(), input_topic: None, lines }));
+        }
+        let Some(input) = &project.input else { return Ok(None) };
+        let ProjectInput { topic, file, mapping } = ProjectInput::new(input)?;
+        let lines = Records::open(&file, mapping)?.read_all().await;
+        let lines = lines.with_context(|| file.display().to_string())?;
+        let step = |Line { number, record }| {
+            let create_ts = Some(record.create_ts);
+            (number, Step::Record { topic: topic.clone(), record, create_ts })
+        };
+        let lines = lines.into_iter().map(step).collect();
+        Ok(Some(Self { file, input_topic: Some(topic), lines }))
+    }
+}
+
+impl Step {
+    fn parse(line: &str) -> Result<Self> {
+        ensure!(line.trim_start().starts_with('{'), NOT_A_STEP);
+        let fields: Fields = from_json(line)?;
+        if fields.contains_key("topic") {
+            let RecordLine { topic, key, value, headers, create_ts } = from_json(line)?;
+            let headers = headers.into_iter().map(|(name, value)| Header::new(name, value.0));
+            let record = Record {
+                key: key.map(|key| key.0),
+                value: value.map(|value| value.0),
+                headers: headers.collect(),
+                ..Record::default()
+            };
+            let invalid = "`create_ts` must be milliseconds since 1970, or RFC 3339";
+            let create_ts = create_ts.map(|time| parse_time(&time).context(invalid)).transpose()?;
+            return Ok(Self::Record { topic, record, create_ts });
+        }
+        if fields.contains_key("respond") {
+            let RespondLine { respond, key, status, content_type, body } = from_json(line)?;
+            let status = status.unwrap_or(200);
+            ensure!((200..600).contains(&status), "status must be 200 to 599, got {status}");
+            return Ok(Self::Respond(TestResponse {
+                request: respond,
+                key: key.map(|key| key.0),
+                status,
+                content_type,
+                body: body.map(|body| body.0).unwrap_or_default(),
+            }));
+        }
+        ensure!(fields.keys().any(|name| name.starts_with("advance_")), NOT_A_STEP);
+        match from_json(line)? {
+            Advance { time: None, watermark: None } => bail!("a clock cannot advance to null"),
+            advance => Ok(Self::Advance(advance)),
+        }
+    }
+}
+
+fn from_json<T: DeserializeOwned>(line: &str) -> Result<T> {
+    serde_json::from_str(line).map_err(|error| anyhow!(in_line(&error)))
+}
+
+fn parse_time(value: &Value) -> Option<Timestamp> {
+    value.as_u64().map(Timestamp).or_else(|| Timestamp::from_rfc3339(value.as_str()?))
+}
+
+impl Target {
+    /// The time to which it moves a clock that is at `from`.
+    pub(super) fn time(self, from: Timestamp) -> Timestamp {
+        match self {
+            Self::By(ms) => from.plus_ms(ms),
+            Self::To(time) => time,
+        }
+    }
+}
+
+impl TryFrom<Value> for Target {
+    type Error = anyhow::Error;
+
+    fn try_from(value: Value) -> Result<Self> {
+        let duration = value.as_str().and_then(parse_duration).map(Self::By);
+        duration.or_else(|| parse_time(&value).map(Self::To)).with_context(|| {
+            format!(
+                "expected a duration such as \"90s\", a time in RFC 3339, or milliseconds since 1970, got {value}"
+            )
+        })
+    }
+}
+
+impl TryFrom<Box<RawValue>> for Content {
+    type Error = anyhow::Error;
+
+    fn try_from(raw: Box<RawValue>) -> Result<Self> {
+        let source = raw.get();
+        let fields = serde_json::from_str::<Fields>(source);
+        if source.starts_with('"') || fields.is_ok_and(|fields| fields.keys().eq(["base64"])) {
+            return Ok(Self(serde_json::from_value::<BytesJson>(source.parse()?)?.0));
+        }
+        Ok(Self(Bytes::copy_from_slice(source.as_bytes())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_text_bytes_or_json() {
+        for (json, expected) in [
+            (r#""a\n""#, Some(&b"a\n"[..])),
+            (r#"{"base64":"/w=="}"#, Some(&[0xff][..])),
+            (r#"{"b": 1.0, "base64": 2}"#, Some(&br#"{"b": 1.0, "base64": 2}"#[..])),
+            ("null", None),
+        ] {
+            let step = Step::parse(&format!(r#"{{"topic":"t","value":{json}}}"#)).unwrap();
+            let Step::Record { record, .. } = step else { panic!("{json} is not a record") };
+            assert_eq!(record.value.as_deref(), expected, "{json}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_step_is_rejected() {
+        for (line, expected) in [
+            ("[]", "a step must be"),
+            (r#"{"user":"ada"}"#, "a step must be"),
+            (r#"{"topic":"t""#, "at column 12"),
+            (r#"{"topic":"t"}"#, "missing field `value`"),
+            (r#"{"topic":"t","value":1,"advance_time":"1s"}"#, "unknown field `advance_time`"),
+            (r#"{"topic":"t","value":1,"create_ts":"1s"}"#, "`create_ts` must be"),
+            (r#"{"topic":"t","value":{"base64":"?"}}"#, "invalid base64"),
+            (r#"{"advance_time":"soon"}"#, "got \"soon\""),
+            (r#"{"advance_time":null}"#, "cannot advance to null"),
+            (r#"{"respond":"*","status":42}"#, "got 42"),
+        ] {
+            let error = Step::parse(line).err().unwrap().to_string();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
+    }
+}
