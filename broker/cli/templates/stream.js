@@ -19,9 +19,10 @@ export const consumer = {
     if (last < watermark()) {
       return { tag: "dead-letter", val: "late" };
     }
-    const stored = get(`${last}`);
+    const name = "clicks/" + `${last + 1n}`.padStart(20, "0");
+    const stored = get(name);
     const count = (stored === undefined ? 0 : Number(decoder.decode(stored))) + 1;
-    set(`${last}`, encoder.encode(`${count}`), { time: "event", at: last, call: true });
+    set(name, encoder.encode(`${count}`), { time: "event", at: last, call: true });
     return { tag: "done", val: [] };
   },
 };

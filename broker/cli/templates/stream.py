@@ -21,8 +21,9 @@ class Consumer(exports.Consumer):
         last = keyed.event_time() // MINUTE * MINUTE + MINUTE - 1
         if last < keyed.watermark():
             return Verdict_DeadLetter("late")
-        count = int(keyed.get(str(last)) or 0) + 1
-        keyed.set(str(last), b"%d" % count, Due(time=Time.EVENT, at=last, call=True))
+        name = f"clicks/{last + 1:020}"
+        count = int(keyed.get(name) or 0) + 1
+        keyed.set(name, b"%d" % count, Due(time=Time.EVENT, at=last, call=True))
         return Verdict_Done([])
 
 

@@ -16,6 +16,7 @@ use crate::{Result, Session, embedded, usage};
 
 /// The directory of the SDK and the WIT package in a project.
 const VENDOR_DIR: &str = "vendor/logmill";
+const STREAM_TEST: &str = include_str!("../../../templates/stream.test.in");
 const MANIFEST: &str = include_str!("../../../templates/Cargo.toml.in");
 const BUILD_PYTHON: &str = include_str!("../../../templates/build.sh.in");
 const ENTRY_PYTHON: &str = include_str!("../../../templates/entry.py");
@@ -173,6 +174,9 @@ fn files(name: &str, kind: Kind, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
         ("input.ndjson".into(), template.input.into()),
         ("expected.ndjson".into(), named(template.expected)),
     ];
+    if kind == Kind::Stream {
+        files.push(("test.ndjson".into(), named(STREAM_TEST)));
+    }
     let (lang_files, ignored): (&[(&str, &str)], &str) = match lang {
         Lang::Rust => (&[("Cargo.toml", MANIFEST), ("src/lib.rs", template.rust)], "/target\n"),
         Lang::Python => (
