@@ -3,9 +3,12 @@
 use std::path::Path;
 
 use logmill_tests::{example, guest};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::PROGRAM;
+
+/// The time at which a test starts, in milliseconds.
+const START: u64 = 1_767_225_600_000;
 
 /// A project with the stateful module, this input, and these expected results.
 async fn project(lines: &[&str], expected: &str) -> tempfile::TempDir {
@@ -76,10 +79,195 @@ async fn the_webhook_example_has_its_expected_results_through_its_router() {
 #[tokio::test]
 async fn a_new_project_passes_its_test() {
     let dir = tempfile::tempdir().unwrap();
-    for world in ["consumer", "router", "filter"] {
+    for world in ["consumer", "stream", "router", "filter"] {
         let project = dir.path().join(world);
         let path = project.to_str().unwrap();
         PROGRAM.run(&["module", "new", path, "--world", world]).await.ok();
         test(&project, &[]).await.ok();
+    }
+}
+
+/// A project with a test file, and modules of one guest that have these `deploy` tables.
+async fn with_steps(name: &'static str, modules: &[&str], steps: &[Value]) -> tempfile::TempDir {
+    let component = guest(name).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut project = "test = { file = \"test.ndjson\" }\n".to_owned();
+    for (index, deploy) in modules.iter().enumerate() {
+        project += &format!(
+            "[[module]]\nname = \"m{index}\"\npath = \".\"\ncomponent = {component:?}\n\
+             deploy = {{ {deploy} }}\nexpect = {{ file = \"m{index}.ndjson\" }}\n"
+        );
+    }
+    std::fs::write(dir.path().join("logmill.toml"), project).unwrap();
+    let steps: Vec<String> = steps.iter().map(Value::to_string).collect();
+    std::fs::write(dir.path().join("test.ndjson"), steps.join("\n")).unwrap();
+    dir
+}
+
+/// The results of a module by line, after they were stored and found to be as expected.
+async fn results(dir: &Path, module: &str) -> Value {
+    test(dir, &["--update"]).await.ok();
+    test(dir, &[]).await.ok();
+    let text = std::fs::read_to_string(dir.join(format!("{module}.ndjson"))).unwrap();
+    let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    lines.map(|line| (line["line"].to_string(), line)).collect()
+}
+
+fn record(topic: &str, key: &str, value: &str) -> Value {
+    json!({"topic": topic, "key": key, "value": value})
+}
+
+fn event(topic: &str, key: &str, value: &str, create_ts: u64) -> Value {
+    json!({"topic": topic, "key": key, "value": value, "create_ts": create_ts})
+}
+
+/// The key and name of each timer that fired, with its line.
+fn fired(results: &Value) -> Vec<String> {
+    let mut fired = Vec::new();
+    for (line, result) in results.as_object().unwrap() {
+        for timer in result["timers"].as_array().into_iter().flatten() {
+            let [key, name] = ["key", "name"].map(|field| timer[field].as_str().unwrap());
+            fired.push(format!("{line} {key} {name}"));
+        }
+    }
+    fired
+}
+
+#[tokio::test]
+async fn a_record_of_a_table_sets_a_row_without_a_call() {
+    let steps = [
+        record("a", "k", "look eur"),
+        record("rates", "eur", "1.1"),
+        record("b", "k", "look eur"),
+        json!({"topic": "rates", "key": "eur", "value": null}),
+        record("a", "k", "look eur"),
+    ];
+    let deploy = "on = ['a', 'b'], out = ['out'], tables = ['rates']";
+    let dir = with_steps("timed", &[deploy], &steps).await;
+    let results = results(dir.path(), "m0").await;
+    let rows = ["1", "3", "5"].map(|line| results[line]["outputs"][0]["value"].as_str());
+    assert_eq!(rows, ["none", "1.1", "none"].map(Some));
+    assert_eq!(results.as_object().unwrap().len(), 3, "{results}");
+}
+
+#[tokio::test]
+async fn a_consumer_has_a_state_for_each_topic_of_a_test_file() {
+    let steps = ["a", "b", "a"].map(|topic| record(topic, "k", "0 count x"));
+    let dir = with_steps("stateful", &["on = ['a', 'b'], out = ['out']"], &steps).await;
+    let results = results(dir.path(), "m0").await;
+    let counts = ["1", "2", "3"].map(|line| results[line]["outputs"][0]["value"].as_str());
+    assert_eq!(counts, ["x 1", "x 1", "x 2"].map(Some));
+}
+
+#[tokio::test]
+async fn timers_fire_by_time_and_key_as_time_passes() {
+    let steps = [
+        record("a", "z", "every 400"),
+        record("a", "y", "after 1000"),
+        record("a", "x", "after 1000"),
+        record("a", "w", "after 1000"),
+        record("b", "w", "cancel"),
+        record("a", "x", "broken 1000"),
+        json!({"advance_time": "1s"}),
+        json!({"advance_time": START + 1001}),
+    ];
+    let deploy = "on = ['a', 'b'], out = ['out'], max_attempts = 2";
+    let dir = with_steps("timed", &[deploy], &steps).await;
+    let results = results(dir.path(), "m0").await;
+    assert_eq!(fired(&results), ["7 z every", "7 z every", "8 x after", "8 x broken", "8 y after"]);
+    let second = json!({
+        "key": "z", "name": "every", "clock": "processing", "due_ts": START + 801,
+        "attempts": [{"verdict": "done"}],
+        "outputs": [{"topic": "out", "key": "z", "value": format!("at {}", START + 802), "headers": []}],
+    });
+    assert_eq!(results["7"]["timers"][1], second);
+    let attempts = &results["8"]["timers"][1]["attempts"];
+    assert_eq!([&attempts[0]["verdict"], &attempts[1]["verdict"]], ["retry", "dead-letter"]);
+}
+
+#[tokio::test]
+async fn the_watermark_follows_the_slowest_source_that_is_not_idle() {
+    let steps = [
+        event("a", "x", "at 1000", 5000),
+        event("b", "y", "at 3000", 2000),
+        event("b", "z", "at 50000", 2001),
+        event("b", "far", "at 900000", START + 60_001),
+        json!({"advance_time": "30s"}),
+        event("a", "x", "cancel", 5000),
+        // `b` becomes idle, and then `a`. From then on, the watermark follows the clock.
+        json!({"advance_time": "30s"}),
+        json!({"advance_time": "2m"}),
+        json!({"advance_watermark": 900_001}),
+    ];
+    let deploy =
+        "on = ['a', 'b'], out = ['out'], event_time = 'create-time', grace = '1s', idle = '1m'";
+    let dir = with_steps("timed", &[deploy], &steps).await;
+    let results = results(dir.path(), "m0").await;
+    assert_eq!(fired(&results), ["3 x at", "7 y at", "8 z at", "9 far at"]);
+    let fired_ts = START + 90_000 + (50_001 - 4000);
+    assert_eq!(results["8"]["timers"][0]["outputs"][0]["value"], format!("at {fired_ts}"));
+}
+
+#[tokio::test]
+async fn a_watermark_follows_the_outputs_of_the_module_upstream() {
+    let modules = [
+        "on = ['out'], out = ['out=last'], event_time = 'upstream'",
+        "on = ['a'], out = ['out'], event_time = 'create-time'",
+    ];
+    let steps = [
+        event("a", "k", "at 1000", 0),
+        json!({"advance_watermark": "2s"}),
+        json!({"advance_watermark": "2026-01-01T00:00:01Z"}),
+    ];
+    let dir = with_steps("timed", &modules, &steps).await;
+    let results = results(dir.path(), "m0").await;
+    assert_eq!(results["2"]["attempts"], json!([{"verdict": "done"}]));
+    assert_eq!(fired(&results), ["3 k at"]);
+}
+
+#[tokio::test]
+async fn a_response_becomes_a_reply_that_the_module_reads() {
+    let steps = [
+        record("a", "x", "post https://example.com/pay?token=1"),
+        record("a", "y", "post https://example.com/pay?token=2"),
+        json!({"respond": "POST https://example.com/pay*", "key": "y", "status": 503}),
+        json!({"respond": "POST https://example.com/pay?token=1", "status": 404}),
+        json!({"respond": "*", "content_type": "text/plain", "body": "after 0"}),
+        json!({"advance_time": "1ms"}),
+    ];
+    let deploy = "on = ['a', 'replies'], out = ['out', 'replies'], allow_http = ['example.com']";
+    let dir = with_steps("timed", &[deploy], &steps).await;
+    let results = results(dir.path(), "m0").await;
+    let verdicts =
+        ["3", "4", "5"].map(|line| results[line]["response"]["attempts"][0]["verdict"].as_str());
+    assert_eq!(verdicts, ["retry", "dead-letter", "done"].map(Some));
+    let reply = &results["5"]["response"]["outputs"][0];
+    assert_eq!([&reply["topic"], &reply["key"], &reply["value"]], ["replies", "y", "after 0"]);
+    for header in [
+        ["http-status", "200"],
+        ["http-request-url", "https://example.com/pay"],
+        ["http-source-topic", "a"],
+        ["http-source-offset", "1"],
+        ["content-type", "text/plain"],
+    ] {
+        assert!(reply["headers"].as_array().unwrap().contains(&json!(header)), "{reply}");
+    }
+    assert_eq!(fired(&results), ["6 y after"]);
+}
+
+#[tokio::test]
+async fn a_step_that_cannot_be_taken_is_an_error_with_its_line() {
+    for (step, expected) in [
+        (json!({"topic": "a", "valeu": 1}), "unknown field `valeu`"),
+        (record("c", "k", "cancel"), "no module reads c"),
+        (json!({"topic": "rates", "value": 1}), "a record of table rates needs a key"),
+        (json!({"advance_time": "2020-01-01T00:00:00Z"}), "time cannot go back"),
+        (json!({"advance_watermark": "1s"}), "no module has a watermark"),
+        (json!({"respond": "*"}), "no HTTP request awaits a response"),
+        (json!({"advance_time": "365d"}), "more than 10000 timers fired"),
+    ] {
+        let deploy = "on = ['a'], out = ['out'], tables = ['rates']";
+        let dir = with_steps("timed", &[deploy], &[record("a", "k", "every 1"), step]).await;
+        test(dir.path(), &[]).await.rejected(1, &format!("test.ndjson, line 2: {expected}"));
     }
 }
