@@ -6,8 +6,8 @@
 mod compare;
 pub(crate) mod control;
 pub(crate) mod history;
+mod lane;
 pub(crate) mod module_test;
-mod partition;
 mod recorded;
 pub(crate) mod runner;
 pub(crate) mod store;
@@ -46,7 +46,7 @@ use crate::modules::handler::Guest;
 use crate::rules::Rules;
 use crate::rules::wait::WaitReason;
 use crate::supervisor::Supervisor;
-use partition::End;
+use lane::End;
 use store::{FindClaim, Source, find_claim};
 
 /// Maximum sleep between cancellation checks.
@@ -274,7 +274,7 @@ impl Job {
     /// Replays partitions until none are left unclaimed by other threads.
     fn replay_next(&self, next: &AtomicUsize) -> Result<(), End> {
         while let Some(range) = self.record.ranges.get(next.fetch_add(1, Ordering::Relaxed)) {
-            partition::replay(self, *range)?;
+            lane::replay(self, *range)?;
         }
         Ok(())
     }

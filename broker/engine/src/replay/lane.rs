@@ -56,7 +56,7 @@ impl From<Error> for End {
 }
 
 /// A partition that is being replayed.
-pub(super) struct PartitionReplay<'a> {
+pub(super) struct LaneReplay<'a> {
     job: &'a Job,
     range: ReplayRange,
     source: Source,
@@ -95,7 +95,7 @@ struct Unsent {
 /// Replays a partition from its durable progress to the end of its range.
 pub(super) fn replay(job: &Job, range: ReplayRange) -> Result<(), End> {
     let result = loop {
-        match PartitionReplay::new(job, range)?.run() {
+        match LaneReplay::new(job, range)?.run() {
             // An error caused by cancellation is not a failure.
             Err(_) if job.stop.is_canceled() => break Err(End::Stopped),
             Err(Error::ShuttingDown) => break Err(End::Stopped),
@@ -121,7 +121,7 @@ fn must_wait(error: &Error) -> bool {
     }
 }
 
-impl Drop for PartitionReplay<'_> {
+impl Drop for LaneReplay<'_> {
     /// Frees the quota of differences that were not committed, since a retry finds them again.
     fn drop(&mut self) {
         self.job.differences.fetch_sub(self.uncommitted_differences, Ordering::Relaxed);
@@ -129,7 +129,7 @@ impl Drop for PartitionReplay<'_> {
     }
 }
 
-impl<'a> PartitionReplay<'a> {
+impl<'a> LaneReplay<'a> {
     fn new(job: &'a Job, range: ReplayRange) -> Result<Self, Error> {
         let catalog = job.db.views.catalog();
         let topic = catalog.topic_name(range.source.topic).cloned();

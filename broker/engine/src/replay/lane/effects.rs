@@ -12,7 +12,7 @@ use logmill_state::views::replays::revision_precondition;
 use logmill_state::{Append, Commit, Rejection};
 use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
 
-use super::PartitionReplay;
+use super::LaneReplay;
 use crate::Error;
 use crate::lanes::run::Blocker;
 use crate::limits::{REPLAY_COMMIT_EVERY, RUN_BYTES_MAX, RUN_RECORDS_MAX};
@@ -21,7 +21,7 @@ use crate::replay::runner::Handled;
 use crate::replay::shadow_topic;
 use crate::rules::{OnFailure, count_duplicates, to_rejection};
 
-impl PartitionReplay<'_> {
+impl LaneReplay<'_> {
     /// Adds the effects of a record to the next commit.
     pub(super) fn write(
         &mut self,

@@ -7,7 +7,7 @@ use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{ReplaysRecord, StoredOutput};
 use logmill_wire::{Decision, ReplayDifference, ReplayOutcome, ReplayOutput};
 
-use super::PartitionReplay;
+use super::LaneReplay;
 use crate::Error;
 use crate::limits::{
     REPLAY_DIFFERENCES_BYTES_MAX, REPLAY_DIFFERENCES_MAX, REPLAY_OUTPUTS_BYTES_MAX,
@@ -18,7 +18,7 @@ use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::Handled;
 use crate::trace::find_in_commit;
 
-impl PartitionReplay<'_> {
+impl LaneReplay<'_> {
     pub(super) fn compare(
         &mut self,
         offset: Offset,
