@@ -60,6 +60,64 @@ async fn a_stateful_module_replays_identically_from_any_offset() {
 }
 
 #[tokio::test]
+async fn a_record_that_overtook_a_retry_also_does_so_in_a_replay() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    let values = ["0 count n flaky", "1 get n", "2 once k flaky", "3 once k"];
+    for (key, value) in ["a", "b", "c", "d"].into_iter().zip(values) {
+        broker.logmill(&["produce", "in", value, "--key", key]).await.ok();
+    }
+    let flags = "--on in --out out --from earliest --backoff fixed:2s --order key";
+    broker.deploy("m", World::Consumer, &guest("stateful").await, flags).await;
+    broker.settled("m").await;
+    let outputs = ["n -", "3 once k", "n 1"];
+    assert_eq!(broker.values("out").await, outputs);
+    for (range, records) in
+        [("--from 0", 4), ("--from 1", 3), ("--from 3", 1), ("--from 0 --to 1", 1)]
+    {
+        for baseline in ["recorded", "1"] {
+            let (differences, summary) =
+                replay(&broker, &format!("{range} --compare {baseline}")).await;
+            assert_eq!((differences.len(), &summary["records"]), (0, &json!(records)), "{summary}");
+        }
+    }
+    let (_, summary) = replay(&broker, "--from earliest --mode shadow").await;
+    assert_eq!(broker.values(&format!("out.replay-{}", summary["replay"])).await, outputs);
+}
+
+#[tokio::test]
+async fn a_redriven_record_changes_the_state_where_it_was_redriven_with_its_edited_value() {
+    let broker = handled("stateful", &["0 count a reject", "1 get b"]).await;
+    let edit = broker.data().path().join("edit");
+    std::fs::write(&edit, "0 count b").unwrap();
+    broker.run(&format!("dlq edit m 0 --value-file {}", edit.display())).await.ok();
+    broker.run("dlq redrive m --offset 1").await.ok();
+    until("the record is redriven", async || (broker.values("out").await.len() == 2).then_some(()))
+        .await;
+    broker.produce("in", &["2 get b"]).await;
+    broker.settled("m").await;
+    assert_eq!(broker.values("out").await, ["b -", "b 1", "b 1"]);
+    let (differences, summary) = replay(&broker, "--from earliest").await;
+    assert_eq!((differences.len(), &summary["records"]), (0, &json!(3)), "{summary}");
+}
+
+#[tokio::test]
+async fn records_before_and_after_those_that_the_deployment_handled_are_replayed_in_order() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    broker.produce("in", &["0 count a", "1 count a"]).await;
+    let component = guest("stateful").await;
+    broker.deploy("m", World::Consumer, &component, "--on in --out out --from latest").await;
+    broker.produce("in", &["2 count a"]).await;
+    broker.settled("m").await;
+    broker.run("module pause m").await.ok();
+    broker.produce("in", &["3 count a"]).await;
+    let (differences, summary) = replay(&broker, "--from earliest --mode shadow").await;
+    assert_eq!((differences.len(), &summary["not_compared"]), (0, &json!(3)), "{summary}");
+    assert_eq!(broker.values("out.replay-1").await, ["a 1", "a 2", "a 1", "a 2"]);
+}
+
+#[tokio::test]
 async fn a_dry_run_shows_the_differences_of_a_fixed_version() {
     let broker = handled("scripted", &["0 done", "1 reject", "2 fail", "3 drop"]).await;
     let component = guest("scripted").await;

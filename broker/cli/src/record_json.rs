@@ -64,9 +64,19 @@ struct Cause {
 pub(crate) struct DifferenceJson<'a> {
     topic: &'a TopicName,
     partition: u32,
-    offset: Offset,
+    offset: Option<Offset>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timer: Option<TimerJson<'a>>,
     before: OutcomeJson<'a>,
     after: OutcomeJson<'a>,
+}
+
+#[derive(Serialize)]
+struct TimerJson<'a> {
+    key: BytesJson,
+    name: &'a str,
+    clock: &'static str,
+    at: u64,
 }
 
 #[derive(Serialize)]
@@ -164,8 +174,15 @@ impl<'a> From<&'a ReplayOutcome> for OutcomeJson<'a> {
 
 impl<'a> From<&'a ReplayDifference> for DifferenceJson<'a> {
     fn from(difference: &'a ReplayDifference) -> Self {
-        let &ReplayDifference { ref topic, partition, offset, ref before, ref after } = difference;
-        Self { topic, partition, offset, before: before.into(), after: after.into() }
+        let &ReplayDifference { ref topic, partition, offset, ref before, ref after, .. } =
+            difference;
+        let timer = difference.timer.as_ref().map(|timer| TimerJson {
+            key: BytesJson(timer.key.clone()),
+            name: &timer.name,
+            clock: timer.clock.as_str(),
+            at: timer.at.0,
+        });
+        Self { topic, partition, offset, timer, before: before.into(), after: after.into() }
     }
 }
 

@@ -4,7 +4,7 @@ use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentName, Offset, StartPosition, TopicName, World};
+use logmill_model::{DeploymentName, StartPosition, World};
 use logmill_wire::{
     ReplayBaseline, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
     ReplayRequest, ReplayState, VersionDescription, ops,
@@ -170,19 +170,20 @@ async fn change(Extension(broker): BrokerExt, Path((id, state)): Path<(String, S
     done(&format!("/replays/{replay}"), &format!("The replay is {state}."))
 }
 
-/// A record whose outcome differs, with a text diff.
+/// A record or timer whose outcome differs, with a text diff.
 struct Difference {
-    topic: TopicName,
-    partition: u32,
-    offset: Offset,
+    subject: String,
+    /// The page of the record; `None` for a timer without an offset.
+    link: Option<String>,
     lines: Vec<value::Line>,
 }
 
 impl From<&ReplayDifference> for Difference {
     fn from(difference: &ReplayDifference) -> Self {
         let lines = value::difference(&outcome(&difference.before), &outcome(&difference.after));
-        let ReplayDifference { partition, offset, .. } = *difference;
-        Self { topic: difference.topic.clone(), partition, offset, lines }
+        let ReplayDifference { topic, partition, offset, .. } = difference;
+        let link = offset.map(|offset| format!("/topics/{topic}/{partition}/{offset}"));
+        Self { subject: difference.subject(), link, lines }
     }
 }
 

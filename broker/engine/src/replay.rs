@@ -8,6 +8,7 @@ pub(crate) mod control;
 pub(crate) mod history;
 mod lane;
 pub(crate) mod module_test;
+mod order;
 mod recorded;
 pub(crate) mod runner;
 pub(crate) mod store;
@@ -40,6 +41,7 @@ use crate::lanes::claims::Claims;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::spec::LaneSpec;
 use crate::lanes::status::SharedStatus;
+use crate::lanes::stream::StreamContext;
 use crate::limits::{LANE_RETRY_WAIT, REPLAYS_KEPT};
 use crate::modules::Modules;
 use crate::modules::handler::Guest;
@@ -67,7 +69,7 @@ pub struct Replays {
     pub(crate) control: tokio::sync::Mutex<()>,
 }
 
-/// The status of each partition of a replay.
+/// The status of each lane of a replay.
 type Statuses = BTreeMap<PartitionId, SharedStatus>;
 
 /// The handle of a started replay.
@@ -77,7 +79,7 @@ struct Running {
     statuses: Arc<Statuses>,
 }
 
-/// A running replay, across all its partitions.
+/// A running replay, across all its lanes.
 struct Job {
     id: ReplayId,
     record: Arc<ReplayRecord>,
@@ -124,7 +126,7 @@ impl Replays {
         let modules = Arc::clone(&self.supervisor.modules);
         let rules = Arc::clone(&self.supervisor.rules);
         let canceled = stop.clone();
-        let statuses = record.ranges.iter().map(|range| (range.source, SharedStatus::default()));
+        let statuses = record.lanes().into_iter().map(|source| (source, SharedStatus::default()));
         let statuses = Arc::new(statuses.collect::<Statuses>());
         let reported = Arc::clone(&statuses);
         let task = tokio::spawn(async move {
@@ -166,7 +168,7 @@ impl Replays {
         running.insert(id, Running { stop, task, statuses });
     }
 
-    /// Why a running replay waits, if one of its partitions does.
+    /// Why a running replay waits, if one of its lanes does.
     #[must_use]
     pub fn wait_reason(&self, id: ReplayId) -> Option<WaitReason> {
         let statuses = Arc::clone(&self.running.lock().get(&id)?.statuses);
@@ -228,12 +230,12 @@ fn consumer_of(version: &VersionRecord) -> Result<(ModuleDigest, &ConsumerSpec),
     consumer.ok_or_else(|| Error::ReplayRejected("only consumers can be replayed".to_owned()))
 }
 
-/// Replays all partitions, with one thread per core.
+/// Replays all lanes, with one thread per core.
 async fn run(job: Arc<Job>) -> Result<(), End> {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let next = Arc::new(AtomicUsize::new(0));
     let mut ended = Vec::new();
-    for _ in 0..cores.min(job.record.ranges.len()) {
+    for _ in 0..cores.min(job.statuses.len()) {
         let job = Arc::clone(&job);
         let next = Arc::clone(&next);
         let (done, end) = oneshot::channel();
@@ -271,12 +273,14 @@ async fn run(job: Arc<Job>) -> Result<(), End> {
 }
 
 impl Job {
-    /// Replays partitions until none are left unclaimed by other threads.
+    /// Replays lanes until none are left unclaimed by other threads.
     fn replay_next(&self, next: &AtomicUsize) -> Result<(), End> {
-        while let Some(range) = self.record.ranges.get(next.fetch_add(1, Ordering::Relaxed)) {
-            lane::replay(self, *range)?;
+        let lanes = self.record.lanes();
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(source) = lanes.get(index) else { return Ok(()) };
+            lane::replay(self, index, *source)?;
         }
-        Ok(())
     }
 
     /// Blocks on a log read or commit.
@@ -302,7 +306,7 @@ impl Job {
         if self.stop.is_canceled() { Err(Error::ShuttingDown) } else { Ok(()) }
     }
 
-    /// Sets or clears the reason why a partition waits.
+    /// Sets or clears the reason why a lane waits.
     fn report(&self, source: PartitionId, waiting: Option<WaitReason>) {
         if let Some(status) = self.statuses.get(&source) {
             tracing::warn_span!("replay", id = self.id.0).in_scope(|| status.report(waiting));
@@ -345,8 +349,8 @@ impl Job {
         Ok(())
     }
 
-    /// Creates the call context for a version on a partition.
-    fn consumer(&self, version: &ReplayedVersion, source: &Source) -> Result<Consumer, Error> {
+    /// Creates the call context for a version in the lane with these inputs.
+    fn consumer(&self, version: &ReplayedVersion, sources: &[Source]) -> Result<Consumer, Error> {
         let ReplayedVersion { number, limits, version, .. } = version;
         let (digest, settings) = consumer_of(version)?;
         let module = self.modules.get(number).ok_or(Error::UnknownModule(digest))?.clone();
@@ -357,12 +361,15 @@ impl Job {
         let log = Arc::default();
         let seed_key = self.db.views.catalog().existing(&self.record.name)?.as_ref().into();
         let guest = Guest { module, seed_key, world, limits, config, log, cancel };
-        let partition = source.partition.index;
         let name = &self.record.name;
-        let topic_id = self.db.views.catalog().topic(&source.topic).map(|record| record.identity());
-        let spec =
-            LaneSpec::new(name, *number, version, &source.topic, topic_id, partition, &guest.log);
-        Ok(Consumer::new(spec.expect("a consumer has lanes"), version, settings, &guest))
+        let catalog = self.db.views.catalog();
+        let input = |Source { topic, partition }: &Source| {
+            let topic_id = catalog.topic(topic).map(|record| record.identity());
+            LaneSpec::new(name, *number, version, topic, topic_id, *partition, &guest.log)
+                .expect("a consumer has lanes")
+        };
+        let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
+        Ok(Consumer::new(sources.iter().map(input).collect(), stream, version, settings, &guest))
     }
 
     /// Returns the deployment's claims, and a function that finds their records.

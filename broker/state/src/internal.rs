@@ -71,7 +71,8 @@ pub use decisions::{
 pub use groups::{CommittedRecord, GroupsRecord};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 pub use replays::{
-    ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,
+    InputPosition, RecordedOrder, ReplayInput, ReplayLane, ReplayPosition, ReplayProgressRecord,
+    ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,
 };
 pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
 pub use state::{StateKey, StateRecord, StoredEntry};

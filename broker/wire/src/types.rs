@@ -50,7 +50,7 @@ pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
     OutputsChange, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,
     ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRequest, ReplayState,
-    ReplayVerdict, ReplayVerdicts,
+    ReplayTimer, ReplayVerdict, ReplayVerdicts,
 };
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{

@@ -101,7 +101,7 @@ pub use logmill_wire::{
     ModuleLogLine, MovedLane, MovedOffset, Operation, OutputsChange, PartitionDescription, Plan,
     Problem, ProblemKind, Protocol, QueuePoll, QueueReply, ReplayBaseline, ReplayChange,
     ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
-    ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayVerdict, ReplayVerdicts,
+    ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts,
     RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage,
     SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, SourceOffset,
     StartOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest, StateValue,

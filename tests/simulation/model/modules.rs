@@ -200,21 +200,9 @@ impl Model {
                 stored.content.idempotency_key.is_some()
                     && stored.append_ms + CLAIM_MS < self.now_ms
             });
-        // It follows the offsets, whereas a lane may have let a record of another key claim first.
-        let mut claimants = BTreeMap::new();
-        let has_contested_claim = deployment.spec.claims
-            && deployment.spec.by_key
-            && source.partitions.iter().flat_map(|partition| partition.records.values()).any(
-                |stored| {
-                    let Content { key, idempotency_key, .. } = &stored.content;
-                    idempotency_key.is_some()
-                        && *claimants.entry(idempotency_key).or_insert(key) != key
-                },
-            );
         ensure!(
             is_live
                 || has_old_claim
-                || has_contested_claim
                 || !deployment.is_reproducible
                 || !is_complete
                 || described.counts.differences == 0,
@@ -224,10 +212,10 @@ impl Model {
         );
         for difference in &described.examples {
             let records = &source.partitions[difference.partition as usize].records;
-            let verb = records[&difference.offset.0].content.value.split(' ').nth(1);
+            let verb = records[&difference.offset.unwrap().0].content.value.split(' ').nth(1);
             let calls = deployment.spec.http && verb == Some("call");
             let shows_request = |outcome: &ReplayOutcome| {
-                outcome.verdict.verdict != TracedVerdict::Done
+                outcome.verdict.verdict != Some(TracedVerdict::Done)
                     || outcome.outputs.iter().any(|output| output.topic.as_str() == "_requests")
             };
             ensure!(

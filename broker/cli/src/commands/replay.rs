@@ -280,8 +280,12 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     }
     output.json(&summary(replay))?;
     let kinds = counts.changes.iter().map(|change| {
-        let RecordSource { topic, partition, offset } = &change.example;
-        let example = format!("{topic}/{partition}@{offset}");
+        let example = match &change.example {
+            Some(RecordSource { topic, partition, offset }) => {
+                format!("{topic}/{partition}@{offset}")
+            }
+            None => "a new timer".to_owned(),
+        };
         row![change.before, change.after, change.outputs, change.records, example]
     });
     output.table(&["before", "after", "outputs", "records", "example"], kinds)?;

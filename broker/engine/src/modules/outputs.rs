@@ -27,6 +27,8 @@ pub(crate) struct Grants {
     by_name: HashMap<String, TopicName>,
     only: Option<TopicName>,
     http: Arc<HttpAccess>,
+    /// Whether an output keeps a due time that has passed, so that a live replay can compare it.
+    pub(crate) keeps_past_due_times: bool,
 }
 
 impl Grants {
@@ -38,6 +40,7 @@ impl Grants {
                 .collect(),
             only: if let [grant] = grants { Some(grant.topic.clone()) } else { None },
             http: Arc::default(),
+            keeps_past_due_times: false,
         }
     }
 
@@ -92,7 +95,8 @@ impl Grants {
                     return Ok(RecordWrite { hops, ..self.request(index, &record)? });
                 }
                 let topic = self.resolve(topic.as_deref())?.clone();
-                let deliver_at = take_delay(index, &mut headers, now)?;
+                let deliver_at = take_delay(index, &mut headers, now)?
+                    .filter(|time| *time > now || self.keeps_past_due_times);
                 let record = Record { key, value, headers, create_ts: now };
                 check(index, &record)?;
                 if record.headers.iter().any(Header::is_invalid_ttl) {
@@ -138,7 +142,7 @@ fn invalid(index: usize, what: String) -> Failure {
     output_failure(FailureReason::InvalidOutput, format!("output {index} {what}"))
 }
 
-/// Removes an output's delay header. Returns `None` if it is not delayed, or is already due.
+/// Removes an output's delay header, and returns its due time, which may have passed.
 fn take_delay(
     index: usize,
     headers: &mut Vec<Header>,
@@ -151,7 +155,7 @@ fn take_delay(
     let Some(deliver) = deliver else { return Ok(None) };
     let time =
         deliver.time(now).map_err(|error| invalid(index, format!("is rejected: {error}")))?;
-    Ok(Some(time).filter(|time| *time > now))
+    Ok(Some(if let DeliverAt::Time(requested) = deliver { requested } else { time }))
 }
 
 fn check(index: usize, record: &Record) -> Result<(), Failure> {

@@ -8,11 +8,16 @@ use logmill_wire::{
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Outcome {
-    pub(crate) decision: Decision,
+    /// None for a timer that has not fired.
+    pub(crate) decision: Option<Decision>,
     /// The number of outputs.
     pub(crate) outputs: u32,
     /// Their hash; None if it is not known.
     pub(crate) hash: Option<u32>,
+}
+
+impl Outcome {
+    pub(crate) const NOT_FIRED: Self = Self { decision: None, outputs: 0, hash: None };
 }
 
 /// Returns how two outcomes of a record differ, or `None` if they are equal.
@@ -48,14 +53,14 @@ pub(crate) fn count(counts: &mut ReplayCounts, decision: Decision, retries: u64)
 /// Counts a record whose outcome differs.
 pub(super) fn count_difference(
     counts: &mut ReplayCounts,
-    before: Decision,
-    after: Decision,
+    before: Option<Decision>,
+    after: Option<Decision>,
     outputs: OutputsChange,
-    record: RecordSource,
+    record: Option<RecordSource>,
 ) {
     counts.differences += 1;
-    let before = ReplayVerdict::from(before);
-    let after = ReplayVerdict::from(after);
+    let before = before.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
+    let after = after.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
     counts.add_change(ReplayChange { before, after, outputs, records: 1, example: record });
 }
 
@@ -67,7 +72,7 @@ mod tests {
     use super::*;
 
     fn outcome(decision: Decision, outputs: u32, hash: u32) -> Outcome {
-        Outcome { decision, outputs, hash: Some(hash) }
+        Outcome { decision: Some(decision), outputs, hash: Some(hash) }
     }
 
     #[test]
@@ -76,6 +81,8 @@ mod tests {
         use OutputsChange::{Changed, New, Same, Vanished};
         for (before, after, expected) in [
             (outcome(Done, 1, 7), outcome(Done, 1, 7), None),
+            (outcome(Done, 1, 7), Outcome::NOT_FIRED, Some(Vanished)),
+            (Outcome::NOT_FIRED, outcome(Done, 0, 0), Some(Same)),
             (outcome(Done, 1, 7), outcome(Done, 1, 8), Some(Changed)),
             (outcome(Done, 1, 7), outcome(Done, 2, 7), Some(Changed)),
             (outcome(Done, 0, 0), outcome(Done, 2, 7), Some(New)),
@@ -95,24 +102,27 @@ mod tests {
     #[test]
     fn differences_are_grouped_by_change_with_their_first_example() {
         let mut counts = ReplayCounts::default();
-        let record = |offset| RecordSource { topic: "in".into(), partition: 0, offset };
-        let fixed = (Decision::DeadLettered(Trap), Decision::Done);
+        let record = |offset| Some(RecordSource { topic: "in".into(), partition: 0, offset });
+        let fixed = (Some(Decision::DeadLettered(Trap)), Some(Decision::Done));
         for offset in [3, 5, 7].map(Offset) {
-            count(&mut counts, fixed.1, 1);
+            count(&mut counts, Decision::Done, 1);
             count_difference(&mut counts, fixed.0, fixed.1, OutputsChange::New, record(offset));
         }
         count(&mut counts, Decision::Dropped, 0);
         count_difference(
             &mut counts,
-            Decision::Done,
-            Decision::Dropped,
+            Some(Decision::Done),
+            Some(Decision::Dropped),
             OutputsChange::Vanished,
             record(Offset(8)),
         );
         let verdicts = ReplayVerdicts { done: 3, retry: 3, drop: 1, ..ReplayVerdicts::default() };
         assert_eq!((counts.records, counts.differences, counts.verdicts), (4, 4, verdicts));
-        let changes: Vec<_> =
-            counts.changes.iter().map(|change| (change.records, change.example.offset.0)).collect();
+        let changes: Vec<_> = counts
+            .changes
+            .iter()
+            .map(|change| (change.records, change.example.as_ref().unwrap().offset.0))
+            .collect();
         assert_eq!(changes, [(3, 3), (1, 8)]);
         let mut both = counts.clone();
         both.add(&counts);

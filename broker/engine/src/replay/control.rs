@@ -1,10 +1,11 @@
 //! Starts, lists, pauses, resumes and cancels replays.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{
-    DeploymentId, LaneId, PartitionId, ResourceKind, Right, StartPosition, TopicName, TopicPolicy,
-    World,
+    DeploymentId, DeploymentSpec, LaneId, PartitionId, ResourceKind, Right, StartPosition,
+    TopicName, TopicPolicy, World,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord};
@@ -18,7 +19,7 @@ use tokio::sync::MutexGuard;
 
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::REPLAYS_RUNNING_MAX;
-use crate::replay::{Replays, shadow_topic};
+use crate::replay::{Replays, order, shadow_topic};
 use crate::rules::routers;
 use crate::settings::{ResolvedSettings, unknown_version};
 use crate::{Error, Principal};
@@ -61,13 +62,15 @@ impl Replays {
         };
         for used in std::iter::once(&version).chain(&baseline) {
             principal.require(Right::Deploy, used.version.settings.topics())?;
+            order::check_stream(&request, &used.version.settings, &catalog)?;
             let (digest, _) = super::consumer_of(&used.version)?;
             self.supervisor.modules.get(digest).await.map_err(|error| {
                 rejected(format!("the module of version {} cannot be used: {error}", used.number))
             })?;
         }
-        let on = &version.version.settings.on;
-        let ranges = self.ranges(&request, deployment.id, on, &catalog).await?;
+        let settings = &version.version.settings;
+        let ranges = self.ranges(&request, deployment.id, settings, &catalog).await?;
+        let order = order::plan(db, &request, deployment.id, settings, &ranges).await?;
         let mode = request.mode;
         let deployment = deployment.id;
         let record = ReplayRecord {
@@ -81,6 +84,7 @@ impl Replays {
             version,
             baseline,
             ranges,
+            order,
             created_ts: db.clock.now(),
             state: ReplayState::Running,
             reason: None,
@@ -166,15 +170,25 @@ impl Replays {
         }
     }
 
-    /// The offsets to replay of each partition.
+    /// The offsets to compare and write of each partition of the sources.
     async fn ranges(
         &self,
         request: &ReplayRequest,
         deployment: DeploymentId,
-        on: &[TopicName],
+        settings: &DeploymentSpec,
         catalog: &Catalog,
     ) -> Result<Vec<ReplayRange>, Error> {
         let ReplayRequest { name, from, to, topic: only, partition, .. } = request;
+        if let Some(stream) = settings.stream().filter(|one| only.as_ref() == Some(&one.timers)) {
+            return match partition.is_some_and(|index| index >= stream.lanes) {
+                true => Err(rejected(format!("{name} reads no such partition"))),
+                false if order::has_offset(request) => {
+                    Err(rejected("timers are selected by time, not by offset"))
+                }
+                false => Ok(Vec::new()),
+            };
+        }
+        let on = &settings.on;
         if let Some(only) = only.as_ref().filter(|only| !on.contains(only)) {
             return Err(rejected(format!("{name} does not read topic {only}")));
         }
@@ -190,11 +204,10 @@ impl Replays {
                 (0..record.partitions).filter(|index| partition.is_none_or(|only| *index == only));
             sources.extend(indices.map(|index| (topic, PartitionId::new(record.id, index))));
         }
-        let is_offset = |at: &StartPosition| matches!(at, StartPosition::Offset(_));
         if sources.is_empty() && request.deploy.is_none() {
             return Err(rejected(format!("{name} reads no such partition")));
         }
-        if sources.len() > 1 && (is_offset(from) || to.as_ref().is_some_and(is_offset)) {
+        if sources.len() > 1 && order::has_offset(request) {
             return Err(rejected(
                 "an offset requires a single partition: choose it with --topic and --partition, or use a time",
             ));
@@ -317,16 +330,20 @@ impl Replays {
     ) -> ReplayDescription {
         let catalog = self.db.views.catalog();
         let mut counts = ReplayCounts::default();
+        let mut next = HashMap::new();
+        for (source, progress) in replay.lanes() {
+            counts.add(&progress.counts);
+            next.insert(source, progress.next);
+            next.extend(progress.position.inputs.iter().map(|input| (input.source, input.next)));
+        }
         let mut partitions = Vec::new();
         for ReplayRange { source, from, to } in &record.ranges {
-            let progress = replay.progress(*source);
-            progress.iter().for_each(|progress| counts.add(&progress.counts));
             partitions.push(ReplayPartition {
                 topic: catalog.display_topic(source.topic),
                 partition: source.index,
                 from: *from,
                 to: *to,
-                next: progress.map_or(*from, |progress| progress.next),
+                next: next.get(source).copied().unwrap_or(*from),
             });
         }
         let topics = match record.mode {

@@ -1,15 +1,14 @@
-//! Reads the recorded history of handled records: their outcomes, their attempt times, and the
-//! module's state.
+//! Reads the recorded history of handled records: their outcomes and their attempt times.
 
 use std::collections::HashMap;
 use std::ops::Range;
 
-use logmill_model::{Csn, LaneId, Offset, PartitionId, StartPosition, Timestamp};
+use logmill_model::{Csn, LaneId, Offset, PartitionId, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::internal::{DecisionRange, DecisionsRecord, StateRecord};
-use logmill_state::views::keyed_state::KeyedState;
+use logmill_state::internal::{DecisionRange, DecisionsRecord, RecordedAttempt};
 use logmill_wire::Decision;
 
+use super::history::RecordedCommit;
 use crate::Error;
 use crate::limits::{READ_BYTES_MAX, REPLAY_LOOK_AHEAD_BYTES};
 
@@ -49,6 +48,17 @@ pub(super) struct RecordedOutcome {
     pub(super) at: Offset,
     /// The commit of the decision.
     pub(super) csn: Csn,
+}
+
+impl RecordedOutcome {
+    pub(super) fn new(commit: &RecordedCommit, attempt: &RecordedAttempt<'_>) -> Self {
+        let RecordedAttempt { decision, hash, .. } = *attempt;
+        // A dead letter is not an output.
+        let outputs = attempt.outputs.iter().filter(|_| decision == Decision::Done);
+        let outputs = outputs.map(|(_, count)| count).sum();
+        let RecordedCommit { offset: at, csn, .. } = *commit;
+        Self { decision, outputs, hash, time: commit.decisions.time, at, csn }
+    }
 }
 
 impl Recorded {
@@ -186,48 +196,6 @@ fn run_start(decisions: &DecisionsRecord, mut from: Offset) -> Offset {
 
 fn index(from: Offset, offset: Offset) -> Option<usize> {
     usize::try_from(offset.0.checked_sub(from.0)?).ok()
-}
-
-/// The state that a lane's module had before a commit at this time.
-///
-/// # Errors
-/// [`Error::ReplayRejected`] if compaction may have removed values that it had then.
-pub(super) async fn state_before(
-    db: &Database,
-    lane: LaneId,
-    commit: Csn,
-    time: Timestamp,
-) -> Result<KeyedState, Error> {
-    let mut state = KeyedState::default();
-    let mut expected = Offset::ZERO;
-    let Some(partition) = PartitionId::state_of(lane.deployment) else { return Ok(state) };
-    let mut next = db.log.start_offset(partition);
-    loop {
-        let batches = db.read(partition, next, READ_BYTES_MAX).await?;
-        let Some(last) = batches.last() else { return Ok(state) };
-        next = last.envelope.end_offset();
-        for stored in &batches {
-            if stored.envelope.csn >= commit {
-                return Ok(state);
-            }
-            let is_whole = stored.envelope.base_offset == expected && !stored.envelope.rewritten;
-            let since = db.state_since();
-            if !is_whole && time < since {
-                let since = StartPosition::Time(since);
-                return Err(Error::ReplayRejected(format!(
-                    "the module's state at that position is no longer known; begin at {since} or later"
-                )));
-            }
-            expected = stored.envelope.end_offset();
-            for record in stored.batch.plain().iter().flatten() {
-                let StateRecord { source, key, value } =
-                    StateRecord::decode(record.key, record.value)?;
-                if source == lane.source {
-                    state.apply(key, value);
-                }
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! `_replays`: replays, their progress on each partition, and their differences.
+//! `_replays`: replays, their progress on each lane, and their differences.
 //!
 //! A replay commits its progress together with its outputs. Each commit is conditional on the
 //! revision of the previous one, so outputs are never duplicated.
 
 use logmill_model::{
     DeploymentId, DeploymentName, Error, ModuleLimits, Offset, PartitionId, Record, Timestamp,
-    TopicId,
+    TopicId, is_default, serialize_as_array,
 };
 use logmill_wire::{
     ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId, ReplayMode, ReplayState,
@@ -46,6 +46,8 @@ pub struct ReplayRecord {
     pub baseline: Option<ReplayedVersion>,
     /// The range to replay in each partition.
     pub ranges: Vec<ReplayRange>,
+    /// Set if it follows the recorded attempts. Otherwise each range is replayed in offset order.
+    pub order: Option<RecordedOrder>,
     /// When it was started.
     pub created_ts: Timestamp,
     /// Its status.
@@ -54,6 +56,62 @@ pub struct ReplayRecord {
     pub reason: Option<String>,
     /// When it ended.
     pub ended_ts: Option<Timestamp>,
+}
+
+impl ReplayRecord {
+    /// The first input of each lane, under which its progress is stored.
+    pub fn lanes(&self) -> Vec<PartitionId> {
+        match &self.order {
+            Some(order) => order.lanes.iter().map(|lane| lane.source).collect(),
+            None => self.ranges.iter().map(|range| range.source).collect(),
+        }
+    }
+}
+
+/// The history that a replay follows, as of its start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedOrder {
+    /// The end of the deployment's `_decisions`.
+    pub decisions_end: Offset,
+    /// Whether the replay has no end position, so that it includes the timers after the last record.
+    pub is_open_ended: bool,
+    /// The lanes that are replayed.
+    pub lanes: Vec<ReplayLane>,
+}
+
+/// A lane that is replayed in recorded order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplayLane {
+    /// Its source; for a stream module, its timers partition.
+    pub source: PartitionId,
+    /// Whether its timers are compared and written.
+    pub selects_timers: bool,
+    /// The ranges of its inputs. Only those in [`ReplayRecord::ranges`] are compared and written.
+    pub inputs: Vec<ReplayInput>,
+}
+
+serialize_as_array!(ReplayLane [source, selects_timers, inputs]);
+
+/// The offsets of a lane's input that are replayed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplayInput {
+    /// The partition.
+    pub source: PartitionId,
+    /// The first offset.
+    pub from: Offset,
+    /// The offset after the last.
+    pub to: Offset,
+    /// The first offset that the lane had yet to settle; None if it does not read the partition.
+    pub cursor: Option<Offset>,
+}
+
+serialize_as_array!(ReplayInput [source, from, to, cursor]);
+
+impl ReplayInput {
+    /// Its partition and offsets.
+    pub fn range(&self) -> ReplayRange {
+        ReplayRange { source: self.source, from: self.from, to: self.to }
+    }
 }
 
 /// A copy of the version that a replay uses, since the deployment may remove it meanwhile.
@@ -81,13 +139,40 @@ pub struct ReplayRange {
     pub to: Offset,
 }
 
-/// A replay's progress on a partition.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// How far a lane was replayed in recorded order. Everything before it is counted and written.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ReplayPosition {
+    /// The next recorded attempt: the offset of its commit in `_decisions`, and its index there.
+    pub attempt: (Offset, u64),
+    /// The number of timers without a recorded outcome.
+    pub new_timers: u64,
+    /// The progress in each source.
+    pub inputs: Vec<InputPosition>,
+}
+
+/// How far a source was replayed in recorded order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InputPosition {
+    /// The partition.
+    pub source: PartitionId,
+    /// The offset after the highest one that was counted.
+    pub next: Offset,
+    /// The same for the records without a recorded outcome, which are replayed in offset order.
+    pub unrecorded: Offset,
+}
+
+serialize_as_array!(InputPosition [source, next, unrecorded]);
+
+/// A replay's progress on a lane.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayProgressRecord {
     /// How often it was committed, from 1.
     pub revision: u64,
-    /// The first offset that is still to be handled.
+    /// In offset order, the first offset that is still to be handled.
     pub next: Offset,
+    /// The position in recorded order.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub position: ReplayPosition,
     /// Whether the module has set state or claimed keys, which are only in memory: a restart
     /// reprocesses the records before `next` and discards their outputs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -101,13 +186,16 @@ pub struct ReplayProgressRecord {
 pub enum ReplaysRecord {
     /// A replay; None once it is deleted.
     Replay(ReplayId, Option<Box<ReplayRecord>>),
-    /// A replay's progress on a partition.
+    /// A replay's progress on a lane.
     Progress(ReplayId, PartitionId, Option<ReplayProgressRecord>),
-    /// A record whose outcome differs.
+    /// A record or timer whose outcome differs.
     Difference(ReplayId, PartitionId, Offset, Option<Box<ReplayDifference>>),
 }
 
 impl ReplaysRecord {
+    /// The differences of timers without an offset are numbered from here, in their timers partition.
+    pub const NEW_TIMERS: Offset = Offset(1 << 63);
+
     /// Encodes the record to append.
     pub fn encode(&self) -> Record {
         match self {
@@ -180,7 +268,7 @@ mod tests {
     fn progress_has_golden_bytes() {
         let counts = ReplayCounts { records: 3, ..ReplayCounts::default() };
         let progress =
-            ReplayProgressRecord { revision: 1, next: Offset(7), has_state: false, counts };
+            ReplayProgressRecord { revision: 1, next: Offset(7), counts, ..Default::default() };
         let (key, value) =
             round_trip(&ReplaysRecord::Progress(ReplayId(5), SOURCE, Some(progress)));
         assert_eq!(key, "progress/5/17/2");
@@ -211,7 +299,8 @@ mod tests {
         let difference = ReplayDifference {
             topic: "in".parse().unwrap(),
             partition: 2,
-            offset: Offset(9),
+            offset: Some(Offset(9)),
+            timer: None,
             before: outcome(Decision::TooManyHops, vec![]),
             after: outcome(Decision::Done, vec![output]),
         };

@@ -33,6 +33,11 @@ impl Replay {
         self.progress.get(&partition)
     }
 
+    /// The progress on each lane that has any, by the lane's first input.
+    pub fn lanes(&self) -> impl Iterator<Item = (PartitionId, &ReplayProgressRecord)> {
+        self.progress.iter().map(|(source, progress)| (*source, &**progress))
+    }
+
     /// The first records whose outcome differs, by partition and offset.
     pub fn differences(&self) -> impl ExactSizeIterator<Item = &Arc<ReplayDifference>> {
         self.differences.values()
@@ -187,6 +192,7 @@ mod tests {
             version: ReplayedVersion { number: 1, is_candidate: false, limits, version },
             baseline: None,
             ranges: vec![ReplayRange { source: SOURCE, from: Offset(10), to: Offset(20) }],
+            order: None,
             created_ts,
             state,
             reason: None,

@@ -5,10 +5,11 @@ mod output;
 use std::fmt;
 use std::str::FromStr;
 
+use bytes::Bytes;
 use derive_more::Display;
 use logmill_model::{
-    DeploymentName, Error, FailureReason, Offset, RecordSource, ShardId, StartPosition, Timestamp,
-    TopicName, named_enum,
+    DeploymentName, Error, FailureReason, Offset, RecordSource, ShardId, StartPosition, TimeDomain,
+    Timer, Timestamp, TopicName, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
@@ -238,7 +239,7 @@ pub struct ReplayPartition {
 /// Counts of records that were replayed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayCounts {
-    /// Records that were handled.
+    /// Records and timers that were handled.
     pub records: u64,
     /// Records that were skipped because they had expired, have no open dead letter, or have not been
     /// handled by the deployment yet.
@@ -282,29 +283,34 @@ pub struct ReplayChange {
     pub outputs: OutputsChange,
     /// Their number.
     pub records: u64,
-    /// One of them.
-    pub example: RecordSource,
+    /// One of them; None if that is a timer without an offset.
+    pub example: Option<RecordSource>,
 }
 
 /// An outcome without its outputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayVerdict {
-    /// The outcome.
-    pub verdict: TracedVerdict,
+    /// The outcome; None for a timer that has not fired.
+    pub verdict: Option<TracedVerdict>,
     /// Why it became a dead letter, or was dropped without a call.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FailureReason>,
 }
 
+impl ReplayVerdict {
+    /// The outcome of a timer in the version that does not have it.
+    pub const NOT_FIRED: Self = Self { verdict: None, reason: None };
+}
+
 impl From<Decision> for ReplayVerdict {
     fn from(decision: Decision) -> Self {
-        Self { verdict: decision.into(), reason: decision.reason() }
+        Self { verdict: Some(decision.into()), reason: decision.reason() }
     }
 }
 
 impl fmt::Display for ReplayVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.verdict.as_str())?;
+        f.write_str(self.verdict.map_or("not fired", |verdict| verdict.as_str()))?;
         self.reason.map_or(Ok(()), |reason| write!(f, " ({reason})"))
     }
 }
@@ -354,22 +360,61 @@ impl ReplayCounts {
     }
 }
 
-/// A record whose outcome differs.
+/// A record or timer whose outcome differs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayDifference {
     /// The topic.
     pub topic: TopicName,
     /// The partition.
     pub partition: u32,
-    /// The offset.
-    pub offset: Offset,
+    /// The offset; None for a timer that the deployment has not fired.
+    pub offset: Option<Offset>,
+    /// Set for a timer. The topic is then the deployment's timers topic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timer: Option<ReplayTimer>,
     /// The outcome that it had.
     pub before: ReplayOutcome,
     /// The outcome that it has now.
     pub after: ReplayOutcome,
 }
 
+/// The key, name and time by which the timers of two versions are matched.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplayTimer {
+    /// The record key that it belongs to.
+    pub key: Bytes,
+    /// The name of its entry.
+    pub name: String,
+    /// The clock of its due time.
+    pub clock: TimeDomain,
+    /// Its due time.
+    pub at: Timestamp,
+}
+
+impl From<&Timer> for ReplayTimer {
+    fn from(timer: &Timer) -> Self {
+        // A copy does not keep the batch of the timer's record in memory.
+        let key = Bytes::copy_from_slice(&timer.key);
+        Self { key, name: timer.entry.name.clone(), clock: timer.domain, at: timer.at }
+    }
+}
+
+impl fmt::Display for ReplayTimer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { key, name, clock, at } = self;
+        let key = String::from_utf8_lossy(key);
+        write!(f, "timer {name:?} of key {key:?} at {} ({clock} time)", at.to_rfc3339())
+    }
+}
+
 impl ReplayDifference {
+    /// Names the record or timer: `TOPIC/PARTITION@OFFSET`, followed by the timer if it is one.
+    pub fn subject(&self) -> String {
+        let offset = self.offset.map(|offset| format!("@{offset}")).unwrap_or_default();
+        let timer = self.timer.as_ref().map(|timer| format!(", {timer}")).unwrap_or_default();
+        format!("{}/{}{offset}{timer}", self.topic, self.partition)
+    }
+
     /// The size of its outputs, in bytes.
     pub fn bytes(&self) -> usize {
         let outputs = self.before.outputs.iter().chain(&self.after.outputs);

@@ -11,8 +11,8 @@ const PARTS_MAX: usize = 20;
 
 /// The lines for a difference.
 pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
-    let ReplayDifference { topic, partition, offset, before, after } = difference;
-    let mut lines = vec![format!("{topic}/{partition}@{offset}: {before} → {after}")];
+    let ReplayDifference { before, after, .. } = difference;
+    let mut lines = vec![format!("{}: {before} → {after}", difference.subject())];
     let all = before.outputs.len().max(after.outputs.len());
     for at in 0..all {
         match (before.outputs.get(at), after.outputs.get(at)) {
@@ -84,8 +84,8 @@ fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{FailureReason, Offset};
-    use logmill_wire::{Decision, ReplayOutcome};
+    use logmill_model::{FailureReason, Offset, TimeDomain, Timestamp};
+    use logmill_wire::{Decision, ReplayOutcome, ReplayTimer, ReplayVerdict};
 
     use super::*;
 
@@ -103,8 +103,27 @@ mod tests {
     fn shown(before: ReplayOutcome, after: ReplayOutcome) -> Vec<String> {
         let topic = "in".parse().unwrap();
         let partition = 0;
-        let offset = Offset(7);
-        lines(&ReplayDifference { topic, partition, offset, before, after })
+        let offset = Some(Offset(7));
+        lines(&ReplayDifference { topic, partition, offset, timer: None, before, after })
+    }
+
+    #[test]
+    fn a_new_timer_is_shown_by_its_key_name_and_time() {
+        let at = Timestamp(60_000);
+        let timer = ReplayTimer { key: "k".into(), name: "t".into(), clock: TimeDomain::Event, at };
+        let after = outcome(Decision::Done, &[]);
+        let difference = ReplayDifference {
+            topic: "m.timers".parse().unwrap(),
+            partition: 1,
+            offset: None,
+            timer: Some(timer),
+            before: ReplayOutcome { verdict: ReplayVerdict::NOT_FIRED, ..after.clone() },
+            after,
+        };
+        let at = at.to_rfc3339();
+        let line =
+            format!(r#"m.timers/1, timer "t" of key "k" at {at} (event time): not fired → done"#);
+        assert_eq!(lines(&difference), [line]);
     }
 
     #[test]

@@ -1,11 +1,14 @@
-//! Compares a record's replayed outcome with its original one, and keeps the first differences.
+//! Compares the replayed outcome of a record or timer with its original one, and keeps the first
+//! differences.
 
 use std::sync::atomic::Ordering;
 
-use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicId, TopicName};
+use logmill_model::{Offset, PartitionId, RecordSource, Timer, Timestamp, TopicId, TopicName};
 use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::{ReplaysRecord, StoredOutput};
-use logmill_wire::{Decision, ReplayDifference, ReplayOutcome, ReplayOutput};
+use logmill_state::internal::{RecordPosition, ReplaysRecord, StoredOutput};
+use logmill_wire::{
+    Decision, ReplayDifference, ReplayOutcome, ReplayOutput, ReplayTimer, ReplayVerdict,
+};
 
 use super::LaneReplay;
 use crate::Error;
@@ -18,42 +21,85 @@ use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::Handled;
 use crate::trace::find_in_commit;
 
+/// A record or timer that is compared.
+pub(super) struct Subject {
+    /// The key of its difference.
+    position: RecordPosition,
+    timer: Option<ReplayTimer>,
+}
+
+/// The outcome that a replayed one is compared with.
+#[derive(Clone, Copy)]
+pub(super) enum Before<'a> {
+    Recorded(RecordedOutcome),
+    Baseline(&'a Handled),
+    /// There was no such timer.
+    NotFired,
+    Unknown,
+}
+
+impl Subject {
+    pub(super) fn stored(position: RecordPosition, timer: Option<&Timer>) -> Self {
+        Self { position, timer: timer.map(ReplayTimer::from) }
+    }
+
+    /// A timer without an offset, by its number among those of the lane.
+    pub(super) fn new_timer(partition: PartitionId, number: u64, timer: &Timer) -> Self {
+        let offset = Offset(ReplaysRecord::NEW_TIMERS.0 + number);
+        Self::stored(RecordPosition { partition, offset }, Some(timer))
+    }
+
+    pub(super) fn is_timer(&self) -> bool {
+        self.timer.is_some()
+    }
+
+    /// A number that spreads its outputs without a key over partitions.
+    pub(super) fn offset(&self) -> Offset {
+        self.position.offset
+    }
+}
+
 impl LaneReplay<'_> {
+    /// Counts an outcome and compares it. `handled` is `None` for a timer that has not fired.
     pub(super) fn compare(
         &mut self,
-        offset: Offset,
-        handled: &Handled,
-        first: Option<RecordedOutcome>,
-        baseline: Option<Handled>,
+        Subject { position, timer }: Subject,
+        handled: Option<&Handled>,
+        before: Before<'_>,
     ) -> Result<(), Error> {
-        let retries = handled.failures.len() - usize::from(handled.dead_letter.is_some());
-        count(&mut self.counts, handled.decision, retries as u64);
-        let after = outcome(handled);
-        let before = match (&baseline, first) {
-            (Some(baseline), _) => outcome(baseline),
-            (None, Some(RecordedOutcome { decision, outputs, hash, .. })) => {
-                Outcome { decision, outputs, hash }
+        if let Some(handled) = handled {
+            let retries = handled.failures.len() - usize::from(handled.dead_letter.is_some());
+            count(&mut self.counts, handled.decision, retries as u64);
+        }
+        let after = handled.map_or(Outcome::NOT_FIRED, outcome);
+        let (old, old_ts) = match before {
+            Before::Recorded(RecordedOutcome { decision, outputs, hash, time, .. }) => {
+                (Outcome { decision: Some(decision), outputs, hash }, time)
             }
-            (None, None) => {
+            Before::Baseline(baseline) => {
+                (outcome(baseline), baseline.outputs.first().map(|write| write.record.create_ts))
+            }
+            Before::NotFired => (Outcome::NOT_FIRED, None),
+            Before::Unknown => {
                 self.counts.not_compared += 1;
                 return Ok(());
             }
         };
-        let Some(outputs) = compare(&before, &after) else { return Ok(()) };
-        // A live replay runs at the current time, so an equal delay ends later than it did.
-        let before_ts = match &baseline {
-            Some(baseline) => baseline.outputs.first().map(|write| write.record.create_ts),
-            None => first.and_then(|first| first.time),
-        };
-        let is_same_at =
-            |time| compare(&before, &Outcome { hash: hash_at(handled, time), ..after }).is_none();
-        if self.is_live() && before_ts.is_some_and(is_same_at) {
-            return Ok(());
+        let Some(outputs) = compare(&old, &after) else { return Ok(()) };
+        // A live replay runs at the current time: an equal delay ends later, and a due time may have passed.
+        if let Some((handled, time)) = handled.zip(old_ts).filter(|_| self.is_live()) {
+            let mut hashes = [true, false].into_iter().map(|moves| hash_at(handled, time, moves));
+            if hashes.any(|hash| compare(&old, &Outcome { hash, ..after }).is_none()) {
+                return Ok(());
+            }
         }
-        let topic = &self.source.topic;
-        let partition = self.range.source.index;
-        let record = RecordSource { topic: topic.to_string(), partition, offset };
-        count_difference(&mut self.counts, before.decision, after.decision, outputs, record);
+        let input = self.runner.input_of(position.partition).unwrap_or_default();
+        let topic = self.runner.consumer.inputs[input].topic.clone();
+        let partition = position.partition.index;
+        let offset = Some(position.offset).filter(|offset| *offset < ReplaysRecord::NEW_TIMERS);
+        let record =
+            offset.map(|offset| RecordSource { topic: topic.to_string(), partition, offset });
+        count_difference(&mut self.counts, old.decision, after.decision, outputs, record);
         self.uncommitted_differences += 1;
         let is_full = self.job.differences.fetch_add(1, Ordering::Relaxed)
             >= REPLAY_DIFFERENCES_MAX
@@ -61,18 +107,17 @@ impl LaneReplay<'_> {
         if is_full {
             return Ok(());
         }
-        let before = match (baseline, first) {
-            (Some(baseline), _) => shown(&baseline),
-            (None, Some(first)) => self.recorded_outcome(offset, &first)?,
-            (None, None) => return Ok(()),
+        let before = match before {
+            Before::Recorded(first) => self.recorded_outcome(position, &first)?,
+            Before::Baseline(baseline) => shown(Some(baseline)),
+            Before::NotFired | Before::Unknown => shown(None),
         };
-        let topic = topic.clone();
         let after = shown(handled);
-        let difference = ReplayDifference { topic, partition, offset, before, after };
+        let difference = ReplayDifference { topic, partition, offset, timer, before, after };
         self.job.difference_bytes.fetch_add(difference.bytes(), Ordering::Relaxed);
         self.uncommitted_difference_bytes += difference.bytes();
         let id = self.job.id;
-        let source = self.range.source;
+        let RecordPosition { partition: source, offset } = position;
         let difference = ReplaysRecord::Difference(id, source, offset, Some(Box::new(difference)));
         self.unsent.differences.push(difference);
         Ok(())
@@ -81,13 +126,13 @@ impl LaneReplay<'_> {
     /// Returns a record's first outcome, with the outputs that still exist.
     fn recorded_outcome(
         &self,
-        offset: Offset,
+        position: RecordPosition,
         first: &RecordedOutcome,
     ) -> Result<ReplayOutcome, Error> {
         let mut writes = Vec::new();
         let mut lost = 0_usize;
         if first.outputs > 0 && first.decision == Decision::Done {
-            for (topic, partition, written) in self.job.wait(self.outputs_of(offset, first.at))? {
+            for (topic, partition, written) in self.job.wait(self.outputs_of(position, first.at))? {
                 let record = match written {
                     Some(offset) => self.job.wait(self.job.db.record_at(partition, offset))?,
                     None => None,
@@ -108,7 +153,7 @@ impl LaneReplay<'_> {
     /// Returns the locations at which a decision wrote a record's outputs.
     pub(super) async fn outputs_of(
         &self,
-        offset: Offset,
+        position: RecordPosition,
         decision: Offset,
     ) -> Result<Vec<(TopicName, PartitionId, Option<Offset>)>, Error> {
         let db = &self.job.db;
@@ -116,7 +161,8 @@ impl LaneReplay<'_> {
             return Ok(Vec::new());
         };
         let is_final = |decision: &Decision| !matches!(decision, Decision::Retried(_));
-        let found = record.outcomes_at(offset).into_iter().find(|found| is_final(&found.decision));
+        let found =
+            record.outcomes_at(position).into_iter().find(|found| is_final(&found.decision));
         let mut locations = Vec::new();
         for (partition, place) in found.map(|found| found.outputs).unwrap_or_default() {
             let topic = match partition.topic {
@@ -141,21 +187,26 @@ fn outcome(handled: &Handled) -> Outcome {
     let mut hash = OutputsHash::default();
     handled.outputs.iter().for_each(|write| hash.add(write));
     let outputs = u32::try_from(handled.outputs.len()).unwrap_or(u32::MAX);
-    Outcome { decision: handled.decision, outputs, hash: hash.take() }
+    Outcome { decision: Some(handled.decision), outputs, hash: hash.take() }
 }
 
-/// The hash that the outputs would have if they were created at `time`, with the same delays.
-fn hash_at(handled: &Handled, time: Timestamp) -> Option<u32> {
+/// The hash that the outputs would have if they were created at `time`: with the same delays if their due
+/// time `moves`, and else with the same due times.
+fn hash_at(handled: &Handled, time: Timestamp, moves: bool) -> Option<u32> {
     let mut hash = OutputsHash::default();
     for write in &handled.outputs {
-        let delay_ms = write.deliver_at.map(|due| due.0.saturating_sub(write.record.create_ts.0));
-        let deliver_at = delay_ms.map(|delay_ms| Timestamp(time.0.saturating_add(delay_ms)));
-        hash.add(&RecordWrite { deliver_at, ..write.clone() });
+        let moved = |due| time.plus_ms(write.record.create_ts.ms_until(due));
+        let due = write.deliver_at.map(|due| if moves { moved(due) } else { due });
+        hash.add(&RecordWrite { deliver_at: due.filter(|due| *due > time), ..write.clone() });
     }
     hash.take()
 }
 
-fn shown(handled: &Handled) -> ReplayOutcome {
+fn shown(handled: Option<&Handled>) -> ReplayOutcome {
+    let Some(handled) = handled else {
+        let verdict = ReplayVerdict::NOT_FIRED;
+        return ReplayOutcome { verdict, detail: None, outputs: Vec::new(), missing: None };
+    };
     let outputs =
         handled.outputs.iter().map(|write| ReplayOutput::new(write.topic.clone(), &write.record));
     let detail = handled.failures.last().map(|(failure, _)| failure.detail.clone());
@@ -177,4 +228,28 @@ fn limited(outcome: ReplayOutcome) -> ReplayOutcome {
     let too_large =
         (omitted > 0).then(|| format!("{omitted} of its outputs are too large to keep"));
     ReplayOutcome { outputs, missing: outcome.missing.or(too_large), ..outcome }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::Record;
+
+    use super::*;
+
+    fn delayed(now: u64, due: Option<u64>) -> Handled {
+        let record = Record { create_ts: Timestamp(now), ..Record::default() };
+        let deliver_at = due.map(Timestamp);
+        let write = RecordWrite { topic: "out".parse().unwrap(), record, hops: 1, deliver_at };
+        Handled { outputs: vec![write], ..Handled::new(Decision::Done) }
+    }
+
+    #[test]
+    fn a_later_output_is_compared_by_its_delay_or_its_due_time_even_if_that_has_passed() {
+        let then = |due| outcome(&delayed(10, due)).hash;
+        let later = |due, moves| hash_at(&delayed(100, Some(due)), Timestamp(10), moves);
+        assert_eq!(later(110, true), then(Some(20)));
+        assert_eq!(later(20, false), then(Some(20)));
+        assert_eq!(later(5, false), then(None));
+        assert_ne!(later(21, false), then(Some(20)));
+    }
 }

@@ -10,7 +10,7 @@ use logmill_state::internal::{
 };
 use logmill_state::views::replays::revision_precondition;
 use logmill_state::{Append, Commit, Rejection};
-use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
+use logmill_wire::{DeadLetterStatus, Decision, ReplayCounts, ReplayMode};
 
 use super::LaneReplay;
 use crate::Error;
@@ -42,7 +42,9 @@ impl LaneReplay<'_> {
         let is_delay_full = job.db.views.schedules().is_full();
         let mut partitions = Vec::new();
         let mut hash = OutputsHash::default();
-        for write in outputs.into_iter().chain(dead_letter) {
+        for mut write in outputs.into_iter().chain(dead_letter) {
+            // A due time that has passed was kept only for the comparison.
+            write.deliver_at.take_if(|due| *due <= write.record.create_ts);
             hash.add(&write);
             self.unsent.bytes += write.record.value.as_ref().map_or(0, |value| value.len());
             // Only a live replay sends HTTP requests.
@@ -67,7 +69,7 @@ impl LaneReplay<'_> {
             partitions.push(added.expect("the topic is in this catalog"));
         }
         if is_live {
-            let source = self.range.source;
+            let source = self.id.source;
             let now = job.db.clock.now();
             let version = job.record.version.number;
             let decisions = self.unsent.decisions.get_or_insert_with(|| DecisionsRecord {
@@ -88,7 +90,8 @@ impl LaneReplay<'_> {
         offset: Offset,
         decision: Offset,
     ) -> Result<Option<(RecordPosition, DeadLetterStatus)>, Error> {
-        let written = self.outputs_of(offset, decision).await?;
+        let record = RecordPosition { partition: self.id.source, offset };
+        let written = self.outputs_of(record, decision).await?;
         let dead_letters = self.job.db.views.dead_letters();
         let position = written
             .into_iter()
@@ -118,12 +121,14 @@ impl LaneReplay<'_> {
 
     pub(super) fn commit(&mut self) -> Result<(), Error> {
         let job = self.job;
-        let source = self.range.source;
+        let source = self.id.source;
         job.check()?;
+        self.note_state();
         let progress = ReplayProgressRecord {
             revision: self.durable.as_ref().map_or(0, |progress| progress.revision) + 1,
             next: self.next,
-            has_state: self.runner.store.has_changed(),
+            position: self.position.clone(),
+            has_state: self.has_state,
             counts: self.counts.clone(),
         };
         let unsent = std::mem::take(&mut self.unsent);
@@ -179,7 +184,8 @@ impl LaneReplay<'_> {
             claims.mark_durable(*base, committed.time);
         }
         // A commit that only rebuilds state does not end a wait.
-        if self.next > self.durable.as_ref().map_or(self.range.from, |durable| durable.next) {
+        let passed = |counts: &ReplayCounts| counts.records + counts.skipped;
+        if passed(&self.counts) > self.durable.as_ref().map_or(0, |old| passed(&old.counts)) {
             job.report(source, None);
         }
         self.uncommitted_differences = 0;

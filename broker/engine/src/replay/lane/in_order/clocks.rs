@@ -1,0 +1,100 @@
+//! The clocks of a stream module's lane where none are recorded. Pure.
+
+use logmill_model::{Clocks, EventTime, Offset, Timestamp};
+use logmill_state::delivery::Delivery;
+use logmill_state::views::cursors::LaneCursor;
+
+use crate::lanes::call::{Call, Consumer};
+use crate::lanes::stream::watermarks::{LaneActivities, Watermarks};
+use crate::lanes::stream::{StreamContext, TIMERS};
+use crate::limits::EVENT_TIME_AHEAD_MS;
+
+/// The clocks of a lane that handles each record when it is appended, and has no other lanes to follow.
+/// Past upstream watermarks are unknown, so with `upstream` the watermark does not move.
+pub(super) struct LaneClocks {
+    context: StreamContext,
+    clocks: Clocks,
+    /// By input. They hold only the positions and event times.
+    inputs: Vec<Delivery>,
+    /// `None` before the first record, whose time is that of the lane's start.
+    watermarks: Option<Watermarks>,
+    activities: LaneActivities,
+}
+
+impl LaneClocks {
+    /// `None` unless the consumer is a stream module.
+    pub(super) fn new(consumer: &Consumer) -> Option<Self> {
+        let cursor = LaneCursor::new(1, Offset::ZERO);
+        let inputs = consumer.inputs.iter();
+        Some(Self {
+            context: consumer.stream.clone()?,
+            clocks: Clocks::default(),
+            inputs: inputs
+                .map(|input| Delivery::load(input.policy.clone(), &cursor, Timestamp::ZERO))
+                .collect(),
+            watermarks: None,
+            activities: LaneActivities::new(1),
+        })
+    }
+
+    pub(super) fn current(&self) -> Clocks {
+        self.clocks
+    }
+
+    pub(super) fn has_event_time(&self) -> bool {
+        self.context.spec.event_time != EventTime::None
+    }
+
+    /// Follows recorded clocks.
+    pub(super) fn raise(&mut self, recorded: Clocks) {
+        self.clocks.processing = self.clocks.processing.max(recorded.processing);
+        self.clocks.watermark = self.clocks.watermark.max(recorded.watermark);
+    }
+
+    /// Advances the processing time, which is also the watermark of a deployment without event time.
+    pub(super) fn advance_processing_time(&mut self, now: Timestamp) -> Clocks {
+        let watermark = if self.has_event_time() { Timestamp::ZERO } else { now };
+        self.raise(Clocks { processing: now, watermark });
+        self.clocks
+    }
+
+    /// Advances both clocks to a time before which no further record was appended.
+    pub(super) fn advance(&mut self, now: Timestamp) -> Clocks {
+        let Clocks { processing: now, watermark } = self.advance_processing_time(now);
+        if !self.context.reads_event_time() {
+            return self.clocks;
+        }
+        let start = || Watermarks::new(&self.context.spec, self.inputs.len(), now);
+        let watermarks = self.watermarks.get_or_insert_with(start);
+        for (input, delivery) in self.inputs.iter().enumerate() {
+            watermarks.observe(input, delivery, None, delivery.cursor().next, now);
+        }
+        let activity = watermarks.activity(&self.inputs, watermark);
+        watermarks.followed = self.activities.report(0, activity, now);
+        self.clocks.watermark = watermark.max(watermarks.target(&self.inputs));
+        self.clocks
+    }
+
+    /// Accounts for the event time of a record.
+    pub(super) fn note_event_time(&mut self, call: &Call) {
+        let latest = call.message.append_ts.unwrap_or_default().plus_ms(EVENT_TIME_AHEAD_MS);
+        if let Some(times) = &call.stream
+            && call.at.input != TIMERS
+            && times.invalid.is_none()
+            && times.event_ts <= latest
+        {
+            self.inputs[call.at.input].raise_event_time(times.event_ts);
+        }
+    }
+
+    /// Accounts for a record without a recorded outcome, which also keeps its partition from being idle.
+    pub(super) fn note_read(&mut self, call: &Call) {
+        self.note_event_time(call);
+        let delivery = &mut self.inputs[call.at.input];
+        let end = call.at.offset.next();
+        delivery.skip_to(end);
+        if let Some(watermarks) = &mut self.watermarks {
+            watermarks.observe(call.at.input, delivery, None, end, self.clocks.processing);
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Fires the timers of the replayed versions, and matches them by key, name and time.
+
+use std::collections::HashSet;
+
+use logmill_model::{Clocks, Offset, Order, TimeDomain, Timer, Timestamp};
+use logmill_state::internal::{RecordPosition, RecordedAttempt};
+
+use super::clocks::LaneClocks;
+use super::{Attempts, InOrder, Run};
+use crate::Error;
+use crate::lanes::run::Blocker;
+use crate::replay::history::RecordedCommit;
+use crate::replay::lane::differences::{Before, Subject};
+use crate::replay::lane::stopped;
+use crate::replay::runner::Runner;
+
+/// Finds the next timer of a version that is due.
+type NextTimer<'a> = &'a dyn Fn(&mut Runner) -> Result<Option<Timer>, Blocker>;
+
+/// Identifies a timer. A lane fires due timers in this order.
+fn identity(timer: &Timer) -> (Timestamp, &[u8], &str) {
+    (timer.at, &timer.key[..], timer.entry.name.as_str())
+}
+
+impl InOrder<'_> {
+    /// Finds each version's counterpart of a recorded timer, after firing the earlier ones of its key.
+    pub(super) fn find_timer(
+        &mut self,
+        recorded: &Timer,
+        attempt: &RecordedAttempt<'_>,
+        now: Timestamp,
+        attempts: &mut Attempts,
+    ) -> Result<(), Error> {
+        let is_first = attempt.attempt == 1;
+        if let Some(clocks) = attempt.clocks.filter(|_| is_first) {
+            let has_event_time = self.clocks.as_ref().is_some_and(LaneClocks::has_event_time);
+            if recorded.domain == TimeDomain::Processing || !has_event_time {
+                self.replay_new_sources(|envelope| envelope.append_ts <= recorded.at)?;
+            }
+            self.fire_due_of(&recorded.key, clocks, now, Some(recorded))?;
+        }
+        for (runner, run) in self.lane.runners().zip(&mut attempts.runs) {
+            let timer = runner.timer(&recorded.key, &recorded.entry.name).map_err(stopped)?;
+            run.timer = timer.filter(|timer| timer.at == recorded.at);
+            // A timer that failed before the replay's start is no longer in the state.
+            run.is_absent = is_first && run.timer.is_none();
+        }
+        Ok(())
+    }
+
+    /// Fires the timers of a key that are due, up to a recorded one. The lane had none of them.
+    pub(super) fn fire_due_of(
+        &mut self,
+        key: &[u8],
+        clocks: Clocks,
+        now: Timestamp,
+        until: Option<&Timer>,
+    ) -> Result<(), Error> {
+        let next = |runner: &mut Runner| -> Result<_, Blocker> {
+            let is_earlier =
+                |timer: &Timer| until.is_none_or(|until| identity(timer) < identity(until));
+            Ok(runner.next_timer_of(key, clocks)?.filter(is_earlier))
+        };
+        while self.fire_next(&next, clocks, now, Before::NotFired)? {}
+        Ok(())
+    }
+
+    /// Fires all timers that are due, where the lane's are unknown.
+    pub(super) fn fire_all_due(&mut self, clocks: Clocks, now: Timestamp) -> Result<(), Error> {
+        while self.fire_next(&|runner| runner.next_timer(clocks), clocks, now, Before::Unknown)? {}
+        Ok(())
+    }
+
+    /// Fires the timers that the lane would have fired by the end of a commit, if it had had them.
+    pub(super) fn end_commit(&mut self, commit: &RecordedCommit) -> Result<(), Error> {
+        let Some(stream) = &commit.decisions.stream else { return Ok(()) };
+        let clocks = stream.settled;
+        self.replay_new_sources(|envelope| envelope.append_ts < clocks.processing)?;
+        self.clocks.iter_mut().for_each(|lane| lane.raise(clocks));
+        let is_held = self.held_keys();
+        let next = |runner: &mut Runner| runner.next_timer_except(clocks, &is_held);
+        let now = commit.decisions.time.unwrap_or(commit.append_ts);
+        while self.fire_next(&next, clocks, now, Before::NotFired)? {}
+        Ok(())
+    }
+
+    /// Fires the next timer in place of a recorded one whose record retention has removed.
+    pub(super) fn fire_unknown(
+        &mut self,
+        commit: &RecordedCommit,
+        attempt: &RecordedAttempt<'_>,
+    ) -> Result<(), Error> {
+        let is_firing = attempt.attempt == 1 && !attempt.is_redriven;
+        let Some(clocks) = attempt.clocks.filter(|_| is_firing) else { return Ok(()) };
+        let is_held = self.held_keys();
+        let next = |runner: &mut Runner| runner.next_timer_except(clocks, &is_held);
+        let now = commit.decisions.time.unwrap_or(commit.append_ts);
+        self.fire_next(&next, clocks, now, Before::Unknown).map(drop)
+    }
+
+    /// Returns whether the entries of a key, by its holder, wait for a retry.
+    pub(super) fn held_keys(&self) -> impl Fn(u64) -> bool + use<> {
+        let order = self.lane.runner.consumer.spec().policy.order;
+        let holds_all = order == Order::Partition && !self.open.is_empty();
+        let held: HashSet<u64> = self.open.values().filter_map(|open| open.holder).collect();
+        move |holder| holds_all || held.contains(&holder)
+    }
+
+    /// Fires the first of the versions' next timers, in each version that has it. Returns `false` if there
+    /// is none.
+    fn fire_next(
+        &mut self,
+        next: NextTimer<'_>,
+        clocks: Clocks,
+        now: Timestamp,
+        recorded: Before<'_>,
+    ) -> Result<bool, Error> {
+        let mut timers = [None, None];
+        for (runner, timer) in self.lane.runners().zip(&mut timers) {
+            *timer = next(runner).map_err(stopped)?;
+        }
+        let first =
+            timers.iter().flatten().min_by(|one, other| identity(one).cmp(&identity(other)));
+        let Some(first) = first.cloned() else { return Ok(false) };
+        let runs = timers.map(|timer| Run {
+            timer: timer.filter(|timer| identity(timer) == identity(&first)),
+            ..Run::default()
+        });
+        self.finish_timer(&first, Attempts { runs, ..Attempts::default() }, clocks, now, recorded)?;
+        Ok(true)
+    }
+
+    /// Finishes the timers whose retries are not recorded.
+    pub(super) fn finish_open_timers(&mut self, clocks: Clocks) -> Result<(), Error> {
+        let timers = self.lane.id.source;
+        let open = self.open.extract_if(|position, _| position.partition == timers);
+        let mut open: Vec<(RecordPosition, Attempts)> = open.collect();
+        open.sort_unstable_by_key(|(position, _)| *position);
+        for (_, attempts) in open {
+            if let Some(timer) = attempts.runs.iter().find_map(|run| run.timer.clone()) {
+                self.finish_timer(&timer, attempts, clocks, clocks.processing, Before::Unknown)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a timer without a recorded outcome to its final one, and reports that.
+    fn finish_timer(
+        &mut self,
+        timer: &Timer,
+        mut attempts: Attempts,
+        clocks: Clocks,
+        now: Timestamp,
+        recorded: Before<'_>,
+    ) -> Result<(), Error> {
+        self.lane.job.pace()?;
+        let number = self.new_timers;
+        for (runner, run) in self.lane.runners().zip(&mut attempts.runs) {
+            let Some(timer) = run.timer.take().filter(|_| !run.is_over()) else { continue };
+            let call = runner.consumer.fire(timer, Offset(number), clocks, now);
+            let mut call = run.resume(call, attempts.first_ts);
+            runner.store.set_commit(None);
+            run.attempt(runner, &mut call, None, true).map_err(stopped)?;
+            runner.store.check()?;
+        }
+        self.new_timers += u64::from(self.reports_timers);
+        if self.new_timers > self.lane.position.new_timers {
+            self.lane.position.new_timers = self.new_timers;
+            let subject = Subject::new_timer(self.lane.id.source, number, timer);
+            self.report(subject, attempts, recorded)?;
+        }
+        self.lane.commit_if_due()
+    }
+}

@@ -1,0 +1,101 @@
+//! Plans a replay in recorded order: its lanes, and the end of their history.
+
+use logmill_model::{DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, StartPosition};
+use logmill_state::database::Database;
+use logmill_state::internal::{RecordedOrder, ReplayInput, ReplayLane, ReplayRange};
+use logmill_state::views::catalog::Catalog;
+use logmill_wire::{ReplayMode, ReplayRequest};
+
+use super::store::Source;
+use crate::Error;
+
+/// Whether a replay selects records by their outcome, which rules out the recorded order.
+fn selects(request: &ReplayRequest) -> bool {
+    request.mode == ReplayMode::Live || request.failed
+}
+
+/// Rejects what a replay of a stream module cannot do with a version that has these settings.
+pub(super) fn check_stream(
+    request: &ReplayRequest,
+    settings: &DeploymentSpec,
+    catalog: &Catalog,
+) -> Result<(), Error> {
+    let Some(stream) = settings.stream() else { return Ok(()) };
+    let name = &request.name;
+    if selects(request) {
+        return Err(Error::ReplayRejected(format!(
+            "{name} is a stream module, whose outputs depend on its entries and timers, so a replay of it cannot be live or select failed records; use `logmill dlq redrive` to repair failed records, or `logmill module rebuild` to recompute its state"
+        )));
+    }
+    let active = catalog.active_version(name).and_then(|version| version.settings.stream());
+    let tables = active.map_or(&[][..], |active| &active.tables);
+    match stream.tables.iter().find(|table| !tables.contains(table)) {
+        Some(table) => Err(Error::ReplayRejected(format!(
+            "{table} is not a table of {name}, so its past rows are unknown; add the table to the deployment first"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Plans the lanes that have the selected `ranges` or timers. `None` for a replay in offset order.
+pub(super) async fn plan(
+    db: &Database,
+    request: &ReplayRequest,
+    deployment: DeploymentId,
+    settings: &DeploymentSpec,
+    ranges: &[ReplayRange],
+) -> Result<Option<RecordedOrder>, Error> {
+    if selects(request) {
+        return Ok(None);
+    }
+    let input = |&ReplayRange { source, from, to }: &ReplayRange| {
+        let cursor = db.views.cursor(LaneId { deployment, source }).map(|cursor| {
+            cursor.parked_records.keys().next().copied().unwrap_or(cursor.record.next)
+        });
+        ReplayInput { source, from, to, cursor }
+    };
+    let mut lanes = Vec::new();
+    if let Some(stream) = settings.stream() {
+        let catalog = db.views.catalog();
+        let timers = catalog.topic(&stream.timers).map(|topic| topic.id);
+        let timers = timers.ok_or_else(|| Error::UnknownTopic(stream.timers.clone()))?;
+        for index in 0..stream.lanes {
+            let selects_timers = request.topic.as_ref().is_none_or(|only| *only == stream.timers)
+                && request.partition.is_none_or(|only| only == index);
+            let is_read = |range: &&ReplayRange| stream.lane_of(range.source.index) == index;
+            let mut inputs: Vec<_> = ranges.iter().filter(is_read).map(input).collect();
+            if inputs.is_empty() && !selects_timers {
+                continue;
+            }
+            let source = PartitionId::new(timers, index);
+            // An offset has no meaning in another partition. Its recorded attempts are repeated anyway.
+            let others =
+                Source::of_lane(&catalog, settings, source).filter(|_| !has_offset(request));
+            for Source { partition: source, .. } in others.unwrap_or_default() {
+                let from = db.position(source, request.from).await?;
+                let to = db.position(source, request.to.unwrap_or(StartPosition::Latest)).await?;
+                if from < to && inputs.iter().all(|input| input.source != source) {
+                    inputs.push(input(&ReplayRange { source, from, to }));
+                }
+            }
+            lanes.push(ReplayLane { source, selects_timers, inputs });
+        }
+    } else {
+        lanes.extend(ranges.iter().map(|range| ReplayLane {
+            source: range.source,
+            selects_timers: false,
+            inputs: vec![input(range)],
+        }));
+    }
+    // After the cursors, so that it covers the records before them.
+    let decisions = PartitionId::decisions_of(deployment);
+    let decisions_end = decisions.map_or(Offset::ZERO, |partition| db.log.end_offset(partition));
+    let is_open_ended = matches!(request.to, None | Some(StartPosition::Latest));
+    Ok(Some(RecordedOrder { decisions_end, is_open_ended, lanes }))
+}
+
+/// Whether the start or the end of a replay is an offset.
+pub(super) fn has_offset(request: &ReplayRequest) -> bool {
+    let is_offset = |at: StartPosition| matches!(at, StartPosition::Offset(_));
+    is_offset(request.from) || request.to.is_some_and(is_offset)
+}
