@@ -274,6 +274,12 @@ pub struct Counts {
 }
 
 impl Counts {
+    /// The number of records that are done or dropped.
+    #[must_use]
+    pub fn handled(&self) -> u64 {
+        self.done + self.dropped
+    }
+
     /// The number of records that have a final outcome.
     #[must_use]
     pub fn settled(&self) -> u64 {

@@ -95,6 +95,7 @@ impl Context {
             | Error::QueueRejected(_)
             | Error::NotAQueue { .. }
             | Error::ReplayRejected(_)
+            | Error::RebuildRejected(_)
             | Error::LettersRejected(_)
             | Error::LettersFull
             | Error::ScheduleRejected(_)

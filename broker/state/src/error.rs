@@ -243,6 +243,9 @@ pub enum Error {
     /// The replay request is invalid, or the replay could not continue.
     #[error("replay request rejected: {0}")]
     ReplayRejected(String),
+    /// The request is invalid for the deployment or its rebuild, or the rebuild could not continue.
+    #[error("rebuild request rejected: {0}")]
+    RebuildRejected(String),
     /// The request is invalid for these dead letters. Nothing was changed.
     #[error("dead-letter request rejected: {0}")]
     LettersRejected(String),
@@ -560,6 +563,7 @@ impl From<Error> for Fault {
             | Error::QueueRejected(_)
             | Error::NotAQueue { .. }
             | Error::ReplayRejected(_)
+            | Error::RebuildRejected(_)
             | Error::ScheduleRejected(_)
             | Error::ResetRejected { .. }
             | Error::MoveRejected { .. }

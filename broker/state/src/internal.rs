@@ -60,8 +60,8 @@ pub use logmill_model::internal::*;
 pub use audit::AuditRecord;
 pub use claims::ClaimRecord;
 pub use cursor::{
-    Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, Lease, LeasedRecord, Lessee,
-    ParkedRecord, RecordPosition, StreamProgress,
+    Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
+    LeasedRecord, Lessee, ParkedRecord, RecordPosition, StreamProgress,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{

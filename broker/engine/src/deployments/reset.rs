@@ -267,6 +267,10 @@ impl Deployments {
             let moved = MovedLane { topic, partition: index, from, to };
             let changes = Delivery::move_cursor(&cursor, |delivery| {
                 delivery.reset_to(to);
+                if request.forget_state {
+                    let handled = cursor.record.counts.handled();
+                    delivery.restart_history(self.db.history_start(lane.deployment, handled));
+                }
                 if timers.is_some() {
                     delivery.forget_clocks();
                 }

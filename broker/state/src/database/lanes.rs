@@ -9,7 +9,7 @@ use logmill_wire::{LostOffsets, StartOffset};
 
 use super::{CatalogChange, Database};
 use crate::Error;
-use crate::internal::CursorsRecord;
+use crate::internal::{CursorRecord, CursorsRecord, HistoryStart};
 use crate::views::catalog::Catalog;
 use crate::views::cursors::{LaneCursor, revision_precondition};
 
@@ -46,6 +46,9 @@ impl Database {
         for home in homes.iter().filter(|home| self.views.cursor(**home).is_none()) {
             change.start_lane(*home, self.log.end_offset(home.source));
         }
+        // A source that is added again has decisions from before its removal.
+        let history = Some(self.history_start(id, 0))
+            .filter(|start| settings.consumer().is_some() && start.decisions > Offset::ZERO);
         let mut start = Vec::new();
         for lane in &wanted {
             let (cursor, skipped) = match self.views.cursor(*lane) {
@@ -53,7 +56,9 @@ impl Database {
                 None => {
                     let source = lane.source;
                     let next = start_offset(lane.source)?;
-                    change.start_lane(*lane, next);
+                    let history_start = history.map(Box::new);
+                    let cursor = CursorRecord { history_start, ..LaneCursor::new(1, next).record };
+                    change.create_cursor(*lane, cursor);
                     let log = &self.log;
                     let skipped = log.count_outside_losses(source, log.start_offset(source)..next);
                     (LaneCursor::new(1, next), skipped)
@@ -72,6 +77,15 @@ impl Database {
         Ok(start)
     }
 
+    /// The start of a history that begins now, for a stopped lane that has handled this many records.
+    pub fn history_start(&self, id: DeploymentId, handled: u64) -> HistoryStart {
+        let end = |partition: Option<PartitionId>| {
+            partition.map_or(Offset::ZERO, |partition| self.log.end_offset(partition))
+        };
+        let decisions = end(PartitionId::decisions_of(id));
+        HistoryStart { decisions, state: end(PartitionId::state_of(id)), handled }
+    }
+
     /// How many records of a lane's source have no outcome, without lost ones.
     pub fn lag(&self, lane: LaneId, cursor: &LaneCursor) -> u64 {
         let untouched = cursor.record.next..self.log.end_offset(lane.source);
@@ -87,7 +101,10 @@ impl Database {
 
 impl CatalogChange {
     pub fn start_lane(&mut self, lane: LaneId, next: Offset) {
-        let cursor = LaneCursor::new(1, next).record;
+        self.create_cursor(lane, LaneCursor::new(1, next).record);
+    }
+
+    fn create_cursor(&mut self, lane: LaneId, cursor: CursorRecord) {
         self.cursors.push(CursorsRecord::Cursor(lane, Some(cursor)));
         self.preconditions.push(revision_precondition(lane, None));
     }

@@ -6,7 +6,7 @@ use logmill_wire::LostOffsets;
 use super::leases::Leases;
 use super::parked::ParkedQueue;
 use super::{Change, Delivery, DeliveryChanges, DeliveryPolicy};
-use crate::internal::RecordPosition;
+use crate::internal::{HistoryStart, RecordPosition};
 use crate::views::cursors::LaneCursor;
 
 impl Delivery {
@@ -68,6 +68,11 @@ impl Delivery {
         self.changed.extend(self.leases.ids().map(Change::Lease));
         (self.parked, self.leases) = (ParkedQueue::new(self.policy.order), Leases::default());
         self.cursor.next = next;
+    }
+
+    /// Records that the lane's state was deleted.
+    pub fn restart_history(&mut self, start: HistoryStart) {
+        self.cursor.history_start = Some(Box::new(start));
     }
 
     /// Starts a new generation of idempotency keys for the lane's HTTP requests.

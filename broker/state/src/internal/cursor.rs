@@ -54,6 +54,19 @@ pub struct CursorRecord {
     pub event_ts: Option<Timestamp>,
     /// In the timers partition of a stream module's lane: the progress of the whole lane.
     pub stream: Option<Box<StreamProgress>>,
+    /// Set if earlier decisions about the partition did not contribute to the module's state.
+    pub history_start: Option<Box<HistoryStart>>,
+}
+
+/// The point at which a lane was last without state: its creation, or a reset that deleted the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct HistoryStart {
+    /// The end of the deployment's partition of `_decisions`.
+    pub decisions: Offset,
+    /// The end of its partition of `_state`.
+    pub state: Offset,
+    /// The number of records that the cursor had counted as done or dropped.
+    pub handled: u64,
 }
 
 /// The state of a stream module's lane besides its entries and cursors. Each commit of the lane has it.
@@ -355,6 +368,7 @@ mod tests {
             removed_ts: None,
             event_ts: None,
             stream: None,
+            history_start: None,
             generation: 1,
             revision: 2,
             next,
@@ -480,6 +494,7 @@ mod tests {
             removed_ts: Some(Timestamp(8)),
             event_ts: None,
             stream: None,
+            history_start: None,
             generation: 1,
             revision: 2,
             next: Offset(3),

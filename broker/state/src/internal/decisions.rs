@@ -44,6 +44,9 @@ pub struct DecisionsRecord {
     /// Set in the commits of a stream module's lane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream: Option<StreamDecisions>,
+    /// Marks, without outcomes, that a rebuild may have replaced the lane's state before its next commit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rebuilt: bool,
 }
 
 /// The partitions and clocks of the attempts in one commit of a stream module's lane.
@@ -187,6 +190,7 @@ impl DecisionsRecord {
             replay: None,
             duplicates,
             stream: None,
+            is_rebuilt: false,
         }
     }
 

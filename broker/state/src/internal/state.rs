@@ -10,6 +10,9 @@
 //! | 0xF8, escaped record key, name in UTF-8 | a [`StoredEntry`] |
 //! | 0xF9, topic ID u64, record key | the latest value of the key in a table |
 //! | 0xFA, clock u8, due time u64, and the key of an entry | empty: the index by due time, which is derived and never logged |
+//! | 0xFB and a key | the value that the key gets in a swap |
+//! | 0xFC and a key | empty: the key is deleted in a swap |
+//! | 0xFD | empty: the swap of all lanes of the deployment is committed |
 
 use bytes::{Buf, BufMut, Bytes};
 use logmill_model::{Due, Error, PartitionId, Record, TimeDomain, Timestamp, TopicId};
@@ -21,6 +24,9 @@ const STATE: Kind = Kind(21, "state record");
 const ENTRY: u8 = 0xF8;
 const TABLE: u8 = 0xF9;
 const INDEX: u8 = 0xFA;
+const STAGED_VALUE: u8 = 0xFB;
+const STAGED_DELETION: u8 = 0xFC;
+const SWAP_MARK: u8 = 0xFD;
 /// The bytes of an index key before the key of its entry.
 const INDEX_HEAD_BYTES: usize = 10;
 const ESCAPED_ZERO: [u8; 2] = [0x00, 0xFF];
@@ -59,7 +65,8 @@ impl StateRecord {
         let key = key.filter(|key| key.len() >= PARTITION_BYTES);
         let mut key = key.ok_or_else(|| STATE.bad("missing partition in key"))?;
         let source = get_partition(&mut key);
-        if !matches!(key.first(), Some(&(ENTRY | TABLE))) && std::str::from_utf8(key).is_err() {
+        let is_binary = matches!(key.first(), Some(&(ENTRY | TABLE | STAGED_VALUE..=SWAP_MARK)));
+        if !is_binary && std::str::from_utf8(key).is_err() {
             return Err(STATE.bad("key is not UTF-8"));
         }
         let value = value.map(|value| STATE.body(value).map(Bytes::copy_from_slice)).transpose()?;
@@ -83,6 +90,23 @@ pub enum StateKey<'a> {
 impl<'a> StateKey<'a> {
     /// All plain keys are below this one, and all others are not.
     pub const PLAIN_END: &'static [u8] = &[ENTRY];
+    /// The keys that a module sets, which are plain keys and entries, are those below this one.
+    pub const MODULE_END: &'static [u8] = &[TABLE];
+    /// The keys of a swap are those from this one on.
+    pub const STAGED_START: &'static [u8] = &[STAGED_VALUE];
+    /// Exists while the staged changes must be applied. All of them are below it.
+    pub const SWAP_MARK: &'static [u8] = &[SWAP_MARK];
+
+    /// The key and value that store a change until a swap applies it.
+    pub fn stage(key: &[u8], value: Option<Bytes>) -> (Bytes, Bytes) {
+        let kind = if value.is_some() { STAGED_VALUE } else { STAGED_DELETION };
+        ([&[kind][..], key].concat().into(), value.unwrap_or_default())
+    }
+
+    /// The change that a [staged](Self::stage) key and value store.
+    pub fn unstage(key: &Bytes, value: Bytes) -> (Bytes, Option<Bytes>) {
+        (key.slice(1..), (key[0] == STAGED_VALUE).then_some(value))
+    }
 
     /// Decodes a key; `None` if it has none of the known layouts.
     pub fn decode(bytes: &'a [u8]) -> Option<Self> {

@@ -68,6 +68,7 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
         removed_ts: None,
         event_ts: None,
         stream: None,
+        history_start: None,
         generation: 1,
         revision,
         next: Offset(revision),

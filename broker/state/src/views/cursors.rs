@@ -46,6 +46,7 @@ impl LaneCursor {
             removed_ts: None,
             event_ts: None,
             stream: None,
+            history_start: None,
         };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
@@ -64,6 +65,7 @@ impl LaneCursor {
             removed_ts: None,
             event_ts: None,
             stream: None,
+            history_start: None,
         };
         Self { record, parked_records, leases }
     }

@@ -61,6 +61,7 @@ fn cursor(revision: u64, condition: u64) -> Commit {
         removed_ts: None,
         event_ts: None,
         stream: None,
+        history_start: None,
         generation: 1,
         revision,
         next: Offset(revision),
