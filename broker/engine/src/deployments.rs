@@ -10,7 +10,7 @@ pub(crate) mod modules;
 mod plan;
 pub(crate) mod queues;
 mod reset;
-mod state;
+pub(crate) mod state;
 mod stream_lanes;
 pub(crate) mod versions;
 pub(crate) mod webhooks;

@@ -37,7 +37,7 @@ use crate::rules::wait::WaitReason;
 use crate::supervisor::{LaneServices, Supervisor};
 use crate::{
     AuditLog, Backups, DeadLetters, Deployments, Error, Groups, Options, Principal, Queues,
-    Replays, Schedules, Tokens, Topics, Traces, groups, schedules, usage,
+    Rebuilds, Replays, Schedules, Tokens, Topics, Traces, groups, schedules, usage,
 };
 
 /// Why an engine no longer accepts work.
@@ -61,6 +61,7 @@ struct Inner {
     supervisor: Arc<Supervisor>,
     topics: Topics,
     deployments: Deployments,
+    rebuilds: Rebuilds,
     queues: Queues,
     groups: Arc<Groups>,
     schedules: Schedules,
@@ -129,6 +130,7 @@ impl Engine {
         let (topics, deployments) = topics_and_deployments(&supervisor, &options);
         let engine = Self(Arc::new(Inner {
             queues: Queues { db: Arc::clone(&db), supervisor: Arc::clone(&supervisor) },
+            rebuilds: Rebuilds::new(Arc::clone(&supervisor)),
             groups: Arc::new(Groups::new(Arc::clone(&db))),
             schedules: Schedules { db: Arc::clone(&db), topics: topics.clone() },
             tokens: Tokens {
@@ -214,6 +216,12 @@ impl Engine {
     /// Dead letters.
     pub fn dead_letters(&self) -> &DeadLetters {
         &self.0.deployments.dead_letters
+    }
+
+    /// Rebuilds of module state.
+    #[must_use]
+    pub fn rebuilds(&self) -> &Rebuilds {
+        &self.0.rebuilds
     }
 
     /// Replays.
@@ -365,7 +373,11 @@ impl Engine {
     pub async fn shutdown(&self) -> Result<(), Error> {
         self.0.supervisor.stopping.cancel();
         // A deploy that takes longer finds the sequencer closed.
-        let _control = timeout(CONTROL_WAIT_MAX, self.0.supervisor.control.lock_all()).await;
+        let changes = async {
+            self.rebuilds().stop_all().await;
+            self.0.supervisor.control.lock_all().await
+        };
+        let _control = timeout(CONTROL_WAIT_MAX, changes).await;
         self.replays().stop_all().await;
         self.0.supervisor.stop().await;
         self.0.stop.token().cancel();

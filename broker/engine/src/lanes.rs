@@ -25,6 +25,7 @@ pub(crate) mod spec;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod stream;
+pub(crate) mod swap;
 pub(crate) mod traced;
 
 use std::future::pending;

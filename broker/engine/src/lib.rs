@@ -24,6 +24,7 @@ mod outbox;
 mod precompile;
 mod principal;
 mod queues;
+mod rebuild;
 mod replay;
 mod rules;
 mod schedules;
@@ -59,6 +60,7 @@ pub use crate::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpRespon
 pub use crate::precompile::compile_ahead;
 pub use crate::principal::{Principal, Token};
 pub use crate::queues::QueuedRecord;
+pub use crate::rebuild::Rebuilds;
 pub use crate::replay::Replays;
 pub use crate::replay::module_test::{
     ModuleTest, TestResponse, TestedAttempt, TestedRecord, TestedTimer,

@@ -272,3 +272,20 @@ pub(crate) const REPLAY_OUTPUTS_BYTES_MAX: usize = 32 << 10;
 pub(crate) const REPLAYS_KEPT: usize = 20;
 /// Replays that run at once.
 pub(crate) const REPLAYS_RUNNING_MAX: usize = 16;
+
+/// Rebuilds of a shard that run or await confirmation. Each has a thread and a copy of the state.
+pub(crate) const REBUILDS_MAX: usize = 2;
+/// Rebuilds that a shard remembers, including those that have ended.
+pub(crate) const REBUILDS_KEPT: usize = 16;
+/// How long the result of a rebuild awaits confirmation.
+pub(crate) const REBUILD_CONFIRM_WAIT: Duration = Duration::from_secs(15 * 60);
+/// How often a rebuild checks that its deployment is unchanged.
+pub(crate) const REBUILD_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Differences that are kept of a rebuild.
+pub(crate) const REBUILD_EXAMPLES_MAX: usize = 20;
+/// Bytes that are kept of each value in them.
+pub(crate) const REBUILD_EXAMPLE_BYTES: usize = 1024;
+/// Keys that are compared, staged or swapped at once.
+pub(crate) const SWAP_PAGE_KEYS: usize = 1024;
+/// The size at which such a page ends.
+pub(crate) const SWAP_PAGE_BYTES: usize = 512 << 10;

@@ -54,7 +54,7 @@ use store::{FindClaim, Source, find_claim};
 /// Maximum sleep between cancellation checks.
 const SLEEP: Duration = Duration::from_millis(50);
 /// Niceness of replay threads, so that they use only spare CPU.
-const NICENESS: i32 = 19;
+pub(crate) const NICENESS: i32 = 19;
 /// The failure reason for replays of a deleted deployment.
 pub(crate) const DEPLOYMENT_DELETED: &str = "its deployment was deleted";
 

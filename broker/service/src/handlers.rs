@@ -18,6 +18,7 @@ pub(crate) mod dead_letters;
 pub(crate) mod deployments;
 pub(crate) mod groups;
 pub(crate) mod queues;
+mod rebuilds;
 mod replays;
 mod schedules;
 mod state;

@@ -14,10 +14,10 @@ use crate::{
     CreateWebhook, CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery,
     DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
     GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, Plan, QueueReply,
-    ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest,
-    ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane, StateEntry,
-    StateQuery, TopicDescription, TopicPartition, Usage, VersionDescription, WebhookHeader,
-    WebhookSecret,
+    RebuildDescription, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
+    ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane,
+    StateEntry, StateQuery, TopicDescription, TopicPartition, Usage, VersionDescription,
+    WebhookHeader, WebhookSecret,
 };
 
 operations! {
@@ -200,6 +200,28 @@ operations! {
         unless |op| op.memory_bytes.or(op.deadline_ms).or(op.max_state_bytes).is_none() => Read;
     /// Resets a deployment's cursors.
     "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin;
+    /// Starts to recompute a deployment's state, or returns its unfinished rebuild.
+    "rebuild.start" RebuildStart {
+        /// The deployment name.
+        pub name: DeploymentName,
+    } -> RebuildDescription, Admin;
+    /// Describes the latest rebuild of a deployment.
+    "rebuild.show" RebuildShow {
+        /// The deployment name.
+        pub name: DeploymentName,
+    } -> RebuildDescription, Read;
+    /// Starts to replace a deployment's state with the result of its rebuild.
+    "rebuild.confirm" RebuildConfirm {
+        /// The deployment name.
+        pub name: DeploymentName,
+        /// The ID of the rebuild.
+        pub rebuild: u64,
+    } -> RebuildDescription, Admin;
+    /// Cancels a rebuild that is not confirmed.
+    "rebuild.cancel" RebuildCancel {
+        /// The deployment name.
+        pub name: DeploymentName,
+    } -> RebuildDescription, Admin;
     /// Traces a record.
     "trace" Trace {
         /// The record's topic.
@@ -524,6 +546,8 @@ responses! {
     Moved(Vec<MovedLane>),
     /// Some decisions of a deployment.
     Decisions(DecisionsPage),
+    /// A rebuild of module state.
+    Rebuild(RebuildDescription) in Box,
     /// A replay.
     Replay(ReplayDescription) in Box,
     /// All replays, oldest first.

@@ -12,6 +12,7 @@ mod outgoing_webhook;
 mod plan;
 mod problem;
 mod queue;
+mod rebuild;
 mod record_json;
 mod replay;
 mod reset;
@@ -46,6 +47,7 @@ pub use problem::{Problem, ProblemKind};
 pub use queue::{
     Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,
 };
+pub use rebuild::{RebuildCounts, RebuildDescription, RebuildState, StateDifference};
 pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
     OutputsChange, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,

@@ -5,6 +5,7 @@ pub(crate) mod deploy;
 pub(crate) mod describe;
 pub(crate) mod logs;
 pub(crate) mod new;
+mod rebuild;
 mod reset;
 mod resume;
 mod state;
@@ -53,6 +54,7 @@ pub(crate) enum Commands {
     },
     Resume(resume::Args),
     Reset(reset::Args),
+    Rebuild(rebuild::Args),
     /// List the versions of a deployment, newest first
     #[command(after_help = "Example:\n  logmill module versions triage")]
     Versions {
@@ -143,6 +145,7 @@ impl Commands {
             }
             Self::Resume(args) => args.run(session).await,
             Self::Reset(args) => args.run(session).await,
+            Self::Rebuild(args) => args.run(session).await,
             Self::Versions { name } => versions::list(session, name).await,
             Self::Diff { name, from, to } => versions::diff(session, name, from, to).await,
             Self::Rollback { name, to, confirm } => {

@@ -1,6 +1,6 @@
 //! Queries of module state, and waiting until a record is processed.
 
-mod page;
+pub(crate) mod page;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +39,7 @@ impl Deployments {
             return Ok(StatePage::default());
         }
         let store = running.deployment_store(id);
+        let swaps = store.swaps.begun();
         let current_lanes = async {
             self.recover_state(&running, &store).await?;
             let mut lanes = Vec::new();
@@ -70,6 +71,9 @@ impl Deployments {
             // The read may have found damage, and a paused deployment has no lane that repairs it. The
             // recovery logs its own failure.
             let _ = timeout(STATE_READY_WAIT, self.recover_state(&running, &store)).await;
+        }
+        if store.swaps.begun() != swaps {
+            return Err(Error::StateNotReady(name.clone()));
         }
         // A deployment that was deleted meanwhile may have seemed empty.
         active_settings(&self.db.views.catalog(), name, id)?;

@@ -11,12 +11,14 @@ use parking_lot::Mutex;
 
 use crate::Error;
 use crate::lanes::claims::Claims;
+use crate::lanes::swap::Swaps;
 
 /// The module state and the claims of a deployment.
 #[derive(Debug)]
 pub(crate) struct DeploymentStore {
     deployment: DeploymentId,
     state: Arc<DeploymentState>,
+    pub(crate) swaps: Arc<Swaps>,
     /// Locked only for a lookup.
     claims: Mutex<Option<Arc<Claims>>>,
 }
@@ -24,24 +26,27 @@ pub(crate) struct DeploymentStore {
 impl DeploymentStore {
     /// Creates an empty store, to be filled by [`recover`](Self::recover).
     pub(crate) fn new(deployment: DeploymentId) -> Self {
-        Self { deployment, state: DeploymentState::new(deployment), claims: Mutex::default() }
+        let state = DeploymentState::new(deployment);
+        Self { deployment, swaps: Swaps::new(Arc::clone(&state)), state, claims: Mutex::default() }
     }
 
     pub(crate) fn deployment(&self) -> DeploymentId {
         self.deployment
     }
 
-    /// Loads the durable state, or rebuilds it after its cache has failed. Does nothing if it is ready.
+    /// Loads the durable state, or rebuilds it after its cache has failed, and settles an interrupted swap.
+    /// Does nothing if it is ready.
     ///
     /// # Errors
     /// See [`DeploymentState::recover`].
-    pub(crate) async fn recover(&self, db: &Database) -> Result<(), Error> {
-        self.state.recover(db).await
+    pub(crate) async fn recover(&self, db: &Arc<Database>) -> Result<(), Error> {
+        self.state.recover(db).await?;
+        self.swaps.settle(db).await
     }
 
-    /// Whether the state is recovered and intact.
+    /// Whether the state is recovered and intact, and is not being swapped.
     pub(crate) fn is_ready(&self) -> bool {
-        self.state.is_ready()
+        self.state.is_ready() && self.swaps.is_settled()
     }
 
     /// The state of the lane with this source. The handle stays valid across recoveries.

@@ -159,7 +159,7 @@ impl PageQuery {
                 }
                 for (key, value) in found {
                     bytes += key.len() + value.len();
-                    values.push(decode_value(lane, &key, value)?);
+                    values.push(decode_value(&lane.topic, lane.source, &key, value)?);
                     if values.len() >= self.max || bytes >= STATE_PAGE_BYTES_MAX {
                         let next = PagePosition { source: lane.source, key }.encode();
                         return Ok(StatePage { values, next: Some(next) });
@@ -172,7 +172,13 @@ impl PageQuery {
     }
 }
 
-fn decode_value(lane: &QueriedLane, key: &Bytes, value: Bytes) -> Result<StateValue, Error> {
+/// Decodes a plain key or an entry of the lane with this topic and source.
+pub(crate) fn decode_value(
+    topic: &TopicName,
+    source: PartitionId,
+    key: &Bytes,
+    value: Bytes,
+) -> Result<StateValue, Error> {
     let (key, name, value, due) = match StateKey::decode(key) {
         Some(StateKey::Entry { key, name }) => {
             let StoredEntry { value, due, .. } = StoredEntry::decode(&value)?;
@@ -180,14 +186,7 @@ fn decode_value(lane: &QueriedLane, key: &Bytes, value: Bytes) -> Result<StateVa
         }
         _ => (key.clone(), None, value, None),
     };
-    Ok(StateValue {
-        topic: lane.topic.clone(),
-        partition: lane.source.index,
-        key,
-        name,
-        value,
-        due,
-    })
+    Ok(StateValue { topic: topic.clone(), partition: source.index, key, name, value, due })
 }
 
 #[cfg(test)]

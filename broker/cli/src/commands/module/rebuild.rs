@@ -1,0 +1,148 @@
+//! `logmill module rebuild`: recomputes the state of a module.
+
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use logmill_client::Admin;
+use logmill_model::{DeploymentName, Due};
+use logmill_wire::{
+    RebuildCounts, RebuildDescription, RebuildState, StateDifference, StateJson, StateValue, ops,
+};
+use serde_json::json;
+
+use crate::confirm::ConfirmFlag;
+use crate::quantity::{counted, format_time};
+use crate::{Failure, Output, Result, Session, record_text, terminal};
+
+/// Interval between progress requests.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Recompute a module's state with the active version, without repeating its outputs
+///
+/// Runs the active version on the records that the deployment has handled, in the recorded order,
+/// and discards its outputs and HTTP requests. Then shows how the result differs from the current
+/// state, and replaces the state after confirmation. The lanes stop only for that last step.
+///
+/// Ctrl-C stops only this command. Run it again to continue with the same rebuild.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  logmill module rebuild balances --dry-run\n  \
+    logmill module rebuild balances --yes")]
+pub(crate) struct Args {
+    /// The deployment
+    name: DeploymentName,
+    /// Only show the difference, and exit with 3 if there is one
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Cancel the deployment's rebuild, unless it is confirmed
+    #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
+    cancel: bool,
+    #[command(flatten)]
+    confirm: ConfirmFlag,
+}
+
+impl Args {
+    pub(super) async fn run(self, session: &mut Session) -> Result<()> {
+        let Self { name, dry_run, cancel, confirm } = self;
+        let what = format!("replace the module state of {name}");
+        if !dry_run && !cancel {
+            confirm.check(&what)?;
+        }
+        let admin = session.admin().await?;
+        let output = &mut session.output;
+        if cancel {
+            let canceled = admin.call(ops::RebuildCancel { name: name.clone() }).await?;
+            return output
+                .show(&summary(&canceled), format_args!("canceled the rebuild of {name}"));
+        }
+        let started = admin.call(ops::RebuildStart { name: name.clone() }).await?;
+        let mut rebuild = wait(&admin, started).await?;
+        if rebuild.state == RebuildState::Ready {
+            rebuild.examples.iter().try_for_each(|example| show(output, example))?;
+            let RebuildCounts { records, added, changed, removed, .. } = rebuild.counts;
+            let records = counted(records, "record");
+            let keys = keys(&rebuild.counts);
+            output.text(format_args!("version {} on {records}: {keys}", rebuild.version))?;
+            if added + changed + removed == 0 {
+                let canceled = admin.call(ops::RebuildCancel { name: name.clone() }).await?;
+                let text = format!("the state of {name} needs no change");
+                return output.show(&summary(&canceled), text);
+            }
+            if dry_run {
+                output.json(&summary(&rebuild))?;
+                return Err(Failure::NegativeShown.into());
+            }
+            output.flush()?;
+            if let Err(declined) = confirm.require(&what) {
+                admin.call(ops::RebuildCancel { name }).await?;
+                return Err(declined);
+            }
+            let request = ops::RebuildConfirm { name: name.clone(), rebuild: rebuild.rebuild };
+            rebuild = wait(&admin, admin.call(request).await?).await?;
+        }
+        let text = format!("replaced the state of {name}: {}", keys(&rebuild.counts));
+        output.show(&summary(&rebuild), text)
+    }
+}
+
+/// Waits until a rebuild awaits confirmation or is done.
+async fn wait(admin: &Admin, mut rebuild: RebuildDescription) -> Result<RebuildDescription> {
+    let line = terminal::spinner("{spinner} {msg}");
+    loop {
+        let RebuildDescription { name, state, reason, counts, .. } = &rebuild;
+        match state {
+            RebuildState::Ready | RebuildState::Done => return Ok(rebuild),
+            RebuildState::Canceled => bail!("the rebuild of {name} was canceled"),
+            RebuildState::Failed => {
+                bail!("the rebuild of {name} failed: {}", reason.as_deref().unwrap_or_default());
+            }
+            RebuildState::Running | RebuildState::Swapping => {}
+        }
+        line.set_message(format!("{state}: {} of {} records", counts.records, counts.total));
+        tokio::select! {
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
+            _ = tokio::signal::ctrl_c() => {
+                return Err(anyhow!(
+                    "interrupted while the rebuild is {state}; `logmill module rebuild {name}` continues with it"
+                ));
+            }
+        }
+        let next = admin.call(ops::RebuildShow { name: name.clone() }).await?;
+        if next.rebuild != rebuild.rebuild {
+            bail!("the rebuild of {name} has ended, and another one has begun");
+        }
+        rebuild = next;
+    }
+}
+
+fn keys(RebuildCounts { added, changed, removed, .. }: &RebuildCounts) -> String {
+    format!("{} added, {changed} changed, {removed} removed", counted(*added, "key"))
+}
+
+fn summary(rebuild: &RebuildDescription) -> serde_json::Value {
+    let RebuildDescription { rebuild, name, version, state, counts, .. } = rebuild;
+    json!({"rebuild": rebuild, "name": name, "version": version, "state": state, "counts": counts})
+}
+
+fn show(output: &mut Output, difference: &StateDifference) -> Result<()> {
+    let StateDifference { before, after, truncated } = difference;
+    let Some(StateValue { topic, partition, key, name, .. }) = before.as_ref().or(after.as_ref())
+    else {
+        return Ok(());
+    };
+    let text = |side: &Option<StateValue>| match side {
+        None => "(none)".to_owned(),
+        Some(StateValue { value, due: None, .. }) => record_text::excerpt_of(value),
+        Some(StateValue { value, due: Some(Due { at, .. }), .. }) => {
+            format!("{} (due at {})", record_text::excerpt_of(value), format_time(*at))
+        }
+    };
+    let mut columns = vec![format!("{topic}/{partition}"), record_text::text(key)];
+    columns.extend(name.clone());
+    columns.push(format!("{} -> {}", text(before), text(after)));
+    let object = json!({
+        "before": before.as_ref().map(StateJson::from),
+        "after": after.as_ref().map(StateJson::from),
+        "truncated": truncated,
+    });
+    output.show(&object, columns.join("  "))
+}

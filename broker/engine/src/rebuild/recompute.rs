@@ -1,0 +1,226 @@
+//! Repeats the recorded commits of a deployment's lanes against private states.
+//!
+//! The commits of all lanes are repeated in one order with one table of claims, so a key is claimed by the
+//! same record as then, even after the real claim has expired.
+
+mod commit;
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::sync::Arc;
+
+use logmill_model::{Csn, LaneId, Offset, PartitionId, World};
+use logmill_state::internal::HistoryStart;
+use logmill_state::store::{LaneState, scratch_state};
+use logmill_wasm::Module;
+use tokio::runtime::Handle;
+
+use super::{Rebuild, rejected};
+use crate::Error;
+use crate::lanes::call::Consumer;
+use crate::lanes::deployment_store::DeploymentStore;
+use crate::lanes::spec::LaneSpec;
+use crate::lanes::store::{DueEntries, ReadError};
+use crate::lanes::stream::StreamContext;
+use crate::modules::handler::Guest;
+use crate::replay::history::{History, RecordedCommit};
+use crate::replay::runner::Runner;
+use crate::replay::store::{ReplayStore, Source, find_claim};
+use commit::{ParkedKeys, RepeatedCommit};
+
+/// The private states of a deployment's lanes, and their positions in its history.
+pub(super) struct Recomputation {
+    pub(super) rebuild: Arc<Rebuild>,
+    pub(super) runtime: Handle,
+    pub(super) lanes: Vec<RebuiltLane>,
+    guest: Guest,
+    /// Has the state, the due entries and the instance of the lane with the index `current`.
+    runner: Runner,
+    current: usize,
+}
+
+pub(super) struct RebuiltLane {
+    /// Its inputs.
+    pub(super) sources: Vec<Source>,
+    pub(super) state: Arc<LaneState>,
+    /// The last commit that was repeated.
+    pub(super) last_commit: Csn,
+    history: History,
+    /// By input: the start of its history, and the records since then that were done or dropped.
+    handled: Vec<(HistoryStart, u64)>,
+    /// Whether a commit with clocks was repeated.
+    has_clocks: bool,
+    due: DueEntries,
+    parked: ParkedKeys,
+}
+
+impl Recomputation {
+    pub(super) async fn new(
+        rebuild: &Arc<Rebuild>,
+        module: Module,
+        store: &DeploymentStore,
+    ) -> Result<Self, Error> {
+        let Rebuild { db, record, version, .. } = &**rebuild;
+        let runtime = Handle::current();
+        let window_ms = version.settings.consumer().map_or(0, |spec| spec.idempotency_window_ms);
+        // After a deploy, this window could replace the claims of the lanes.
+        rebuild.require_basis()?;
+        let claims = store.claims(window_ms);
+        claims.recover(db).await?;
+        let lanes = RebuiltLane::all(rebuild, &runtime);
+        let first = lanes.first().ok_or_else(|| rejected("the deployment has no lanes"))?;
+        let guest = Guest {
+            module,
+            world: World::Consumer,
+            limits: record.limits,
+            seed_key: record.as_ref().into(),
+            config: version.settings.config.clone().into(),
+            log: Arc::default(),
+            cancel: rebuild.stop.clone(),
+        };
+        let sources = lanes.iter().flat_map(|lane| lane.sources.clone()).collect();
+        let claims = Some((claims, find_claim(db, &runtime, record.id)));
+        let store = ReplayStore::new(Arc::clone(&first.state), sources, claims, window_ms);
+        let runner = Runner::new(first.consumer(rebuild, &guest), store);
+        Ok(Self { rebuild: Arc::clone(rebuild), runtime, lanes, guest, runner, current: 0 })
+    }
+
+    /// Repeats the commits that are durable now, which include those up to the returned one. Blocks.
+    pub(super) fn catch_up(&mut self) -> Result<Csn, Error> {
+        let rebuild = Arc::clone(&self.rebuild);
+        // Both are read before the end, which therefore covers them.
+        let expected = self.expected();
+        let covered = rebuild.db.log.durable_csn();
+        let end = rebuild.db.history_start(rebuild.record.id, 0).decisions;
+        let total: u64 = expected.iter().flatten().sum();
+        rebuild.status.send_modify(|status| status.counts.total = total);
+        let mut next = Vec::new();
+        let mut order = BinaryHeap::<Reverse<(Offset, usize)>>::new();
+        for (index, lane) in self.lanes.iter_mut().enumerate() {
+            rebuild.check_stop()?;
+            let commit = lane.history.next_commit(end)?;
+            order.extend(commit.as_ref().map(|commit| Reverse((commit.offset, index))));
+            next.push(commit);
+        }
+        while let Some(Reverse((_, index))) = order.pop()
+            && let Some(commit) = next[index].take()
+        {
+            rebuild.check_stop()?;
+            self.repeat(index, &commit)?;
+            next[index] = self.lanes[index].history.next_commit(end)?;
+            order.extend(next[index].as_ref().map(|commit| Reverse((commit.offset, index))));
+        }
+        self.runner.store.state().map_err(unreadable)?;
+        self.check_counts(&expected, |found, expected| found >= expected)?;
+        Ok(covered)
+    }
+
+    /// Fails unless exactly those records were repeated that the cursors of the stopped lanes have counted.
+    pub(super) fn require_exact(&self) -> Result<(), Error> {
+        self.check_counts(&self.expected(), |found, expected| found == expected)
+    }
+
+    /// By lane and input, the number of records in the history according to the cursor.
+    fn expected(&self) -> Vec<Vec<u64>> {
+        let Rebuild { db, record, version, .. } = &*self.rebuild;
+        let count = |(source, (start, _)): (&Source, &(HistoryStart, u64))| {
+            let cursor =
+                db.views.cursor(LaneId { deployment: record.id, source: source.partition });
+            // Timers are computed anew.
+            let cursor = cursor.filter(|_| version.settings.timers() != Some(&source.topic));
+            cursor.map_or(0, |cursor| cursor.record.counts.handled().saturating_sub(start.handled))
+        };
+        let inputs = self.lanes.iter().map(|lane| lane.sources.iter().zip(&lane.handled));
+        inputs.map(|inputs| inputs.map(count).collect()).collect()
+    }
+
+    fn check_counts(&self, expected: &[Vec<u64>], fits: fn(u64, u64) -> bool) -> Result<(), Error> {
+        let inputs = self.lanes.iter().flat_map(|lane| lane.sources.iter().zip(&lane.handled));
+        for ((source, (_, found)), expected) in inputs.zip(expected.iter().flatten()) {
+            if !fits(*found, *expected) {
+                let first = self.rebuild.db.log.start_offset(source.partition);
+                return Err(incomplete(&format!(
+                    "it has handled {expected} records of {}/{}, but the outcomes of {found} are known; the partition now begins at offset {first}",
+                    source.topic, source.partition.index
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn repeat(&mut self, index: usize, commit: &RecordedCommit) -> Result<(), Error> {
+        if index != self.current {
+            let store = &self.runner.store;
+            store.state().map_err(unreadable)?;
+            self.lanes[self.current].due = std::mem::take(&mut store.lock().state.due);
+            let lane = &mut self.lanes[index];
+            store.replace_state(Arc::clone(&lane.state));
+            store.lock().state.due = std::mem::take(&mut lane.due);
+            self.runner.consumer = lane.consumer(&self.rebuild, &self.guest);
+            // An instance may remember values of its lane.
+            self.runner.restart();
+            self.current = index;
+        }
+        let lane = &mut self.lanes[index];
+        lane.last_commit = commit.csn;
+        RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, lane, commit }.run()
+    }
+}
+
+impl RebuiltLane {
+    fn all(rebuild: &Rebuild, runtime: &Handle) -> Vec<Self> {
+        let Rebuild { db, record, version, basis, .. } = rebuild;
+        let catalog = db.views.catalog();
+        let id = |source| LaneId { deployment: record.id, source };
+        let start_of = |source| {
+            let start = db.views.cursor(id(source)).and_then(|cursor| cursor.record.history_start);
+            start.as_deref().copied().unwrap_or_default()
+        };
+        let decisions = PartitionId::decisions_of(record.id);
+        // The counts of the cursors tell whether retention has removed a part of the history.
+        let retained = decisions.map_or(Offset::ZERO, |partition| db.log.start_offset(partition));
+        let lane = |home: PartitionId| {
+            let sources = Source::of_lane(&catalog, &version.settings, home)?;
+            if version.settings.timers().is_some_and(|timers| *timers != sources[0].topic) {
+                return None;
+            }
+            let start = start_of(home);
+            let from = start.decisions.max(retained);
+            Some(Self {
+                state: scratch_state(db),
+                last_commit: Csn(0),
+                history: History::new(db, runtime, id(home), from, start.state),
+                handled: sources.iter().map(|source| (start_of(source.partition), 0)).collect(),
+                has_clocks: false,
+                due: DueEntries::default(),
+                parked: ParkedKeys::default(),
+                sources,
+            })
+        };
+        basis.inputs.iter().filter_map(|(home, _)| lane(*home)).collect()
+    }
+
+    /// The partition under which the lane's state is stored.
+    pub(super) fn home(&self) -> PartitionId {
+        self.sources[0].partition
+    }
+
+    fn consumer(&self, rebuild: &Rebuild, guest: &Guest) -> Consumer {
+        let Rebuild { db, name, record, version, .. } = rebuild;
+        let catalog = db.views.catalog();
+        let settings = version.settings.consumer().expect("only a consumer is rebuilt");
+        let inputs = self.sources.iter().filter_map(|Source { topic, partition }| {
+            LaneSpec::new(name, record.active_version, version, topic, None, *partition, &guest.log)
+        });
+        let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
+        Consumer::new(inputs.collect(), stream, version, settings, guest)
+    }
+}
+
+fn incomplete(why: &str) -> Error {
+    rejected(format!("the deployment's history is incomplete: {why}"))
+}
+
+fn unreadable(error: ReadError) -> Error {
+    rejected(error.to_string())
+}

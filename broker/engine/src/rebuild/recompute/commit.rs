@@ -1,0 +1,263 @@
+//! Repeats one commit of a lane: the records that were done or dropped, and the timers between them.
+//!
+//! Timers are those that the rebuilt state has. One fires where the timer with its key and name fired, or
+//! else once the recorded clocks have passed it. As in the lane, a key that awaits a retry holds its timers.
+
+use std::collections::HashMap;
+
+use logmill_model::{Clocks, Offset, Timer, Timestamp};
+use logmill_state::internal::{RecordPosition, RecordedAttempt};
+use logmill_wire::Decision;
+
+use super::{RebuiltLane, incomplete};
+use crate::Error;
+use crate::lanes::call::Call;
+use crate::lanes::run::Blocker;
+use crate::lanes::store::ClaimCheck;
+use crate::lanes::stream::TIMERS;
+use crate::rebuild::{Rebuild, rejected};
+use crate::replay::history::RecordedCommit;
+use crate::replay::runner::{Runner, holder};
+
+/// The records and timers that await a retry, by the holder of their key. A timer's position maps to its
+/// counterpart, which was taken from the rebuilt state.
+#[derive(Default)]
+pub(super) struct ParkedKeys(HashMap<u64, HashMap<RecordPosition, Option<Timer>>>);
+
+pub(super) struct RepeatedCommit<'a> {
+    pub(super) rebuild: &'a Rebuild,
+    pub(super) runner: &'a mut Runner,
+    pub(super) lane: &'a mut RebuiltLane,
+    pub(super) commit: &'a RecordedCommit,
+}
+
+impl ParkedKeys {
+    fn insert(&mut self, key: &[u8], position: RecordPosition, timer: Option<Timer>) {
+        self.0.entry(holder(key)).or_default().insert(position, timer);
+    }
+
+    fn remove(&mut self, key: &[u8], position: RecordPosition) -> Option<Option<Timer>> {
+        let parked = self.0.get_mut(&holder(key))?;
+        let removed = parked.remove(&position);
+        if parked.is_empty() {
+            self.0.remove(&holder(key));
+        }
+        removed
+    }
+}
+
+impl RepeatedCommit<'_> {
+    pub(super) fn run(mut self) -> Result<(), Error> {
+        let commit = self.commit;
+        let stream = commit.decisions.stream.as_ref();
+        if let Some(stream) = stream {
+            let is_first = !std::mem::replace(&mut self.lane.has_clocks, true);
+            if is_first && stream.start != Clocks::default() {
+                let lane = self.lane.home().index;
+                return Err(incomplete(&format!("retention has removed outcomes of lane {lane}")));
+            }
+        }
+        let upgrade = self.rebuild.record.upgrade;
+        self.runner.use_legacy_seeds(upgrade.is_some_and(|upgrade| commit.csn <= upgrade.csn));
+        self.runner.store.set_commit(Some(commit.csn));
+        if self.runner.consumer.stream.as_ref().is_some_and(|stream| !stream.tables.is_empty()) {
+            let rows = self.lane.history.rows(commit)?;
+            self.runner.copy_rows(&rows).map_err(blocked)?;
+        }
+        let mut records = 0;
+        for attempt in commit.decisions.attempts() {
+            let input = self.runner.input_of(attempt.position.partition);
+            match input {
+                Some(TIMERS) if stream.is_some() => self.repeat_timer(&attempt)?,
+                Some(input) => {
+                    self.repeat_record(input, &attempt)?;
+                    let (start, handled) = &mut self.lane.handled[input];
+                    let is_counted = commit.offset >= start.decisions
+                        && (is_handled(&attempt) || attempt.decision == Decision::TooManyHops);
+                    *handled += u64::from(is_counted);
+                    records += u64::from(is_counted);
+                }
+                None if is_handled(&attempt) => {
+                    let record = self.describe(attempt.position);
+                    return Err(incomplete(&format!("{record} is no longer in a source")));
+                }
+                None => {}
+            }
+        }
+        if let Some(stream) = stream {
+            while let Some(timer) = self.runner.next_timer(stream.settled).map_err(blocked)? {
+                self.fire(timer, stream.settled, true)?;
+            }
+        }
+        self.rebuild.status.send_modify(|status| status.counts.records += records);
+        Ok(())
+    }
+
+    fn repeat_record(&mut self, input: usize, attempt: &RecordedAttempt<'_>) -> Result<(), Error> {
+        if attempt.clocks.is_none() && !is_handled(attempt) {
+            return Ok(());
+        }
+        let stored = self.lane.history.record(self.commit, attempt)?;
+        if let Some(clocks) = attempt.clocks {
+            let key = stored.as_ref().and_then(|stored| stored.record.key.as_deref());
+            self.fire_before(attempt, key, clocks)?;
+            match (key, attempt.decision) {
+                (Some(key), Decision::Retried(_)) => {
+                    self.lane.parked.insert(key, attempt.position, None);
+                }
+                (Some(key), _) => {
+                    self.lane.parked.remove(key, attempt.position);
+                }
+                (None, _) => {}
+            }
+        }
+        if !is_handled(attempt) {
+            return Ok(());
+        }
+        let stored = stored.ok_or_else(|| self.missing(attempt))?;
+        // The record was no duplicate then.
+        self.runner.store.expect(Some(ClaimCheck::First));
+        self.finish(self.commit.call(&self.runner.consumer, input, attempt, stored, None))
+    }
+
+    /// Fires the timers that precede an attempt. Those of other keys do not precede a parked record.
+    fn fire_before(
+        &mut self,
+        attempt: &RecordedAttempt<'_>,
+        key: Option<&[u8]>,
+        clocks: Clocks,
+    ) -> Result<(), Error> {
+        let start = self.commit.decisions.stream.as_ref().map_or(clocks, |stream| stream.start);
+        let is_behind = clocks.processing < start.processing || clocks.watermark < start.watermark;
+        let was_parked = is_behind || attempt.attempt > 1 || attempt.is_redriven;
+        loop {
+            let parked = &self.lane.parked.0;
+            let timer = match key {
+                Some(key) if was_parked => self.runner.next_timer_of(key, clocks),
+                None if was_parked => return Ok(()),
+                _ => self.runner.next_timer_except(clocks, |holder| parked.contains_key(&holder)),
+            };
+            let Some(timer) = timer.map_err(blocked)? else { return Ok(()) };
+            self.fire(timer, clocks, true)?;
+        }
+    }
+
+    /// Gives the counterpart of a recorded timer the same fate. A timer that awaits a retry or is a dead
+    /// letter has left the state, and the lane will run it.
+    fn repeat_timer(&mut self, attempt: &RecordedAttempt<'_>) -> Result<(), Error> {
+        let clocks = attempt.clocks.unwrap_or_default();
+        let stored = self.lane.history.record(self.commit, attempt)?;
+        if attempt.is_redriven {
+            if !is_handled(attempt) {
+                return Ok(());
+            }
+            let stored = stored.ok_or_else(|| self.missing(attempt))?;
+            let call = self.commit.call(&self.runner.consumer, TIMERS, attempt, stored, None);
+            return self.finish(call);
+        }
+        let Some(stored) = stored else {
+            // The clocks fire the counterpart, which is wrong only if the timer never took effect.
+            return match attempt.decision {
+                Decision::DeadLettered(_) => Err(self.missing(attempt)),
+                _ => Ok(()),
+            };
+        };
+        let recorded = Timer::try_from(&stored.record).map_err(|error| {
+            rejected(format!("{} is invalid: {error}", self.describe(attempt.position)))
+        })?;
+        let timer = match self.lane.parked.remove(&recorded.key, attempt.position) {
+            Some(timer) => timer,
+            None => self.take_counterpart(&recorded, clocks)?,
+        };
+        match (attempt.decision, timer) {
+            (Decision::Retried(_), timer) => {
+                self.lane.parked.insert(&recorded.key, attempt.position, timer);
+                Ok(())
+            }
+            (_, Some(timer)) if is_handled(attempt) => self.fire(timer, clocks, false),
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes the due timer with the key and name of a recorded one, after firing those that
+    /// precede it.
+    fn take_counterpart(
+        &mut self,
+        recorded: &Timer,
+        clocks: Clocks,
+    ) -> Result<Option<Timer>, Error> {
+        let found = self.runner.timer(&recorded.key, &recorded.entry.name).map_err(blocked)?;
+        if found.is_none_or(|timer| !timer.due().has_passed(clocks)) {
+            return Ok(None);
+        }
+        loop {
+            let parked = &self.lane.parked.0;
+            let own = holder(&recorded.key);
+            let is_held = |other: u64| other != own && parked.contains_key(&other);
+            let timer = self.runner.next_timer_except(clocks, is_held).map_err(blocked)?;
+            let Some(timer) = timer else { return Ok(None) };
+            if timer.key == recorded.key && timer.entry.name == recorded.entry.name {
+                self.runner.remove_timer(&timer).map_err(blocked)?;
+                return Ok(Some(timer));
+            }
+            self.fire(timer, clocks, true)?;
+        }
+    }
+
+    fn fire(&mut self, timer: Timer, clocks: Clocks, is_in_state: bool) -> Result<(), Error> {
+        let now = self.commit.decisions.time.unwrap_or(self.commit.append_ts);
+        let mut call = self.runner.consumer.fire(timer, Offset::ZERO, clocks, now);
+        if let Some(stream) = &mut call.stream {
+            stream.is_firing = is_in_state;
+        }
+        self.finish(call)
+    }
+
+    /// Makes a call, with the retries of the deployment in virtual time, and discards its outputs.
+    fn finish(&mut self, mut call: Call) -> Result<(), Error> {
+        let rebuild = self.rebuild;
+        rebuild.check_stop()?;
+        let retry_time = |due: Timestamp| rebuild.check_stop().ok().map(|()| due);
+        let handled = self.runner.finish(&mut call, &retry_time);
+        self.runner.store.check()?;
+        let why = match handled {
+            Ok(handled) if handled.dead_letter.is_none() => return Ok(()),
+            Ok(mut handled) => handled.failures.pop().map(|(failure, _)| failure.to_string()),
+            Err(Blocker::Canceled) => return Err(Error::ShuttingDown),
+            Err(blocker) => Some(blocker.to_string()),
+        };
+        let subject = match call.timer() {
+            Some(Timer { key, entry, .. }) => {
+                format!("the timer {:?} of the key {:?}", entry.name, String::from_utf8_lossy(key))
+            }
+            None => self.describe(self.runner.consumer.position(call.at)),
+        };
+        let version = rebuild.record.active_version;
+        Err(rejected(format!("version {version} fails on {subject}: {}", why.unwrap_or_default())))
+    }
+
+    fn missing(&self, attempt: &RecordedAttempt<'_>) -> Error {
+        let part = if attempt.is_redriven { "the dead letter of " } else { "" };
+        let record = self.describe(attempt.position);
+        incomplete(&format!("retention or compaction has removed {part}{record}"))
+    }
+
+    fn describe(&self, RecordPosition { partition, offset }: RecordPosition) -> String {
+        let mut sources = self.lane.sources.iter();
+        // Another topic may not be visible to the caller.
+        let topic = match sources.find(|source| source.partition.topic == partition.topic) {
+            Some(source) => source.topic.to_string(),
+            None => partition.topic.to_string(),
+        };
+        format!("the record at {topic}/{} offset {offset}", partition.index)
+    }
+}
+
+/// Whether the module has accepted the record in this attempt.
+fn is_handled(attempt: &RecordedAttempt<'_>) -> bool {
+    matches!(attempt.decision, Decision::Done | Decision::Dropped)
+}
+
+fn blocked(blocker: Blocker) -> Error {
+    rejected(blocker.to_string())
+}

@@ -1,0 +1,87 @@
+//! Rebuilds of module state. Field names are those of the CLI's JSON.
+
+use derive_more::Display;
+use logmill_model::DeploymentName;
+use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
+
+use crate::StateValue;
+
+/// A rebuild, which recomputes the state of a deployment from its recorded history.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebuildDescription {
+    /// Its ID among the rebuilds of the deployment.
+    pub rebuild: u64,
+    /// The deployment.
+    pub name: DeploymentName,
+    /// The version that computes the state.
+    pub version: u32,
+    /// Its state.
+    pub state: RebuildState,
+    /// Why it failed.
+    pub reason: Option<String>,
+    /// Its progress and result.
+    pub counts: RebuildCounts,
+    /// The first 20 differences, by lane and key.
+    pub examples: Vec<StateDifference>,
+}
+
+/// The state of a rebuild.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[serde(rename_all = "lowercase")]
+pub enum RebuildState {
+    /// It computes and compares the state.
+    #[display("running")]
+    Running,
+    /// Its difference is known, and it awaits confirmation.
+    #[display("ready")]
+    Ready,
+    /// It is confirmed, and replaces the state.
+    #[display("swapping")]
+    Swapping,
+    /// The state is replaced.
+    #[display("done")]
+    Done,
+    /// It was aborted, invalidated or not confirmed in time.
+    #[display("failed")]
+    Failed,
+    /// It was canceled.
+    #[display("canceled")]
+    Canceled,
+}
+
+impl RebuildState {
+    /// Whether this state is final.
+    pub fn has_ended(self) -> bool {
+        matches!(self, Self::Done | Self::Failed | Self::Canceled)
+    }
+}
+
+/// The progress of a rebuild, and the keys that differed in its last comparison.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RebuildCounts {
+    /// The records that it has repeated, without timers.
+    pub records: u64,
+    /// The records in the history. It grows while the lanes run.
+    pub total: u64,
+    /// Keys that only the rebuilt state has.
+    pub added: u64,
+    /// Keys with another value or due time.
+    pub changed: u64,
+    /// Keys that only the current state has.
+    pub removed: u64,
+}
+
+/// A key or entry that a rebuild adds, changes or removes.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateDifference {
+    /// Its value in the current state.
+    pub before: Option<StateValue>,
+    /// Its value in the rebuilt state.
+    pub after: Option<StateValue>,
+    /// Whether a value was cut off after 1 KiB.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub truncated: bool,
+}
