@@ -57,6 +57,7 @@ mod e2e {
     mod python;
     mod queue_operations;
     mod queues;
+    mod rebuild;
     mod reconnect;
     mod redeploy;
     mod replay;

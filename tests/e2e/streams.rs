@@ -5,6 +5,7 @@ mod event_time;
 mod faults;
 mod fixture;
 mod keys;
+mod rebuild;
 mod replay;
 mod tables;
 mod timers;

@@ -108,8 +108,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("webhook.rotate", json!({"name": "acme.hook"})).audited(),
         control("module.delete", json!({"name": "acme.hook"})).audited(),
     ];
-    rows.extend(queue_rows());
-    rows.extend(plan_rows(fixture));
+    rows.extend([queue_rows(), plan_rows(fixture), rebuild_rows()].into_iter().flatten());
     rows.extend([
         group("group.commit", json!({"offsets": [[partition, 1]]})),
         group("group.poll", json!({"member": "m", "client": "test", "topics": ["acme.in"]})),
@@ -157,6 +156,17 @@ fn plan_rows(fixture: &Fixture) -> Vec<Row> {
         control("usage.ls", json!({})).access(Authenticated).shows("Crons"),
         control("token.plan", json!({"name": "new", "allow": ["produce"], "topic": "*"}))
             .access(Administrator),
+    ]
+}
+
+fn rebuild_rows() -> Vec<Row> {
+    let worker = |op: &str| control(op, json!({"name": "acme.worker"}));
+    let confirm = control("rebuild.confirm", json!({"name": "acme.worker", "rebuild": 1}));
+    vec![
+        bad_request(confirm).audited(),
+        bad_request(worker("rebuild.cancel")).audited(),
+        worker("rebuild.start").audited(),
+        worker("rebuild.show"),
     ]
 }
 
@@ -208,6 +218,11 @@ fn stream(operation: &str, request: Request) -> Row {
 
 /// A standalone broker authorizes the operation, and then rejects it.
 fn needs_cluster(row: Row) -> Row {
+    bad_request(row)
+}
+
+/// The request is authorized, and then rejected.
+fn bad_request(row: Row) -> Row {
     Row { result: "bad request", ..row }.statuses(|statuses| statuses.allowed = "bad request")
 }
 

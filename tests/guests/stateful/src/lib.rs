@@ -6,7 +6,7 @@
 //! | words | effect |
 //! |---|---|
 //! | `ID once KEY [VERDICT]` | claims `KEY`; if seen: logs the position and drops the record; if new: an output, or the `VERDICT` |
-//! | `ID count KEY [VERDICT]` | adds 1 to the number of `KEY` and outputs `KEY NUMBER`, or the `VERDICT` |
+//! | `ID count KEY [VERDICT]` | adds the config `step`, or 1, to the number of `KEY` and outputs `KEY NUMBER`, or the `VERDICT` |
 //! | `ID get KEY` | outputs `KEY VALUE`; `KEY -` if it is not set |
 //! | `ID delete KEY` | deletes `KEY` |
 //! | `ID large BYTES` | sets a value of that size |
@@ -23,11 +23,14 @@ use logmill_module::prelude::*;
 struct Stateful {
     /// The config `query`, which is appended to the URL of each request.
     query: String,
+    /// The config `step`. Counting fails if it is not a number.
+    step: Option<String>,
 }
 
 impl Consumer for Stateful {
     fn init(config: &Config) -> Result<Self> {
-        Ok(Self { query: config.get("query").unwrap_or_default().to_owned() })
+        let query = config.get("query").unwrap_or_default().to_owned();
+        Ok(Self { query, step: config.get("step").map(str::to_owned) })
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
@@ -45,8 +48,9 @@ impl Consumer for Stateful {
             "count" => {
                 let key = word(2)?;
                 let count: u64 = state::get_text(key)?.as_deref().unwrap_or("0").parse()?;
-                state::set(key, (count + 1).to_string());
-                let output = Output::new().key(key).value(format!("{key} {}", count + 1));
+                let count = count + self.step.as_deref().unwrap_or("1").parse::<u64>()?;
+                state::set(key, count.to_string());
+                let output = Output::new().key(key).value(format!("{key} {count}"));
                 finish(words.get(3), &message, output)
             }
             "get" => {

@@ -1,0 +1,198 @@
+//! A rebuild repairs module state from the recorded history, without side effects.
+
+use logmill_client::World;
+use logmill_tests::{Broker, CountFrom, KillAt, Setup, Step, guest, until};
+use logmill_wire::{RebuildDescription, RebuildState, ops};
+use serde_json::{Value, json};
+
+use crate::PROGRAM;
+
+const FIRST: &str = "--on in --out out --from earliest --max-attempts 2 --backoff fixed:5ms";
+
+async fn deploy(broker: &Broker, flags: &str) {
+    broker.deploy("r", World::Consumer, &guest("stateful").await, flags).await;
+    broker.settled("r").await;
+}
+
+async fn produce(broker: &Broker, partition: &str, values: &[&str]) {
+    let args = ["produce", "in", "--partition", partition, "--file", "-"];
+    broker.logmill_with_stdin(&args, values.join("\n").as_bytes()).await.ok();
+    broker.settled("r").await;
+}
+
+/// Deploys a version that counts in steps of 10 on two partitions.
+async fn start(setup: Setup) -> Broker {
+    let broker = Broker::start_with(PROGRAM, setup).await;
+    broker.create_topic("in", 2).await;
+    deploy(&broker, &format!("{FIRST} --config step=10")).await;
+    broker
+}
+
+async fn state(broker: &Broker) -> String {
+    broker.run("module state r ls").await.ok().stdout
+}
+
+async fn wait_for(broker: &Broker, state: RebuildState) -> RebuildDescription {
+    let admin = broker.admin().await;
+    until("the rebuild has the state", async || {
+        let rebuild = admin.call(ops::RebuildShow { name: "r".parse().unwrap() }).await.unwrap();
+        (rebuild.state == state).then_some(rebuild)
+    })
+    .await
+}
+
+/// Starts a rebuild, and returns the request that confirms it.
+async fn prepare(broker: &Broker) -> ops::RebuildConfirm {
+    let start = ops::RebuildStart { name: "r".parse().unwrap() };
+    broker.admin().await.call(start).await.unwrap();
+    let RebuildDescription { name, rebuild, .. } = wait_for(broker, RebuildState::Ready).await;
+    ops::RebuildConfirm { name, rebuild }
+}
+
+async fn assert_aborts(broker: &Broker, reason: &str) {
+    let before = state(broker).await;
+    let result = broker.run("module rebuild r --yes").await;
+    assert!(result.code == Some(1) && result.stderr.contains(reason), "{result}");
+    assert_eq!(state(broker).await, before);
+}
+
+#[tokio::test]
+async fn wrong_counts_are_repaired_without_repeating_outputs() {
+    let broker = start(Setup::default()).await;
+    let values =
+        ["0 count a", "1 count a flaky", "2 count a fail", "3 count a drop", "4 count b reject"];
+    produce(&broker, "0", &values).await;
+    produce(&broker, "1", &["0 count a"]).await;
+    let same = broker.run("module rebuild r --dry-run").await.ok();
+    assert!(same.stdout.contains("needs no change"), "{same}");
+
+    deploy(&broker, "--config step=1").await;
+    let outputs = broker.values("out").await.len();
+    assert_eq!(broker.run("module rebuild r").await.code, Some(2));
+    let preview = broker.run("module rebuild r --dry-run -o json").await;
+    assert_eq!(preview.code, Some(3), "{preview}");
+    let lines: Vec<Value> = preview.json();
+    assert_eq!(
+        (&lines[0]["before"]["value"], &lines[0]["after"]["value"]),
+        (&json!("20"), &json!("2"))
+    );
+    let counts = json!({"records": 4, "total": 4, "added": 0, "changed": 2, "removed": 0});
+    assert_eq!(lines[2]["counts"], counts);
+    assert_eq!(state(&broker).await, "in/0  a  20\nin/1  a  10\n");
+
+    // The swap includes a record that arrives after the comparison.
+    let confirm = prepare(&broker).await;
+    produce(&broker, "0", &["5 count a"]).await;
+    broker.admin().await.call(confirm).await.unwrap();
+    wait_for(&broker, RebuildState::Done).await;
+    assert_eq!(state(&broker).await, "in/0  a  3\nin/1  a  1\n");
+    produce(&broker, "0", &["6 count a"]).await;
+    assert_eq!(state(&broker).await, "in/0  a  4\nin/1  a  1\n");
+    assert_eq!(broker.values("out").await.len(), outputs + 2);
+    assert_eq!(broker.values("r.dlq").await.len(), 2);
+}
+
+#[tokio::test]
+async fn duplicates_stay_excluded_and_a_redriven_record_counts_once_as_edited() {
+    let broker = start(Setup::default()).await;
+    deploy(&broker, "--idempotency header:id").await;
+    for (id, value) in [("id=1", "0 count a"), ("id=1", "1 count a"), ("id=2", "2 count a reject")]
+    {
+        broker.logmill(&["produce", "in", value, "--partition", "0", "--header", id]).await.ok();
+    }
+    broker.settled("r").await;
+    let edited = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(edited.path(), "2 count b").unwrap();
+    let path = edited.path().to_str().unwrap();
+    broker.logmill(&["dlq", "edit", "r", "0", "--value-file", path]).await.ok();
+    broker.run("dlq redrive r").await.ok();
+    broker.settled("r").await;
+    deploy(&broker, "--config step=1").await;
+    broker.run("module rebuild r --yes").await.ok();
+    assert_eq!(state(&broker).await, "in/0  a  1\nin/0  b  1\n");
+}
+
+#[tokio::test]
+async fn the_history_begins_where_the_state_was_deleted() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a", "1 count a"]).await;
+    broker.run("module reset r --to latest --forget-state --yes").await.ok();
+    produce(&broker, "0", &["2 count a"]).await;
+    deploy(&broker, "--config step=1").await;
+    broker.run("module rebuild r --yes").await.ok();
+    assert_eq!(state(&broker).await, "in/0  a  1\n");
+}
+
+#[tokio::test]
+async fn a_failing_record_or_the_state_limit_aborts_a_rebuild() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "1", &["0 count a", "1 count b"]).await;
+    produce(&broker, "1", &["2 large 900000", "3 delete 2"]).await;
+    deploy(&broker, "--config step=x").await;
+    assert_aborts(&broker, "version 2 fails on the record at in/1 offset 0").await;
+    deploy(&broker, "--config step=1").await;
+    broker.run("module limits r --max-state 64KiB --yes").await.ok();
+    assert_aborts(&broker, "in/1 offset 2: the lane has reached its state limit").await;
+}
+
+#[tokio::test]
+async fn a_record_that_retention_has_removed_aborts_a_rebuild() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a"]).await;
+    broker.run("topic alter in --retention-time 1s --yes").await.ok();
+    until("retention removes the record", async || {
+        broker.values("in").await.is_empty().then_some(())
+    })
+    .await;
+    assert_aborts(&broker, "history is incomplete").await;
+}
+
+#[tokio::test]
+async fn a_changed_or_canceled_rebuild_cannot_be_confirmed() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a"]).await;
+    deploy(&broker, "--config step=1").await;
+    let admin = broker.admin().await;
+    for change in
+        ["module rebuild r --cancel", "module reset r --to latest --yes", "module rollback r"]
+    {
+        let confirm = prepare(&broker).await;
+        broker.run(change).await.ok();
+        let error = admin.call(confirm).await.unwrap_err().to_string();
+        assert!(error.contains("cannot be confirmed"), "{change}: {error}");
+        assert_eq!(state(&broker).await, "in/0  a  10\n");
+    }
+}
+
+#[tokio::test]
+async fn a_kill_during_the_swap_leaves_the_old_state_or_the_new_one() {
+    let old = "in/0  a  10\nin/0  b  10\nin/1  a  10\n";
+    let new = "in/0  a  1\nin/0  b  1\nin/1  a  1\n";
+    let mut outcomes = Vec::new();
+    // Each run is killed one write later, until the second run that ends with the new state.
+    for nth in 1..=16 {
+        let path = "journal/".to_owned();
+        let kill_at = Some(KillAt { step: Step::Write, path, nth, from: CountFrom::Armed });
+        let broker = start(Setup { kill_at, ..Setup::default() }).await;
+        produce(&broker, "0", &["0 count a", "1 count b"]).await;
+        produce(&broker, "1", &["0 count a"]).await;
+        deploy(&broker, "--config step=1").await;
+        let confirm = prepare(&broker).await;
+        let admin = broker.admin().await;
+        broker.arm();
+        tokio::select! {
+            () = broker.exited() => {}
+            // The broker may be killed before it responds.
+            _ = admin.call(confirm) => {}
+        }
+        let (_, data) = broker.exit().await;
+        let broker = Broker::start_on(PROGRAM, &data).await;
+        let found = state(&broker).await;
+        assert!(found == old || found == new, "killed at write {nth}: {found}");
+        outcomes.push(found == new);
+        if outcomes.ends_with(&[true, true]) {
+            break;
+        }
+    }
+    assert!(!outcomes[0] && outcomes.ends_with(&[true, true]), "{outcomes:?}");
+}
