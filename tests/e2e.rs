@@ -46,6 +46,7 @@ mod e2e {
     mod monitoring;
     mod neighbors;
     mod network;
+    mod nexmark;
     mod openapi;
     mod operate;
     mod order;

@@ -1,0 +1,221 @@
+//! `examples/nexmark`: every query equals its SQL in DuckDB, also after crashes and retries.
+
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use logmill_build::{Options, Project};
+use logmill_client::{DeploymentDescription, DeploymentStatus};
+use logmill_tests::{
+    Broker, CommandResult, DEADLINE, Program, Setup, example, repository, require_python, soaks,
+    until,
+};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::PROGRAM;
+
+const SOURCES: [&str; 3] = ["person", "auction", "bid"];
+/// The default in the project file.
+const PARTITIONS: u32 = 2;
+/// The events span this time, whatever their number.
+const EVENT_SECONDS: usize = 100;
+/// These keep state after the last heartbeat. All state of the others must expire.
+const KEEP_STATE: [&str; 5] = ["q3", "q4", "q5.counts", "q7.candidates", "q13"];
+
+/// The events, the project and the results of one test.
+struct Run {
+    program: Program,
+    python: PathBuf,
+    dir: TempDir,
+    events: usize,
+    /// Each comes after those that it reads.
+    stages: Vec<String>,
+}
+
+impl Run {
+    /// Generates the events, and writes the project with this prefix in each config.
+    async fn new(config: &str) -> Self {
+        let python = require_python("duckdb");
+        let program = std::env::var_os("LOGMILL_NEXMARK_BINARY").map_or(PROGRAM, |path| {
+            Program::new(repository().join(path).to_str().unwrap().to_owned().leak())
+        });
+        let events = match std::env::var("LOGMILL_NEXMARK_EVENTS") {
+            Ok(events) => events.parse().expect("LOGMILL_NEXMARK_EVENTS is a number"),
+            Err(_) if soaks() => 1_000_000,
+            Err(_) => 10_000,
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let mut generator = Command::new(env!("CARGO"));
+        generator.current_dir(example("nexmark/generator"));
+        generator.args(["run", "--release", "--locked", "--target-dir"]);
+        generator.arg(repository().join("target/tools/nexmark")).arg("--").arg(dir.path());
+        generator.args([events, events / EVENT_SECONDS].map(|number| number.to_string()));
+        CommandResult::run(&mut generator, b"").await.ok();
+
+        // `apply` would run Cargo for each stage.
+        let build = || logmill_build::build(&example("nexmark/queries"), &Options::default());
+        let built = tokio::task::spawn_blocking(build).await.unwrap();
+        let component = built.unwrap_or_else(|error| panic!("{error}")).path;
+        let project = fs::read_to_string(example("nexmark/logmill.toml")).unwrap();
+        let project = project
+            .replace("path = \"queries\"", &format!("component = {component:?}"))
+            .replace("config = { ", &format!("config = {{ {config}"));
+        fs::write(dir.path().join("logmill.toml"), project).unwrap();
+        let modules = Project::load(dir.path()).unwrap().modules;
+        let stages = modules.into_iter().map(|module| module.name).collect();
+        Self { program, python, dir, events, stages }
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(format!("{name}.ndjson"))
+    }
+
+    async fn deploy(&self, setup: Setup) -> Broker {
+        let broker = Broker::start_with(self.program, setup).await;
+        broker.logmill(&["apply", self.dir.path().to_str().unwrap()]).await.ok();
+        produce(&broker, "side_input", &self.file("side_input"), &[]).await;
+        broker
+    }
+
+    /// Produces one of several consecutive parts of the events.
+    async fn produce_part(&self, broker: &Broker, part: usize, parts: usize) {
+        for topic in SOURCES {
+            let lines = || BufReader::new(File::open(self.file(topic)).unwrap()).lines();
+            let size = lines().count().div_ceil(parts);
+            let mut file = BufWriter::new(File::create(self.file("part")).unwrap());
+            for line in lines().skip(part * size).take(size) {
+                writeln!(file, "{}", line.unwrap()).unwrap();
+            }
+            file.flush().unwrap();
+            produce(broker, topic, &self.file("part"), &[]).await;
+        }
+    }
+
+    /// Closes all windows, and returns the problems of all stages and queries.
+    async fn finish(&self, broker: &Broker) -> Vec<String> {
+        for topic in SOURCES {
+            for partition in 0..PARTITIONS {
+                let flags = ["--partition", &partition.to_string()];
+                produce(broker, topic, &self.file("end"), &flags).await;
+            }
+        }
+        let mut problems = Vec::new();
+        for stage in wait_until_finished(broker).await {
+            let name = &stage.name;
+            if !has_finished(&stage) {
+                problems.push(format!("{name} did not finish: {stage:?}"));
+            }
+            if stage.counts.dead_lettered + stage.counts.dropped > 0 {
+                let first = broker.run(&format!("dlq show {name} --max 1 -o json")).await.stdout;
+                problems.push(format!("{name} lost records: {:?} {first}", stage.counts));
+            }
+        }
+        for query in self.stages.iter().filter(|stage| !stage.contains('.')) {
+            let mut consume = self.program.command();
+            consume.env("LOGMILL_CONNECT", &broker.connection().path);
+            consume.args(["consume", query, "-o", "json"]);
+            consume.stdout(File::create(self.file(query)).unwrap());
+            let status = tokio::time::timeout(5 * DEADLINE, consume.status()).await;
+            assert!(status.unwrap().unwrap().success(), "cannot consume {query}");
+        }
+        let mut check = Command::new(&self.python);
+        check.arg(example("nexmark/check.py")).arg(self.dir.path()).arg(self.dir.path());
+        let checked = CommandResult::run(&mut check, b"").await;
+        if checked.code != Some(0) {
+            problems.push(checked.to_string());
+        }
+        problems
+    }
+}
+
+async fn produce(broker: &Broker, topic: &str, file: &Path, flags: &[&str]) {
+    let command = ["produce", topic, "--format", "record", "--file", file.to_str().unwrap()];
+    broker.logmill(&[&command[..], flags].concat()).await.ok();
+}
+
+fn has_finished(stage: &DeploymentDescription) -> bool {
+    let has_no_state = stage.stream_lanes.iter().all(|lane| lane.state_bytes == Some(0));
+    stage.state == DeploymentStatus::Running
+        && !stage.lanes.is_empty()
+        && stage.lanes.iter().all(|lane| lane.lag == 0)
+        && stage.stream_lanes.iter().all(|lane| lane.timer_lag_ms == 0)
+        && (has_no_state || KEEP_STATE.contains(&stage.name.as_str()))
+}
+
+/// Waits until all stages have finished, or none has made progress for [`DEADLINE`].
+async fn wait_until_finished(broker: &Broker) -> Vec<DeploymentDescription> {
+    let admin = broker.admin().await;
+    let mut polls = tokio::time::interval(Duration::from_millis(500));
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut progress = Vec::new();
+    let mut progressed = Instant::now();
+    loop {
+        polls.tick().await;
+        let stages = admin.deployments().await.unwrap();
+        let measure = |stage: &DeploymentDescription| {
+            let state_bytes = stage.stream_lanes.iter().filter_map(|lane| lane.state_bytes);
+            (stage.counts.settled(), state_bytes.sum::<u64>())
+        };
+        let current: Vec<_> = stages.iter().map(measure).collect();
+        // The stages are not described at one instant, so only two equal polls show that all are done.
+        if current != progress {
+            progress = current;
+            progressed = Instant::now();
+        } else if stages.iter().all(has_finished) || progressed.elapsed() > DEADLINE {
+            return stages;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs duckdb"]
+async fn every_query_equals_its_sql() {
+    let run = Run::new("").await;
+    let broker = run.deploy(Setup::default()).await;
+    run.produce_part(&broker, 0, 1).await;
+    let problems = run.finish(&broker).await;
+    assert!(problems.is_empty(), "{}", problems.join("\n\n"));
+}
+
+#[tokio::test]
+#[ignore = "needs duckdb"]
+async fn crashes_retries_a_deleted_cache_and_a_replay_change_no_result() {
+    let run = Run::new("fail_one_in = 100, ").await;
+    // Far less than the state, so that it spills and gets checkpoints.
+    let bytes = (run.events * 100).min(32 << 20);
+    let config = format!("state_cache_bytes = {bytes}\nstate_checkpoint_bytes = {bytes}\n");
+    let setup = Setup { config: Some(config), ..Setup::default() };
+    let cache = setup.data.path().join("cache/state");
+    let mut broker = run.deploy(setup.clone()).await;
+    for part in 0..2 {
+        run.produce_part(&broker, part, 3).await;
+        // The broker is killed once q9 has handled most of the earlier parts.
+        let earlier = (part * run.events / 4) as u64;
+        broker.described("q9", |stage| stage.counts.done > earlier).await;
+        let has_spilled = async || fs::read_dir(&cache).ok()?.next();
+        until("state spills to the cache", has_spilled).await.unwrap();
+        broker.kill().await;
+        if part == 1 {
+            fs::remove_dir_all(&cache).unwrap();
+        }
+        broker = Broker::start_with(run.program, setup.clone()).await;
+    }
+    run.produce_part(&broker, 2, 3).await;
+    let mut problems = run.finish(&broker).await;
+    assert!(broker.describe("q11").await.counts.retried > 0, "no failure was injected");
+
+    for stage in &run.stages {
+        let replay = broker.run(&format!("replay {stage} --from earliest -o json")).await;
+        let summary = replay.stdout.lines().last().unwrap_or_default();
+        let records =
+            serde_json::from_str::<Value>(summary).unwrap_or_default()["records"].as_u64();
+        if replay.code != Some(0) || records.unwrap_or(0) == 0 {
+            let first = replay.stdout.lines().next().unwrap_or_default();
+            problems.push(format!("replay of {stage}:\n{first}\n{summary}\n{}", replay.stderr));
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n\n"));
+}
