@@ -101,13 +101,14 @@ pub use logmill_wire::{
     ModuleLogLine, MovedLane, MovedOffset, Operation, OutputsChange, PartitionDescription, Plan,
     Problem, ProblemKind, Protocol, QueuePoll, QueueReply, ReplayBaseline, ReplayChange,
     ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
-    ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts,
-    RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage,
-    SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane, SourceOffset,
-    StartOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest, StateValue,
-    StreamLaneDescription, TopicDescription, TopicPartition, Total, Trace, TracedAttempt,
-    TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict, UnconfirmedClock, Usage,
-    VersionDescription, Waiting, WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
+    ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict,
+    ReplayVerdicts, RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest,
+    SchedulesPage, SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane,
+    SourceOffset, StartOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest,
+    StateValue, StreamLaneDescription, TopicDescription, TopicPartition, Total, Trace,
+    TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict,
+    UnconfirmedClock, Usage, VersionDescription, Waiting, WaitingReplay, WebhookHeader,
+    WebhookSecret, Welcome, ops,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};
