@@ -241,12 +241,6 @@ impl StateBuffer {
         usize::try_from(std::mem::take(&mut self.call.bytes)).unwrap_or(usize::MAX)
     }
 
-    /// Applies the changes of the run directly to the lane's state, which must be a private copy.
-    pub(crate) fn apply(&mut self) {
-        let (changes, state_bytes) = self.take();
-        self.lane.apply(changes, state_bytes, Default::default());
-    }
-
     /// Takes the run's changes and the resulting state size.
     pub(crate) fn take(&mut self) -> (StateChanges, u64) {
         self.run.bytes = 0;

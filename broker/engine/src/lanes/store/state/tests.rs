@@ -126,7 +126,8 @@ fn more_timers_than_a_window_holds_are_found_in_order() {
         let entry = StoredEntry { value: Bytes::new(), due, hops: 0, depth: 0 };
         buffer.change_now(key(time), Some(entry.encode())).unwrap();
         if time % 500 == 0 {
-            buffer.apply();
+            let (changes, state_bytes) = buffer.take();
+buffer.lane.apply(changes, state_bytes, Default::default());
         }
     }
     for time in 0..3000 {
