@@ -61,7 +61,8 @@ impl Replays {
             ReplayBaseline::Version(number) => Some(version_of(&request, &catalog, Some(number))?),
         };
         for used in std::iter::once(&version).chain(&baseline) {
-            principal.require(Right::Deploy, used.version.settings.topics())?;
+            principal.require(Right::Deploy, used.version.settings.managed_topics())?;
+            principal.authorize_reads(&catalog, &used.version.settings)?;
             order::check_stream(&request, &used.version.settings, &catalog)?;
             let (digest, _) = super::consumer_of(&used.version)?;
             self.supervisor.modules.get(digest).await.map_err(|error| {
@@ -417,7 +418,8 @@ fn authorize(principal: &Principal, id: ReplayId, record: &ReplayRecord) -> Resu
         return Err(principal.denial(Right::Deploy, &format!("replay {id}")));
     }
     for used in std::iter::once(&record.version).chain(&record.baseline) {
-        principal.require(Right::Deploy, used.version.settings.topics())?;
+        principal.require(Right::Deploy, used.version.settings.managed_topics())?;
+        principal.require(Right::Consume, used.version.settings.tables())?;
     }
     if record.mode == ReplayMode::Shadow {
         for topic in written_topics(record) {

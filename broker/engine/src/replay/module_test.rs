@@ -41,7 +41,7 @@ pub struct ModuleTest {
 
 enum Kind {
     Consumer(Box<TestLane>),
-    Other { grants: Grants, seed: u64, instance: Option<Instance> },
+    Other { grants: Grants, seed: u64, instance: Option<Box<Instance>> },
 }
 
 /// A timer that has fired.
@@ -143,7 +143,7 @@ impl ModuleTest {
     pub fn memory_bytes(&self) -> u64 {
         match &self.kind {
             Kind::Consumer(lane) => lane.runner.memory_bytes(),
-            Kind::Other { instance, .. } => instance.as_ref().map_or(0, Instance::memory_bytes),
+            Kind::Other { instance, .. } => instance.as_deref().map_or(0, Instance::memory_bytes),
         }
     }
 
@@ -270,7 +270,7 @@ impl ModuleTest {
                     Some(instance) => instance,
                     None => {
                         let started = self.guest.logged_instance(now);
-                        instance.insert(started.map_err(rejected)?)
+                        instance.insert(Box::new(started.map_err(rejected)?))
                     }
                 };
                 let message = Message {

@@ -15,7 +15,9 @@ mod window;
 
 use std::collections::HashMap;
 
-use logmill_model::{FailureReason, LaneId, MisplacedKeys, Offset, PartitionId, Timer, Timestamp};
+use logmill_model::{
+    Csn, FailureReason, LaneId, MisplacedKeys, Offset, PartitionId, Timer, Timestamp,
+};
 use logmill_state::internal::{
     FailedAttempts, InputPosition, RecordPosition, RecordedAttempt, RecordedOrder, ReplayLane,
 };
@@ -174,17 +176,18 @@ impl<'a> InOrder<'a> {
 
     /// Repeats the recorded attempts, beginning with the state before the commit of the first.
     fn follow(&mut self, window: &Window) -> Result<(), Error> {
-        let LaneReplay { job, id, .. } = self.lane;
-        let mut state_from = Offset::ZERO;
-        self.lane.restart(|| {
-            let (state, from) = job.wait(state_before(&job.db, id, window.csn, window.time))?;
-            state_from = from;
-            Ok(state)
-        })?;
-        self.history = History::new(&job.db, &job.runtime, id, window.start.0, state_from);
+        let job = self.lane.job;
+        self.start_before(window.start.0, window.csn, window.time)?;
         let end = window.end.0.next().min(self.order.decisions_end);
+        let mut is_rebuilt = false;
         while let Some(commit) = self.history.next_commit(end)? {
             job.check()?;
+            // A rebuild has replaced the state, which no recorded attempt explains.
+            if std::mem::replace(&mut is_rebuilt, commit.decisions.is_rebuilt) {
+                self.start_before(commit.offset, commit.csn, commit.append_ts)?;
+                is_rebuilt = false;
+                continue;
+            }
             self.begin_commit(&commit)?;
             for (index, attempt) in (0..).zip(commit.decisions.attempts()) {
                 let point = (commit.offset, index);
@@ -197,6 +200,19 @@ impl<'a> InOrder<'a> {
             }
             self.end_commit(&commit)?;
         }
+        Ok(())
+    }
+
+    /// Continues at the commit whose decisions have this offset, with the state that the lane had before it.
+    fn start_before(&mut self, decisions: Offset, csn: Csn, time: Timestamp) -> Result<(), Error> {
+        let LaneReplay { job, id, .. } = self.lane;
+        let mut state_from = Offset::ZERO;
+        self.lane.restart(|| {
+            let (state, from) = job.wait(state_before(&job.db, id, csn, time))?;
+            state_from = from;
+            Ok(state)
+        })?;
+        self.history = History::new(&job.db, &job.runtime, id, decisions, state_from);
         Ok(())
     }
 
@@ -305,8 +321,8 @@ impl<'a> InOrder<'a> {
         let Some(clocks) = attempt.clocks else { return Ok(attempts) };
         let now = commit.time(stored);
         match (timer, key) {
-            // It precedes the timers that are due, but the lane has removed the expired entries.
-            (_, Some(key)) if attempt.is_redriven => {
+            // A redriven timer precedes those that are due, but the lane has removed the expired entries.
+            (Some(_), Some(key)) if attempt.is_redriven => {
                 for runner in self.lane.runners() {
                     runner.next_timer_of(key, clocks).map_err(stopped)?;
                 }
