@@ -2,6 +2,7 @@
 //! `tests/golden/make.rs` creates them.
 
 mod features;
+mod streams;
 
 use std::path::PathBuf;
 

@@ -16,18 +16,23 @@ use serde_json::{Value, json};
 
 use crate::guest;
 use crate::storage::copy_kept;
+use crate::streams::{SERVE_FLAGS, add_rebuilt_module, add_stream_module};
 
 /// The commands whose output every later version must reproduce.
-const QUERIES: [&str; 13] = [
+const QUERIES: [&str; 17] = [
     "audit --principal tenant",
     "cron ls",
     "dlq show counter --all",
     "dlq show mailer --all",
+    "dlq show streamer --all",
     "group describe readers",
     "module ls",
     "module state counter ls",
+    "module state rebuilt ls",
+    "module state streamer ls",
     "module versions counter",
     "replay show 1",
+    "replay show 2",
     "schedule ls",
     "token ls",
     "topic ls",
@@ -35,16 +40,28 @@ const QUERIES: [&str; 13] = [
 ];
 
 /// Fields of these outputs that describe the process or the disk instead of the log.
-const VOLATILE: [&str; 3] = ["bytes", "elapsed_ms", "waiting"];
+const VOLATILE: [&str; 7] = [
+    "bytes",
+    "elapsed_ms",
+    "is_stalled",
+    "processing_time",
+    "state_bytes",
+    "waiting",
+    "watermark_held_by",
+];
 
 pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     let log = DataDir::new();
-    let broker = Broker::start_with(program, store.setup(&log)).await;
+    let mut setup = store.setup(&log);
+    setup.flags.extend(SERVE_FLAGS.map(str::to_owned));
+    let broker = Broker::start_with(program, setup).await;
     if store == Store::Bucket {
         broker.run("topic create routed --shard 1").await.ok();
     }
     add_routing(&broker).await;
     add_consumers(&broker).await;
+    let state_token = Some(add_stream_module(&broker).await);
+    add_rebuilt_module(&broker).await;
     add_queue(&broker).await;
     let ended_lease = Some(add_slow_queue(&broker).await);
     add_topics(&broker).await;
@@ -83,6 +100,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
         pending_request,
         receipt_handle,
         ended_lease,
+        state_token,
         sqs_attributes,
         outputs,
     };

@@ -3,6 +3,7 @@
 
 mod features;
 mod storage;
+mod streams;
 
 use std::path::PathBuf;
 

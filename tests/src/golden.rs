@@ -82,6 +82,9 @@ pub struct Manifest {
     /// An ended lease of the queue `slow`, whose ack still counts. From version 5.
     #[serde(default)]
     pub ended_lease: Option<String>,
+    /// The token `reader`, which may only read the state of `streamer`. From version 8.
+    #[serde(default)]
+    pub state_token: Option<String>,
     /// The response to `GetQueueAttributes`.
     pub sqs_attributes: Value,
     /// Commands, and their JSON output without the fields that a restart changes.
@@ -162,6 +165,12 @@ pub async fn produce(broker: &Connector, topic: &str, key: &str, values: &[&str]
     for value in values {
         broker.logmill(&["produce", topic, value, "--key", key]).await.ok();
     }
+}
+
+/// Produces a record with an event time for the stream module `streamer`.
+pub async fn produce_timed(broker: &Connector, key: &str, time_ms: u64, script: &str) {
+    let header = format!("time={time_ms}");
+    broker.logmill(&["produce", "streamed", script, "--key", key, "--header", &header]).await.ok();
 }
 
 /// Leases the next record of the queue `mailer`, settles it, and returns its value.

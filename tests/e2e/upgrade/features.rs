@@ -20,7 +20,7 @@ use logmill_wire::Disposition;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::{assert_listing, golden};
+use super::{assert_listing, golden, streams};
 use crate::PROGRAM;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -105,11 +105,11 @@ async fn golden_data_has_every_internal_topic_and_deployment_kind() {
     }
 }
 
-fn read_manifest(golden: &Path) -> Manifest {
+pub(super) fn read_manifest(golden: &Path) -> Manifest {
     serde_json::from_slice(&std::fs::read(golden.with_extension("json")).unwrap()).unwrap()
 }
 
-async fn start(store: Store, log: &DataDir, time: Timestamp) -> Broker {
+pub(super) async fn start(store: Store, log: &DataDir, time: Timestamp) -> Broker {
     let mut setup = store.setup(log);
     setup.variables.push((START_TIME_VARIABLE.to_owned(), time.0.to_string()));
     let broker = Broker::start_with(PROGRAM, setup).await;
@@ -132,6 +132,9 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     let receiver = Receiver::start_on(listener, Arc::default(), reply);
 
     let broker = start(store, log, manifest.time).await;
+    if version >= 8 {
+        streams::wait_until_loaded(&broker).await;
+    }
     assert_listing(
         &broker,
         &std::fs::read_to_string(golden.with_extension("txt")).unwrap(),
@@ -163,6 +166,9 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         assert!(dead_letter.contains("dlq-reset-ts"), "{dead_letter}");
         a_recreated_sqs_queue_starts_at_the_deletion(&broker, &manifest).await;
         a_chain_of_dead_letters_has_one_message_id(&broker, &manifest).await;
+    }
+    if version >= 8 {
+        streams::streams_continue(&broker, &manifest).await;
     }
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
     if version >= 5 {
@@ -200,6 +206,9 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         assert_eq!(headers["x-tenant"], "eu");
         assert_eq!(headers["authorization"], SECRET);
     }
+    if version >= 8 {
+        streams::timers_and_retries_become_due(&broker).await;
+    }
 }
 
 /// Compares JSON, allowing for fields that later versions have added.
@@ -223,7 +232,7 @@ fn assert_includes(found: &Value, expected: &Value, path: &str) {
     }
 }
 
-async fn ends_with(broker: &Broker, topic: &str, expected: &[&str]) {
+pub(super) async fn ends_with(broker: &Broker, topic: &str, expected: &[&str]) {
     let expected: Vec<String> = expected.iter().map(ToString::to_string).collect();
     let description = format!("{topic} ends with {expected:?}");
     until(&description, async || broker.values(topic).await.ends_with(&expected).then_some(()))
