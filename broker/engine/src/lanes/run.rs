@@ -232,6 +232,8 @@ impl Run {
         self.order.has_parked |= settlement == Settlement::Retry;
         if is_new {
             self.arrive(call, &settlement);
+        } else {
+            self.keep_clocks(call);
         }
         let decision = self.add(call, outcome, settlement, traced.as_deref());
         self.result.times.count(decision, duration);

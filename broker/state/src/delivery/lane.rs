@@ -18,7 +18,7 @@ pub struct InputOffset {
     pub offset: Offset,
 }
 
-/// The place of a parked record in the queue of its key. A redriven record has no arrival and is first,
+/// The place of a parked record in the queue of its key. A redriven record has the number 0,
 /// and a timer precedes the record whose sequence number it shares.
 type Rank = (u64, InputOffset);
 

@@ -103,7 +103,7 @@ impl StreamProgress {
 /// When a record or timer was parked in a stream module's lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// Orders the parked records of a key across the lane's partitions, from 1.
+    /// Orders the parked records of a key across the lane's partitions, from 1; 0 if it was redriven.
     pub sequence: u64,
     /// The clocks that each of its attempts sees.
     pub clocks: Clocks,
@@ -137,7 +137,7 @@ pub struct ParkedRecord {
     pub place: Option<Box<RecordPosition>>,
     /// Its leases that ended without an outcome, since it was last fetched or redriven.
     pub ended_leases: Option<Box<EndedLeases>>,
-    /// Set in the lanes of stream modules, unless the record was redriven.
+    /// Set in the lanes of stream modules, except before the first attempt after a redrive.
     pub arrival: Option<Box<Arrival>>,
 }
 

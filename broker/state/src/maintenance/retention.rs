@@ -112,7 +112,8 @@ impl Retention {
                 rules.extend(self.timers_rules(db, deployment, timers, now));
             }
             let on = version.settings.inputs().filter_map(|topic| catalog.topic(topic));
-            rules.extend(self.decisions_rule(deployment, on.map(|topic| &**topic), now));
+            let since = version.settings.stream().map(|_| db.state_since_of(deployment.id));
+            rules.extend(self.decisions_rule(deployment, on.map(|topic| &**topic), since, now));
             rules.extend(self.requests_rule(db, deployment, now));
         }
         rules.push(RetentionRule {
@@ -162,11 +163,13 @@ impl Retention {
         timers.partition_ids().filter_map(rule).collect()
     }
 
-    /// Decisions are kept as long as the records and timers that they are about.
+    /// Decisions are kept as long as the records and timers that they are about. A stream module's are also
+    /// kept `since` the start of its state history: its lanes copy tables before their first record.
     fn decisions_rule<'a>(
         &mut self,
         deployment: &DeploymentRecord,
         on: impl Iterator<Item = &'a TopicRecord>,
+        since: Option<Timestamp>,
         now: Timestamp,
     ) -> Option<RetentionRule> {
         let decisions = PartitionId::decisions_of(deployment.id)?;
@@ -180,7 +183,7 @@ impl Retention {
             partitions: decisions.index..decisions.index.saturating_add(1),
             cutoff: None,
             bytes: None,
-            sources: is_due.then_some(sources),
+            sources: is_due.then_some((sources, since)),
             before: None,
         })
     }
@@ -248,8 +251,8 @@ struct RetentionRule {
     cutoff: Option<Timestamp>,
     /// At least this many bytes of each partition.
     bytes: Option<u64>,
-    /// Records at least as new as the oldest record of these partitions.
-    sources: Option<Vec<PartitionId>>,
+    /// Records at least as new as the oldest record of these partitions, or as this time.
+    sources: Option<(Vec<PartitionId>, Option<Timestamp>)>,
     /// Records from this offset on, regardless of the other limits.
     before: Option<Offset>,
 }
@@ -323,7 +326,7 @@ impl RetentionRule {
             _ => None,
         };
         let by_sources = match &self.sources {
-            Some(sources) => start_from_sources(log, partition, sources).await,
+            Some((sources, since)) => start_from_sources(log, partition, sources, *since).await,
             None => None,
         };
         let start = by_age.max(by_size).max(by_sources)?;
@@ -331,13 +334,15 @@ impl RetentionRule {
     }
 }
 
-/// The first offset at least as new as the oldest record of these partitions; `None` if they cannot be read.
+/// The first offset at least as new as the oldest record of these partitions, or as `since`. `None` if they
+/// cannot be read.
 async fn start_from_sources(
     log: &dyn Log,
     partition: PartitionId,
     sources: &[PartitionId],
+    since: Option<Timestamp>,
 ) -> Option<Offset> {
-    let mut oldest = None::<Timestamp>;
+    let mut oldest = since;
     for source in sources {
         let ends = log.ends(*source);
         if ends.is_empty() {

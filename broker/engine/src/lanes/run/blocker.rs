@@ -34,7 +34,7 @@ pub(crate) enum Blocker {
     #[error(transparent)]
     State(#[from] ReadError),
     #[error(
-        "the record at {record} is in the wrong lane: {why}. To continue, deploy with `--misplaced-keys dead-letter`"
+        "the record at {record} is in the wrong lane: {why}. To continue, use `logmill module deploy --misplaced-keys dead-letter`"
     )]
     MisplacedKey { record: String, why: MisplacedKey },
     #[error("the lane is stopped")]

@@ -286,6 +286,16 @@ impl Run {
         }
     }
 
+    /// Lets a redriven record that is parked again keep the clocks of its first attempt, and its place.
+    pub(super) fn keep_clocks(&mut self, call: &Call) {
+        let Some(times) = &call.stream else { return };
+        let delivery = &mut self.deliveries[call.at.input];
+        if delivery.parked_record(call.at.offset).is_some_and(|parked| parked.arrival.is_none()) {
+            let arrival = Arrival { sequence: 0, clocks: times.clocks, timer: None };
+            delivery.set_arrival(call.at.offset, arrival);
+        }
+    }
+
     /// Stores the progress in the lane's first cursor.
     pub(super) fn finish_stream(&mut self) {
         self.release_entries();

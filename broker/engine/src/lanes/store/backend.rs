@@ -162,7 +162,7 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
         let mut tables = self.stream()?.tables.iter();
         let Some((_, table)) = tables.find(|(name, _)| name.as_str() == topic) else {
             let detail = format!(
-                "looks up {topic:?}, which is not a table of the deployment; add it with --table"
+                "looks up {topic:?}, which is not a table of the deployment; add it with `logmill module deploy --table`"
             );
             return Err(fail(FailureReason::NotGranted, detail));
         };
