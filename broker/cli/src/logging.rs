@@ -67,6 +67,8 @@ fn log(
         .fmt_fields(fields.delimited(" "))
         .with_writer(writer)
         .with_ansi(has_colors)
+        // Reporting a failed write, as on a full disk, would panic in the task that logs.
+        .log_internal_errors(false)
         .finish()
 }
 

@@ -51,3 +51,15 @@ async fn a_table_is_complete_before_the_first_record_and_follows_its_topic() {
     fixture.send_all("in", look_up()).await;
     check(2, ["eur=3", "gone=2"]).await;
 }
+
+#[tokio::test]
+async fn a_table_has_the_latest_rows_although_its_topic_has_grown() {
+    let fixture = Fixture::start(&[("in", 1), ("rates", 2)]).await;
+    let moved = find_key(|key| partition_of_key(key, 3) < partition_of_key(key, 2));
+    fixture.send("rates", record(&moved, "old")).await;
+    fixture.run("topic alter rates --partitions 3 --yes").await.ok();
+    fixture.run(&format!("produce rates new --key {moved}")).await.ok();
+    fixture.deploy_script("--on in --table rates").await;
+    fixture.send("in", record("k", format!("lookup rates {moved}"))).await;
+    assert_eq!(fixture.outputs(1).await, [format!("k {moved}=new")]);
+}

@@ -165,27 +165,30 @@ impl Lane {
         }
     }
 
+    /// Reads tables in commit order: after a topic has grown, a key has rows in two partitions.
     async fn read_tables(&self) -> Flow<TableBatches> {
         let mut tables = TableBatches::default();
-        let mut bytes = 0;
-        for (partition, unread) in self.unread_tables() {
+        // The commit up to which the batches of all partitions are known.
+        let mut cut = Csn(u64::MAX);
+        let unread_tables = self.unread_tables();
+        let bytes_max = READ_BYTES_MAX / unread_tables.len().max(1);
+        for (partition, unread) in unread_tables {
             let log = &self.db.log;
             let from = log.after_accepted(partition, unread.start.max(log.start_offset(partition)));
             tables.skipped.extend((from > unread.start).then_some((partition, from)));
-            let read = match READ_BYTES_MAX.checked_sub(bytes) {
-                Some(bytes_max) => self.db.read(partition, from, bytes_max).await,
-                None => Ok(Vec::new()),
-            };
-            let read = match read {
+            let read = match self.db.read(partition, from, bytes_max).await {
                 Ok(read) => read,
                 Err(Error::OffsetOutOfRange { .. }) => return Break(Interrupt::Restart),
                 Err(error) => return Break(Interrupt::Wait(error.into())),
             };
-            let end = read.last().map_or(from, |last| last.envelope.end_offset());
-            tables.is_complete &= end >= unread.end;
-            bytes += read.iter().map(StoredBatch::bytes).sum::<usize>();
+            if let Some(last) = read.last().filter(|last| last.envelope.end_offset() < unread.end) {
+                cut = cut.min(last.envelope.csn);
+                tables.is_complete = false;
+            }
             tables.batches.extend(read);
         }
+        tables.batches.retain(|stored| stored.envelope.csn <= cut);
+        tables.batches.sort_by_key(|stored| stored.envelope.csn);
         Continue(tables)
     }
 

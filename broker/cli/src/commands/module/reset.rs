@@ -42,7 +42,10 @@ impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, to, lanes, forget_claims, forget_state, confirm } = self;
         let LaneFlags { topic, partition } = lanes;
-        let what = format!("move cursors of {name} to {to}");
+        let what = match forget_state {
+            true => format!("delete the state and timers of {name}, move its cursors to {to}"),
+            false => format!("move cursors of {name} to {to}"),
+        };
         confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys"))?;
         let admin = session.admin().await?;
         let DeploymentDescription { world, state, .. } = admin.deployment(name.clone()).await?;
