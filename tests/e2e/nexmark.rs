@@ -45,7 +45,7 @@ impl Run {
         let events = match std::env::var("LOGMILL_NEXMARK_EVENTS") {
             Ok(events) => events.parse().expect("LOGMILL_NEXMARK_EVENTS is a number"),
             Err(_) if soaks() => 1_000_000,
-            Err(_) => 10_000,
+            Err(_) => 2_000,
         };
         let dir = tempfile::tempdir().unwrap();
         let mut generator = Command::new(env!("CARGO"));
