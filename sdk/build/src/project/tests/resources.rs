@@ -23,7 +23,7 @@ fn a_topic_has_a_whole_policy() {
     assert_eq!((topic.partitions, topic.policy(), topic.shard), (4, policy, Some(ShardId(2))));
     let secret = (WebhookScheme::Stripe, SecretSource::Variable("STRIPE".into()));
     assert_eq!(topic.webhook_secret, Some(secret));
-    assert_eq!(topic.location, Location { line: 12, column: 8 });
+    assert_eq!(topic.location, Location { line: 15, column: 8 });
 
     let minimal = declared("[[topic]]\nname = 't'");
     let topic = &minimal.topics[0];
