@@ -139,7 +139,8 @@ fn each_alert_has_a_runbook_section() {
     let rules = read(ALERTS);
     let page = read("broker/docs/operations/troubleshooting.md");
     let names = alerts(&rules).map(|alert| alert.lines().next().unwrap());
-    assert_eq!(between(&page, "\n### ", "\n"), names.collect::<Vec<_>>());
+    let (_, runbook) = page.split_once("\n## Alerts\n").unwrap();
+    assert_eq!(between(runbook, "\n### ", "\n"), names.collect::<Vec<_>>());
     for alert in alerts(&rules) {
         let section = alert.lines().next().unwrap().to_lowercase();
         let link = format!("broker/docs/operations/troubleshooting.md#{section}");

@@ -53,6 +53,8 @@ async fn the_exposed_metrics_are_those_of_the_catalog() {
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.produce("in", &["0 done 2", "1 fail"]).await;
     broker.described("m", |status| status.lanes[0].parked == 1).await;
+    let flags = "--on in --from earliest --event-time create-time";
+    broker.deploy("s", World::Consumer, &guest("stream").await, flags).await;
     assert_eq!(get(&broker, "/nothing").await.0, 404);
 
     let never_recorded = ["logmill_connections_refused_total", "logmill_skipped_copies_total"];
