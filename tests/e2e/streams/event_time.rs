@@ -127,7 +127,7 @@ async fn nothing_is_late_behind_a_module_that_changes_keys() {
     fixture.send("gates", record("one", "")).await;
     assert_eq!(fixture.outputs(16).await[15..], ["h 10000:1"]);
 
-    // So does a due timer that waits for a redriven record of its key.
+    // So does a redriven record that fails again, and the due timer of its key waits for it.
     fixture.send("gates", record("two", "reject")).await;
     fixture.send("in", timed("held", 20_000, "timer t event 25000 forward h window 1000")).await;
     fixture.send("in", timed("held", 20_000, "gate two")).await;
@@ -136,9 +136,11 @@ async fn nothing_is_late_behind_a_module_that_changes_keys() {
     fixture.run("dlq redrive up").await.ok();
     fixture.described("up", |found| parked(found) == 1).await;
     advance(30_000).await;
-    let reader = fixture.described("s", |found| watermark(found) >= 25_000).await;
-    assert_eq!(watermark(&reader), 25_000);
+    // The reader has seen a later commit of the writer.
+    fixture.send("in", timed("other", 30_000, "forward z say later")).await;
+    assert_eq!(fixture.outputs(17).await[16..], ["z later"]);
+    assert_eq!(watermark(&fixture.describe("s").await), 20_000);
     fixture.send("gates", record("two", "")).await;
-    assert_eq!(fixture.outputs(17).await[16..], ["h 25000:1"]);
+    assert_eq!(fixture.outputs(18).await[17..], ["h 25000:1"]);
     assert_eq!(fixture.settled("s").await.counts.dead_lettered, 0);
 }
