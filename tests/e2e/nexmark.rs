@@ -45,6 +45,7 @@ impl Run {
         let events = match std::env::var("LOGMILL_NEXMARK_EVENTS") {
             Ok(events) => events.parse().expect("LOGMILL_NEXMARK_EVENTS is a number"),
             Err(_) if soaks() => 1_000_000,
+            // With fewer, q2 has no rows.
             Err(_) => 2_000,
         };
         let dir = tempfile::tempdir().unwrap();
@@ -172,17 +173,7 @@ async fn wait_until_finished(broker: &Broker) -> Vec<DeploymentDescription> {
 
 #[tokio::test]
 #[ignore = "needs duckdb"]
-async fn every_query_equals_its_sql() {
-    let run = Run::new("").await;
-    let broker = run.deploy(Setup::default()).await;
-    run.produce_part(&broker, 0, 1).await;
-    let problems = run.finish(&broker).await;
-    assert!(problems.is_empty(), "{}", problems.join("\n\n"));
-}
-
-#[tokio::test]
-#[ignore = "needs duckdb"]
-async fn crashes_retries_a_deleted_cache_and_a_replay_change_no_result() {
+async fn every_query_equals_its_sql_despite_crashes_retries_and_a_deleted_cache() {
     let run = Run::new("fail_one_in = 100, ").await;
     // Far less than the state, so that it spills and gets checkpoints.
     let bytes = (run.events * 100).min(32 << 20);
@@ -194,7 +185,10 @@ async fn crashes_retries_a_deleted_cache_and_a_replay_change_no_result() {
         run.produce_part(&broker, part, 3).await;
         // The broker is killed once q9 has handled most of the earlier parts.
         let earlier = (part * run.events / 4) as u64;
-        broker.described("q9", |stage| stage.counts.done > earlier).await;
+        // Each step has its own deadline.
+        for step in 1..=10 {
+            broker.described("q9", |stage| stage.counts.done > earlier * step / 10).await;
+        }
         let has_spilled = async || fs::read_dir(&cache).ok()?.next();
         until("state spills to the cache", has_spilled).await.unwrap();
         broker.kill().await;
