@@ -6,6 +6,7 @@
 //! [`store`](crate::store) fills it from the log.
 
 pub(crate) mod budget;
+pub(crate) mod change;
 pub(crate) mod deployment;
 pub(crate) mod disk;
 mod hot;
@@ -29,6 +30,7 @@ use tokio::sync::watch;
 use crate::Error;
 use crate::internal::StateKey;
 use budget::StateBudget;
+use change::StateChange;
 use position::Stamp;
 
 /// What each key counts towards the quota in addition to its length, in bytes.
@@ -45,15 +47,6 @@ pub fn cost(key: &[u8], value: &[u8]) -> u64 {
     } else {
         (KEY_OVERHEAD_BYTES + key.len() + value.len()) as u64
     }
-}
-
-/// The change of one key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StateChange {
-    /// The new value; `None` if the key is deleted.
-    pub value: Option<Bytes>,
-    /// Whether the key had a value before this set of changes.
-    pub existed: bool,
 }
 
 /// Changes by encoded [`StateKey`], including those of the index by due time.

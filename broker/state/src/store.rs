@@ -22,10 +22,11 @@ use crate::{Append, Commit, Error};
 use recovery::Loader;
 
 pub use crate::cache::budget::StateBudget;
+pub use crate::cache::change::{StateChange, merge_layers};
 pub use crate::cache::deployment::DeploymentState;
 pub use crate::cache::lane::LaneState;
 pub use crate::cache::{
-    DiskReads, KEY_OVERHEAD_BYTES, KeyRange, StateChange, StateChanges, StateUnavailable, cost,
+    DiskReads, KEY_OVERHEAD_BYTES, KeyRange, StateChanges, StateUnavailable, cost,
 };
 pub use task::StateTask;
 
@@ -122,7 +123,7 @@ impl DeploymentState {
                 std::mem::forget(doubt);
             }
             let start = committed?.base_offsets[0];
-            lane.apply(derived, bytes, start..Offset(start.0 + records.len() as u64));
+            lane.apply(&derived, bytes, start..Offset(start.0 + records.len() as u64));
         }
         Ok(())
     }

@@ -11,7 +11,6 @@
 //! records: it does not stop, halt or wait for anything else.
 
 use std::ops::ControlFlow::{Break, Continue};
-use std::sync::Arc;
 
 use logmill_model::{
     CommitClass, FailureReason, LaneId, PartitionId, Record, RecordBatch, TopicId,
@@ -190,11 +189,7 @@ impl Lane {
                 let base = *committed.base_offsets.get(at)?;
                 Some(base..base.checked_add(records)?)
             });
-            self.store.state.apply(
-                Arc::unwrap_or_clone(state),
-                state_bytes,
-                logged.unwrap_or_default(),
-            );
+            self.store.state.apply(&state, state_bytes, logged.unwrap_or_default());
         }
         self.store.state.set_revision(revision);
         // The claims have consecutive offsets.

@@ -66,7 +66,7 @@ impl StateBudget {
         self.is_beyond(5, own)
     }
 
-    /// Whether a private state should flush anyway, since nobody else can make it.
+    /// Whether a private state should flush anyway, since no task flushes it.
     pub(super) fn is_large(&self, own: u64) -> bool {
         own > self.memory_bytes / 8
     }

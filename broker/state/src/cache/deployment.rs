@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::disk::{self, Disk};
 use super::lane::{Lane, LaneState};
-use super::layers::Layers;
+use super::layers::{Layer, Layers};
 use super::position::{Applied, Stamp, seal, source_of, words_of};
 use super::{Cache, FLUSHES, StateChanges, StateUnavailable, blocking, cost};
 use crate::Error;
@@ -76,7 +76,7 @@ struct Contents {
 /// The changes of one flush.
 struct Flush {
     position: Range<Offset>,
-    lanes: Vec<(PartitionId, Arc<StateChanges>)>,
+    lanes: Vec<(PartitionId, Arc<Layer>)>,
     memory: u64,
     /// The header after its stamp: the changes since the checkpoint, then each lane and its size.
     header: Vec<u64>,
@@ -220,7 +220,7 @@ impl DeploymentState {
     pub(super) fn apply(
         &self,
         lane: &Lane,
-        changes: StateChanges,
+        changes: &StateChanges,
         bytes: u64,
         logged: Range<Offset>,
     ) {
@@ -251,19 +251,19 @@ impl DeploymentState {
     }
 
     /// Changes a lane without moving the position.
-    pub(super) fn put(&self, lane: &Lane, changes: StateChanges, bytes: u64) {
+    pub(super) fn put(&self, lane: &Lane, changes: &StateChanges, bytes: u64) {
         self.put_locked(&mut self.inner.lock().contents, lane, changes, bytes);
     }
 
-    fn put_locked(&self, contents: &mut Contents, lane: &Lane, changes: StateChanges, bytes: u64) {
+    fn put_locked(&self, contents: &mut Contents, lane: &Lane, changes: &StateChanges, bytes: u64) {
         let mut layers = lane.layers.write();
         let hot = self.cache().filter(|_| layers.disk.is_some()).map(|cache| &cache.budget.hot);
         let others = contents.memory - layers.memory;
         for (key, change) in changes {
             if let Some(hot) = hot {
-                hot.update(layers.id, &key, change.value.as_ref());
+                hot.remove(layers.id, key);
             }
-            layers.put(key, change);
+            layers.put(key, change.clone());
         }
         layers.bytes = bytes;
         lane.is_listed.fetch_or(bytes > 0, Release);

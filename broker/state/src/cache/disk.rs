@@ -17,8 +17,9 @@ use logmill_model::PartitionId;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::budget::StateBudget;
-use super::layers::{merge, page};
-use super::{Cache, Change, KeyRange, StateChanges, StateUnavailable, unique_name};
+use super::change::merge_layers;
+use super::layers::{Layer, page};
+use super::{Cache, Change, KeyRange, StateUnavailable, unique_name};
 use crate::internal::StateKey;
 
 /// The key of the header, which is above all others.
@@ -117,7 +118,7 @@ impl Disk {
                 })
             });
             itertools::process_results(stored, |stored| {
-                page(merge(newer.into_iter(), stored), max, bytes_max)
+                page(merge_layers(newer.into_iter(), stored), max, bytes_max)
             })
         })
     }
@@ -125,7 +126,7 @@ impl Disk {
     /// Writes the changes of lanes, which are in order, and the header: all or nothing.
     pub(super) fn ingest(
         &self,
-        lanes: &[(PartitionId, Arc<StateChanges>)],
+        lanes: &[(PartitionId, Arc<Layer>)],
         header: &[u8],
     ) -> Result<(), StateUnavailable> {
         guarded(|| {

@@ -1,83 +1,38 @@
 //! The entries that were recently read from disk, for all lanes of the process.
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
-use parking_lot::Mutex;
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
 
-use super::layers::memory;
+use super::layers::{InlineKey, memory};
 
-/// Entries in two generations: when the young one is full, the old one is dropped, and a hit makes
-/// an entry young. A value of `None` means that the key is absent.
-pub(super) struct Hot {
-    generation_bytes: u64,
-    generations: Mutex<Generations>,
-}
+/// Values by the ID of a lane's layers and their key. A value of `None` means that the key is absent.
+pub(super) struct Hot(Cache<(u64, InlineKey), Option<Bytes>, Memory>);
 
-type Generation = HashMap<Vec<u8>, Option<Bytes>>;
+#[derive(Clone)]
+struct Memory;
 
-#[derive(Default)]
-struct Generations {
-    young: Generation,
-    young_bytes: u64,
-    old: Generation,
-}
-
-fn key_of(lane: u64, key: &[u8]) -> Vec<u8> {
-    [&lane.to_be_bytes()[..], key].concat()
+impl Weighter<(u64, InlineKey), Option<Bytes>> for Memory {
+    fn weight(&self, (_, key): &(u64, InlineKey), value: &Option<Bytes>) -> u64 {
+        memory(key, value.as_deref().unwrap_or_default())
+    }
 }
 
 impl Hot {
     pub(super) fn new(bytes: u64) -> Self {
-        Self { generation_bytes: bytes / 2, generations: Mutex::default() }
+        let entries_max = usize::try_from(bytes / memory(&[], &[])).unwrap_or(usize::MAX);
+        Self(Cache::with_weighter(entries_max, bytes, Memory))
     }
 
     pub(super) fn get(&self, lane: u64, key: &[u8]) -> Option<Option<Bytes>> {
-        let key = key_of(lane, key);
-        let mut generations = self.generations.lock();
-        if let Some(value) = generations.young.get(&key) {
-            return Some(value.clone());
-        }
-        let value = generations.old.remove(&key)?;
-        generations.insert(key, value.clone(), self.generation_bytes);
-        Some(value)
+        self.0.get(&(lane, InlineKey::from_slice(key)))
     }
 
     pub(super) fn insert(&self, lane: u64, key: &[u8], value: Option<Bytes>) {
-        let key = key_of(lane, key);
-        let mut generations = self.generations.lock();
-        generations.remove(&key);
-        generations.insert(key, value, self.generation_bytes);
+        self.0.insert((lane, InlineKey::from_slice(key)), value);
     }
 
-    /// Replaces the value of a key, if it is here.
-    pub(super) fn update(&self, lane: u64, key: &[u8], value: Option<&Bytes>) {
-        let key = key_of(lane, key);
-        let mut generations = self.generations.lock();
-        if generations.remove(&key) {
-            generations.insert(key, value.cloned(), self.generation_bytes);
-        }
-    }
-}
-
-impl Generations {
-    fn remove(&mut self, key: &[u8]) -> bool {
-        let Some(value) = self.young.remove(key) else { return self.old.remove(key).is_some() };
-        self.young_bytes -= memory(key, value.as_ref());
-        true
-    }
-
-    /// Adds a key that is in neither generation.
-    fn insert(&mut self, key: Vec<u8>, value: Option<Bytes>, bytes_max: u64) {
-        let bytes = memory(&key, value.as_ref());
-        if bytes > bytes_max {
-            return;
-        }
-        if self.young_bytes + bytes > bytes_max {
-            self.old = std::mem::take(&mut self.young);
-            self.young_bytes = 0;
-        }
-        self.young_bytes += bytes;
-        self.young.insert(key, value);
+    pub(super) fn remove(&self, lane: u64, key: &[u8]) {
+        self.0.remove(&(lane, InlineKey::from_slice(key)));
     }
 }

@@ -15,13 +15,11 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::change::StateChange;
 use super::deployment::DeploymentState;
 use super::disk::Disk;
 use super::layers::Layers;
-use super::{
-    Change, DiskReads, HITS, KeyRange, MISSES, StateChange, StateChanges, StateUnavailable, cost,
-};
-use crate::internal::StateKey;
+use super::{Change, DiskReads, HITS, KeyRange, MISSES, StateChanges, StateUnavailable};
 
 /// How long a reader waits for a lane to apply a durable commit.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -57,7 +55,7 @@ impl Lane {
     }
 }
 
-/// The durable state of one lane: a sorted map of encoded [`StateKey`]s. Only the lane changes it.
+/// The durable state of one lane: a sorted map of encoded [`StateKey`](crate::internal::StateKey)s. Only the lane changes it.
 /// Reads block, and may use the disk.
 #[derive(derive_more::Debug)]
 #[debug("LaneState({})", lane.source)]
@@ -108,11 +106,11 @@ impl LaneState {
             counter!(HITS).increment(1);
             return Ok(value);
         }
-        let (disk, version) = (Arc::clone(disk), layers.version());
+        let (disk, version, writes) = (Arc::clone(disk), layers.version(), layers.writes);
         drop(layers);
         let value = self.read_disk(&disk, reads, || disk.get(self.lane.source, key))?;
         let layers = self.lane.layers.read();
-        if layers.version() == version && layers.get(key).is_none() {
+        if layers.version() == version && layers.writes == writes {
             hot.insert(layers.id, key, value.clone());
         }
         Ok(value)
@@ -172,14 +170,14 @@ impl LaneState {
         result.inspect_err(|error| self.owner.report_failed_read(disk, error))
     }
 
-    /// The sum of the [`cost`] of all entries.
+    /// The sum of the [`cost`](super::cost) of all entries.
     pub fn bytes(&self) -> u64 {
         self.lane.bytes.load(Acquire)
     }
 
     /// Applies a durable commit, after which the state has the size `bytes`. `logged` are its offsets in
     /// `_state`; empty for a private state. Never waits for the disk.
-    pub fn apply(&self, changes: StateChanges, bytes: u64, logged: Range<Offset>) {
+    pub fn apply(&self, changes: &StateChanges, bytes: u64, logged: Range<Offset>) {
         if !changes.is_empty() || !logged.is_empty() {
             self.owner.apply(&self.lane, changes, bytes, logged);
         }
@@ -231,7 +229,7 @@ impl LaneState {
     /// Applies logged changes during recovery. `are_new` promises that none of the keys exists. Blocks.
     pub(crate) fn fold(&self, changes: Vec<Change>, are_new: bool) -> Result<(), StateUnavailable> {
         let (changes, bytes) = self.derive(changes, are_new)?;
-        self.owner.put(&self.lane, changes, bytes);
+        self.owner.put(&self.lane, &changes, bytes);
         Ok(())
     }
 
@@ -250,19 +248,7 @@ impl LaneState {
                 true => None,
                 false => self.lookup(&key, &mut DiskReads::default(), false)?,
             };
-            let [(old_index, old_cost), (index, new_cost)] =
-                [&old, &value].map(|value| match value {
-                    Some(value) => (StateKey::derived_index(&key, value), cost(&key, value)),
-                    None => (None, 0),
-                });
-            bytes = (bytes + new_cost).saturating_sub(old_cost);
-            if old_index != index {
-                let removed = StateChange { value: None, existed: true };
-                let added = StateChange { value: Some(Bytes::new()), existed: false };
-                changes.extend(old_index.map(|key| (Bytes::from(key), removed)));
-                changes.extend(index.map(|key| (Bytes::from(key), added)));
-            }
-            changes.insert(key, StateChange { value, existed: old.is_some() });
+            changes.extend(StateChange::derive(key, old.as_deref(), value, &mut bytes));
         }
         Ok((changes, bytes))
     }

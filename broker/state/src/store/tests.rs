@@ -184,7 +184,7 @@ impl Broker {
     }
 
     fn apply(&self, pending: Pending) {
-        self.state.lane(LANES[pending.lane]).apply(pending.changes, pending.bytes, pending.logged);
+        self.state.lane(LANES[pending.lane]).apply(&pending.changes, pending.bytes, pending.logged);
     }
 
     /// Stops without a last flush.

@@ -1,15 +1,13 @@
 //! A run's pending changes, layered over the state of its lane.
 
 use std::collections::VecDeque;
-use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use itertools::Itertools as _;
 use logmill_state::internal::StateKey;
 use logmill_state::store::{
-    DiskReads, KeyRange, LaneState, StateChange, StateChanges, StateUnavailable, cost,
+    DiskReads, KeyRange, LaneState, StateChange, StateChanges, StateUnavailable, cost, merge_layers,
 };
 
 use super::due::DueEntries;
@@ -66,10 +64,6 @@ impl StateAhead {
         if !changes.is_empty() {
             self.0.pop_front();
         }
-    }
-
-    fn newest_first(&self) -> impl Iterator<Item = &StateChanges> {
-        self.0.iter().rev().map(|(changes, _)| &**changes)
     }
 }
 
@@ -133,8 +127,8 @@ impl StateBuffer {
         if let Some((_, value)) = self.last_read.as_ref().filter(|(last, _)| last == key) {
             return Ok(value.clone());
         }
-        let mut layers = [&self.run.changes].into_iter().chain(self.ahead.newest_first());
-        let value = match layers.find_map(|changes| changes.get(key)) {
+        let pending = self.below_call().find_map(|changes| changes.get(key));
+        let value = match pending {
             Some(change) => change.value.clone(),
             None => self.lane.get(key, &mut self.reads)?,
         };
@@ -191,39 +185,32 @@ impl StateBuffer {
         range: KeyRange<'_>,
         durable: &'a [(Bytes, Bytes)],
     ) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
-        let layers = [&self.call.changes, &self.run.changes].into_iter();
-        let layers = layers.chain(self.ahead.newest_first()).enumerate().map(|(age, changes)| {
+        let durable = durable.iter().map(|(key, value)| (key, Some(value)));
+        let mut merged: Box<dyn Iterator<Item = (&'a Bytes, Option<&'a Bytes>)>> =
+            Box::new(durable);
+        for changes in self.below_call().rev().chain([&self.call.changes]) {
             let changes = changes.range::<[u8], _>(range);
-            changes.map(move |(key, change)| (key, age, change.value.as_ref()))
-        });
-        let pending = layers.kmerge_by(is_before as fn(&Version<'a>, &Version<'a>) -> bool);
-        let durable = durable.iter().map(|(key, value)| (key, usize::MAX, Some(value)));
-        let newest = pending.merge(durable).dedup_by(|one, other| one.0 == other.0);
-        newest.filter_map(|(key, _, value)| Some((key, value?)))
+            if changes.clone().next().is_some() {
+                let newer = changes.map(|(key, change)| (key, change.value.as_ref()));
+                merged = Box::new(merge_layers(newer, merged));
+            }
+        }
+        merged.filter_map(|(key, value)| Some((key, value?)))
+    }
+
+    /// The pending changes before the call's, newest first.
+    fn below_call(&self) -> impl DoubleEndedIterator<Item = &StateChanges> {
+        let ahead = self.ahead.0.iter().rev().map(|(changes, _)| &**changes);
+        [&self.run.changes].into_iter().chain(ahead)
     }
 
     /// Sets or deletes a key, and updates the index by due time.
     pub(crate) fn change(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), ReadError> {
         let before = self.get(&key)?;
-        if before.is_none() && value.is_none() {
-            return Ok(());
+        let bytes = &mut self.call.state_bytes;
+        for (key, change) in StateChange::derive(key, before.as_deref(), value, bytes) {
+            self.call.put(key, change);
         }
-        let index = |value: &Option<Bytes>| StateKey::derived_index(&key, value.as_ref()?);
-        let old_index = index(&before);
-        let new_index = index(&value);
-        if old_index != new_index {
-            if let Some(index) = old_index {
-                self.call.put(index.into(), StateChange { value: None, existed: true });
-            }
-            if let Some(index) = new_index {
-                self.call
-                    .put(index.into(), StateChange { value: Some(Bytes::new()), existed: false });
-            }
-        }
-        let size = |value: &Option<Bytes>| value.as_ref().map_or(0, |value| cost(&key, value));
-        self.call.state_bytes =
-            (self.call.state_bytes + size(&value)).saturating_sub(size(&before));
-        self.call.put(key, StateChange { value, existed: before.is_some() });
         Ok(())
     }
 
@@ -248,33 +235,9 @@ impl StateBuffer {
     }
 }
 
-/// A key, the age of its layer, and its value there.
-type Version<'a> = (&'a Bytes, usize, Option<&'a Bytes>);
-
-fn is_before(one: &Version<'_>, other: &Version<'_>) -> bool {
-    (one.0, one.1) < (other.0, other.1)
-}
-
 impl Layer {
-    /// Adds a change. A key that was set and deleted within the layer leaves no trace.
     fn put(&mut self, key: Bytes, change: StateChange) {
-        let size =
-            |key: &[u8], value: &Option<Bytes>| cost(key, value.as_deref().unwrap_or_default());
-        match self.changes.entry(key) {
-            Entry::Vacant(vacant) => {
-                self.bytes += size(vacant.key(), &change.value);
-                vacant.insert(change);
-            }
-            Entry::Occupied(mut earlier) => {
-                self.bytes -= size(earlier.key(), &earlier.get().value);
-                if change.value.is_none() && !earlier.get().existed {
-                    earlier.remove();
-                } else {
-                    self.bytes += size(earlier.key(), &change.value);
-                    earlier.get_mut().value = change.value;
-                }
-            }
-        }
+        change.add_to(&mut self.changes, key, &mut self.bytes, cost);
     }
 }
 

@@ -127,7 +127,7 @@ fn more_timers_than_a_window_holds_are_found_in_order() {
         buffer.change_now(key(time), Some(entry.encode())).unwrap();
         if time % 500 == 0 {
             let (changes, state_bytes) = buffer.take();
-            buffer.lane.apply(changes, state_bytes, Default::default());
+            buffer.lane.apply(&changes, state_bytes, Default::default());
         }
     }
     for time in 0..3000 {
@@ -203,7 +203,7 @@ proptest! {
                 Step::Complete => {
                     if let Some((changes, state_bytes, state)) = in_flight.pop_front() {
                         ahead.pop(&changes);
-                        lane.apply(Arc::unwrap_or_clone(changes), state_bytes, Default::default());
+                        lane.apply(&changes, state_bytes, Default::default());
                         durable = state;
                     }
                 }
