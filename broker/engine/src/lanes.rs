@@ -448,10 +448,11 @@ impl Lane {
                 .map(|driver| std::mem::take(&mut driver.delivery))
                 .collect(),
             store: self.store.run(),
-            stream: self
-                .watermarks
-                .clone()
-                .map(|watermarks| StreamRun::new(progress, watermarks, self.observed_ts)),
+            stream: self.context.stream.clone().zip(self.watermarks.clone()).map(
+                |(context, watermarks)| {
+                    StreamRun::new(context, progress, watermarks, self.observed_ts)
+                },
+            ),
             failed: self.failed.take(),
             suspects: self.poison.ranges.clone(),
             order: RunOrder::default(),

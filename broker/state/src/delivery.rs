@@ -38,6 +38,7 @@ pub use dead_letter::{DeadLetterOrigin, FailedRecord, RecordWrite};
 pub use expiry::ExpiryPolicy;
 pub use key_runs::NextOfKey;
 pub use lane::{InputOffset, LaneDelivery};
+pub use parked::ordering_key;
 pub use redrive::{RedriveCandidate, RedriveOutcome};
 
 /// How a consumer orders and retries records.

@@ -57,8 +57,7 @@ impl Compiler {
             Some(component) => (component, 0),
             None => {
                 let component = self.compile_uncached(&shared.engine, digest, bytes)?;
-                let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-                (component, ms.max(1))
+                (component, logmill_model::as_ms(began.elapsed()).max(1))
             }
         };
         let pre = link(shared, &component, &exports)?;

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use logmill_model::{EventTime, Offset, PartitionId, Timestamp};
+use logmill_model::{Clocks, EventTime, Offset, PartitionId, Timestamp};
 use logmill_state::delivery::LaneDelivery as _;
 use logmill_state::internal::StreamProgress;
 
@@ -93,13 +93,9 @@ impl Lane {
         if !self.accepts_new() {
             return false;
         }
-        let mut clocks = progress.clocks;
-        clocks.processing = clocks.processing.max(self.db.clock.now());
-        let has_event_time = !context.spec.event_time.is_none();
-        let target =
-            if has_event_time { watermarks.target(&self.drivers) } else { clocks.processing };
-        let advance_ms = clocks.watermark.ms_until(target);
-        clocks.watermark = clocks.watermark.max(target);
+        let processing = progress.clocks.processing.max(self.db.clock.now());
+        let clocks = watermarks.advance(&self.drivers, Clocks { processing, ..progress.clocks });
+        let advance_ms = progress.clocks.watermark.ms_until(clocks.watermark);
         if self.store.due.has_due(clocks) {
             return true;
         }
@@ -109,7 +105,7 @@ impl Lane {
                 advance_ms >= IDLE_WATERMARK_STEP_MS
                     && has_downstream(&self.db.views.catalog(), &self.context.spec().deployment)
             }
-            _ => has_event_time && advance_ms > 0,
+            _ => !context.spec.event_time.is_none() && advance_ms > 0,
         }
     }
 

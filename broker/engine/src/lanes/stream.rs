@@ -16,6 +16,7 @@ use logmill_model::{
     Clocks, EventTime, Failure, FailureReason, Offset, Order, Record, StreamSpec, TimeDomain,
     Timer, Timestamp, TopicId, TopicName,
 };
+use logmill_state::delivery::ordering_key;
 use logmill_state::internal::{StateKey, StreamProgress};
 use logmill_state::seed::key_hash;
 use logmill_state::views::catalog::Catalog;
@@ -130,5 +131,5 @@ pub(crate) fn fingerprint(timer: &Timer) -> u64 {
 /// The holder of a key's due entries while records are parked: the key's hash, or one holder for all keys
 /// if a parked record blocks the whole lane.
 pub(crate) fn holder_of(order: Order, key: &[u8]) -> u64 {
-    if order == Order::Partition { 0 } else { key_hash(Some(key), Offset::ZERO) }
+    ordering_key(order, key_hash(Some(key), Offset::ZERO))
 }

@@ -14,6 +14,11 @@ use crate::internal::ParkedRecord;
 /// Stands for an unknown key, which blocks all others. With partition order, all records use it.
 pub(super) const UNKNOWN_KEY: u64 = 0;
 
+/// The key under which a record with this key hash waits behind parked records.
+pub fn ordering_key(order: Order, key: u64) -> u64 {
+    if order == Order::Partition { UNKNOWN_KEY } else { key }
+}
+
 #[derive(Debug)]
 pub(super) struct ParkedQueue {
     order: Order,
@@ -166,8 +171,7 @@ impl ParkedQueue {
 
     pub(super) fn key_of(&self, offset: Offset, record: &ParkedRecord) -> u64 {
         match self.order {
-            Order::Partition => UNKNOWN_KEY,
-            Order::Key => record.key,
+            Order::Partition | Order::Key => ordering_key(self.order, record.key),
             Order::None => offset.0.saturating_add(1),
         }
     }

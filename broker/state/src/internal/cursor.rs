@@ -98,6 +98,14 @@ impl StreamProgress {
         let found = self.tables.binary_search_by_key(&partition, |(known, _)| *known);
         found.map_or(Offset::ZERO, |index| self.tables[index].1)
     }
+
+    /// Sets the next offset to copy of a table's partition.
+    pub fn set_table_position(&mut self, partition: PartitionId, next: Offset) {
+        match self.tables.binary_search_by_key(&partition, |(known, _)| *known) {
+            Ok(index) => self.tables[index].1 = next,
+            Err(index) => self.tables.insert(index, (partition, next)),
+        }
+    }
 }
 
 /// When a record or timer was parked in a stream module's lane.

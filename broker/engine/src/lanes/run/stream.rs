@@ -1,11 +1,12 @@
 //! The clocks, timers and tables of a stream module's run.
 
 use bytes::Bytes;
+use logmill_log::StoredBatch;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, Clocks, EventTime, LogLevel, Offset, Order, PartitionId, Timer, Timestamp,
+    BatchBuilder, Clocks, EventTime, LogLevel, Offset, PartitionId, Timer, Timestamp,
 };
-use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement};
+use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement, ordering_key};
 use logmill_state::internal::{Arrival, ParkedRecord, StateKey, StreamDecisions, StreamProgress};
 
 use super::{Blocker, Run};
@@ -21,6 +22,7 @@ const ROWS_DELETED_MAX: usize = 256;
 
 /// The state of a run that only a stream module has.
 pub(in crate::lanes) struct StreamRun {
+    context: StreamContext,
     /// Includes the changes of the run.
     pub(super) progress: StreamProgress,
     watermarks: Watermarks,
@@ -32,11 +34,12 @@ pub(in crate::lanes) struct StreamRun {
 
 impl StreamRun {
     pub(in crate::lanes) fn new(
+        context: StreamContext,
         progress: StreamProgress,
         watermarks: Watermarks,
         observed_ts: Timestamp,
     ) -> Self {
-        Self { progress, watermarks, observed_ts, firing_before: None }
+        Self { context, progress, watermarks, observed_ts, firing_before: None }
     }
 }
 
@@ -59,35 +62,36 @@ impl Run {
                 );
                 self.context.spec().log.write(self.order.now, LogLevel::Error, None, &text);
             }
-            set_position(&mut stream.progress, partition, next);
+            stream.progress.set_table_position(partition, next);
         }
         for stored in &tables.batches {
-            let mut open = self.budget.open(stored)?;
-            let mut next = self.table_position(stored.partition);
-            while let Some((offset, record)) = open.take_from(next) {
-                self.copy_row(stored.partition, offset, record.key, record.value)?;
-                next = offset.next();
-                self.set_table_position(stored.partition, next);
-                if self.budget.is_exhausted(&self.result) {
-                    self.order.is_over = true;
-                    return Ok(());
-                }
+            if !self.copy_rows(stored)? {
+                self.order.is_over = true;
+                return Ok(());
             }
-            self.set_table_position(stored.partition, open.envelope.end_offset());
         }
         self.delete_removed_tables()
     }
 
-    fn table_position(&self, partition: PartitionId) -> Offset {
-        self.stream
-            .as_ref()
-            .map_or(Offset::ZERO, |stream| stream.progress.table_position(partition))
-    }
-
-    fn set_table_position(&mut self, partition: PartitionId, next: Offset) {
-        if let Some(stream) = &mut self.stream {
-            set_position(&mut stream.progress, partition, next);
+    /// Copies the new records of a table's batch. Returns `false` if the run's budget ends before them.
+    fn copy_rows(&mut self, stored: &StoredBatch) -> Result<bool, Blocker> {
+        let mut open = self.budget.open(stored)?;
+        let partition = stored.partition;
+        while let Some(stream) = &mut self.stream {
+            let next = stream.progress.table_position(partition);
+            let Some((offset, record)) = open.take_from(next) else {
+                stream.progress.set_table_position(partition, open.envelope.end_offset());
+                break;
+            };
+            self.copy_row(partition, offset, record.key, record.value)?;
+            if let Some(stream) = &mut self.stream {
+                stream.progress.set_table_position(partition, offset.next());
+            }
+            if self.budget.is_exhausted(&self.result) {
+                return Ok(false);
+            }
         }
+        Ok(true)
     }
 
     fn copy_row(
@@ -120,10 +124,8 @@ impl Run {
 
     /// Deletes the rows of tables that the deployment no longer has, and then their positions.
     fn delete_removed_tables(&mut self) -> Result<(), Blocker> {
-        let Some((stream, context)) = self.stream.as_mut().zip(self.context.stream.as_ref()) else {
-            return Ok(());
-        };
-        while let Some(table) = context.removed_table(&stream.progress) {
+        let Some(stream) = &mut self.stream else { return Ok(()) };
+        while let Some(table) = stream.context.removed_table(&stream.progress) {
             if self.budget.is_exhausted(&self.result) {
                 break;
             }
@@ -155,21 +157,16 @@ impl Run {
 
     /// Advances the watermark to that of the inputs.
     pub(super) fn advance_watermark(&mut self) {
-        let Some((stream, context)) = self.stream.as_mut().zip(self.context.stream.as_ref()) else {
-            return;
-        };
-        if context.spec.event_time == EventTime::Upstream {
+        let Some(stream) = &mut self.stream else { return };
+        if stream.context.spec.event_time == EventTime::Upstream {
             for (input, delivery) in self.deliveries.iter_mut().enumerate() {
                 if let Some(watermark) = stream.watermarks.reached(input, delivery) {
                     delivery.raise_event_time(watermark);
                 }
             }
         }
-        let clocks = &mut stream.progress.clocks;
-        clocks.watermark = clocks.watermark.max(match context.spec.event_time {
-            EventTime::None => clocks.processing,
-            _ => stream.watermarks.target(&self.deliveries),
-        });
+        stream.progress.clocks =
+            stream.watermarks.advance(&self.deliveries, stream.progress.clocks);
     }
 
     /// The next entry that is due by the lane's clocks. Ends the run if due entries have to wait for
@@ -205,7 +202,7 @@ impl Run {
         let Some(stream) = &mut self.stream else { return Ok(None) };
         stream.firing_before = Some(parked.arrival.as_ref().map_or(0, |arrival| arrival.sequence));
         let order = self.context.spec().policy.order;
-        let holder = if order == Order::Partition { 0 } else { parked.key };
+        let holder = ordering_key(order, parked.key);
         let state = &mut self.store.lock().state;
         Ok(state.next_due_of(holder, clocks, |key| holder_of(order, key))?)
     }
@@ -268,9 +265,7 @@ impl Run {
             self.budget.bytes += BatchBuilder::encoded_bytes(&record);
             return self.result.timers.push(record);
         }
-        let has_own_time =
-            self.context.stream.as_ref().is_some_and(StreamContext::reads_event_time);
-        if !has_own_time || times.invalid.is_some() {
+        if !stream.context.reads_event_time() || times.invalid.is_some() {
             return;
         }
         let latest = call.message.append_ts.unwrap_or_default().plus_ms(EVENT_TIME_AHEAD_MS);
@@ -299,9 +294,7 @@ impl Run {
     /// Stores the progress in the lane's first cursor.
     pub(super) fn finish_stream(&mut self) {
         self.release_entries();
-        let Some((stream, context)) = self.stream.as_mut().zip(self.context.stream.as_ref()) else {
-            return;
-        };
+        let Some(stream) = &mut self.stream else { return };
         let state = &self.store.lock().state;
         let has_changes =
             state.has_run_changes() || self.deliveries.iter().any(Delivery::has_changes);
@@ -312,7 +305,7 @@ impl Run {
         let progress = &mut stream.progress;
         let settled = state.due.settled_clocks(self.deliveries.settled_clocks(progress.clocks));
         progress.output_watermark = progress.output_watermark.max(settled.watermark);
-        if let Some(partitioners) = &context.partitioners {
+        if let Some(partitioners) = &stream.context.partitioners {
             progress.excluded_partitioners = partitioners.excluded();
         }
         if let Some(decisions) = self.result.decisions.as_mut().and_then(|all| all.stream.as_mut())
@@ -320,12 +313,5 @@ impl Run {
             decisions.settled = settled;
         }
         self.deliveries[TIMERS].set_progress(progress.clone());
-    }
-}
-
-fn set_position(progress: &mut StreamProgress, partition: PartitionId, next: Offset) {
-    match progress.tables.binary_search_by_key(&partition, |(known, _)| *known) {
-        Ok(index) => progress.tables[index].1 = next,
-        Err(index) => progress.tables.insert(index, (partition, next)),
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use logmill_model::{Offset, StreamSpec, Timestamp};
+use logmill_model::{Clocks, Offset, StreamSpec, Timestamp};
 use logmill_state::delivery::Delivery;
 use parking_lot::Mutex;
 
@@ -16,6 +16,7 @@ use crate::limits::UPSTREAM_MARKS_MAX;
 /// What a lane has observed about the times of its inputs.
 #[derive(Debug, Clone)]
 pub(crate) struct Watermarks {
+    has_event_time: bool,
     grace_ms: u64,
     /// 0 for never.
     idle_ms: u64,
@@ -62,6 +63,7 @@ impl Watermarks {
         let input =
             InputTime { end: Offset::ZERO, active_ts: now, is_idle: false, marks: VecDeque::new() };
         Self {
+            has_event_time: !spec.event_time.is_none(),
             grace_ms: spec.grace_ms,
             idle_ms: spec.idle_ms,
             inputs: vec![input; inputs],
@@ -103,7 +105,7 @@ impl Watermarks {
     }
 
     /// The watermark of one input; `None` before its first record.
-    fn of_input(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
+    fn input_watermark(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
         let highest = delivery.cursor().event_ts.max(self.reached(input, delivery));
         highest.map(|highest| highest.minus_ms(self.grace_ms))
     }
@@ -111,7 +113,7 @@ impl Watermarks {
     /// The lowest watermark among the inputs that are not idle, and its input.
     pub(crate) fn lowest(&self, inputs: &[impl AsRef<Delivery>]) -> Option<(Timestamp, usize)> {
         let busy = (TIMERS + 1..inputs.len()).filter(|input| !self.inputs[*input].is_idle);
-        let watermark = |input: usize| self.of_input(input, inputs[input].as_ref());
+        let watermark = |input: usize| self.input_watermark(input, inputs[input].as_ref());
         busy.map(|input| (watermark(input).unwrap_or_default(), input)).min()
     }
 
@@ -122,6 +124,12 @@ impl Watermarks {
             (None, Some(Followed::Busy(watermark) | Followed::Clock(watermark))) => watermark,
             (None, None) => Timestamp::ZERO,
         }
+    }
+
+    /// The `clocks` with the watermark advanced. Without event time, it is the processing time.
+    pub(crate) fn advance(&self, inputs: &[impl AsRef<Delivery>], clocks: Clocks) -> Clocks {
+        let target = if self.has_event_time { self.target(inputs) } else { clocks.processing };
+        Clocks { watermark: clocks.watermark.max(target), ..clocks }
     }
 
     /// The activity of a lane with this `watermark`.
@@ -138,7 +146,7 @@ impl Watermarks {
         Activity::Idle {
             since: active_ts.unwrap_or_default().plus_ms(self.idle_ms),
             highest: sources()
-                .filter_map(|input| self.of_input(input, inputs[input].as_ref()))
+                .filter_map(|input| self.input_watermark(input, inputs[input].as_ref()))
                 .max(),
         }
     }
