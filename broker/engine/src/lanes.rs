@@ -28,6 +28,7 @@ pub(crate) mod stream;
 pub(crate) mod swap;
 pub(crate) mod traced;
 
+use std::collections::HashMap;
 use std::future::pending;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
@@ -56,7 +57,7 @@ use commits::InFlightCommit;
 use driver::{Event, LaneDriver, Redriven};
 use pipeline::CommitPipeline;
 use poison::PoisonCheck;
-use read::Batches;
+use read::{Batches, ReadAhead};
 use run::{Blocker, QueuedRun, Run, RunBudget, RunOrder, RunResult, StreamRun};
 use store::{ClaimWait, LaneStore, ReadError};
 use stream::watermarks::Watermarks;
@@ -76,6 +77,8 @@ pub(crate) struct Lane {
     /// The instance cached between runs, and its memory permit.
     /// The mutex is never locked: it only lets the lane be borrowed across an await.
     handler: Mutex<Option<(Box<dyn Handler>, OwnedSemaphorePermit)>>,
+    /// By input.
+    read_ahead: HashMap<usize, ReadAhead>,
     /// The result of the last run, until its commit is proposed.
     unsent: Option<(RunResult, Vec<(LaneId, DeliveryChanges)>)>,
     /// Record limit per run. Reduced when a run's outputs do not fit in one commit.
@@ -124,6 +127,7 @@ impl Lane {
             observed_ts: Timestamp::ZERO,
             store: LaneStore::new(db, &context.deployment_store, *id, context.window_ms),
             handler: Mutex::default(),
+            read_ahead: HashMap::new(),
             unsent: None,
             records_max: context.run_records,
             failed: None,
@@ -168,6 +172,7 @@ impl Lane {
             let flow = self.handle_or_finish().await;
             return self.resume(flow).await;
         }
+        self.read_ahead.clear();
         if self.has_pending_commits() {
             let flow = self.finish_commit().await;
             return self.resume(flow).await;
@@ -240,6 +245,7 @@ impl Lane {
 
     /// Waits until the cause of an interrupt may have passed. Breaks if the lane must exit.
     async fn wait_for(&mut self, interrupt: Interrupt) -> ControlFlow<()> {
+        self.read_ahead.clear();
         match interrupt {
             Interrupt::Restart => {}
             Interrupt::Wait(why) => {
@@ -398,6 +404,7 @@ impl Lane {
         if let Ok(slot) = Arc::clone(&self.context.slots).try_acquire_owned() {
             return Continue(slot);
         }
+        self.read_ahead.clear();
         self.finish_commits().await?;
         let slot = Arc::clone(&self.context.slots).acquire_owned();
         match self.home().stop.run_until_cancelled(slot).await {

@@ -49,6 +49,25 @@ pub(super) struct Unread {
     pub(super) end: Offset,
 }
 
+/// The batches that were last read of an input. A slow module needs many runs for them. A lane keeps them
+/// only from one run to the next, and not while it waits.
+#[derive(Default)]
+pub(super) struct ReadAhead {
+    /// The cursor before the last run.
+    from: Offset,
+    batches: VecDeque<StoredBatch>,
+}
+
+impl ReadAhead {
+    /// Moves to the cursor `next`. Returns whether enough records remain for a run like the last one.
+    fn advance(&mut self, next: Offset) -> bool {
+        let from = std::mem::replace(&mut self.from, next);
+        self.batches.retain(|stored| stored.envelope.end_offset() > next);
+        let left = self.batches.back().map(|last| next.distance_to(last.envelope.end_offset()));
+        from <= next && left.is_some_and(|left| left >= from.distance_to(next))
+    }
+}
+
 /// The table records that a stream module's lane has not copied yet.
 pub(super) struct TableBatches {
     pub(super) batches: Vec<StoredBatch>,
@@ -93,7 +112,7 @@ impl Lane {
         Continue(batches)
     }
 
-    async fn read_new(&self) -> Flow<NewBatches> {
+    async fn read_new(&mut self) -> Flow<NewBatches> {
         let cut = match self.sources().count() {
             1 => Csn(u64::MAX),
             _ => self.db.log.durable_csn(),
@@ -107,9 +126,14 @@ impl Lane {
             behind
                 .extend((next < inputs[input].end).then_some(InputOffset { input, offset: next }));
         }
+        let mut read_ahead = std::mem::take(&mut self.read_ahead);
         for from in &behind {
-            inputs[from.input].batches =
-                self.read_at(*from, READ_BYTES_MAX / behind.len()).await?.into();
+            let mut read = read_ahead.remove(&from.input).unwrap_or_default();
+            if !read.advance(from.offset) {
+                read.batches = self.read_at(*from, READ_BYTES_MAX / behind.len()).await?.into();
+            }
+            inputs[from.input].batches = read.batches.clone();
+            self.read_ahead.insert(from.input, read);
         }
         Continue(NewBatches { inputs, cut })
     }
@@ -207,5 +231,50 @@ fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
     match corruption(error, from.offset, is_redriven) {
         Some((why, lost)) => Interrupt::Corrupt(from.input, why, lost),
         None => Interrupt::Wait(error.to_string().into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Envelope, Record, RecordBatch, Timestamp};
+
+    use super::*;
+
+    fn batch(base: u64) -> StoredBatch {
+        let batch = RecordBatch::from_records(&vec![Record::default(); 10]).unwrap();
+        let envelope = Envelope {
+            base_offset: Offset(base),
+            append_ts: Timestamp::ZERO,
+            csn: Csn(1),
+            producer: None,
+            last_delta: 9,
+            records: 10,
+            bytes: 0,
+            crc: 0,
+            rewritten: false,
+            compression: batch.compression(),
+            hops: 0,
+        };
+        StoredBatch { partition: PartitionId::CATALOG, envelope, batch }
+    }
+
+    #[test]
+    fn batches_are_reused_while_they_fill_a_run_and_the_cursor_moves_forward() {
+        let read = || ReadAhead { from: Offset(10), batches: [batch(10), batch(20)].into() };
+        for (next, is_reused, kept) in [
+            (10, true, 2),
+            (19, true, 2),
+            (20, true, 1),
+            (21, false, 1),
+            (30, false, 0),
+            (9, false, 2),
+        ] {
+            let mut read = read();
+            assert_eq!(
+                (read.advance(Offset(next)), read.batches.len()),
+                (is_reused, kept),
+                "{next}"
+            );
+        }
     }
 }
