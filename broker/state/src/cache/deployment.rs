@@ -65,7 +65,7 @@ struct Contents {
     recovered: Offset,
     /// The memory of the changes that are not on disk.
     memory: u64,
-    /// The cost of the changes since the last flush.
+    /// The cost of the changes since the last flush; `u64::MAX` if the files have no position yet.
     since_flush: u64,
     /// The cost of the changes since the last checkpoint.
     since_checkpoint: u64,
@@ -284,7 +284,7 @@ impl DeploymentState {
 impl Contents {
     fn advance(&mut self, offsets: Range<Offset>, cost: u64) {
         self.applied.add(offsets);
-        self.since_flush += cost;
+        self.since_flush = self.since_flush.saturating_add(cost);
         self.since_checkpoint += cost;
     }
 }
@@ -465,20 +465,23 @@ impl DeploymentState {
         for [topic, index, bytes] in sizes.as_chunks::<3>().0 {
             self.lane(source_of(*topic, *index)).lane.layers.write().bytes = *bytes;
         }
-        self.start_at(stamp);
         let mut inner = self.inner.lock();
         for lane in inner.lanes.values() {
             lane.layers.write().disk = Some(Arc::clone(disk));
         }
-        inner.contents.disk = Some(Arc::clone(disk));
-        inner.contents.since_checkpoint = *since_checkpoint;
-        inner.contents.flushed_time = Some(stamp.time);
+        let contents = &mut inner.contents;
+        contents.disk = Some(Arc::clone(disk));
+        contents.applied = stamp.into();
+        contents.since_checkpoint = *since_checkpoint;
+        contents.flushed_time = Some(stamp.time);
     }
 
-    /// Declares that the state is a copy with this stamp.
+    /// Declares that the state is a checkpoint with this stamp. If loading it has created files, they
+    /// are useless after a restart until the next flush, which is therefore due.
     pub(crate) fn start_at(&self, stamp: Stamp) {
-        let applied = &mut self.inner.lock().contents.applied;
-        (applied.low, applied.high) = (stamp.low, stamp.high);
+        let contents = &mut self.inner.lock().contents;
+        contents.applied = stamp.into();
+        contents.since_flush = u64::MAX;
     }
 
     /// Declares that the log was folded up to `end`, by changes of this cost.

@@ -36,6 +36,12 @@ impl Applied {
     }
 }
 
+impl From<Stamp> for Applied {
+    fn from(stamp: Stamp) -> Self {
+        Self { low: stamp.low, high: stamp.high, ahead: BTreeMap::new() }
+    }
+}
+
 /// The position of a copy of the state, and the identity of the batch that ends at `high`. A restored
 /// log reuses offsets and commit numbers, but not with the same time and contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -348,6 +348,23 @@ async fn a_restart_reads_the_cache_and_a_repeated_read_is_served_from_memory() {
 }
 
 #[tokio::test]
+async fn a_cache_that_was_rebuilt_from_a_checkpoint_serves_the_next_restart() {
+    let mut site = Site::new();
+    let broker = site.start().await;
+    site.fill(&broker, 1).await;
+    assert!(broker.task.write_checkpoints().await);
+    broker.crash().await;
+    fs::remove_dir_all(site.cache()).unwrap();
+    let broker = site.start().await;
+    broker.task.flush_due().await;
+    broker.crash().await;
+    // With this budget, a rebuilt state would have no files.
+    let broker = site.start_with(StateBudget::new(1 << 20, 1 << 20)).await;
+    assert!(!files(&site.cache()).is_empty());
+    site.check(&broker);
+}
+
+#[tokio::test]
 async fn a_flipped_bit_in_the_cache_never_yields_a_wrong_value() {
     let mut site = Site::new();
     let broker = site.start().await;
