@@ -16,7 +16,7 @@ use crate::PROGRAM;
 
 const MIB: u64 = 1 << 20;
 /// Two thirds of it are the reserve, at its minimum.
-const DISK_BYTES: u64 = 96 * MIB;
+pub(crate) const DISK_BYTES: u64 = 96 * MIB;
 /// Has space for a topic larger than the reserve, and for larger files.
 const LARGE_DISK_BYTES: u64 = 320 * MIB;
 /// Time limit to accept records again.
@@ -24,7 +24,7 @@ const RESUME_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Small journal files, set through environment variables because a settings file cannot be written
 /// to a full disk.
-fn setup(data: &DataDir) -> Setup {
+pub(crate) fn setup(data: &DataDir) -> Setup {
     with_file_size("1MiB", data)
 }
 
@@ -35,7 +35,7 @@ fn with_file_size(size: &str, data: &DataDir) -> Setup {
 }
 
 /// Produces until the disk is full; returns the number of acknowledged records.
-async fn fill(broker: &Broker, topic: &str) -> usize {
+pub(crate) async fn fill(broker: &Broker, topic: &str) -> usize {
     let client = broker.client().await;
     let producer = client.producer(topic.parse().unwrap()).await.unwrap();
     for acked in 0.. {
@@ -80,7 +80,7 @@ async fn resumed(broker: &Broker, topic: &str) -> Duration {
 }
 
 /// Uses up all free space.
-fn fill_remaining_space(path: &Path) {
+pub(crate) fn fill_remaining_space(path: &Path) {
     let mut ballast = std::fs::File::options().create(true).append(true).open(path).unwrap();
     for bytes in [&[1; 1 << 20][..], &[1; 4096]] {
         while ballast.write_all(bytes).is_ok() {}

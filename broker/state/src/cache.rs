@@ -25,6 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use logmill_log::{Log, Objects};
 use logmill_model::{ClusterId, CommitClass, DiskLevel, Offset, PartitionId};
+use rustix::fs::statvfs;
 use tokio::sync::watch;
 
 use crate::Error;
@@ -100,6 +101,19 @@ impl Cache {
     /// Leaves the reserve of the disk to the log.
     pub(crate) fn check_space(&self) -> Result<(), Error> {
         if self.space.borrow().admits(CommitClass::Produce) { Ok(()) } else { Err(Error::DiskFull) }
+    }
+
+    /// Also requires space for a flush of changes that use this much memory, since a failed flush
+    /// discards the cache. The disk level changes only when the log needs another file.
+    pub(crate) fn check_space_to_flush(&self, memory: u64) -> Result<(), Error> {
+        self.check_space()?;
+        // The directory may not exist yet. Any other failure is left to the flush.
+        match self.dir.ancestors().find_map(|dir| statvfs(dir).ok()) {
+            Some(stat) if stat.f_bavail.saturating_mul(stat.f_frsize) < memory => {
+                Err(Error::DiskFull)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Identifies a position in the log; `None` if the log has no batch that ends there, or may have

@@ -1,4 +1,5 @@
-//! Entries and timers stay exact after crashes, damaged copies of the state, and restores.
+//! Entries and timers stay exact after crashes, failovers, full disks, damaged copies of the state, and
+//! restores.
 
 use std::path::{Path, PathBuf};
 
@@ -7,6 +8,7 @@ use logmill_tests::{Broker, DataDir, Setup, files, lethal, metric, record, until
 
 use super::fixture::{Fixture, GATED, MINUTE_MS, at_time, of_key, parked};
 use crate::PROGRAM;
+use crate::e2e::disk_full::{self, DISK_BYTES, fill_remaining_space};
 
 const KEYS: usize = 200;
 const FLUSHES: &str = "logmill_state_cache_flushes_total";
@@ -38,6 +40,16 @@ fn counts(last: usize) -> Vec<String> {
 
 async fn counted(fixture: &Fixture, series: &str) {
     until(series, async || (metric(fixture, series).await > 0).then_some(())).await;
+}
+
+/// Waits until the broker's status has a lane that waits for a full disk.
+async fn waits_for_space(fixture: &Fixture) {
+    until("a lane waits for space", async || {
+        let status = fixture.run("status").await.stdout;
+        let is_waiting = |line: &str| line.starts_with("waiting: s") && line.contains("disk full");
+        status.lines().any(is_waiting).then_some(())
+    })
+    .await;
 }
 
 fn cache(data: &DataDir) -> PathBuf {
@@ -171,4 +183,56 @@ async fn a_timer_halts_its_lane_at_the_state_limit_and_is_isolated_after_a_crash
     let fixture = Fixture::open(setup).await;
     assert_eq!(fixture.dead_letters(1).await.0, ["crash: say lethal"]);
     assert_eq!(fixture.outputs(3).await, ["k n=1", "a before", "c after"]);
+}
+
+#[tokio::test]
+#[ignore = "needs the permission to mount"]
+async fn lanes_wait_for_space_for_the_cache_and_their_state_stays_readable() {
+    let data = DataDir::new();
+    let cache_disk = DataDir::on_small_disk(8 << 20);
+    std::fs::create_dir(data.path().join("cache")).unwrap();
+    std::os::unix::fs::symlink(cache_disk.path(), cache(&data)).unwrap();
+    let ballast = cache_disk.path().join("ballast");
+    fill_remaining_space(&ballast);
+    let fixture = Fixture::start_with(spilling(Setup::on(&data)), &[("in", 1)]).await;
+    fixture.deploy_script("--on in").await;
+    // This uses up the memory for changes.
+    fixture.send("in", record("large", "fill large 60000")).await;
+    fixture.settled("s").await;
+    fixture.send_all("in", for_each_key("count n")).await;
+    waits_for_space(&fixture).await;
+    assert_eq!(fixture.entries("large").await.len(), 1);
+    assert_eq!(metric(&fixture, REBUILDS).await, 0);
+
+    std::fs::remove_file(ballast).unwrap();
+    assert_each_key(&fixture, &counts(1)).await;
+    counted(&fixture, FLUSHES).await;
+    let counts = fixture.settled("s").await.counts;
+    assert_eq!((counts.retried, counts.dead_lettered), (0, 0));
+}
+
+#[tokio::test]
+#[ignore = "needs the permission to mount"]
+async fn timers_wait_for_space_for_the_log_and_each_fires_once() {
+    let data = DataDir::on_small_disk(DISK_BYTES);
+    let setup = spilling(disk_full::setup(&data));
+    let fixture = Fixture::start_with(setup, &[("in", 2), ("big", 1)]).await;
+    fixture.deploy_script("--on in").await;
+    fixture.send_all("in", for_each_key("fill large 500; count n")).await;
+    counted(&fixture, FLUSHES).await;
+    fixture.send("in", record("tick", "timer t processing +0 count n; again t 50")).await;
+    fixture.outputs(KEYS + 1).await;
+    disk_full::fill(&fixture, "big").await;
+    waits_for_space(&fixture).await;
+
+    let before = fixture.outputs(0).await.len();
+    fixture.run("topic delete big --yes").await.ok();
+    fixture.outputs(before + 10).await;
+    fixture.send("in", record("tick", "delete t")).await;
+    fixture.send_all("in", for_each_key("count n")).await;
+    let described = fixture.settled("s").await;
+    assert_eq!((described.counts.retried, described.counts.dead_lettered), (0, 0));
+    assert_each_key(&fixture, &counts(2)).await;
+    let outputs = fixture.outputs(0).await;
+    assert_eq!(of_key(&outputs, "tick"), counts(outputs.len() - 2 * KEYS));
 }

@@ -323,7 +323,7 @@ impl DeploymentState {
                 && !self.is_retired()
         };
         while is_full() {
-            cache.check_space().map_err(StateUnavailable::new)?;
+            cache.check_space_to_flush(self.progress().memory).map_err(StateUnavailable::new)?;
             let mut flushed = cache.budget.flushed.subscribe();
             cache.budget.wanted.send_replace(());
             if is_full() {
@@ -346,7 +346,7 @@ impl DeploymentState {
             return Err(self.unavailable());
         }
         let Some(cache) = self.cache().filter(|_| self.is_tight()) else { return Ok(()) };
-        cache.check_space().map_err(StateUnavailable::new)?;
+        cache.check_space_to_flush(self.progress().memory).map_err(StateUnavailable::new)?;
         self.ingest(cache, &self.freeze(), None).inspect_err(|error| self.invalidate(error))
     }
 
@@ -358,7 +358,7 @@ impl DeploymentState {
     pub(crate) async fn flush(self: &Arc<Self>) -> Result<(), Error> {
         let Some(cache) = self.cache().cloned() else { return Ok(()) };
         let Some(partition) = self.partition else { return Ok(self.spill_async().await?) };
-        cache.check_space()?;
+        cache.check_space_to_flush(self.progress().memory)?;
         let flush = self.freeze();
         let stamp = timeout(STAMP_WAIT_MAX, cache.stamp(partition, flush.position.clone())).await;
         let stamp = stamp.unwrap_or(Err(Error::NoStore)).unwrap_or_else(|error| {

@@ -166,6 +166,7 @@ fn guarded<T>(operation: impl FnOnce() -> fjall::Result<T>) -> Result<T, StateUn
         Ok(Err(fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)))) => {
             error.to_string()
         }
+        Ok(Err(fjall::Error::Poisoned)) => "a compaction of its files has failed".to_owned(),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "its files are inconsistent".to_owned(),
     };
