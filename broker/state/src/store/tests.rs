@@ -7,7 +7,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use logmill_log::{LogStore as _, MemoryStore};
+use logmill_log::faulty::FaultyStorage;
+use logmill_log::{LogStore as _, MemoryStore, ObjectFiles, Objects};
 use logmill_model::{
     DeploymentId, DesiredState, Due, ModuleLimits, Record, TimeDomain, TopicId, World,
 };
@@ -33,6 +34,7 @@ type Model = BTreeMap<Bytes, Bytes>;
 /// What outlives a broker.
 struct Site {
     log: MemoryStore,
+    objects: Arc<dyn Objects>,
     dir: tempfile::TempDir,
     clock: MockClock,
     history: Duration,
@@ -80,8 +82,10 @@ fn deployment(record: Option<DeploymentRecord>) -> [Record; 1] {
 impl Site {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
+        let log = MemoryStore::default();
         Self {
-            log: MemoryStore::default(),
+            objects: log.objects(),
+            log,
             dir,
             clock: MockClock::new(),
             history: Duration::MAX,
@@ -102,7 +106,7 @@ impl Site {
         let clock = Clock::new(Box::new(self.clock.clone()));
         let Started { db, recovered, .. } =
             Database::start(opened, recovered, clock, self.history, None);
-        let objects = self.log.objects();
+        let objects = Arc::clone(&self.objects);
         let task =
             StateTask::new(Arc::clone(&db), objects, recovered.cluster, self.cache(), budget);
         let broker = Broker { db, task, state: DeploymentState::new(DEPLOYMENT) };
@@ -170,7 +174,7 @@ impl Site {
     }
 
     async fn checkpoints(&self) -> Vec<String> {
-        let mut names = self.log.objects().list(DIRECTORY).await.unwrap();
+        let mut names = self.objects.list(DIRECTORY).await.unwrap();
         names.sort();
         names
     }
@@ -413,6 +417,50 @@ async fn a_cache_that_is_deleted_while_it_is_open_is_rebuilt() {
     fs::rename(site.cache(), site.dir.path().join("gone")).unwrap();
     site.fill(&broker, 2).await;
     assert!(!broker.state.is_ready());
+    broker.state.recover(&broker.db).await.unwrap();
+    site.check(&broker);
+}
+
+#[tokio::test]
+async fn a_cache_that_cannot_be_written_reports_why_and_is_rebuilt_once_it_can() {
+    let mut site = Site::new();
+    let broker = site.start().await;
+    fs::write(site.cache(), "not a directory").unwrap();
+    site.fill(&broker, 1).await;
+    let failed = entries(&broker.state.lane(LANES[0])).unwrap_err();
+    assert!(failed.to_string().contains("its cache has failed"), "{failed}");
+    let failed = broker.state.recover(&broker.db).await.unwrap_err();
+    assert!(failed.to_string().contains("its cache has failed"), "{failed}");
+    // A commit that was in flight.
+    let pending = site.commit(&broker, 0, &[(3, None)]).await;
+    broker.apply(pending);
+    fs::remove_file(site.cache()).unwrap();
+    broker.state.recover(&broker.db).await.unwrap();
+    site.check(&broker);
+}
+
+#[tokio::test]
+async fn a_checkpoint_without_space_leaves_the_previous_one_and_is_written_later() {
+    let disk = FaultyStorage::new();
+    let objects = Arc::new(ObjectFiles::new(Arc::new(disk.clone())));
+    let mut site = Site { objects, ..Site::new() };
+    let broker = site.start().await;
+    site.fill(&broker, 1).await;
+    assert!(broker.task.write_checkpoints().await);
+    let previous = site.checkpoints().await;
+    let used: usize = disk.paths().iter().map(|path| disk.contents(path).unwrap().len()).sum();
+    // Half of the next checkpoint fits.
+    disk.set_capacity(Some(used as u64 * 3 / 2));
+    site.fill(&broker, 2).await;
+    assert!(!broker.task.write_checkpoints().await);
+    assert_eq!(site.checkpoints().await, previous);
+    site.check(&broker);
+
+    disk.set_capacity(None);
+    assert!(broker.task.write_checkpoints().await);
+    // Only the new checkpoint can replace these records.
+    broker.db.log.trim(STATE, Offset(120));
+    broker.state.invalidate(&StateUnavailable::new("test"));
     broker.state.recover(&broker.db).await.unwrap();
     site.check(&broker);
 }
