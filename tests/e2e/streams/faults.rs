@@ -4,9 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use logmill_client::Record;
-use logmill_tests::{Broker, DataDir, Setup, files, lethal, metric, record, until};
+use logmill_tests::{
+    Broker, Cluster, DataDir, ObjectStore, Setup, files, lethal, metric, record, until,
+};
 
-use super::fixture::{Fixture, GATED, MINUTE_MS, at_time, of_key, parked};
+use super::fixture::{Fixture, GATED, MINUTE_MS, TIMED, at_time, of_key, parked, timed};
 use crate::PROGRAM;
 use crate::e2e::disk_full::{self, DISK_BYTES, fill_remaining_space};
 
@@ -16,10 +18,11 @@ const REBUILDS: &str = "logmill_state_cache_rebuilds_total";
 const CHECKPOINTS: &str = "logmill_state_checkpoints_total";
 const CHECKPOINT_FAILURES: &str = "logmill_state_checkpoint_failures_total";
 
-/// With memory for a fraction of the state.
+/// The flags of a broker with memory for a fraction of the state.
+const SPILLING: [&str; 4] = ["--state-cache-bytes", "64KiB", "--state-checkpoint-bytes", "16KiB"];
+
 fn spilling(setup: Setup) -> Setup {
-    let flags = ["--state-cache-bytes", "64KiB", "--state-checkpoint-bytes", "16KiB"];
-    Setup { flags: flags.map(str::to_owned).to_vec(), ..setup }
+    Setup { flags: SPILLING.map(str::to_owned).to_vec(), ..setup }
 }
 
 fn for_each_key(script: &str) -> impl Iterator<Item = Record> {
@@ -235,4 +238,60 @@ async fn timers_wait_for_space_for_the_log_and_each_fires_once() {
     assert_each_key(&fixture, &counts(2)).await;
     let outputs = fixture.outputs(0).await;
     assert_eq!(of_key(&outputs, "tick"), counts(outputs.len() - 2 * KEYS));
+}
+
+#[tokio::test]
+async fn a_lane_continues_if_the_brokers_messages_cannot_be_written() {
+    let wrapper = ["sh", "-c", r#"exec "$0" "$@" 2>/dev/full"#].map(str::to_owned).to_vec();
+    let fixture = Fixture::start_with(Setup { wrapper, ..Setup::default() }, &[("in", 1)]).await;
+    fixture.deploy_script("--on in --max-state 8KiB").await;
+    // The lane logs that it is halted.
+    fixture.send("in", record("k", "fill large 9000; count n")).await;
+    fixture.described("s", |found| found.has_halted_lanes()).await;
+    fixture.run("module limits s --max-state 1MiB").await.ok();
+    assert_eq!(fixture.outputs(1).await, ["k n=1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_owner_continues_from_a_checkpoint_and_fires_the_pending_timers() {
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+    for number in 0..2 {
+        cluster.add(number, &DataDir::new(), &SPILLING).await;
+    }
+    let send = async |fixture: &Fixture, time_ms: u64, script: &str| {
+        let records = (0..KEYS).map(|index| timed(&format!("k{index}"), time_ms, script));
+        fixture.send_all("in", records).await;
+    };
+    let fixture = take_owner(&mut cluster).await;
+    fixture.create_topic("in", 2).await;
+    fixture.create_topic("out", 1).await;
+    fixture.deploy_script(&format!("--on in {TIMED}")).await;
+    send(&fixture, 1, "fill large 500; set gone 1; timer t event 1000 count n; get gone").await;
+    fixture.settled("s").await;
+    counted(&fixture, FLUSHES).await;
+    counted(&fixture, CHECKPOINTS).await;
+    // Some of these records may be in flight.
+    send(&fixture, 2, "delete gone; count n").await;
+    fixture.broker.kill().await;
+
+    let fixture = take_owner(&mut cluster).await;
+    assert_each_key(&fixture, &counts(1)).await;
+    send(&fixture, 2000, "say later").await;
+    let outputs = fixture.outputs(4 * KEYS).await;
+    for index in 0..KEYS {
+        // The first of the later records moves the watermark of its whole lane.
+        let mut found = of_key(&outputs, &format!("k{index}"));
+        found.retain(|output| *output != "later");
+        assert_eq!(found, ["n=1", "n=2", "gone=-"], "k{index}");
+    }
+    let is_loaded = || fixture.stderr().contains("loaded module state from a checkpoint");
+    until("the checkpoint is reported", async || is_loaded().then_some(())).await;
+    assert_eq!(metric(&fixture, CHECKPOINT_FAILURES).await, 0);
+}
+
+/// Waits until a broker owns the shard, and takes it from `cluster`.
+async fn take_owner(cluster: &mut Cluster) -> Fixture {
+    let owner = cluster.owner().await;
+    let broker = cluster.brokers.remove(&owner).unwrap();
+    Fixture { client: broker.client().await, broker }
 }

@@ -100,6 +100,7 @@ impl Loader {
         }
         for checkpoint in self.checkpoints().await {
             if self.load_checkpoint(&checkpoint).await? {
+                tracing::info!(partition = %self.partition, "loaded module state from a checkpoint");
                 return Ok(());
             }
             self.state.reset(true).await?;
