@@ -16,6 +16,7 @@ mod crash {
     mod outbox;
     mod rebuild;
     mod redrive;
+    mod reset;
     mod routers;
     mod schedules;
     mod soak;
