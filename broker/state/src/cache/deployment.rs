@@ -96,22 +96,18 @@ pub(crate) struct Progress {
 impl DeploymentState {
     /// Creates a state that is not recovered yet.
     pub fn new(deployment: DeploymentId) -> Arc<Self> {
-        Self::of(PartitionId::state_of(deployment))
+        Self::create(PartitionId::state_of(deployment), OnceLock::new())
     }
 
     /// Creates an empty state that is ready, and whose files are removed when it is dropped.
     pub(crate) fn private(cache: Option<&Arc<Cache>>) -> Arc<Self> {
-        let state = Self::of(None);
-        if let Some(cache) = cache {
-            state.attach(cache);
-        }
-        state
+        Self::create(None, cache.cloned().map_or_else(OnceLock::new, OnceLock::from))
     }
 
-    fn of(partition: Option<PartitionId>) -> Arc<Self> {
+    fn create(partition: Option<PartitionId>, cache: OnceLock<Arc<Cache>>) -> Arc<Self> {
         Arc::new(Self {
             partition,
-            cache: OnceLock::new(),
+            cache,
             is_ready: AtomicBool::new(partition.is_none()),
             is_retired: AtomicBool::new(false),
             writer: Arc::default(),
@@ -239,12 +235,15 @@ impl DeploymentState {
                 let reason = StateUnavailable::new("it was loaded in the middle of a commit");
                 return self.invalidate_locked(&mut inner, &reason);
             }
+        }
+        // Before the position moves, so that a panic leaves no copy that lacks a part of the commit.
+        self.put_locked(contents, lane, changes, bytes);
+        if !logged.is_empty() {
             let costs = changes
                 .iter()
                 .map(|(key, change)| cost(key, change.value.as_deref().unwrap_or_default()));
             contents.advance(logged, costs.sum());
         }
-        self.put_locked(contents, lane, changes, bytes);
         if let Some(cache) = self.cache().filter(|_| self.is_due(contents)) {
             cache.budget.wanted.send_replace(());
         }

@@ -4,12 +4,13 @@
 //! key and value u32, key, value. `checkpoints/DEPLOYMENT-ID.manifest` is written last. It has the
 //! stamp, and for each chunk its CRC-32C and its first and last lane. The index is not included.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use itertools::Itertools as _;
 use logmill_model::{PartitionId, TimeDomain, Timestamp, TopicId};
 use metrics::counter;
 
@@ -48,16 +49,6 @@ struct Chunk {
 
 fn path(name: &str, part: impl Display) -> String {
     format!("{DIRECTORY}/{name}.{part}")
-}
-
-/// The checkpoint that an object belongs to.
-fn name_of(object: &str) -> &str {
-    object.split_once('.').map_or(object, |(name, _)| name)
-}
-
-/// The partition of `_state` that an object belongs to.
-pub(super) fn partition_of(object: &str) -> Option<PartitionId> {
-    Some(PartitionId::new(TopicId::STATE, object.split_once('-')?.0.parse().ok()?))
 }
 
 /// Logs and counts a failure.
@@ -177,25 +168,25 @@ async fn withdraw(cache: &Cache, partition: PartitionId, name: &str, object: &st
     }
 }
 
-/// The checkpoints of a partition that match the log, oldest first.
-pub(super) async fn usable(
-    cache: &Cache,
-    partition: PartitionId,
-) -> Result<Vec<Checkpoint>, Error> {
-    usable_among(cache, partition, &cache.objects.list(DIRECTORY).await?).await
+/// The names of the objects of all checkpoints, by their partitions of `_state`.
+pub(super) async fn list(cache: &Cache) -> Result<HashMap<PartitionId, Vec<String>>, Error> {
+    let with_partition = |object: String| {
+        let index = object.split_once('-')?.0.parse().ok()?;
+        Some((PartitionId::new(TopicId::STATE, index), object))
+    };
+    let objects = cache.objects.list(DIRECTORY).await?;
+    Ok(objects.into_iter().filter_map(with_partition).into_group_map())
 }
 
-async fn usable_among(
+/// The checkpoints among the objects of a partition that match the log, oldest first.
+pub(super) async fn usable(
     cache: &Cache,
     partition: PartitionId,
     objects: &[String],
 ) -> Result<Vec<Checkpoint>, Error> {
     let mut found = Vec::new();
     for object in objects {
-        if partition_of(object) != Some(partition) || !object.ends_with(MANIFEST) {
-            continue;
-        }
-        let name = name_of(object);
+        let Some((name, MANIFEST)) = object.split_once('.') else { continue };
         let manifest = path(name, MANIFEST);
         let Some(bytes) = cache.objects.get(&manifest).await? else { continue };
         let Some((stamp, words)) = unseal(&bytes) else {
@@ -216,18 +207,17 @@ async fn usable_among(
     Ok(found)
 }
 
-/// Removes those of `objects` that belong to a partition and are not needed. It keeps the newest
-/// checkpoint, and the first of each day from `since` on; without `since`, none. No checkpoint may be
-/// in progress.
+/// Removes the objects of a partition that are not needed. It keeps the newest checkpoint, and the
+/// first of each day from `since` on; without `since`, none. No checkpoint may be in progress.
 pub(super) async fn prune(
     cache: &Cache,
     partition: PartitionId,
-    objects: &[String],
+    mut objects: Vec<String>,
     since: Option<Timestamp>,
 ) -> Result<(), Error> {
     let mut kept = BTreeSet::new();
     if let Some(since) = since {
-        let usable = usable_among(cache, partition, objects).await?;
+        let usable = usable(cache, partition, &objects).await?;
         kept.extend(usable.last().map(|newest| newest.name.clone()));
         let mut days = BTreeSet::new();
         for Checkpoint { name, stamp, .. } in usable {
@@ -236,13 +226,10 @@ pub(super) async fn prune(
             }
         }
     }
-    let mut unused: Vec<&String> = objects.iter().collect();
-    unused.retain(|object| {
-        partition_of(object) == Some(partition) && !kept.contains(name_of(object))
-    });
+    objects.retain(|object| object.split_once('.').is_none_or(|(name, _)| !kept.contains(name)));
     // Manifests first, so that an interruption leaves no checkpoint without its chunks.
-    unused.sort_by_key(|object| !object.ends_with(MANIFEST));
-    for object in unused {
+    objects.sort_by_key(|object| !object.ends_with(MANIFEST));
+    for object in objects {
         cache.objects.delete(&format!("{DIRECTORY}/{object}")).await?;
     }
     Ok(())

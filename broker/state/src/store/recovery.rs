@@ -141,7 +141,11 @@ impl Loader {
     pub(super) async fn checkpoints(&self) -> Vec<Checkpoint> {
         let is_empty = self.log.end_offset(self.partition) == Offset::ZERO;
         let Some(cache) = self.state.cache().filter(|_| !is_empty) else { return Vec::new() };
-        let mut found = checkpoint::usable(cache, self.partition).await.unwrap_or_else(|error| {
+        let usable = async {
+            let objects = checkpoint::list(cache).await?.remove(&self.partition);
+            checkpoint::usable(cache, self.partition, &objects.unwrap_or_default()).await
+        };
+        let mut found = usable.await.unwrap_or_else(|error| {
             checkpoint::report(self.partition, "failed to list the checkpoints", &error);
             Vec::new()
         });

@@ -1,7 +1,7 @@
 //! Flushes module state, writes its checkpoints, and removes what deleted deployments leave behind.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use metrics::{counter, gauge};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::checkpoint::{self, DIRECTORY, FAILURES, WRITTEN};
+use super::checkpoint::{self, FAILURES, WRITTEN};
 use super::recovery::REBUILDS;
 use crate::Error;
 use crate::cache::budget::StateBudget;
@@ -166,20 +166,16 @@ impl StateTask {
 
     /// Removes the checkpoints that are not needed, of one partition or of all.
     async fn prune(&self, only: Option<PartitionId>) -> Result<(), Error> {
-        let objects = self.cache.objects.list(DIRECTORY).await?;
+        let mut objects = checkpoint::list(&self.cache).await?;
         // Those of a new owner would not match this log.
         if let Some(confirmed) = self.db.log.confirm().filter(|_| !objects.is_empty()) {
             confirmed.await?;
         }
         let consumers = self.consumers();
-        let mut partitions = BTreeSet::new();
-        for object in &objects {
-            partitions.extend(checkpoint::partition_of(object));
-        }
-        partitions.retain(|partition| only.is_none_or(|only| only == *partition));
-        for partition in partitions {
+        objects.retain(|partition, _| only.is_none_or(|only| only == *partition));
+        for (partition, objects) in objects {
             let since = consumers.get(&partition).map(|(_, id)| self.db.state_since_of(*id));
-            checkpoint::prune(&self.cache, partition, &objects, since).await?;
+            checkpoint::prune(&self.cache, partition, objects, since).await?;
         }
         Ok(())
     }
