@@ -179,7 +179,7 @@ impl Runner {
         clocks: Clocks,
     ) -> Result<Option<Timer>, Blocker> {
         loop {
-            let entry = self.store.lock().state.first_due_of(holder(key), clocks, holder)?;
+            let entry = self.store.lock().state.next_due_of(holder(key), clocks, holder)?;
             match entry {
                 Some(DueEntry::Expired(key)) => self.store.change(key, None)?,
                 Some(DueEntry::Timer(timer)) => return Ok(Some(timer)),

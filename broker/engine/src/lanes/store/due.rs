@@ -162,22 +162,9 @@ impl StateBuffer {
         Ok(None)
     }
 
-    /// The first entry of one holder that is due by its clocks. All other entries that are due by them are
-    /// held too, under the `holder_of` their record key, until they are [released](DueEntries::release).
+    /// The first entry of one holder that is due by its clocks. The due entries before it are held too, under
+    /// the `holder_of` their record key, until they are [released](DueEntries::release).
     pub(crate) fn next_due_of(
-        &mut self,
-        holder: u64,
-        clocks: Clocks,
-        holder_of: impl Fn(&[u8]) -> u64,
-    ) -> Result<Option<DueEntry>, ReadError> {
-        while let Some(index) = self.first_due(clocks)? {
-            self.due.hold(holder_of(&record_key(&index)), index);
-        }
-        self.next_held(holder, clocks)
-    }
-
-    /// As [`next_due_of`](Self::next_due_of), but holds only the entries up to the one that it returns.
-    pub(crate) fn first_due_of(
         &mut self,
         holder: u64,
         clocks: Clocks,
@@ -191,11 +178,7 @@ impl StateBuffer {
                 break;
             }
         }
-        self.next_held(holder, clocks)
-    }
-
-    /// The first held entry of one holder that is due by its clocks.
-    fn next_held(&mut self, holder: u64, clocks: Clocks) -> Result<Option<DueEntry>, ReadError> {
+        // An entry that was already held may precede it.
         while let Some(keys) = self.due.held.get(&holder) {
             let Some(index) = earliest_due(first_of_each(keys), clocks).cloned() else { break };
             if let Some(entry) = self.load(&index)? {
