@@ -20,11 +20,11 @@ use crate::Error;
 use crate::lanes::call::Consumer;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::spec::LaneSpec;
-use crate::lanes::store::{DueEntries, ReadError};
+use crate::lanes::store::DueEntries;
 use crate::lanes::stream::StreamContext;
 use crate::modules::handler::Guest;
-use crate::replay::history::{History, RecordedCommit};
-use crate::replay::runner::Runner;
+use crate::replay::history::{History, RecordedCommit, incomplete};
+use crate::replay::runner::{Runner, stopped};
 use crate::replay::store::{ReplayStore, Source, find_claim};
 use commit::{ParkedKeys, RepeatedCommit};
 
@@ -110,7 +110,7 @@ impl Recomputation {
             next[index] = self.lanes[index].history.next_commit(end)?;
             order.extend(next[index].as_ref().map(|commit| Reverse((commit.offset, index))));
         }
-        self.runner.store.state().map_err(unreadable)?;
+        self.runner.store.state().map_err(stopped)?;
         self.check_counts(&expected, |found, expected| found >= expected)?;
         Ok(covered)
     }
@@ -126,7 +126,7 @@ impl Recomputation {
         let count = |(source, (start, _)): (&Source, &(HistoryStart, u64))| {
             let cursor =
                 db.views.cursor(LaneId { deployment: record.id, source: source.partition });
-            // Timers are computed anew.
+            // Timers are recomputed.
             let cursor = cursor.filter(|_| version.settings.timers() != Some(&source.topic));
             cursor.map_or(0, |cursor| cursor.record.counts.handled().saturating_sub(start.handled))
         };
@@ -151,7 +151,7 @@ impl Recomputation {
     fn repeat(&mut self, index: usize, commit: &RecordedCommit) -> Result<(), Error> {
         if index != self.current {
             let store = &self.runner.store;
-            store.state().map_err(unreadable)?;
+            store.state().map_err(stopped)?;
             self.lanes[self.current].due = std::mem::take(&mut store.lock().state.due);
             let lane = &mut self.lanes[index];
             store.replace_state(Arc::clone(&lane.state));
@@ -163,7 +163,7 @@ impl Recomputation {
         }
         let lane = &mut self.lanes[index];
         lane.last_commit = commit.csn;
-        RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, lane, commit }.run()
+        RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, commit }.run(lane)
     }
 }
 
@@ -215,12 +215,4 @@ impl RebuiltLane {
         let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
         Consumer::new(inputs.collect(), stream, version, settings, guest)
     }
-}
-
-fn incomplete(why: &str) -> Error {
-    rejected(format!("the deployment's history is incomplete: {why}"))
-}
-
-fn unreadable(error: ReadError) -> Error {
-    rejected(error.to_string())
 }

@@ -195,6 +195,11 @@ impl History {
 }
 
 impl RecordedCommit {
+    /// The time that a timer sees if it fires in this commit.
+    pub(crate) fn now(&self) -> Timestamp {
+        self.decisions.time.unwrap_or(self.append_ts)
+    }
+
     /// The time that the module saw. Old brokers did not record it, so it is that of the record.
     pub(crate) fn time(&self, stored: &StoredRecord) -> Timestamp {
         self.decisions.time.unwrap_or(stored.envelope.append_ts)
@@ -213,15 +218,7 @@ impl RecordedCommit {
         let now = self.time(&stored);
         let at = InputOffset { input, offset: attempt.position.offset };
         let mut call = consumer.first_attempt(at, &stored.envelope, stored.record, now);
-        if attempt.attempt > 1 {
-            let failed = FailedAttempts {
-                attempts: attempt.attempt - 1,
-                first_failed_ts: first_failed_ts.unwrap_or(now),
-                last_failed_ts: now,
-                retry_at: now,
-            };
-            call.retry(now, failed);
-        }
+        resume(&mut call, attempt.attempt.saturating_sub(1), first_failed_ts);
         let call = if attempt.is_redriven { call.into_redriven() } else { call };
         consumer.with_clocks(call, attempt.clocks.unwrap_or_default())
     }
@@ -277,6 +274,16 @@ impl Reader {
     }
 }
 
-fn incomplete(why: &str) -> Error {
+/// Turns the call of a first attempt into the one that follows this many failed `attempts`.
+pub(super) fn resume(call: &mut Call, attempts: u32, first_failed_ts: Option<Timestamp>) {
+    let now = call.now;
+    let first_failed_ts = first_failed_ts.unwrap_or(now);
+    let failed = FailedAttempts { attempts, first_failed_ts, last_failed_ts: now, retry_at: now };
+    if attempts > 0 {
+        call.retry(now, failed);
+    }
+}
+
+pub(crate) fn incomplete(why: &str) -> Error {
     Error::ReplayRejected(format!("the deployment's history is incomplete: {why}"))
 }

@@ -26,7 +26,6 @@ use super::Job;
 use super::runner::Runner;
 use super::store::{ReplayStore, Source};
 use crate::Error;
-use crate::lanes::run::Blocker;
 use crate::lanes::store::ClaimCheck;
 use crate::modules::outputs::BatchAccumulator;
 use crate::rules::wait::is_permanent;
@@ -221,11 +220,4 @@ fn is_expired(decision: Decision) -> bool {
 
 fn rejected(why: &str) -> Error {
     Error::ReplayRejected(why.to_owned())
-}
-
-fn stopped(blocker: Blocker) -> Error {
-    match blocker {
-        Blocker::Canceled => Error::ShuttingDown,
-        blocker => Error::ReplayRejected(blocker.to_string()),
-    }
 }

@@ -11,6 +11,7 @@ use logmill_wasm::Failure;
 use logmill_wire::Decision;
 
 use super::store::ReplayStore;
+use crate::Error;
 use crate::lanes::call::{Call, CallOutcome, Consumer};
 use crate::lanes::run::Blocker;
 use crate::lanes::store::DueEntry;
@@ -36,6 +37,15 @@ pub(crate) struct Handled {
     pub(crate) failures: Vec<(Failure, Option<u64>)>,
     /// The module's reason for dropping the record.
     pub(crate) dropped: Option<String>,
+}
+
+/// The record keys among which a due timer is looked for.
+#[derive(Clone, Copy)]
+pub(crate) enum Keys<'a> {
+    All,
+    /// All but those whose [`holder`] awaits a retry.
+    Except(&'a dyn Fn(u64) -> bool),
+    Only(&'a [u8]),
 }
 
 impl Handled {
@@ -149,60 +159,61 @@ impl Runner {
 
     /// The first timer that is due by these clocks, after removing the entries that expire before it. It
     /// stays in the state until its call, from [`Consumer::fire`], is attempted.
-    pub(crate) fn next_timer(&mut self, clocks: Clocks) -> Result<Option<Timer>, Blocker> {
-        self.next_timer_except(clocks, |_| false)
+    pub(crate) fn next_timer(&mut self, clocks: Clocks) -> Result<Option<Timer>, Error> {
+        self.next_timer_of(Keys::All, clocks)
     }
 
-    /// As [`next_timer`](Self::next_timer), but leaves alone the entries of the keys whose [`holder`]
-    /// `is_held`.
-    pub(crate) fn next_timer_except(
-        &mut self,
-        clocks: Clocks,
-        is_held: impl Fn(u64) -> bool,
-    ) -> Result<Option<Timer>, Blocker> {
-        self.store.lock().state.due.release(&is_held);
-        let held = |key: &[u8]| Some(holder(key)).filter(|holder| is_held(*holder));
-        loop {
-            let entry = self.store.lock().state.next_due(clocks, held)?;
-            match entry {
-                Some(DueEntry::Expired(key)) => self.store.change(key, None)?,
-                Some(DueEntry::Timer(timer)) => return Ok(Some(timer)),
-                None => return Ok(None),
-            }
-        }
-    }
-
-    /// As [`next_timer`](Self::next_timer), for the entries of one key.
+    /// As [`next_timer`](Self::next_timer), for the entries of some keys.
     pub(crate) fn next_timer_of(
         &mut self,
-        key: &[u8],
+        keys: Keys<'_>,
         clocks: Clocks,
-    ) -> Result<Option<Timer>, Blocker> {
+    ) -> Result<Option<Timer>, Error> {
+        let is_held = |holder: u64| matches!(keys, Keys::Except(is_held) if is_held(holder));
+        let held = |key: &[u8]| Some(holder(key)).filter(|holder| is_held(*holder));
+        if !matches!(keys, Keys::Only(_)) {
+            self.store.lock().state.due.release(is_held);
+        }
         loop {
-            let entry = self.store.lock().state.next_due_of(holder(key), clocks, holder)?;
-            match entry {
-                Some(DueEntry::Expired(key)) => self.store.change(key, None)?,
+            let entry = match keys {
+                Keys::Only(key) => self.store.lock().state.next_due_of(holder(key), clocks, holder),
+                Keys::All | Keys::Except(_) => self.store.lock().state.next_due(clocks, held),
+            };
+            match entry.map_err(stopped)? {
+                Some(DueEntry::Expired(key)) => self.store.change(key, None).map_err(stopped)?,
                 Some(DueEntry::Timer(timer)) => return Ok(Some(timer)),
                 None => return Ok(None),
             }
         }
     }
 
-    /// The timer of a key with this name, whether it is due or not.
-    pub(crate) fn timer(&self, key: &[u8], name: &str) -> Result<Option<Timer>, Blocker> {
-        Ok(self.store.lock().state.timer(key, name)?)
+    /// The timer with the key and name of a recorded one, whatever its due time.
+    pub(crate) fn counterpart(&self, recorded: &Timer) -> Result<Option<Timer>, Error> {
+        self.store.lock().state.timer(&recorded.key, &recorded.entry.name).map_err(stopped)
     }
 
     /// Removes a timer without calling the module.
-    pub(crate) fn remove_timer(&mut self, timer: &Timer) -> Result<(), Blocker> {
-        Ok(self.store.change(StateKey::entry(&timer.key, &timer.entry.name).into(), None)?)
+    pub(crate) fn remove_timer(&mut self, timer: &Timer) -> Result<(), Error> {
+        let key = StateKey::entry(&timer.key, &timer.entry.name);
+        self.store.change(key.into(), None).map_err(stopped)
+    }
+
+    pub(crate) fn has_tables(&self) -> bool {
+        self.consumer.stream.as_ref().is_some_and(|stream| !stream.tables.is_empty())
     }
 
     /// Sets or deletes rows of tables, as [`History::rows`](super::history::History::rows) returns them.
-    pub(crate) fn copy_rows(&mut self, rows: &[(Bytes, Option<Bytes>)]) -> Result<(), Blocker> {
-        Ok(rows
-            .iter()
-            .try_for_each(|(key, value)| self.store.change(key.clone(), value.clone()))?)
+    pub(crate) fn copy_rows(&mut self, rows: &[(Bytes, Option<Bytes>)]) -> Result<(), Error> {
+        let mut rows = rows.iter().cloned();
+        rows.try_for_each(|(key, value)| self.store.change(key, value)).map_err(stopped)
+    }
+}
+
+/// The error of a replay or rebuild that cannot make its next call.
+pub(crate) fn stopped(blocker: impl Into<Blocker>) -> Error {
+    match blocker.into() {
+        Blocker::Canceled => Error::ShuttingDown,
+        blocker => Error::ReplayRejected(blocker.to_string()),
     }
 }
 

@@ -9,15 +9,15 @@ use logmill_model::{Clocks, Offset, Timer, Timestamp};
 use logmill_state::internal::{RecordPosition, RecordedAttempt};
 use logmill_wire::Decision;
 
-use super::{RebuiltLane, incomplete};
+use super::RebuiltLane;
 use crate::Error;
 use crate::lanes::call::Call;
 use crate::lanes::run::Blocker;
 use crate::lanes::store::ClaimCheck;
 use crate::lanes::stream::TIMERS;
 use crate::rebuild::{Rebuild, rejected};
-use crate::replay::history::RecordedCommit;
-use crate::replay::runner::{Runner, holder};
+use crate::replay::history::{RecordedCommit, incomplete};
+use crate::replay::runner::{Keys, Runner, holder};
 
 /// The records and timers that await a retry, by the holder of their key. A timer's position maps to its
 /// counterpart, which was taken from the rebuilt state.
@@ -27,11 +27,14 @@ pub(super) struct ParkedKeys(HashMap<u64, HashMap<RecordPosition, Option<Timer>>
 pub(super) struct RepeatedCommit<'a> {
     pub(super) rebuild: &'a Rebuild,
     pub(super) runner: &'a mut Runner,
-    pub(super) lane: &'a mut RebuiltLane,
     pub(super) commit: &'a RecordedCommit,
 }
 
 impl ParkedKeys {
+    fn holds(&self, holder: u64) -> bool {
+        self.0.contains_key(&holder)
+    }
+
     fn insert(&mut self, key: &[u8], position: RecordPosition, timer: Option<Timer>) {
         self.0.entry(holder(key)).or_default().insert(position, timer);
     }
@@ -47,31 +50,30 @@ impl ParkedKeys {
 }
 
 impl RepeatedCommit<'_> {
-    pub(super) fn run(mut self) -> Result<(), Error> {
+    pub(super) fn run(mut self, lane: &mut RebuiltLane) -> Result<(), Error> {
         let commit = self.commit;
         let stream = commit.decisions.stream.as_ref();
         if let Some(stream) = stream {
-            let is_first = !std::mem::replace(&mut self.lane.has_clocks, true);
+            let is_first = !std::mem::replace(&mut lane.has_clocks, true);
             if is_first && stream.start != Clocks::default() {
-                let lane = self.lane.home().index;
+                let lane = lane.home().index;
                 return Err(incomplete(&format!("retention has removed outcomes of lane {lane}")));
             }
         }
         let upgrade = self.rebuild.record.upgrade;
         self.runner.use_legacy_seeds(upgrade.is_some_and(|upgrade| commit.csn <= upgrade.csn));
         self.runner.store.set_commit(Some(commit.csn));
-        if self.runner.consumer.stream.as_ref().is_some_and(|stream| !stream.tables.is_empty()) {
-            let rows = self.lane.history.rows(commit)?;
-            self.runner.copy_rows(&rows).map_err(blocked)?;
+        if self.runner.has_tables() {
+            self.runner.copy_rows(&lane.history.rows(commit)?)?;
         }
         let mut records = 0;
         for attempt in commit.decisions.attempts() {
             let input = self.runner.input_of(attempt.position.partition);
             match input {
-                Some(TIMERS) if stream.is_some() => self.repeat_timer(&attempt)?,
+                Some(TIMERS) if stream.is_some() => self.repeat_timer(lane, &attempt)?,
                 Some(input) => {
-                    self.repeat_record(input, &attempt)?;
-                    let (start, handled) = &mut self.lane.handled[input];
+                    self.repeat_record(lane, input, &attempt)?;
+                    let (start, handled) = &mut lane.handled[input];
                     let is_counted = commit.offset >= start.decisions
                         && (is_handled(&attempt) || attempt.decision == Decision::TooManyHops);
                     *handled += u64::from(is_counted);
@@ -85,28 +87,31 @@ impl RepeatedCommit<'_> {
             }
         }
         if let Some(stream) = stream {
-            while let Some(timer) = self.runner.next_timer(stream.settled).map_err(blocked)? {
-                self.fire(timer, stream.settled, true)?;
-            }
+            self.fire_due(Keys::All, None, stream.settled)?;
         }
         self.rebuild.status.send_modify(|status| status.counts.records += records);
         Ok(())
     }
 
-    fn repeat_record(&mut self, input: usize, attempt: &RecordedAttempt<'_>) -> Result<(), Error> {
+    fn repeat_record(
+        &mut self,
+        lane: &mut RebuiltLane,
+        input: usize,
+        attempt: &RecordedAttempt<'_>,
+    ) -> Result<(), Error> {
         if attempt.clocks.is_none() && !is_handled(attempt) {
             return Ok(());
         }
-        let stored = self.lane.history.record(self.commit, attempt)?;
+        let stored = lane.history.record(self.commit, attempt)?;
         if let Some(clocks) = attempt.clocks {
             let key = stored.as_ref().and_then(|stored| stored.record.key.as_deref());
-            self.fire_before(attempt, key, clocks)?;
+            self.fire_before(&lane.parked, attempt, key, clocks)?;
             match (key, attempt.decision) {
                 (Some(key), Decision::Retried(_)) => {
-                    self.lane.parked.insert(key, attempt.position, None);
+                    lane.parked.insert(key, attempt.position, None);
                 }
                 (Some(key), _) => {
-                    self.lane.parked.remove(key, attempt.position);
+                    lane.parked.remove(key, attempt.position);
                 }
                 (None, _) => {}
             }
@@ -123,6 +128,7 @@ impl RepeatedCommit<'_> {
     /// Fires the timers that precede an attempt. Those of other keys do not precede a parked record.
     fn fire_before(
         &mut self,
+        parked: &ParkedKeys,
         attempt: &RecordedAttempt<'_>,
         key: Option<&[u8]>,
         clocks: Clocks,
@@ -130,23 +136,24 @@ impl RepeatedCommit<'_> {
         let start = self.commit.decisions.stream.as_ref().map_or(clocks, |stream| stream.start);
         let is_behind = clocks.processing < start.processing || clocks.watermark < start.watermark;
         let was_parked = is_behind || attempt.attempt > 1 || attempt.is_redriven;
-        loop {
-            let parked = &self.lane.parked.0;
-            let timer = match key {
-                Some(key) if was_parked => self.runner.next_timer_of(key, clocks),
-                None if was_parked => return Ok(()),
-                _ => self.runner.next_timer_except(clocks, |holder| parked.contains_key(&holder)),
-            };
-            let Some(timer) = timer.map_err(blocked)? else { return Ok(()) };
-            self.fire(timer, clocks, true)?;
-        }
+        let is_held = |holder: u64| parked.holds(holder);
+        let keys = match key {
+            Some(key) if was_parked => Keys::Only(key),
+            None if was_parked => return Ok(()),
+            _ => Keys::Except(&is_held),
+        };
+        self.fire_due(keys, None, clocks).map(drop)
     }
 
     /// Gives the counterpart of a recorded timer the same fate. A timer that awaits a retry or is a dead
     /// letter has left the state, and the lane will run it.
-    fn repeat_timer(&mut self, attempt: &RecordedAttempt<'_>) -> Result<(), Error> {
+    fn repeat_timer(
+        &mut self,
+        lane: &mut RebuiltLane,
+        attempt: &RecordedAttempt<'_>,
+    ) -> Result<(), Error> {
         let clocks = attempt.clocks.unwrap_or_default();
-        let stored = self.lane.history.record(self.commit, attempt)?;
+        let stored = lane.history.record(self.commit, attempt)?;
         if attempt.is_redriven {
             if !is_handled(attempt) {
                 return Ok(());
@@ -165,13 +172,13 @@ impl RepeatedCommit<'_> {
         let recorded = Timer::try_from(&stored.record).map_err(|error| {
             rejected(format!("{} is invalid: {error}", self.describe(attempt.position)))
         })?;
-        let timer = match self.lane.parked.remove(&recorded.key, attempt.position) {
+        let timer = match lane.parked.remove(&recorded.key, attempt.position) {
             Some(timer) => timer,
-            None => self.take_counterpart(&recorded, clocks)?,
+            None => self.take_counterpart(&lane.parked, &recorded, clocks)?,
         };
         match (attempt.decision, timer) {
             (Decision::Retried(_), timer) => {
-                self.lane.parked.insert(&recorded.key, attempt.position, timer);
+                lane.parked.insert(&recorded.key, attempt.position, timer);
                 Ok(())
             }
             (_, Some(timer)) if is_handled(attempt) => self.fire(timer, clocks, false),
@@ -183,30 +190,39 @@ impl RepeatedCommit<'_> {
     /// precede it.
     fn take_counterpart(
         &mut self,
+        parked: &ParkedKeys,
         recorded: &Timer,
         clocks: Clocks,
     ) -> Result<Option<Timer>, Error> {
-        let found = self.runner.timer(&recorded.key, &recorded.entry.name).map_err(blocked)?;
-        if found.is_none_or(|timer| !timer.due().has_passed(clocks)) {
+        if self.runner.counterpart(recorded)?.is_none_or(|timer| !timer.due().has_passed(clocks)) {
             return Ok(None);
         }
-        loop {
-            let parked = &self.lane.parked.0;
-            let own = holder(&recorded.key);
-            let is_held = |other: u64| other != own && parked.contains_key(&other);
-            let timer = self.runner.next_timer_except(clocks, is_held).map_err(blocked)?;
-            let Some(timer) = timer else { return Ok(None) };
-            if timer.key == recorded.key && timer.entry.name == recorded.entry.name {
-                self.runner.remove_timer(&timer).map_err(blocked)?;
+        let own = holder(&recorded.key);
+        let is_held = |other: u64| other != own && parked.holds(other);
+        self.fire_due(Keys::Except(&is_held), Some(recorded), clocks)
+    }
+
+    /// Fires the due timers of some keys. Stops at the counterpart of `until`, which it removes and returns.
+    fn fire_due(
+        &mut self,
+        keys: Keys<'_>,
+        until: Option<&Timer>,
+        clocks: Clocks,
+    ) -> Result<Option<Timer>, Error> {
+        while let Some(timer) = self.runner.next_timer_of(keys, clocks)? {
+            if until
+                .is_some_and(|until| timer.key == until.key && timer.entry.name == until.entry.name)
+            {
+                self.runner.remove_timer(&timer)?;
                 return Ok(Some(timer));
             }
             self.fire(timer, clocks, true)?;
         }
+        Ok(None)
     }
 
     fn fire(&mut self, timer: Timer, clocks: Clocks, is_in_state: bool) -> Result<(), Error> {
-        let now = self.commit.decisions.time.unwrap_or(self.commit.append_ts);
-        let mut call = self.runner.consumer.fire(timer, Offset::ZERO, clocks, now);
+        let mut call = self.runner.consumer.fire(timer, Offset::ZERO, clocks, self.commit.now());
         if let Some(stream) = &mut call.stream {
             stream.is_firing = is_in_state;
         }
@@ -243,10 +259,10 @@ impl RepeatedCommit<'_> {
     }
 
     fn describe(&self, RecordPosition { partition, offset }: RecordPosition) -> String {
-        let mut sources = self.lane.sources.iter();
+        let mut inputs = self.runner.consumer.inputs.iter();
         // Another topic may not be visible to the caller.
-        let topic = match sources.find(|source| source.partition.topic == partition.topic) {
-            Some(source) => source.topic.to_string(),
+        let topic = match inputs.find(|input| input.source.topic == partition.topic) {
+            Some(input) => input.topic.to_string(),
             None => partition.topic.to_string(),
         };
         format!("the record at {topic}/{} offset {offset}", partition.index)
@@ -256,8 +272,4 @@ impl RepeatedCommit<'_> {
 /// Whether the module has accepted the record in this attempt.
 fn is_handled(attempt: &RecordedAttempt<'_>) -> bool {
     matches!(attempt.decision, Decision::Done | Decision::Dropped)
-}
-
-fn blocked(blocker: Blocker) -> Error {
-    rejected(blocker.to_string())
 }

@@ -14,7 +14,7 @@ use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
 
 use super::differences::{Before, Subject};
-use super::{LaneReplay, claim_check, is_expired, rejected, stopped};
+use super::{LaneReplay, claim_check, is_expired, rejected};
 use crate::Error;
 use crate::egress::request_key::Origin;
 use crate::lanes::run::Blocker;
@@ -22,7 +22,7 @@ use crate::lanes::store::ClaimWait;
 use crate::limits::{READ_BYTES_MAX, REPLAY_CHUNK};
 use crate::replay::Job;
 use crate::replay::recorded::Recorded;
-use crate::replay::runner::{Handled, Runner};
+use crate::replay::runner::{Handled, Runner, stopped};
 
 /// Poll interval while a replay waits.
 const WAIT: Duration = Duration::from_millis(20);

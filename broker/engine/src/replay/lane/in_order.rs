@@ -19,22 +19,21 @@ use logmill_model::{
     Csn, FailureReason, LaneId, MisplacedKeys, Offset, PartitionId, Timer, Timestamp,
 };
 use logmill_state::internal::{
-    FailedAttempts, InputPosition, RecordPosition, RecordedAttempt, RecordedOrder, ReplayLane,
+    InputPosition, RecordPosition, RecordedAttempt, RecordedOrder, ReplayLane,
 };
 use logmill_state::store::{scratch_state, state_before};
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, ReplayMode};
 
 use super::differences::{Before, Subject};
-use super::{LaneReplay, claim_check, is_expired, rejected, stopped};
+use super::{LaneReplay, claim_check, is_expired, rejected};
 use crate::Error;
 use crate::lanes::call::Call;
-use crate::lanes::run::Blocker;
 use crate::lanes::stream::partitioners::Partitioners;
 use crate::replay::Job;
-use crate::replay::history::{History, RecordedCommit, StoredRecord};
+use crate::replay::history::{History, RecordedCommit, StoredRecord, resume};
 use crate::replay::recorded::RecordedOutcome;
-use crate::replay::runner::{Handled, Runner, holder};
+use crate::replay::runner::{Handled, Keys, Runner, holder, stopped};
 use clocks::LaneClocks;
 use unrecorded::Input;
 use window::{Point, Survey, Window};
@@ -93,28 +92,20 @@ impl Run {
         call: &mut Call,
         failure: Option<Failure>,
         is_last: bool,
-    ) -> Result<(), Blocker> {
+    ) -> Result<(), Error> {
         let earlier = self.handled.take().map(|handled| handled.failures).unwrap_or_default();
-        let mut handled = runner.attempt(call, failure)?.after(earlier);
+        let mut handled = runner.attempt(call, failure).map_err(stopped)?.after(earlier);
         if is_last && !handled.is_final() {
-            handled = runner.finish(call, &Some)?.after(handled.failures);
+            handled = runner.finish(call, &Some).map_err(stopped)?.after(handled.failures);
         }
         self.handled = Some(handled);
-        Ok(())
+        runner.store.check()
     }
 
     /// Turns the call of a first attempt into that of the next one.
     fn resume(&self, mut call: Call, first_ts: Option<Timestamp>) -> Call {
-        if let Some(handled) = &self.handled {
-            let now = call.now;
-            let failed = FailedAttempts {
-                attempts: u32::try_from(handled.failures.len()).unwrap_or(u32::MAX),
-                first_failed_ts: first_ts.unwrap_or(now),
-                last_failed_ts: now,
-                retry_at: now,
-            };
-            call.retry(now, failed);
-        }
+        let failures = self.handled.as_ref().map_or(0, |handled| handled.failures.len());
+        resume(&mut call, u32::try_from(failures).unwrap_or(u32::MAX), first_ts);
         call
     }
 }
@@ -230,12 +221,9 @@ impl<'a> InOrder<'a> {
                 runner.store.replace_state(scratch_state(&job.db));
             }
         }
-        let has_tables = |runner: &mut Runner| {
-            runner.consumer.stream.as_ref().is_some_and(|stream| !stream.tables.is_empty())
-        };
-        if self.lane.runners().any(has_tables) {
+        if self.lane.runners().any(|runner| runner.has_tables()) {
             let rows = self.history.rows(commit)?;
-            self.lane.runners().try_for_each(|runner| runner.copy_rows(&rows)).map_err(stopped)?;
+            self.lane.runners().try_for_each(|runner| runner.copy_rows(&rows))?;
         }
         Ok(())
     }
@@ -324,14 +312,14 @@ impl<'a> InOrder<'a> {
             // A redriven timer precedes those that are due, but the lane has removed the expired entries.
             (Some(_), Some(key)) if attempt.is_redriven => {
                 for runner in self.lane.runners() {
-                    runner.next_timer_of(key, clocks).map_err(stopped)?;
+                    runner.next_timer_of(Keys::Only(key), clocks)?;
                 }
             }
             (Some(timer), _) => self.find_timer(timer, attempt, now, &mut attempts)?,
             (None, key) => {
                 self.replay_new_sources(|envelope| envelope.csn < stored.envelope.csn)?;
                 if let Some(key) = key {
-                    self.fire_due_of(key, clocks, now, None)?;
+                    self.fire_due(Keys::Only(key), clocks, now, Before::NotFired)?;
                 }
                 self.clocks.iter_mut().for_each(|lane| lane.raise(clocks));
             }
@@ -364,8 +352,7 @@ impl<'a> InOrder<'a> {
             };
             runner.store.set_commit(Some(commit.csn));
             runner.store.expect(Some(claim_check(decision)));
-            run.attempt(runner, &mut call, failure.clone(), is_last).map_err(stopped)?;
-            runner.store.check()?;
+            run.attempt(runner, &mut call, failure.clone(), is_last)?;
             if let Some(clocks) = self.clocks.as_mut().filter(|_| index == 0) {
                 clocks.note_event_time(&call);
             }

@@ -8,14 +8,9 @@ use logmill_state::internal::{RecordPosition, RecordedAttempt};
 use super::clocks::LaneClocks;
 use super::{Attempts, InOrder, Run};
 use crate::Error;
-use crate::lanes::run::Blocker;
 use crate::replay::history::RecordedCommit;
 use crate::replay::lane::differences::{Before, Subject};
-use crate::replay::lane::stopped;
-use crate::replay::runner::Runner;
-
-/// Finds the next timer of a version that is due.
-type NextTimer<'a> = &'a dyn Fn(&mut Runner) -> Result<Option<Timer>, Blocker>;
+use crate::replay::runner::Keys;
 
 /// Identifies a timer. A lane fires due timers in this order.
 fn identity(timer: &Timer) -> (Timestamp, &[u8], &str) {
@@ -37,37 +32,26 @@ impl InOrder<'_> {
             if recorded.domain == TimeDomain::Processing || !has_event_time {
                 self.replay_new_sources(|envelope| envelope.append_ts <= recorded.at)?;
             }
-            self.fire_due_of(&recorded.key, clocks, now, Some(recorded))?;
+            let keys = Keys::Only(&recorded.key);
+            while self.fire_next(keys, Some(recorded), clocks, now, Before::NotFired)? {}
         }
         for (runner, run) in self.lane.runners().zip(&mut attempts.runs) {
-            let timer = runner.timer(&recorded.key, &recorded.entry.name).map_err(stopped)?;
-            run.timer = timer.filter(|timer| timer.at == recorded.at);
+            run.timer = runner.counterpart(recorded)?.filter(|timer| timer.at == recorded.at);
             // A timer that failed before the replay's start is no longer in the state.
             run.is_absent = is_first && run.timer.is_none();
         }
         Ok(())
     }
 
-    /// Fires the timers of a key that are due, up to a recorded one. The lane had none of them.
-    pub(super) fn fire_due_of(
+    /// Fires all due timers of some keys, and compares them with `recorded`.
+    pub(super) fn fire_due(
         &mut self,
-        key: &[u8],
+        keys: Keys<'_>,
         clocks: Clocks,
         now: Timestamp,
-        until: Option<&Timer>,
+        recorded: Before<'_>,
     ) -> Result<(), Error> {
-        let next = |runner: &mut Runner| -> Result<_, Blocker> {
-            let is_earlier =
-                |timer: &Timer| until.is_none_or(|until| identity(timer) < identity(until));
-            Ok(runner.next_timer_of(key, clocks)?.filter(is_earlier))
-        };
-        while self.fire_next(&next, clocks, now, Before::NotFired)? {}
-        Ok(())
-    }
-
-    /// Fires all timers that are due, where the lane's are unknown.
-    pub(super) fn fire_all_due(&mut self, clocks: Clocks, now: Timestamp) -> Result<(), Error> {
-        while self.fire_next(&|runner| runner.next_timer(clocks), clocks, now, Before::Unknown)? {}
+        while self.fire_next(keys, None, clocks, now, recorded)? {}
         Ok(())
     }
 
@@ -78,10 +62,7 @@ impl InOrder<'_> {
         self.replay_new_sources(|envelope| envelope.append_ts < clocks.processing)?;
         self.clocks.iter_mut().for_each(|lane| lane.raise(clocks));
         let is_held = self.held_keys();
-        let next = |runner: &mut Runner| runner.next_timer_except(clocks, &is_held);
-        let now = commit.decisions.time.unwrap_or(commit.append_ts);
-        while self.fire_next(&next, clocks, now, Before::NotFired)? {}
-        Ok(())
+        self.fire_due(Keys::Except(&is_held), clocks, commit.now(), Before::NotFired)
     }
 
     /// Fires the next timer in place of a recorded one whose record retention has removed.
@@ -93,9 +74,8 @@ impl InOrder<'_> {
         let is_firing = attempt.attempt == 1 && !attempt.is_redriven;
         let Some(clocks) = attempt.clocks.filter(|_| is_firing) else { return Ok(()) };
         let is_held = self.held_keys();
-        let next = |runner: &mut Runner| runner.next_timer_except(clocks, &is_held);
-        let now = commit.decisions.time.unwrap_or(commit.append_ts);
-        self.fire_next(&next, clocks, now, Before::Unknown).map(drop)
+        self.fire_next(Keys::Except(&is_held), None, clocks, commit.now(), Before::Unknown)
+            .map(drop)
     }
 
     /// Returns whether the entries of a key, by its holder, wait for a retry.
@@ -107,20 +87,23 @@ impl InOrder<'_> {
     }
 
     /// Fires the first of the versions' next timers, in each version that has it. Returns `false` if there
-    /// is none.
+    /// is none, or if it does not precede `until`.
     fn fire_next(
         &mut self,
-        next: NextTimer<'_>,
+        keys: Keys<'_>,
+        until: Option<&Timer>,
         clocks: Clocks,
         now: Timestamp,
         recorded: Before<'_>,
     ) -> Result<bool, Error> {
         let mut timers = [None, None];
         for (runner, timer) in self.lane.runners().zip(&mut timers) {
-            *timer = next(runner).map_err(stopped)?;
+            *timer = runner.next_timer_of(keys, clocks)?;
         }
         let first =
             timers.iter().flatten().min_by(|one, other| identity(one).cmp(&identity(other)));
+        let first =
+            first.filter(|first| until.is_none_or(|until| identity(first) < identity(until)));
         let Some(first) = first.cloned() else { return Ok(false) };
         let runs = timers.map(|timer| Run {
             timer: timer.filter(|timer| identity(timer) == identity(&first)),
@@ -160,8 +143,7 @@ impl InOrder<'_> {
             let call = runner.consumer.fire(timer, Offset(number), clocks, now);
             let mut call = run.resume(call, attempts.first_ts);
             runner.store.set_commit(None);
-            run.attempt(runner, &mut call, None, true).map_err(stopped)?;
-            runner.store.check()?;
+            run.attempt(runner, &mut call, None, true)?;
         }
         self.new_timers += u64::from(self.reports_timers);
         if self.new_timers > self.lane.position.new_timers {

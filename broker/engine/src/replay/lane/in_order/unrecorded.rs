@@ -14,9 +14,9 @@ use super::clocks::LaneClocks;
 use super::remaining::Remaining;
 use crate::Error;
 use crate::replay::history::{History, StoredRecord};
+use crate::replay::lane::LaneReplay;
 use crate::replay::lane::differences::{Before, Subject};
-use crate::replay::lane::{LaneReplay, stopped};
-use crate::replay::runner::holder;
+use crate::replay::runner::{Keys, holder};
 
 /// The range of a source.
 pub(super) struct Input {
@@ -109,7 +109,7 @@ impl InOrder<'_> {
         match self.clocks.as_mut().filter(|_| self.order.is_open_ended) {
             Some(lane) => {
                 let clocks = lane.advance(now);
-                self.fire_all_due(clocks, now)
+                self.fire_due(Keys::All, clocks, now, Before::Unknown)
             }
             None => Ok(()),
         }
@@ -176,9 +176,11 @@ impl InOrder<'_> {
             false => lane.advance(now),
         });
         match (clocks, record.key.as_deref()) {
-            (Some(clocks), _) if !is_between => self.fire_all_due(clocks, now)?,
+            (Some(clocks), _) if !is_between => {
+                self.fire_due(Keys::All, clocks, now, Before::Unknown)?
+            }
             (Some(clocks), Some(key)) if !self.held_keys()(holder(key)) => {
-                self.fire_due_of(key, clocks, now, None)?;
+                self.fire_due(Keys::Only(key), clocks, now, Before::NotFired)?;
             }
             _ => {}
         }
@@ -191,8 +193,7 @@ impl InOrder<'_> {
             let mut call = run.resume(call, attempts.first_ts);
             runner.store.set_commit(None);
             runner.store.expect(None);
-            run.attempt(runner, &mut call, None, true).map_err(stopped)?;
-            runner.store.check()?;
+            run.attempt(runner, &mut call, None, true)?;
             if let Some(lane) = self.clocks.as_mut().filter(|_| version == 0) {
                 lane.note_read(&call);
             }
