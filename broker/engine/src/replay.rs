@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use logmill_model::{
-    CommitClass, ConsumerSpec, Csn, ModuleDigest, Offset, PartitionId, Record, RecordBatch,
-    Timestamp, TopicName, World,
+    CommitClass, ConsumerSpec, Csn, DeploymentName, ModuleDigest, Offset, PartitionId, Record,
+    RecordBatch, Timestamp, TopicName, World,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{
@@ -54,7 +54,7 @@ use store::{FindClaim, Source, find_claim};
 /// Maximum sleep between cancellation checks.
 const SLEEP: Duration = Duration::from_millis(50);
 /// Niceness of replay threads, so that they use only spare CPU.
-pub(crate) const NICENESS: i32 = 19;
+const NICENESS: i32 = 19;
 /// The failure reason for replays of a deleted deployment.
 pub(crate) const DEPLOYMENT_DELETED: &str = "its deployment was deleted";
 
@@ -238,19 +238,15 @@ async fn run(job: Arc<Job>) -> Result<(), End> {
     for _ in 0..cores.min(job.statuses.len()) {
         let job = Arc::clone(&job);
         let next = Arc::clone(&next);
-        let (done, end) = oneshot::channel();
         let work = move || {
-            // On failure, the replay merely competes with lanes for CPU.
-            let _ = rustix::process::nice(NICENESS);
             let result = job.replay_next(&next);
             if let Err(End::Failed(_)) = &result {
                 job.stop.cancel();
             }
-            // Fails only during shutdown.
-            let _ = done.send(result);
+            result
         };
-        match std::thread::Builder::new().name("replay".to_owned()).spawn(work) {
-            Ok(_) => ended.push(end),
+        match spawn_background("replay", work) {
+            Ok(end) => ended.push(end),
             // The threads that did start do the work.
             Err(error) if !ended.is_empty() => {
                 tracing::warn!(%error, "failed to spawn a replay thread")
@@ -270,6 +266,41 @@ async fn run(job: Arc<Job>) -> Result<(), End> {
         }
     }
     result
+}
+
+/// Runs `work` on a new thread that uses only spare CPU. The receiver fails if it panics.
+pub(crate) fn spawn_background<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> std::io::Result<oneshot::Receiver<T>> {
+    let (done, result) = oneshot::channel();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        // On failure, the thread merely competes with lanes for CPU.
+        let _ = rustix::process::nice(NICENESS);
+        // Fails only during shutdown.
+        let _ = done.send(work());
+    })?;
+    Ok(result)
+}
+
+/// Creates the call context for a version of a deployment, in the lane with these inputs.
+pub(crate) fn lane_consumer(
+    db: &Database,
+    name: &DeploymentName,
+    number: u32,
+    version: &VersionRecord,
+    guest: &Guest,
+    sources: &[Source],
+) -> Result<Consumer, Error> {
+    let (_, settings) = consumer_of(version)?;
+    let catalog = db.views.catalog();
+    let input = |Source { topic, partition }: &Source| {
+        let topic_id = catalog.topic(topic).map(|record| record.identity());
+        LaneSpec::new(name, number, version, topic, topic_id, *partition, &guest.log)
+            .expect("a consumer has lanes")
+    };
+    let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
+    Ok(Consumer::new(sources.iter().map(input).collect(), stream, version, settings, guest))
 }
 
 impl Job {
@@ -352,24 +383,18 @@ impl Job {
     /// Creates the call context for a version in the lane with these inputs.
     fn consumer(&self, version: &ReplayedVersion, sources: &[Source]) -> Result<Consumer, Error> {
         let ReplayedVersion { number, limits, version, .. } = version;
-        let (digest, settings) = consumer_of(version)?;
-        let module = self.modules.get(number).ok_or(Error::UnknownModule(digest))?.clone();
-        let config = version.settings.config.clone().into();
-        let cancel = self.stop.clone();
-        let world = World::Consumer;
-        let limits = *limits;
-        let log = Arc::default();
-        let seed_key = self.db.views.catalog().existing(&self.record.name)?.as_ref().into();
-        let guest = Guest { module, seed_key, world, limits, config, log, cancel };
+        let (digest, _) = consumer_of(version)?;
         let name = &self.record.name;
-        let catalog = self.db.views.catalog();
-        let input = |Source { topic, partition }: &Source| {
-            let topic_id = catalog.topic(topic).map(|record| record.identity());
-            LaneSpec::new(name, *number, version, topic, topic_id, *partition, &guest.log)
-                .expect("a consumer has lanes")
+        let guest = Guest {
+            module: self.modules.get(number).ok_or(Error::UnknownModule(digest))?.clone(),
+            seed_key: self.db.views.catalog().existing(name)?.as_ref().into(),
+            world: World::Consumer,
+            limits: *limits,
+            config: version.settings.config.clone().into(),
+            log: Arc::default(),
+            cancel: self.stop.clone(),
         };
-        let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
-        Ok(Consumer::new(sources.iter().map(input).collect(), stream, version, settings, &guest))
+        lane_consumer(&self.db, name, *number, version, &guest, sources)
     }
 
     /// Returns the deployment's claims, and a function that finds their records.

@@ -19,11 +19,10 @@ use super::{Rebuild, rejected};
 use crate::Error;
 use crate::lanes::call::Consumer;
 use crate::lanes::deployment_store::DeploymentStore;
-use crate::lanes::spec::LaneSpec;
 use crate::lanes::store::DueEntries;
-use crate::lanes::stream::StreamContext;
 use crate::modules::handler::Guest;
 use crate::replay::history::{History, RecordedCommit, incomplete};
+use crate::replay::lane_consumer;
 use crate::replay::runner::{Runner, stopped};
 use crate::replay::store::{ReplayStore, Source, find_claim};
 use commit::{ParkedKeys, RepeatedCommit};
@@ -81,7 +80,7 @@ impl Recomputation {
         let sources = lanes.iter().flat_map(|lane| lane.sources.clone()).collect();
         let claims = Some((claims, find_claim(db, &runtime, record.id)));
         let store = ReplayStore::new(Arc::clone(&first.state), sources, claims, window_ms);
-        let runner = Runner::new(first.consumer(rebuild, &guest), store);
+        let runner = Runner::new(first.consumer(rebuild, &guest)?, store);
         Ok(Self { rebuild: Arc::clone(rebuild), runtime, lanes, guest, runner, current: 0 })
     }
 
@@ -156,7 +155,7 @@ impl Recomputation {
             let lane = &mut self.lanes[index];
             store.replace_state(Arc::clone(&lane.state));
             store.lock().state.due = std::mem::take(&mut lane.due);
-            self.runner.consumer = lane.consumer(&self.rebuild, &self.guest);
+            self.runner.consumer = lane.consumer(&self.rebuild, &self.guest)?;
             // An instance may remember values of its lane.
             self.runner.restart();
             self.current = index;
@@ -180,7 +179,7 @@ impl RebuiltLane {
         // The counts of the cursors tell whether retention has removed a part of the history.
         let retained = decisions.map_or(Offset::ZERO, |partition| db.log.start_offset(partition));
         let lane = |home: PartitionId| {
-            let sources = Source::of_lane(&catalog, &version.settings, home)?;
+            let sources = Source::from_home(&catalog, &version.settings, home)?;
             if version.settings.timers().is_some_and(|timers| *timers != sources[0].topic) {
                 return None;
             }
@@ -205,14 +204,8 @@ impl RebuiltLane {
         self.sources[0].partition
     }
 
-    fn consumer(&self, rebuild: &Rebuild, guest: &Guest) -> Consumer {
+    fn consumer(&self, rebuild: &Rebuild, guest: &Guest) -> Result<Consumer, Error> {
         let Rebuild { db, name, record, version, .. } = rebuild;
-        let catalog = db.views.catalog();
-        let settings = version.settings.consumer().expect("only a consumer is rebuilt");
-        let inputs = self.sources.iter().filter_map(|Source { topic, partition }| {
-            LaneSpec::new(name, record.active_version, version, topic, None, *partition, &guest.log)
-        });
-        let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
-        Consumer::new(inputs.collect(), stream, version, settings, guest)
+        lane_consumer(db, name, record.active_version, version, guest, &self.sources)
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use logmill_wire::{RebuildDescription, RebuildState};
-use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::recompute::Recomputation;
@@ -11,7 +10,7 @@ use super::{Rebuild, difference, reason_of, rejected};
 use crate::Error;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::{REBUILD_CHECK_EVERY, REBUILD_CONFIRM_WAIT};
-use crate::replay::NICENESS;
+use crate::replay::spawn_background;
 use crate::supervisor::Supervisor;
 
 const PANICKED: &str = "a rebuild of module state panicked";
@@ -99,14 +98,7 @@ async fn in_background(
     mut work: Box<Recomputation>,
     step: fn(&mut Recomputation) -> Result<(), Error>,
 ) -> Result<Box<Recomputation>, Error> {
-    let (done, result) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("rebuild".to_owned()).spawn(move || {
-        // On failure, the rebuild merely competes with lanes for CPU.
-        let _ = rustix::process::nice(NICENESS);
-        let stepped = step(&mut work);
-        // Fails only during shutdown.
-        let _ = done.send(stepped.map(|()| work));
-    });
-    thread.map_err(|error| rejected(format!("failed to spawn a thread: {error}")))?;
+    let result = spawn_background("rebuild", move || step(&mut work).map(|()| work));
+    let result = result.map_err(|error| rejected(format!("failed to spawn a thread: {error}")))?;
     result.await.map_err(|_| Error::Panicked(PANICKED))?
 }

@@ -193,7 +193,7 @@ fn runners(
 ) -> Result<(Runner, Option<Runner>), Error> {
     let mut runner = |version: &ReplayedVersion, is_live: bool| {
         let sources =
-            Source::of_lane(&job.db.views.catalog(), &version.version.settings, id.source);
+            Source::from_home(&job.db.views.catalog(), &version.version.settings, id.source);
         let sources = sources.ok_or_else(|| rejected("its source topic was deleted"))?;
         let mut consumer = job.consumer(version, &sources)?;
         consumer.grants.keeps_past_due_times = is_live;

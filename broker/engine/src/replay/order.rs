@@ -70,7 +70,7 @@ pub(super) async fn plan(
             let source = PartitionId::new(timers, index);
             // An offset has no meaning in another partition. Its recorded attempts are repeated anyway.
             let others =
-                Source::of_lane(&catalog, settings, source).filter(|_| !has_offset(request));
+                Source::from_home(&catalog, settings, source).filter(|_| !has_offset(request));
             for Source { partition: source, .. } in others.unwrap_or_default() {
                 let from = db.position(source, request.from).await?;
                 let to = db.position(source, request.to.unwrap_or(StartPosition::Latest)).await?;

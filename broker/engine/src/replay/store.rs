@@ -373,7 +373,7 @@ impl ReplayClaims {
 impl Source {
     /// The inputs of the lane whose first input is `home`, for a version with these settings. Sources that do
     /// not exist are omitted. `None` if the topic of `home` was deleted.
-    pub(crate) fn of_lane(
+    pub(crate) fn from_home(
         catalog: &Catalog,
         settings: &DeploymentSpec,
         home: PartitionId,
