@@ -281,6 +281,10 @@ pub(crate) const REBUILDS_KEPT: usize = 16;
 pub(crate) const REBUILD_CONFIRM_WAIT: Duration = Duration::from_secs(15 * 60);
 /// How often a rebuild checks that its deployment is unchanged.
 pub(crate) const REBUILD_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How often a confirmed rebuild catches up with the running lanes before it stops them, at most.
+pub(crate) const REBUILD_ROUNDS_MAX: usize = 4;
+/// It stops them earlier after a round with at most this many records.
+pub(crate) const REBUILD_LAST_ROUND_RECORDS: u64 = 1000;
 /// Differences that are kept of a rebuild.
 pub(crate) const REBUILD_EXAMPLES_MAX: usize = 20;
 /// Bytes that are kept of each value in them.

@@ -52,6 +52,30 @@ async fn passed_timers_fire_without_outputs_and_later_ones_stay() {
     assert_eq!(fixture.outputs(3).await[2..], ["k later"]);
 }
 
+#[tokio::test]
+async fn the_swap_includes_keys_that_only_one_side_changed_after_the_comparison() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {TIMED}")).await;
+    // At 550 s, the first timer has fired only in the rebuilt state, and the second only in the real one.
+    let records = [
+        shifted(timed("rebuilt", 100_000, "timer t event +500000 count fired"), 5),
+        shifted(timed("real", 100_000, "timer t event +20000 count fired"), 900_000),
+    ];
+    fixture.send_all("in", records).await;
+    fixture.settled("s").await;
+    fixture.deploy_script("--event-time header:shifted --yes").await;
+    let preview = fixture.run("module rebuild s --dry-run").await;
+    assert!(preview.stdout.contains("0 keys added, 2 changed, 0 removed"), "{preview}");
+
+    fixture.send("in", shifted(timed("other", 0, "count n"), 550_000)).await;
+    fixture.outputs(2).await;
+    fixture.ask("in", shifted(timed("other", 0, "count n"), 550_000)).await;
+    let result = fixture.run("module rebuild s --yes").await.ok();
+    assert!(result.stdout.contains("2 keys added, 0 changed, 2 removed"), "{result}");
+    assert_eq!(fixture.entries("rebuilt").await, ["fired=1"]);
+    assert_eq!(fixture.entries("real").await, ["t=count fired"]);
+}
+
 /// Adds a second event time to a record.
 fn shifted(mut record: Record, time_ms: u64) -> Record {
     record.headers.push(Header::new("shifted", time_ms.to_string()));

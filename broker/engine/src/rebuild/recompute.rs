@@ -15,6 +15,7 @@ use logmill_state::store::{LaneState, scratch_state};
 use logmill_wasm::Module;
 use tokio::runtime::Handle;
 
+use super::difference::Comparison;
 use super::{Rebuild, rejected};
 use crate::Error;
 use crate::lanes::call::Consumer;
@@ -44,6 +45,8 @@ pub(super) struct RebuiltLane {
     pub(super) state: Arc<LaneState>,
     /// The last commit that was repeated.
     pub(super) last_commit: Csn,
+    /// `None` until it is first compared.
+    pub(super) comparison: Option<Comparison>,
     history: History,
     /// By input: the start of its history, and the records since then that were done or dropped.
     handled: Vec<(HistoryStart, u64)>,
@@ -162,6 +165,8 @@ impl Recomputation {
         }
         let lane = &mut self.lanes[index];
         lane.last_commit = commit.csn;
+        let keys = lane.comparison.as_ref().map(|comparison| Arc::clone(&comparison.keys));
+        self.runner.store.set_changed_keys(keys);
         RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, commit }.run(lane)
     }
 }
@@ -188,6 +193,7 @@ impl RebuiltLane {
             Some(Self {
                 state: scratch_state(db),
                 last_commit: Csn(0),
+                comparison: None,
                 history: History::new(db, runtime, id(home), from, start.state),
                 handled: sources.iter().map(|source| (start_of(source.partition), 0)).collect(),
                 has_clocks: false,

@@ -9,7 +9,9 @@ use super::recompute::Recomputation;
 use super::{Rebuild, difference, reason_of, rejected};
 use crate::Error;
 use crate::lanes::deployment_store::DeploymentStore;
-use crate::limits::{REBUILD_CHECK_EVERY, REBUILD_CONFIRM_WAIT};
+use crate::limits::{
+    REBUILD_CHECK_EVERY, REBUILD_CONFIRM_WAIT, REBUILD_LAST_ROUND_RECORDS, REBUILD_ROUNDS_MAX,
+};
 use crate::replay::spawn_background;
 use crate::supervisor::Supervisor;
 
@@ -41,7 +43,7 @@ async fn execute(rebuild: &Arc<Rebuild>, supervisor: &Supervisor) -> Result<(), 
     let mut work = Box::new(Recomputation::new(rebuild, module, &store).await?);
     let mut status = rebuild.status.subscribe();
     while rebuild.status.borrow().state == RebuildState::Running {
-        work = in_background(work, difference::compare).await?;
+        work = compare(work).await?;
         rebuild.advance(RebuildState::Running, RebuildState::Ready);
         let answer = status.wait_for(|status| status.state != RebuildState::Ready);
         if timeout(REBUILD_CONFIRM_WAIT, answer).await.is_err() {
@@ -50,8 +52,14 @@ async fn execute(rebuild: &Arc<Rebuild>, supervisor: &Supervisor) -> Result<(), 
         }
     }
     rebuild.check_stop()?;
-    // Leaves little to do while the lanes are stopped.
-    let work = in_background(work, |work| work.catch_up().map(drop)).await?;
+    // Each round leaves less to do while the lanes are stopped.
+    for _ in 0..REBUILD_ROUNDS_MAX {
+        let before = rebuild.describe().counts.records;
+        work = compare(work).await?;
+        if rebuild.describe().counts.records - before <= REBUILD_LAST_ROUND_RECORDS {
+            break;
+        }
+    }
     let _control = supervisor.control.lock(&rebuild.name).await;
     rebuild.check_stop()?;
     rebuild.require_basis()?;
@@ -71,8 +79,7 @@ async fn swap(
 ) -> Result<(), Error> {
     let store = recovered_store(rebuild, supervisor).await?;
     let swap = store.swaps.begin().await;
-    let target = Arc::clone(&store);
-    let staged = tokio::task::spawn_blocking(move || difference::commit(&mut work, &target, swap));
+    let staged = tokio::task::spawn_blocking(move || difference::commit(&mut work, swap));
     let committed = staged.await.map_err(|_| Error::Panicked(PANICKED));
     // Applies the staged keys, or deletes them after an error.
     let settled = store.recover(&rebuild.db).await;
@@ -93,12 +100,9 @@ async fn recovered_store(
     Ok(store)
 }
 
-/// Runs a step on a thread that uses only spare CPU.
-async fn in_background(
-    mut work: Box<Recomputation>,
-    step: fn(&mut Recomputation) -> Result<(), Error>,
-) -> Result<Box<Recomputation>, Error> {
-    let result = spawn_background("rebuild", move || step(&mut work).map(|()| work));
+/// Catches up and compares on a thread that uses only spare CPU.
+async fn compare(mut work: Box<Recomputation>) -> Result<Box<Recomputation>, Error> {
+    let result = spawn_background("rebuild", move || difference::compare(&mut work).map(|()| work));
     let result = result.map_err(|error| rejected(format!("failed to spawn a thread: {error}")))?;
     result.await.map_err(|_| Error::Panicked(PANICKED))?
 }

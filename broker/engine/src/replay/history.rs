@@ -6,6 +6,7 @@
 mod dead_letters;
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,6 +24,9 @@ use crate::lanes::call::{Call, Consumer};
 use crate::lanes::run::{Blocker, OpenBatch};
 use crate::limits::REPLAY_READ_BYTES;
 use dead_letters::RedrivenLetters;
+
+/// A key of a lane's state, and its new value; `None` deletes it.
+pub(crate) type Change = (Bytes, Option<Bytes>);
 
 /// A reader of one lane's commits.
 pub(crate) struct History {
@@ -132,38 +136,50 @@ impl History {
     ///
     /// # Errors
     /// [`Error::ReplayRejected`] if compaction may have removed some.
-    pub(crate) fn rows(
-        &mut self,
-        commit: &RecordedCommit,
-    ) -> Result<Vec<(Bytes, Option<Bytes>)>, Error> {
+    pub(crate) fn rows(&mut self, commit: &RecordedCommit) -> Result<Vec<Change>, Error> {
         let mut rows = Vec::new();
-        let Some(partition) = PartitionId::state_of(self.lane.deployment) else { return Ok(rows) };
+        let is_complete = self.changes(commit.csn..=commit.csn, |changes| {
+            rows.extend(changes.into_iter().filter(|(key, _)| StateKey::is_row(key)));
+            Ok(())
+        })?;
+        if !is_complete {
+            return Err(incomplete("compaction has removed earlier rows of its tables"));
+        }
+        Ok(rows)
+    }
+
+    /// Passes the changes of the lane's state in some commits to `visit`, batch by batch, continuing after
+    /// the previous call. Returns `false` if compaction may have removed some.
+    pub(crate) fn changes(
+        &mut self,
+        commits: RangeInclusive<Csn>,
+        mut visit: impl FnMut(Vec<Change>) -> Result<(), Error>,
+    ) -> Result<bool, Error> {
+        let Some(partition) = PartitionId::state_of(self.lane.deployment) else { return Ok(true) };
         while self.state_next < self.log.db.log.end_offset(partition) {
             if self.state.is_empty() {
                 self.state = self.log.read(partition, self.state_next)?.into();
             }
             let is_next = |stored: &&StoredBatch| stored.envelope.base_offset <= self.state_next;
-            let is_whole = |stored: &&StoredBatch| {
-                stored.envelope.csn != commit.csn || !stored.envelope.rewritten
-            };
-            let Some(stored) = self.state.front().filter(is_next).filter(is_whole) else {
-                return Err(incomplete("compaction has removed earlier rows of its tables"));
-            };
-            if stored.envelope.csn > commit.csn {
+            let Some(stored) = self.state.front().filter(is_next) else { return Ok(false) };
+            if stored.envelope.csn > *commits.end() {
                 break;
             }
-            let records = stored.batch.plain().filter(|_| stored.envelope.csn == commit.csn);
-            for record in records.iter().flatten() {
-                let StateRecord { source, key, value } =
-                    StateRecord::decode(record.key, record.value)?;
-                if source == self.lane.source && StateKey::is_row(&key) {
-                    rows.push((key, value));
+            if stored.envelope.csn >= *commits.start() {
+                let records = stored.batch.plain().filter(|_| !stored.envelope.rewritten);
+                let Some(records) = records else { return Ok(false) };
+                let mut changes = Vec::new();
+                for record in &records {
+                    let StateRecord { source, key, value } =
+                        StateRecord::decode(record.key, record.value)?;
+                    changes.extend((source == self.lane.source).then_some((key, value)));
                 }
+                visit(changes)?;
             }
             self.state_next = stored.envelope.end_offset();
             self.state.pop_front();
         }
-        Ok(rows)
+        Ok(true)
     }
 
     /// The record of an attempt; for a redriven one, its dead letter, as last edited. `None` if retention or

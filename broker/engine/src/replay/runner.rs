@@ -3,13 +3,13 @@
 //! The caller decides their order and supplies the time, so **no real time needs to pass** and results
 //! are deterministic. Nothing is written; outputs are returned to the caller.
 
-use bytes::Bytes;
 use logmill_model::{Clocks, Order, PartitionId, Timer, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_state::internal::{ParkedRecord, StateKey};
 use logmill_wasm::Failure;
 use logmill_wire::Decision;
 
+use super::history::Change;
 use super::store::ReplayStore;
 use crate::Error;
 use crate::lanes::call::{Call, CallOutcome, Consumer};
@@ -203,7 +203,7 @@ impl Runner {
     }
 
     /// Sets or deletes rows of tables, as [`History::rows`](super::history::History::rows) returns them.
-    pub(crate) fn copy_rows(&mut self, rows: &[(Bytes, Option<Bytes>)]) -> Result<(), Error> {
+    pub(crate) fn copy_rows(&mut self, rows: &[Change]) -> Result<(), Error> {
         let mut rows = rows.iter().cloned();
         rows.try_for_each(|(key, value)| self.store.change(key, value)).map_err(stopped)
     }

@@ -13,12 +13,13 @@ use logmill_model::{
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, StateKey};
-use logmill_state::store::LaneState;
+use logmill_state::store::{LaneState, StateUnavailable};
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{Claim, StateLimitExceeded};
 use logmill_wire::Decision;
 use tokio::runtime::Handle;
 
+use super::history::Change;
 use crate::Error;
 use crate::lanes::claims::{
     ClaimLookup, Claims, Fingerprint, HELD_OVERHEAD_BYTES, HeldKeys, Table, claim_at,
@@ -57,6 +58,8 @@ pub(crate) struct ReplayClaims {
     /// The copy of the state, and the size of the changes that are not applied to it yet.
     state: Arc<LaneState>,
     unapplied_bytes: usize,
+    /// Gets the keys of the changes that are applied.
+    changed_keys: Option<Arc<LaneState>>,
     /// The claims of the deployment, and their records; None for a module without one.
     deployment: Option<(Arc<Claims>, FindClaim)>,
     /// The keys that this replay has claimed.
@@ -141,6 +144,7 @@ impl ReplayStore {
             sources,
             state,
             unapplied_bytes: 0,
+            changed_keys: None,
             deployment,
             own,
             now: Timestamp::ZERO,
@@ -207,9 +211,18 @@ impl ReplayStore {
         let mut buffered = self.lock();
         let (changes, _) = buffered.state.take();
         let logged = changes.into_iter().filter(|(key, _)| !StateKey::is_derived(key));
-        buffered.claims.state.restore(logged.map(|(key, change)| (key, change.value)))?;
+        let logged: Vec<Change> = logged.map(|(key, change)| (key, change.value)).collect();
+        if let Some(keys) = &buffered.claims.changed_keys {
+            add_keys(keys, &logged)?;
+        }
+        buffered.claims.state.restore(logged)?;
         buffered.claims.unapplied_bytes = 0;
         Ok(Arc::clone(&buffered.claims.state))
+    }
+
+    /// Selects where the keys of the changes are [added](add_keys) when they are applied.
+    pub(crate) fn set_changed_keys(&self, keys: Option<Arc<LaneState>>) {
+        self.lock().claims.changed_keys = keys;
     }
 
     /// Continues with another private state, as after a reset. The claims stay.
@@ -391,6 +404,12 @@ impl Source {
         }
         Some(sources)
     }
+}
+
+/// Adds the keys of changes to a private state that serves as a set, which may thus exceed the memory.
+pub(crate) fn add_keys(keys: &LaneState, changes: &[Change]) -> Result<(), StateUnavailable> {
+    // A copy does not keep a block of the disk cache in memory.
+    keys.restore(changes.iter().map(|(key, _)| (Bytes::copy_from_slice(key), Some(Bytes::new()))))
 }
 
 /// Names a record. A topic that the lane does not read is named by its ID.
