@@ -1,6 +1,7 @@
 //! A replay follows the recorded order of records, timers and table changes.
 
-use logmill_tests::record;
+use logmill_client::World;
+use logmill_tests::{Connector, guest, record};
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, GATED, TIMED, parked, timed, tombstone};
@@ -57,4 +58,31 @@ async fn only_a_changed_version_differs_from_a_history_with_retries_and_timers()
     assert_eq!(first_value(&window["after"]), "k 0:2x");
     assert_eq!(differences(&fixture, "--version 1").await, Vec::<Value>::new());
     assert_eq!(fixture.outputs(0).await, outputs, "a dry run writes nothing");
+}
+
+#[tokio::test]
+async fn the_records_of_a_removed_source_are_replayed_or_reported_as_omitted() {
+    async fn counts(broker: &Connector) -> Value {
+        let result = broker.run("replay shop.s --from earliest -o json").await;
+        let summary = result.json::<Value>().pop().unwrap_or_else(|| panic!("{result}"));
+        json!([summary["records"], summary["omitted"], summary["differences"]])
+    }
+    let fixture = Fixture::start(&[("shop.a", 1), ("b", 1)]).await;
+    let module = guest("stream").await;
+    fixture.deploy("shop.s", World::Consumer, &module, "--on shop.a b --out shop.out").await;
+    for topic in ["b", "shop.a", "b", "shop.a"] {
+        fixture.send(topic, record("k", "count n")).await;
+        fixture.settled("shop.s").await;
+    }
+    fixture.deploy("shop.s", World::Consumer, &module, "--on shop.a --yes").await;
+    fixture.send("b", record("k", "say never handled")).await;
+    assert_eq!(counts(&fixture).await, json!([4, 0, 0]));
+
+    // The first record of `b` is part of the state that the replay starts with.
+    let restricted = fixture.with_token("shop", "--grant deploy:topic:shop.*").await;
+    assert_eq!(counts(&restricted).await, json!([2, 1, 1]));
+    fixture.run("topic delete b --yes").await.ok();
+    assert_eq!(counts(&fixture).await, json!([2, 1, 1]));
+    let result = fixture.run("replay shop.s --from earliest").await;
+    assert!(result.stdout.contains("1 record omitted"), "{result}");
 }

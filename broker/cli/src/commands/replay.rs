@@ -240,6 +240,7 @@ fn summary(replay: &ReplayDescription) -> serde_json::Value {
         "records": counts.records,
         "skipped": counts.skipped,
         "not_compared": counts.not_compared,
+        "omitted": counts.omitted,
         "differences": counts.differences,
         "verdicts": counts.verdicts,
         "changes": counts.changes,
@@ -320,6 +321,12 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     if counts.not_compared > 0 {
         let unknown = counted(counts.not_compared, "record");
         output.text(format_args!("{unknown} not compared: no outcome is recorded"))?;
+    }
+    if counts.omitted > 0 {
+        let omitted = counted(counts.omitted, "record");
+        output.text(format_args!(
+            "{omitted} omitted, which can cause differences: they no longer exist, or this version or token does not read their topic"
+        ))?;
     }
     for topic in &replay.topics {
         output.text(format_args!("wrote to {topic}"))?;

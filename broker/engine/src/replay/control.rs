@@ -55,8 +55,8 @@ impl Replays {
         if request.rate == Some(0) {
             return Err(rejected("rate must be at least 1/s"));
         }
-        let version = self.replayed_version(principal, &request, &catalog).await?;
-        let baseline = match request.compare {
+        let mut version = self.replayed_version(principal, &request, &catalog).await?;
+        let mut baseline = match request.compare {
             ReplayBaseline::Recorded => None,
             ReplayBaseline::Version(number) => Some(version_of(&request, &catalog, Some(number))?),
         };
@@ -69,9 +69,15 @@ impl Replays {
                 rejected(format!("the module of version {} cannot be used: {error}", used.number))
             })?;
         }
+        let former = order::former_sources(principal, name, &version.version.settings, &catalog);
+        for used in std::iter::once(&mut version).chain(&mut baseline) {
+            let on = &mut used.version.settings.on;
+            on.retain(|topic| !former.contains(topic));
+            on.extend_from_slice(&former);
+        }
         let settings = &version.version.settings;
         let ranges = self.ranges(&request, deployment.id, settings, &catalog).await?;
-        let order = order::plan(db, &request, deployment.id, settings, &ranges).await?;
+        let order = order::plan(db, &request, deployment.id, settings, &former, &ranges).await?;
         let mode = request.mode;
         let deployment = deployment.id;
         let record = ReplayRecord {

@@ -17,6 +17,7 @@ use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{
     DecisionsRecord, FailedAttempts, RecordPosition, RecordedAttempt, StateKey, StateRecord,
 };
+use logmill_wire::Decision;
 use tokio::runtime::Handle;
 
 use crate::Error;
@@ -288,6 +289,11 @@ impl Reader {
             })?);
         }
     }
+}
+
+/// Whether the module has accepted the record in this attempt.
+pub(crate) fn is_handled(attempt: &RecordedAttempt<'_>) -> bool {
+    matches!(attempt.decision, Decision::Done | Decision::Dropped)
 }
 
 /// Turns the call of a first attempt into the one that follows this many failed `attempts`.

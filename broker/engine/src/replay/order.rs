@@ -1,13 +1,17 @@
 //! Plans a replay in recorded order: its lanes, and the end of their history.
 
-use logmill_model::{DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, StartPosition};
+use itertools::Itertools as _;
+use logmill_model::{
+    DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, PartitionId, Right,
+    StartPosition, TopicName,
+};
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordedOrder, ReplayInput, ReplayLane, ReplayRange};
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{ReplayMode, ReplayRequest};
 
 use super::store::Source;
-use crate::Error;
+use crate::{Error, Principal};
 
 /// Whether a replay selects records by their outcome, which rules out the recorded order.
 fn selects(request: &ReplayRequest) -> bool {
@@ -37,12 +41,37 @@ pub(super) fn check_stream(
     }
 }
 
+/// The topics that have been removed from the sources of a stream module, and that a version with these
+/// settings lacks. Their records have changed the state that the other sources share. Omits those that no
+/// longer exist, or that the principal may not read.
+pub(super) fn former_sources(
+    principal: &Principal,
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+    catalog: &Catalog,
+) -> Vec<TopicName> {
+    let active = catalog.active_version(name).filter(|_| settings.stream().is_some());
+    let Some(active) = active else { return Vec::new() };
+    let numbers = catalog.version_numbers(name);
+    let versions = numbers.iter().filter_map(|number| catalog.version(name, *number));
+    versions
+        .flat_map(|version| &version.settings.on)
+        .filter(|topic| !active.settings.on.contains(topic) && !settings.on.contains(topic))
+        .filter(|topic| catalog.topic(topic).is_some() && principal.allows(Right::Deploy, topic))
+        .filter(|topic| principal.authorize_timers(catalog, [*topic]).is_ok())
+        .cloned()
+        .sorted()
+        .dedup()
+        .collect()
+}
+
 /// Plans the lanes that have the selected `ranges` or timers. `None` for a replay in offset order.
 pub(super) async fn plan(
     db: &Database,
     request: &ReplayRequest,
     deployment: DeploymentId,
     settings: &DeploymentSpec,
+    former_sources: &[TopicName],
     ranges: &[ReplayRange],
 ) -> Result<Option<RecordedOrder>, Error> {
     if selects(request) {
@@ -54,9 +83,9 @@ pub(super) async fn plan(
         });
         ReplayInput { source, from, to, cursor }
     };
+    let catalog = db.views.catalog();
     let mut lanes = Vec::new();
     if let Some(stream) = settings.stream() {
-        let catalog = db.views.catalog();
         let timers = catalog.topic(&stream.timers).map(|topic| topic.id);
         let timers = timers.ok_or_else(|| Error::UnknownTopic(stream.timers.clone()))?;
         for index in 0..stream.lanes {
@@ -91,7 +120,9 @@ pub(super) async fn plan(
     let decisions = PartitionId::decisions_of(deployment);
     let decisions_end = decisions.map_or(Offset::ZERO, |partition| db.log.end_offset(partition));
     let is_open_ended = matches!(request.to, None | Some(StartPosition::Latest));
-    Ok(Some(RecordedOrder { decisions_end, is_open_ended, lanes }))
+    let former_sources =
+        former_sources.iter().filter_map(|topic| Some(catalog.topic(topic)?.id)).collect();
+    Ok(Some(RecordedOrder { decisions_end, is_open_ended, lanes, former_sources }))
 }
 
 /// Whether the start or the end of a replay is an offset.

@@ -77,6 +77,10 @@ pub struct RecordedOrder {
     pub is_open_ended: bool,
     /// The lanes that are replayed.
     pub lanes: Vec<ReplayLane>,
+    /// The topics that were removed from the deployment's sources, and are the last sources of the replayed
+    /// version. Only their recorded attempts are repeated.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_sources: Vec<TopicId>,
 }
 
 /// A lane that is replayed in recorded order.

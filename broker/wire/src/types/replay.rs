@@ -9,7 +9,7 @@ use bytes::Bytes;
 use derive_more::Display;
 use logmill_model::{
     DeploymentName, Error, FailureReason, Offset, RecordSource, ShardId, StartPosition, TimeDomain,
-    Timer, Timestamp, TopicName, named_enum,
+    Timer, Timestamp, TopicName, is_default, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
@@ -248,6 +248,10 @@ pub struct ReplayCounts {
     /// Records whose outcome could not be compared, because none is recorded.
     #[serde(default)]
     pub not_compared: u64,
+    /// Records that the lane handled between the replayed ones, but that the replayed version did not get:
+    /// they no longer exist, or it may not read their topic. Its state lacks their changes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub omitted: u64,
     /// Records whose outcome differs.
     pub differences: u64,
     /// The outcomes.
@@ -338,6 +342,7 @@ impl ReplayCounts {
         self.records += other.records;
         self.skipped += other.skipped;
         self.not_compared += other.not_compared;
+        self.omitted += other.omitted;
         self.differences += other.differences;
         let verdicts = &mut self.verdicts;
         let others = &other.verdicts;

@@ -16,7 +16,7 @@ use crate::lanes::run::Blocker;
 use crate::lanes::store::ClaimCheck;
 use crate::lanes::stream::TIMERS;
 use crate::rebuild::{Rebuild, rejected};
-use crate::replay::history::{RecordedCommit, incomplete};
+use crate::replay::history::{RecordedCommit, incomplete, is_handled};
 use crate::replay::runner::{Keys, Runner, holder};
 
 /// The records and timers that await a retry, by the holder of their key. A timer's position maps to its
@@ -267,9 +267,4 @@ impl RepeatedCommit<'_> {
         };
         format!("the record at {topic}/{} offset {offset}", partition.index)
     }
-}
-
-/// Whether the module has accepted the record in this attempt.
-fn is_handled(attempt: &RecordedAttempt<'_>) -> bool {
-    matches!(attempt.decision, Decision::Done | Decision::Dropped)
 }

@@ -31,7 +31,7 @@ use crate::Error;
 use crate::lanes::call::Call;
 use crate::lanes::stream::partitioners::Partitioners;
 use crate::replay::Job;
-use crate::replay::history::{History, RecordedCommit, StoredRecord, resume};
+use crate::replay::history::{History, RecordedCommit, StoredRecord, is_handled, resume};
 use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::{Handled, Keys, Runner, holder, stopped};
 use clocks::LaneClocks;
@@ -125,7 +125,7 @@ impl<'a> InOrder<'a> {
             inputs: Vec::new(),
             open: HashMap::new(),
             redriven: HashMap::new(),
-            clocks: LaneClocks::new(&lane.runner.consumer),
+            clocks: LaneClocks::new(&lane.runner.consumer, &order.former_sources),
             generation: None,
             reports_timers: plan.selects_timers,
             new_timers: 0,
@@ -141,7 +141,8 @@ impl<'a> InOrder<'a> {
         let inputs = self.plan.inputs.iter().zip(lowest);
         let sources = inputs.filter(|(input, _)| !self.is_timers(input.source));
         let sources = sources.map(|(input, lowest)| {
-            Input::new(input, lowest, job.record.ranges.contains(&input.range()))
+            let is_former = self.order.former_sources.contains(&input.source.topic);
+            Input::new(input, lowest, job.record.ranges.contains(&input.range()), is_former)
         });
         self.inputs = sources.collect();
         if self.lane.position.inputs.is_empty() {
@@ -213,7 +214,7 @@ impl<'a> InOrder<'a> {
         let job = self.lane.job;
         let before = self.generation.replace(stream.generation);
         if before != Some(stream.generation) {
-            self.clocks = LaneClocks::new(&self.lane.runner.consumer);
+            self.clocks = LaneClocks::new(&self.lane.runner.consumer, &self.order.former_sources);
         }
         if before.is_some_and(|before| before != stream.generation) {
             self.open.clear();
@@ -255,7 +256,14 @@ impl<'a> InOrder<'a> {
             }
             return Ok(());
         }
-        let Some(stored) = self.history.record(commit, attempt)? else {
+        let stored = self.history.record(commit, attempt)?;
+        let is_omitted =
+            stored.is_none() || self.lane.runner.input_of(position.partition).is_none();
+        if is_omitted && is_handled(attempt) && !is_timer && !is_repeated {
+            self.lane.counts.omitted += 1;
+            self.advance(position, point);
+        }
+        let Some(stored) = stored else {
             return match is_timer {
                 true => self.fire_unknown(commit, attempt),
                 false if is_reported => self.check_retained(position),

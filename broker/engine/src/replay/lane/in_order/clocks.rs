@@ -1,6 +1,6 @@
 //! The clocks of a stream module's lane where none are recorded. Pure.
 
-use logmill_model::{Clocks, EventTime, Offset, Timestamp};
+use logmill_model::{Clocks, EventTime, Offset, Timestamp, TopicId};
 use logmill_state::delivery::Delivery;
 use logmill_state::views::cursors::LaneCursor;
 
@@ -14,7 +14,7 @@ use crate::limits::EVENT_TIME_AHEAD_MS;
 pub(super) struct LaneClocks {
     context: StreamContext,
     clocks: Clocks,
-    /// By input. They hold only the positions and event times.
+    /// By input, without the former sources. They hold only the positions and event times.
     inputs: Vec<Delivery>,
     /// `None` before the first record, whose time is that of the lane's start.
     watermarks: Option<Watermarks>,
@@ -23,9 +23,12 @@ pub(super) struct LaneClocks {
 
 impl LaneClocks {
     /// `None` unless the consumer is a stream module.
-    pub(super) fn new(consumer: &Consumer) -> Option<Self> {
+    pub(super) fn new(consumer: &Consumer, former_sources: &[TopicId]) -> Option<Self> {
         let cursor = LaneCursor::new(1, Offset::ZERO);
-        let inputs = consumer.inputs.iter();
+        let inputs = consumer
+            .inputs
+            .iter()
+            .take_while(|input| !former_sources.contains(&input.source.topic));
         Some(Self {
             context: consumer.stream.clone()?,
             clocks: Clocks::default(),
@@ -82,8 +85,9 @@ impl LaneClocks {
             && call.at.input != TIMERS
             && times.invalid.is_none()
             && times.event_ts <= latest
+            && let Some(input) = self.inputs.get_mut(call.at.input)
         {
-            self.inputs[call.at.input].raise_event_time(times.event_ts);
+            input.raise_event_time(times.event_ts);
         }
     }
 

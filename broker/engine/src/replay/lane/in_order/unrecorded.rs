@@ -2,7 +2,7 @@
 //!
 //! Those from before the lane began come first, and their state is discarded, since the lane did not have
 //! it. Those of a source that the lane does not read go between the recorded attempts. All others follow
-//! the last recorded attempt.
+//! the last recorded attempt. Those of a former source are left out.
 
 use logmill_model::{Csn, Envelope, Offset};
 use logmill_state::delivery::InputOffset;
@@ -23,6 +23,8 @@ pub(super) struct Input {
     pub(super) range: ReplayRange,
     /// Whether its records are compared and written.
     pub(super) is_selected: bool,
+    /// Whether it has been removed from the deployment.
+    is_former: bool,
     /// The offsets that have had no outcome so far.
     pub(super) remaining: Remaining,
     /// Where the lane began to read it; `None` if it never has.
@@ -33,11 +35,16 @@ pub(super) struct Input {
 
 impl Input {
     /// `lowest` is the lowest offset of the range at which an attempt is recorded.
-    pub(super) fn new(input: &ReplayInput, lowest: Option<Offset>, is_selected: bool) -> Self {
+    pub(super) fn new(
+        input: &ReplayInput,
+        lowest: Option<Offset>,
+        is_selected: bool,
+        is_former: bool,
+    ) -> Self {
         let range = input.range();
         let began = lowest.into_iter().chain(input.cursor).min();
         let remaining = Remaining::new(range.from..range.to);
-        Self { range, is_selected, remaining, began, head: None }
+        Self { range, is_selected, is_former, remaining, began, head: None }
     }
 
     /// The progress before the first record.
@@ -88,7 +95,8 @@ impl InOrder<'_> {
     /// Where nothing is recorded, begins with the lane's last state, unless the records are older than that.
     pub(super) fn load_latest_state(&mut self) -> Result<(), Error> {
         let LaneReplay { job, id, .. } = self.lane;
-        let is_needed = !self.inputs.is_empty() && !self.inputs.iter().any(Input::is_earlier);
+        let inputs = || self.inputs.iter().filter(|input| !input.is_former);
+        let is_needed = inputs().next().is_some() && !inputs().any(Input::is_earlier);
         let last = self.order.decisions_end.0.checked_sub(1).filter(|_| is_needed);
         let Some(last) = last else { return Ok(()) };
         let Some(((csn, _), _)) = job.wait(job.decision_at(Offset(last)))? else { return Ok(()) };
@@ -125,7 +133,7 @@ impl InOrder<'_> {
         let mut first = None::<(Envelope, usize)>;
         for index in 0..self.inputs.len() {
             let input = &self.inputs[index];
-            if !is_included(input) {
+            if input.is_former || !is_included(input) {
                 continue;
             }
             if let Some(remaining) = input.remaining.first()
