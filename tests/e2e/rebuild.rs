@@ -68,7 +68,9 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
 
     deploy(&broker, "--config step=1").await;
     let outputs = broker.values("out").await.len();
-    assert_eq!(broker.run("module rebuild r").await.code, Some(2));
+    let unconfirmed = broker.run("module rebuild r").await;
+    let unconfirmed = unconfirmed.rejected(2, "add --yes to do it, or --dry-run");
+    assert!(unconfirmed.stdout.contains("in/0  a  20 -> 2"), "{unconfirmed}");
     let preview = broker.run("module rebuild r --dry-run -o json").await;
     assert_eq!(preview.code, Some(3), "{preview}");
     let lines: Vec<Value> = preview.json();

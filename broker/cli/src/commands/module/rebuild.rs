@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::confirm::ConfirmFlag;
 use crate::quantity::{counted, format_time};
-use crate::{Failure, Output, Result, Session, record_text, terminal};
+use crate::{Failure, Output, Result, Session, record_text, terminal, usage};
 
 /// Interval between progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,10 +43,6 @@ pub(crate) struct Args {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, dry_run, cancel, confirm } = self;
-        let what = format!("replace the module state of {name}");
-        if !dry_run && !cancel {
-            confirm.check(&what)?;
-        }
         let admin = session.admin().await?;
         let output = &mut session.output;
         if cancel {
@@ -72,6 +68,11 @@ impl Args {
                 return Err(Failure::NegativeShown.into());
             }
             output.flush()?;
+            let what = format!("replace the module state of {name}");
+            // The rebuild stays ready, so that the next command continues with it.
+            confirm
+                .check(&what)
+                .map_err(|error| usage(format!("{error}, or --dry-run to only compare")))?;
             if let Err(declined) = confirm.require(&what) {
                 admin.call(ops::RebuildCancel { name }).await?;
                 return Err(declined);
