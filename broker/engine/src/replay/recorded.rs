@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use logmill_model::{Csn, LaneId, Offset, PartitionId, Timestamp};
+use logmill_model::{Csn, Envelope, LaneId, Offset, PartitionId, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::internal::{DecisionRange, DecisionsRecord, RecordedAttempt};
 use logmill_wire::Decision;
@@ -92,15 +92,11 @@ impl Recorded {
             next = last.envelope.end_offset();
             for stored in &batches {
                 let Some(records) = stored.batch.plain() else { continue };
-                for (at, record) in (stored.envelope.base_offset.0..).map(Offset).zip(&records) {
-                    let record = DecisionsRecord::decode(record.value)?;
-                    let is_used = record.source == lane.source
-                        && recorded.add(
-                            at,
-                            stored.envelope.csn,
-                            stored.envelope.append_ts,
-                            &record,
-                        );
+                let Envelope { base_offset, csn, append_ts, .. } = stored.envelope;
+                for (offset, record) in (base_offset.0..).map(Offset).zip(&records) {
+                    let decisions = DecisionsRecord::decode(record.value)?;
+                    let is_used = decisions.source == lane.source
+                        && recorded.add(&RecordedCommit { offset, csn, append_ts, decisions });
                     unused = if is_used { 0 } else { unused + stored.bytes() };
                 }
             }
@@ -109,42 +105,32 @@ impl Recorded {
     }
 
     /// Adds the decisions of one commit; returns whether any of them is about these records.
-    fn add(&mut self, at: Offset, csn: Csn, ts: Timestamp, decisions: &DecisionsRecord) -> bool {
-        let mut hashes = decisions.hashes.iter().copied();
+    fn add(&mut self, commit: &RecordedCommit) -> bool {
+        let RecordedCommit { offset: at, csn, append_ts, decisions } = commit;
         let mut is_used = false;
-        for range in &decisions.ranges {
-            // A dead letter is not an output.
-            let is_done = range.decision == Decision::Done;
-            let outputs = range.outputs.iter().filter(|_| is_done).map(|(_, count)| count).sum();
-            let has_hashes = outputs > 0;
-            for offset in (range.from.0..).take(range.count as usize).map(Offset) {
-                let hash = if has_hashes { hashes.next() } else { None };
-                let Some(record) = index(self.from, offset).and_then(|i| self.records.get_mut(i))
-                else {
-                    continue;
-                };
-                is_used = true;
-                self.first_commit.get_or_insert_with(|| (csn, ts, run_start(decisions, self.from)));
-                match range.decision {
-                    Decision::Done | Decision::Dropped | Decision::Duplicate => {
-                        record.is_settled = true;
-                    }
-                    Decision::DeadLettered(_) => {
-                        self.dead_letters.entry(offset).or_default().push(at)
-                    }
-                    _ => {}
+        for attempt in decisions.attempts() {
+            let offset = attempt.position.offset;
+            let Some(record) = index(self.from, offset).and_then(|i| self.records.get_mut(i))
+            else {
+                continue;
+            };
+            is_used = true;
+            self.first_commit
+                .get_or_insert_with(|| (*csn, *append_ts, run_start(decisions, self.from)));
+            match attempt.decision {
+                Decision::Done | Decision::Dropped | Decision::Duplicate => {
+                    record.is_settled = true
                 }
-                let is_repeat = decisions.replay.is_some() || decisions.redriven.contains(&offset);
-                if record.first.is_some() || is_repeat {
-                    continue;
-                }
-                let time = decisions.time;
-                if let Decision::Retried(_) = range.decision {
-                    self.retries.entry(offset).or_default().extend(time);
-                    continue;
-                }
-                let decision = range.decision;
-                record.first = Some(RecordedOutcome { decision, outputs, hash, time, at, csn });
+                Decision::DeadLettered(_) => self.dead_letters.entry(offset).or_default().push(*at),
+                _ => {}
+            }
+            if record.first.is_some() || decisions.replay.is_some() || attempt.is_redriven {
+                continue;
+            }
+            if let Decision::Retried(_) = attempt.decision {
+                self.retries.entry(offset).or_default().extend(decisions.time);
+            } else {
+                record.first = Some(RecordedOutcome::new(commit, &attempt));
                 self.missing -= 1;
             }
         }
@@ -221,8 +207,9 @@ mod tests {
         let retried = Decision::Retried(FailureReason::Error);
         let dead = Decision::DeadLettered(FailureReason::Error);
         let done = Decision::Done;
-        let add = |recorded: &mut Recorded, at, record| {
-            recorded.add(Offset(at), Csn(at), Timestamp(at), &record)
+        let add = |recorded: &mut Recorded, at, decisions| {
+            let append_ts = Timestamp(at);
+            recorded.add(&RecordedCommit { offset: Offset(at), csn: Csn(at), append_ts, decisions })
         };
         assert!(!add(&mut recorded, 1, record(1, &[(9, done, None)])));
         assert!(add(&mut recorded, 2, record(2, &[(9, done, Some(1)), (10, done, Some(2))])));
