@@ -350,6 +350,39 @@ fn records_between_the_steps_of_a_join_are_paired_once() {
 }
 
 #[test]
+fn entries_keep_their_stored_names_and_values() {
+    fn stored<M>(driver: &TestDriver<M>, prefix: &str) -> Vec<String> {
+        let entries = driver.entries("k").into_iter().filter(|(name, _)| name.starts_with(prefix));
+        entries.map(|(name, value)| format!("{name} {}", value.escape_ascii())).collect()
+    }
+    const SUMS: Tumbling<u64> = Tumbling::new("t", ms(10), |a, b| a + b);
+    const HOPS: Hopping<u64> = Hopping::new("h", ms(20), ms(10), |a, b| a + b);
+    let handle = |_| Ok(SUMS.add(1)?.and(HOPS.add(1)?));
+    let mut windows = driver(&["in"], handle, |timer| match HOPS.owns(&timer) {
+        true => emit(&HOPS.close(&timer)?.value),
+        false => done(),
+    });
+    for time_ms in [5, 6, 15] {
+        windows.send("in", record("k", time_ms, ""));
+    }
+    let expected = ["h/00000000000000000020 20|2;30|1;", "t/00000000000000000020 1"];
+    assert_eq!(stored(&windows, ""), expected);
+    drop(windows);
+
+    let mut join = join_driver(10, 10, Late::DeadLetter, |_| true);
+    (0..=1000).for_each(|_| join.send("l", record("k", 5, 1)));
+    join.send("r", record("k", 5, 2));
+    let name = "right/00000000000000000005/r/0/0";
+    // Offsets sort as text, so 999 is the last.
+    let value = "j/left/00000000000000000005/l/0/998|2|";
+    assert_eq!(stored(&join, "j/left/")[0], "j/left/00000000000000000005/l/0/0 |1|");
+    assert_eq!(stored(&join, "j/right/"), [format!("j/{name} {value}")]);
+    let Input::Timer(timer) = dead_letters(&mut join).remove(0) else { unreachable!("a timer") };
+    assert_eq!(timer.name, format!("j/resume/{name}"));
+    assert_eq!(timer.value, format!("false|{value}").as_bytes());
+}
+
+#[test]
 fn values_survive_their_encoding() {
     fn check<T: Codec + PartialEq + Debug>(value: &T) {
         assert_eq!(T::decode(&value.to_bytes().unwrap()).as_ref(), Ok(value));
