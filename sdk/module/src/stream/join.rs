@@ -5,7 +5,6 @@
 //! the last name that its scan has passed. **Of two records, the one whose scan passes the other second
 //! emits their pair.** So each pair is emitted once, even if records arrive between the steps of a scan.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::codec::{decode_entry, store};
@@ -20,7 +19,6 @@ const STEP_BYTES_MAX: usize = 1 << 20;
 /// How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While they
 /// are in the past, they fire before any record is handled or expires.
 const RESUME_LEAD_MS: u64 = 10_000;
-const RESUME: &str = "resume/";
 
 /// Two records with the same key that an [`IntervalJoin`] has matched.
 #[derive(Debug)]
@@ -73,45 +71,43 @@ pub struct Pair<'a, L, R> {
 #[derive(Debug)]
 pub struct IntervalJoin<L, R> {
     owner: Owner,
-    before_ms: u64,
-    after_ms: u64,
+    left: Side,
+    right: Side,
     late: Late,
     emit: fn(Pair<'_, L, R>) -> Result<Option<Output>>,
 }
 
-#[derive(Clone, Copy)]
-enum Side {
-    Left,
-    Right,
-}
-
-impl Side {
-    fn section(self) -> &'static str {
-        match self {
-            Self::Left => "left/",
-            Self::Right => "right/",
-        }
-    }
-
-    fn other(self) -> Self {
-        match self {
-            Self::Left => Self::Right,
-            Self::Right => Self::Left,
-        }
-    }
+#[derive(Debug)]
+struct Side {
+    /// The sections of the names of its records, and of the timers that continue their scans.
+    records: &'static str,
+    timers: &'static str,
+    /// How much later than its records their partners may be.
+    reach_ms: u64,
 }
 
 /// A record that scans the other side.
 struct Scan<'a> {
     key: &'a [u8],
-    side: Side,
     /// Its event time and its position.
     id: (u64, String),
     is_late: bool,
-    /// The last name that it has passed; None at the start.
-    cursor: Option<String>,
-    /// The due time of the timer that continues it.
-    resume_ms: u64,
+    /// In a timer: the last name that the scan has passed, and the timer's due time.
+    resumed: Option<(String, u64)>,
+}
+
+impl<'a> Scan<'a> {
+    fn begin(message: &'a Message, other: &Side) -> Result<Self> {
+        let time_ms = keyed::event_time_ms();
+        let offset = message.offset.context("the record has no offset")?;
+        Ok(Self {
+            // Without a key, the broker fails the attempt at the first access to an entry.
+            key: message.key.as_deref().unwrap_or_default(),
+            id: (time_ms, format!("{}/{}/{offset}", message.topic, message.partition)),
+            is_late: other.reach_ms != u64::MAX && time_ms < keyed::watermark_ms(),
+            resumed: None,
+        })
+    }
 }
 
 /// The cursor of the record's scan, empty once that is complete, and its value.
@@ -130,14 +126,9 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         after: Duration,
         emit: fn(Pair<'_, L, R>) -> Result<Option<Output>>,
     ) -> Self {
-        let owner = Owner::new(name);
-        Self {
-            owner,
-            before_ms: as_ms(before),
-            after_ms: as_ms(after),
-            late: Late::DeadLetter,
-            emit,
-        }
+        let left = Side { records: "left/", timers: "resume/left/", reach_ms: as_ms(after) };
+        let right = Side { records: "right/", timers: "resume/right/", reach_ms: as_ms(before) };
+        Self { owner: Owner::new(name), left, right, late: Late::DeadLetter, emit }
     }
 
     /// Sets the policy for late records; the default is [`Late::DeadLetter`]. A record is late if it is
@@ -155,11 +146,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     /// # Errors
     /// Also those of `emit`.
     pub fn left(&self, message: &Message, value: L) -> Result<Verdict> {
-        let scan = self.begin(Side::Left, message)?;
-        match self.late.rejection().filter(|_| scan.is_late) {
-            Some(verdict) => Ok(verdict),
-            None => self.step_left(&scan, value),
-        }
+        self.step_left(&Scan::begin(message, &self.right)?, value)
     }
 
     /// Like [`left`](Self::left), for the right side.
@@ -167,11 +154,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     /// # Errors
     /// Also those of `emit`.
     pub fn right(&self, message: &Message, value: R) -> Result<Verdict> {
-        let scan = self.begin(Side::Right, message)?;
-        match self.late.rejection().filter(|_| scan.is_late) {
-            Some(verdict) => Ok(verdict),
-            None => self.step_right(&scan, value),
-        }
+        self.step_right(&Scan::begin(message, &self.left)?, value)
     }
 
     /// Whether this join set the timer.
@@ -185,53 +168,28 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     /// # Errors
     /// Also those of `emit`, and if it does not [own](Self::owns) the timer.
     pub fn resume(&self, timer: &Timer) -> Result<Verdict> {
-        let found = [Side::Left, Side::Right].into_iter().find_map(|side| {
-            Some((side, self.owner.key(&[RESUME, side.section()].concat(), &timer.name)?))
-        });
-        let (side, id) = self.owner.require(&timer.name, found)?;
-        let (is_late, cursor, value): (_, _, Vec<u8>) = decode_entry(&timer.name, &timer.value)?;
-        let resume_ms = timer.at_ms + 1;
-        let scan = Scan { key: &timer.key, side, id, is_late, cursor: Some(cursor), resume_ms };
-        match side {
-            Side::Left => self.step_left(&scan, decode_entry(&timer.name, &value)?),
-            Side::Right => self.step_right(&scan, decode_entry(&timer.name, &value)?),
-        }
-    }
-
-    fn begin<'a>(&self, side: Side, message: &'a Message) -> Result<Scan<'a>> {
-        let time_ms = keyed::event_time_ms();
-        let offset = message.offset.context("the record has no offset")?;
-        let mut position = String::with_capacity(message.topic.len() + 24);
-        write!(position, "{}/{}/{offset}", message.topic, message.partition)?;
-        Ok(Scan {
-            // Without a key, the broker fails the attempt at the first access to an entry.
-            key: message.key.as_deref().unwrap_or_default(),
-            side,
-            id: (time_ms, position),
-            is_late: self.reach_ms(side.other()) != u64::MAX && time_ms < keyed::watermark_ms(),
-            cursor: None,
-            resume_ms: keyed::processing_time_ms().saturating_sub(RESUME_LEAD_MS),
-        })
-    }
-
-    /// How much later than a record of this side its partners may be.
-    fn reach_ms(&self, side: Side) -> u64 {
-        match side {
-            Side::Left => self.after_ms,
-            Side::Right => self.before_ms,
+        let Timer { key, name, .. } = timer;
+        let is_left = name.starts_with(&self.owner.prefix(self.left.timers));
+        let section = if is_left { self.left.timers } else { self.right.timers };
+        let id = self.owner.require_key(section, name)?;
+        let (is_late, cursor, value): (_, _, Vec<u8>) = decode_entry(name, &timer.value)?;
+        let scan = Scan { key, id, is_late, resumed: Some((cursor, timer.at_ms)) };
+        match is_left {
+            true => self.step_left(&scan, decode_entry(name, &value)?),
+            false => self.step_right(&scan, decode_entry(name, &value)?),
         }
     }
 
     fn step_left(&self, scan: &Scan<'_>, value: L) -> Result<Verdict> {
         let Scan { key, id: (left_time_ms, _), is_late, .. } = *scan;
-        self.step(scan, value, |left, right, right_time_ms| {
+        self.step(scan, [&self.left, &self.right], value, |left, right, right_time_ms| {
             (self.emit)(Pair { key, left, right, left_time_ms, right_time_ms, is_late })
         })
     }
 
     fn step_right(&self, scan: &Scan<'_>, value: R) -> Result<Verdict> {
         let Scan { key, id: (right_time_ms, _), is_late, .. } = *scan;
-        self.step(scan, value, |right, left, left_time_ms| {
+        self.step(scan, [&self.right, &self.left], value, |right, left, left_time_ms| {
             (self.emit)(Pair { key, left, right, left_time_ms, right_time_ms, is_late })
         })
     }
@@ -240,48 +198,55 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     fn step<Own: Codec, Other: Codec>(
         &self,
         scan: &Scan<'_>,
+        [own, other]: [&Side; 2],
         value: Own,
         emit: impl Fn(&Own, &Other, u64) -> Result<Option<Output>>,
     ) -> Result<Verdict> {
-        let Scan { side, id: (time_ms, _), .. } = *scan;
-        let name = self.owner.name(side.section(), &scan.id);
-        let others = side.other().section();
-        let first_ms = time_ms.saturating_sub(self.reach_ms(side.other()));
-        let last_ms = time_ms.saturating_add(self.reach_ms(side));
-        // A time alone sorts before all names with that time.
-        let mut cursor = scan.cursor.clone().unwrap_or_else(|| self.owner.name(others, &first_ms));
+        let time_ms = scan.id.0;
+        if scan.is_late
+            && scan.resumed.is_none()
+            && let Some(verdict) = self.late.rejection()
+        {
+            return Ok(verdict);
+        }
+        let mut cursor = match &scan.resumed {
+            Some((cursor, _)) => cursor.clone(),
+            // A time alone sorts before all names with that time.
+            None => self.owner.name(other.records, &time_ms.saturating_sub(other.reach_ms)),
+        };
+        let name = self.owner.name(own.records, &scan.id);
+        let last_ms = time_ms.saturating_add(own.reach_ms);
+        let expiry = (last_ms != u64::MAX).then(|| Due::expiry(TimeDomain::Event, last_ms));
         let mut outputs = Vec::new();
         let mut bytes = 0;
-        let mut is_complete = true;
-        for (count, entry) in keyed::entries(&self.owner.prefix(others), Some(&cursor)).enumerate()
-        {
-            let (other_ms, _): (u64, String) = self.owner.require_key(others, &entry.name)?;
+        let entries = keyed::paged(self.owner.prefix(other.records), Some(cursor.clone()));
+        for (count, entry) in entries.enumerate() {
+            let (other_ms, _): (u64, String) =
+                self.owner.require_key(other.records, &entry.name)?;
             if other_ms > last_ms {
                 break;
             }
             if count == STEP_RECORDS_MAX || bytes >= STEP_BYTES_MAX {
-                is_complete = false;
-                break;
+                let at_ms = match &scan.resumed {
+                    Some((_, at_ms)) => at_ms + 1,
+                    None => keyed::processing_time_ms().saturating_sub(RESUME_LEAD_MS),
+                };
+                let due = Due::timer(TimeDomain::Processing, at_ms);
+                let stored = (cursor, value);
+                store(&name, &stored, expiry)?;
+                store(&self.owner.name(own.timers, &scan.id), &(scan.is_late, stored), Some(due))?;
+                return Ok(Verdict::Done(outputs));
             }
-            let (passed, other): Stored<Other> = decode_entry(&entry.name, &entry.value)?;
+            let (passed, partner): Stored<Other> = decode_entry(&entry.name, &entry.value)?;
             if passed.is_empty() || passed >= name {
-                let output = emit(&value, &other, other_ms)?;
+                let output = emit(&value, &partner, other_ms)?;
                 bytes += output.as_ref().map_or(0, Output::bytes);
                 outputs.extend(output);
             }
             bytes += entry.value.len();
             cursor = entry.name;
         }
-        let expiry = (last_ms != u64::MAX).then(|| Due::expiry(TimeDomain::Event, last_ms));
-        if is_complete {
-            store(&name, &(String::new(), value), expiry)?;
-        } else {
-            let stored = (cursor, value);
-            store(&name, &stored, expiry)?;
-            let timer = self.owner.name(&[RESUME, side.section()].concat(), &scan.id);
-            let due = Due::timer(TimeDomain::Processing, scan.resume_ms);
-            store(&timer, &(scan.is_late, stored), Some(due))?;
-        }
+        store(&name, &(String::new(), value), expiry)?;
         Ok(Verdict::Done(outputs))
     }
 }

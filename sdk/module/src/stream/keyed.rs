@@ -19,7 +19,7 @@
 //! `state-limit` if the key has more than 4 KiB, a name more than 1 KiB, a value more than 1 MiB, or
 //! the changes of one call more than 2 MiB. Times are milliseconds since the Unix epoch.
 
-use std::{iter, vec};
+use std::iter;
 
 use crate::host;
 
@@ -115,21 +115,20 @@ pub fn scan(prefix: &str, after: Option<&str>, max: u32) -> Vec<Entry> {
 /// Iterates over all entries that [`scan`] would return, page by page. A change to an entry that the
 /// iterator has not reached may or may not be seen.
 pub fn entries(prefix: &str, after: Option<&str>) -> impl Iterator<Item = Entry> + use<> {
-    let prefix = prefix.to_owned();
-    let mut after = after.map(str::to_owned);
-    let mut max = FIRST_PAGE;
-    let mut is_complete = false;
-    let next_page = move || -> Option<vec::IntoIter<Entry>> {
-        if is_complete {
-            return None;
-        }
+    paged(prefix.to_owned(), after.map(str::to_owned))
+}
+
+/// [`entries`] for names that the caller has built.
+pub(super) fn paged(prefix: String, after: Option<String>) -> impl Iterator<Item = Entry> {
+    let mut next = Some((after, FIRST_PAGE));
+    let next_page = move || {
+        let (after, max) = next.take()?;
         let page = scan(&prefix, after.as_deref(), max);
-        after = Some(page.last()?.name.clone());
-        is_complete = is_last_page(&page, max);
-        max = (max * 4).min(SCAN_ENTRIES_MAX);
-        Some(page.into_iter())
+        let last = page.last().filter(|_| !is_last_page(&page, max));
+        next = last.map(|last| (Some(last.name.clone()), (max * 4).min(SCAN_ENTRIES_MAX)));
+        Some(page)
     };
-    iter::from_fn(next_page).flatten().fuse()
+    iter::from_fn(next_page).flatten()
 }
 
 /// Whether a page is short and far from the limit in bytes, which saves the scan for an empty one.

@@ -3,8 +3,8 @@
 use super::Timer;
 use crate::{Context, Result};
 
-/// The digits of the largest `u64`.
-const DIGITS: usize = 20;
+/// As many as the largest `u64` has digits.
+const ZEROS: &str = "00000000000000000000";
 
 /// A type that can be a key of a [`MapState`](super::MapState), as a part of an entry's name.
 ///
@@ -20,13 +20,8 @@ pub trait MapKey: Sized {
 impl MapKey for u64 {
     fn push_to(&self, name: &mut String) {
         // This runs for each record, and padding with `write!` is several times slower.
-        let mut digits = [b'0'; DIGITS];
-        let mut rest = *self;
-        for digit in digits.iter_mut().rev() {
-            *digit += (rest % 10) as u8;
-            rest /= 10;
-        }
-        name.push_str(str::from_utf8(&digits).expect("digits are ASCII"));
+        let digits = self.to_string();
+        name.extend([&ZEROS[digits.len()..], &digits]);
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -73,7 +68,7 @@ impl Owner {
 
     /// `OWNER/` and `section`, which is empty or ends with a slash.
     pub(super) fn prefix(self, section: &str) -> String {
-        let mut name = String::with_capacity(self.0.len() + section.len() + 2 * DIGITS);
+        let mut name = String::with_capacity(self.0.len() + section.len() + 2 * ZEROS.len());
         name.extend([self.0, "/", section]);
         name
     }

@@ -219,7 +219,7 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
                 (keyed::get(&name).map(|value| Entry { name: name.clone(), value }), Some(name))
             }
         };
-        let entries = first.into_iter().chain(keyed::entries(&owner.prefix(""), after.as_deref()));
+        let entries = first.into_iter().chain(keyed::paged(owner.prefix(""), after));
         let names = (Bound::Unbounded, end);
         entries
             .take_while(move |entry| names.contains(&entry.name))
