@@ -214,6 +214,28 @@ fn windows_of_one_module_tell_their_timers_apart() {
 }
 
 #[test]
+fn a_window_is_open_until_its_timer_fires() {
+    const SHORT: Tumbling<u64> = Tumbling::new("short", ms(10), |a, b| a + b);
+    const LONG: Tumbling<u64> = Tumbling::new("sum", ms(100), |a, b| a + b);
+    const HOPS: Hopping<u64> = Hopping::new("sums", ms(200), ms(100), |a, b| a + b);
+    let on_timer = |timer: Timer| match timer.owner() {
+        "short" => {
+            let count = SHORT.close(&timer)?.value;
+            Ok(LONG.add(count)?.and(HOPS.add(count)?))
+        }
+        "sum" => emit(&LONG.close(&timer)?.value),
+        _ => emit(&HOPS.close(&timer)?.value),
+    };
+    let mut driver = driver(&["in"], |_| SHORT.add(1), on_timer);
+    for time_ms in [1, 11, 12] {
+        driver.send("in", record("k", time_ms, ""));
+    }
+    // The second short window closes with a watermark that has passed the long ones.
+    driver.advance_watermark(1000);
+    assert_eq!(values::<u64, _>(&mut driver), [3, 3, 3]);
+}
+
+#[test]
 fn a_redriven_hopping_window_counts_its_records_once_in_each_window() {
     const HOPS: Hopping<u64> = Hopping::new("h", ms(30), ms(10), |a, b| a + b);
     let mut driver = driver(

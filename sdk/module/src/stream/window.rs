@@ -10,6 +10,8 @@
 //! | session | `NAME/SLOT` | the start, the end and the aggregate |
 //!
 //! A late record that is emitted is such a timer under `NAME/late/END`, which is due at once.
+//!
+//! A window that has an entry is open, so most records need no call to read the clock.
 
 use std::time::Duration;
 
@@ -55,9 +57,16 @@ impl<T: Codec> Common<T> {
         }
     }
 
-    /// The timer of the window that ends at `end_ms`.
-    fn due(&self, end_ms: u64) -> Option<Due> {
-        Some(Due::timer(self.domain, end_ms - 1))
+    /// The name of an entry, and its value.
+    fn load<V: Codec>(&self, section: &str, end_ms: u64) -> Result<(String, Option<V>)> {
+        let name = self.owner.name(section, &end_ms);
+        load(&name).map(|value| (name, value))
+    }
+
+    /// Sets the timer of the window that ends at `end_ms`, and returns done.
+    fn store(&self, name: &str, value: &impl Codec, end_ms: u64) -> Result<Verdict> {
+        store(name, value, Some(Due::timer(self.domain, end_ms - 1)))?;
+        Ok(Verdict::done([]))
     }
 
     /// The window of a timer of this owner, with the timer's value.
@@ -155,15 +164,16 @@ impl<T: Codec> Tumbling<T> {
     }
 
     fn update(&self, change: impl FnOnce(Option<T>) -> T) -> Result<Verdict> {
-        let Common { owner, domain, late, .. } = self.common;
+        let Common { domain, late, .. } = self.common;
         let end_ms = last_end_ms(domain.time_ms(), self.size_ms, self.size_ms)?;
-        let is_late = end_ms <= domain.clock_ms();
-        if is_late && let Some(verdict) = late.rejection() {
-            return Ok(verdict);
+        let (mut name, mut aggregate) = self.common.load(OPEN, end_ms)?;
+        if aggregate.is_none() && end_ms <= domain.clock_ms() {
+            if let Some(verdict) = late.rejection() {
+                return Ok(verdict);
+            }
+            (name, aggregate) = self.common.load(LATE, end_ms)?;
         }
-        let name = owner.name(if is_late { LATE } else { OPEN }, &end_ms);
-        store(&name, &change(load(&name)?), self.common.due(end_ms))?;
-        Ok(Verdict::done([]))
+        self.common.store(&name, &change(aggregate), end_ms)
     }
 
     /// Returns the window that a timer closes.
@@ -242,43 +252,44 @@ impl<T: Codec + Clone> Hopping<T> {
     pub fn add(&self, value: T) -> Result<Verdict> {
         let Common { domain, late, .. } = self.common;
         let time_ms = domain.time_ms();
-        let clock_ms = domain.clock_ms();
         let last_ms = last_end_ms(time_ms, self.size_ms, self.slide_ms)?;
-        if last_ms <= clock_ms
-            && let Some(verdict) = late.rejection()
-        {
-            return Ok(verdict);
-        }
         let first_end_after = |ms| last_ms - (last_ms - ms - 1) / self.slide_ms * self.slide_ms;
-        if late == Late::Emit {
-            let first_ms = first_end_after(time_ms);
-            let ends =
-                (0..=(last_ms - first_ms) / self.slide_ms).map(|n| first_ms + n * self.slide_ms);
-            for end_ms in ends.take_while(|end_ms| *end_ms <= clock_ms) {
-                self.add_panes(LATE, end_ms, [(end_ms, value.clone())])?;
+        let mut end_ms = first_end_after(time_ms);
+        let mut entry = self.common.load(OPEN, end_ms)?;
+        if entry.1.is_none()
+            && let clock_ms = domain.clock_ms()
+            && end_ms <= clock_ms
+        {
+            if late == Late::Emit {
+                for step in 0..=(last_ms.min(clock_ms) - end_ms) / self.slide_ms {
+                    let closed_ms = end_ms + step * self.slide_ms;
+                    let entry = self.common.load(LATE, closed_ms)?;
+                    self.add_panes(entry, closed_ms, [(closed_ms, value.clone())])?;
+                }
             }
+            if last_ms <= clock_ms {
+                return Ok(late.rejection().unwrap_or_else(|| Verdict::done([])));
+            }
+            end_ms = first_end_after(clock_ms);
+            entry = self.common.load(OPEN, end_ms)?;
         }
-        if last_ms > clock_ms {
-            self.add_panes(OPEN, first_end_after(time_ms.max(clock_ms)), [(last_ms, value)])?;
-        }
-        Ok(Verdict::done([]))
+        self.add_panes(entry, end_ms, [(last_ms, value)])
     }
 
     fn add_panes(
         &self,
-        section: &str,
+        (name, panes): (String, Option<Panes<T>>),
         end_ms: u64,
         added: impl IntoIterator<Item = (u64, T)>,
-    ) -> Result<()> {
-        let name = self.common.owner.name(section, &end_ms);
-        let mut panes: Panes<T> = load(&name)?.unwrap_or_default();
+    ) -> Result<Verdict> {
+        let mut panes = panes.unwrap_or_default();
         for (last_ms, value) in added {
             let found = panes.binary_search_by_key(&last_ms, |pane| pane.0);
             let earlier = found.ok().map(|index| panes.remove(index).1);
             let (Ok(index) | Err(index)) = found;
             panes.insert(index, (last_ms, self.common.merge(earlier, value)));
         }
-        store(&name, &panes, self.common.due(end_ms))
+        self.common.store(&name, &panes, end_ms)
     }
 
     /// Returns the window that a timer closes, and passes its panes on. Call it once for each timer and
@@ -291,15 +302,12 @@ impl<T: Codec + Clone> Hopping<T> {
             self.common.fired(timer, self.size_ms)?;
         let passed = &panes[panes.partition_point(|pane| pane.0 <= end_ms)..];
         if !passed.is_empty() {
-            self.add_panes(OPEN, end_ms + self.slide_ms, passed.iter().cloned())?;
+            let next_ms = end_ms + self.slide_ms;
+            self.add_panes(self.common.load(OPEN, next_ms)?, next_ms, passed.iter().cloned())?;
         }
         let value = panes.into_iter().map(|pane| pane.1).reduce(self.common.reduce);
-        Ok(Window {
-            start_ms,
-            end_ms,
-            value: self.common.owner.require(&timer.name, value)?,
-            is_late,
-        })
+        let value = self.common.owner.require(&timer.name, value)?;
+        Ok(Window { start_ms, end_ms, value, is_late })
     }
 }
 
@@ -337,56 +345,46 @@ impl<T: Codec> Sessions<T> {
         let Common { owner, domain, late, .. } = self.common;
         let time_ms = domain.time_ms();
         let own_end_ms = last_end_ms(time_ms, self.gap_ms, 1)?;
-        let touched = self.overlapping(time_ms, own_end_ms)?;
-        if touched.is_empty() && own_end_ms <= domain.clock_ms() {
-            if let Some(verdict) = late.rejection() {
-                return Ok(verdict);
-            }
-            let name = owner.name(LATE, &own_end_ms);
-            let earlier = load::<Session<T>>(&name)?.map(|session| session.2);
-            let session = (time_ms, own_end_ms, self.common.merge(earlier, value));
-            store(&name, &session, self.common.due(own_end_ms))?;
-            return Ok(Verdict::done([]));
-        }
-        let start_ms = touched.iter().map(|(_, session)| session.0).fold(time_ms, u64::min);
-        let end_ms = touched.iter().map(|(_, session)| session.1).fold(own_end_ms, u64::max);
-        let name = owner.name(OPEN, &self.slot(end_ms));
+        let mut start_ms = time_ms;
+        let mut end_ms = own_end_ms;
         let mut earlier = None;
-        for (old_name, session) in touched {
-            if old_name != name {
-                keyed::delete(&old_name);
+        let mut old_name = None;
+        // At most two open sessions overlap the record's own.
+        let after = self.slot(time_ms).checked_sub(1).map(|slot| owner.name(OPEN, &slot));
+        let entries = keyed::paged(owner.prefix(OPEN), after);
+        for entry in entries.take_while(|entry| owner.key::<u64>(LATE, &entry.name).is_none()) {
+            let session: Session<T> = decode_entry(&entry.name, &entry.value)?;
+            if session.0 >= own_end_ms {
+                break;
             }
-            earlier = Some(self.common.merge(earlier, session.2));
+            if session.1 > time_ms {
+                start_ms = start_ms.min(session.0);
+                end_ms = end_ms.max(session.1);
+                earlier = Some(self.common.merge(earlier, session.2));
+                if let Some(merged) = old_name.replace(entry.name) {
+                    keyed::delete(&merged);
+                }
+            }
         }
-        let session = (start_ms, end_ms, self.common.merge(earlier, value));
-        store(&name, &session, self.common.due(end_ms))?;
-        Ok(Verdict::done([]))
+        let mut name = owner.name(OPEN, &self.slot(end_ms));
+        match old_name {
+            Some(old_name) if old_name != name => keyed::delete(&old_name),
+            None if end_ms <= domain.clock_ms() => {
+                if let Some(verdict) = late.rejection() {
+                    return Ok(verdict);
+                }
+                name = owner.name(LATE, &end_ms);
+                earlier = load::<Session<T>>(&name)?.map(|session| session.2);
+            }
+            _ => {}
+        }
+        self.common.store(&name, &(start_ms, end_ms, self.common.merge(earlier, value)), end_ms)
     }
 
     /// Names a session by its end. The ends of two sessions are at least a gap apart, so rounding keeps
     /// names unique and sorted, and most records don't rename their session.
     fn slot(&self, end_ms: u64) -> u64 {
         end_ms - end_ms % self.gap_ms
-    }
-
-    /// The open sessions that overlap a gap's length of time, with their names: at most two.
-    fn overlapping(&self, start_ms: u64, end_ms: u64) -> Result<Vec<(String, Session<T>)>> {
-        let owner = self.common.owner;
-        let after = self.slot(start_ms).checked_sub(1).map(|slot| owner.name(OPEN, &slot));
-        let mut found = Vec::new();
-        for entry in keyed::entries(&owner.prefix(OPEN), after.as_deref()) {
-            if owner.key::<u64>(LATE, &entry.name).is_some() {
-                break;
-            }
-            let session: Session<T> = decode_entry(&entry.name, &entry.value)?;
-            if session.0 >= end_ms {
-                break;
-            }
-            if session.1 > start_ms {
-                found.push((entry.name, session));
-            }
-        }
-        Ok(found)
     }
 
     /// Returns the session that a timer closes.
