@@ -30,6 +30,7 @@ mod rules;
 mod schedules;
 mod settings;
 mod spans;
+mod state_value;
 mod supervisor;
 mod tokens;
 mod topics;

@@ -1,6 +1,6 @@
 //! Queries of module state, and waiting until a record is processed.
 
-pub(crate) mod page;
+mod page;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -20,11 +20,11 @@ use tokio::runtime::Handle;
 use super::Rebuild;
 use super::recompute::{RebuiltLane, Recomputation};
 use crate::Error;
-use crate::deployments::state::page::decode_value;
 use crate::lanes::swap::Swap;
 use crate::limits::{REBUILD_EXAMPLE_BYTES, REBUILD_EXAMPLES_MAX, SWAP_PAGE_BYTES, SWAP_PAGE_KEYS};
 use crate::replay::history::{Change, History};
 use crate::replay::store::add_keys;
+use crate::state_value::decode_value;
 
 /// What the next comparison of a lane continues with.
 pub(super) struct Comparison {

@@ -7,13 +7,14 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::{Buf as _, Bytes};
 use logmill_model::limits::{ENTRY_KEY_BYTES_MAX, STATE_KEY_BYTES_MAX};
 use logmill_model::{PartitionId, TopicId, TopicName};
-use logmill_state::internal::{StateKey, StoredEntry};
+use logmill_state::internal::StateKey;
 use logmill_state::store::{DiskReads, LaneState, StateUnavailable};
 use logmill_wire::limits::STATE_ENTRIES_MAX;
-use logmill_wire::{StatePage, StateRequest, StateValue};
+use logmill_wire::{StatePage, StateRequest};
 
 use crate::Error;
 use crate::limits::STATE_PAGE_BYTES_MAX;
+use crate::state_value::decode_value;
 
 /// A lane whose state is current.
 pub(super) struct QueriedLane {
@@ -172,26 +173,11 @@ impl PageQuery {
     }
 }
 
-/// Decodes a plain key or an entry of the lane with this topic and source.
-pub(crate) fn decode_value(
-    topic: &TopicName,
-    source: PartitionId,
-    key: &Bytes,
-    value: Bytes,
-) -> Result<StateValue, Error> {
-    let (key, name, value, due) = match StateKey::decode(key) {
-        Some(StateKey::Entry { key, name }) => {
-            let StoredEntry { value, due, .. } = StoredEntry::decode(&value)?;
-            (Bytes::from(key), Some(name.to_owned()), value, due)
-        }
-        _ => (key.clone(), None, value, None),
-    };
-    Ok(StateValue { topic: topic.clone(), partition: source.index, key, name, value, due })
-}
-
 #[cfg(test)]
 mod tests {
     use logmill_model::{Due, TimeDomain, Timestamp};
+    use logmill_state::internal::StoredEntry;
+    use logmill_wire::StateValue;
 
     use super::*;
 
