@@ -152,11 +152,49 @@ async fn a_record_of_a_table_sets_a_row_without_a_call() {
 
 #[tokio::test]
 async fn a_consumer_has_a_state_for_each_topic_of_a_test_file() {
-    let steps = ["a", "b", "a"].map(|topic| record(topic, "k", "0 count x"));
+    let mut steps = ["a", "b", "a"].map(|topic| record(topic, "k", "0 count x")).to_vec();
+    steps.push(json!({"read_state": {"key": "x"}}));
     let dir = with_steps("stateful", &["on = ['a', 'b'], out = ['out']"], &steps).await;
     let results = results(dir.path(), "m0").await;
     let counts = ["1", "2", "3"].map(|line| results[line]["outputs"][0]["value"].as_str());
     assert_eq!(counts, ["x 1", "x 1", "x 2"].map(Some));
+    let count = |topic: &str, value: &str| json!({"topic": topic, "partition": 0, "key": "x", "value": value});
+    assert_eq!(results["4"]["state"], json!([count("a", "2"), count("b", "1")]));
+}
+
+#[tokio::test]
+async fn entries_and_pending_timers_are_compared_with_the_expected_ones() {
+    let steps = [
+        record("rates", "eur", "1.1"),
+        record("a", "x", "after 1000"),
+        record("a", "xy", "after 5000"),
+        record("a", "z", "after 9000"),
+        json!({"read_state": {"key": "x"}}),
+        json!({"read_state": {"prefix": "x"}}),
+        record("a", "xy", "cancel"),
+        json!({"advance_time": "2s"}),
+        json!({"read_state": {"prefix": "x"}}),
+        json!({"read_state": {}}),
+        json!({"advance_time": "8s"}),
+    ];
+    let dir = with_steps("timed", &["on = ['a'], out = ['out'], tables = ['rates']"], &steps).await;
+    let results = results(dir.path(), "m0").await;
+    let timer = |key: &str, ms: u64| {
+        json!({
+            "topic": "m0.timers", "partition": 0, "key": key, "name": "after", "value": ms.to_string(),
+            "due": {"time": "processing", "at_ts": START + ms, "timer": true},
+        })
+    };
+    assert_eq!(results["5"]["state"], json!([timer("x", 1000)]));
+    assert_eq!(results["6"]["state"], json!([timer("x", 1000), timer("xy", 5000)]));
+    assert_eq!(results["9"]["state"], json!([]));
+    assert_eq!(results["10"]["state"], json!([timer("z", 9000)]));
+    assert_eq!(results["11"]["timers"][0]["key"], "z", "reading leaves a timer pending");
+    let path = dir.path().join("m0.ndjson");
+    let written = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, written.replace("\"9000\"", "\"9001\"")).unwrap();
+    let rejected = test(dir.path(), &[]).await.rejected(3, "1 result of m0 differ");
+    assert!(rejected.stdout.contains("m0, line 10:"), "{}", rejected.stdout);
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use logmill_state::internal::VersionRecord;
 use logmill_state::seed::seed;
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
-use logmill_wire::{Decision, DeployRequest, TracedVerdict};
+use logmill_wire::{Decision, DeployRequest, StateValue, TracedVerdict};
 
 use super::runner::Handled;
 use crate::limits::HOPS_MAX;
@@ -220,6 +220,15 @@ impl ModuleTest {
     /// If the module's `init` fails, or its state is full.
     pub fn fire_timer(&mut self) -> Result<Option<TestedTimer>, Error> {
         self.lane_mut().map_or(Ok(None), TestLane::fire_timer)
+    }
+
+    /// Its state by source, key and name, without the rows of tables; `None` for a router or filter. A stream
+    /// module's keys of the `state` interface precede its entries.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn state(&self) -> Result<Option<Vec<StateValue>>, Error> {
+        self.lane().map(TestLane::values).transpose()
     }
 
     /// The method and URL of its oldest HTTP request that awaits a response.

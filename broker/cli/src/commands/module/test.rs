@@ -12,7 +12,7 @@ use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestedRecord, TestedTimer};
 use logmill_model::{TimeDomain, Timestamp};
 use logmill_wasm::{Runtime, Settings};
-use logmill_wire::{BytesJson, TracedVerdict};
+use logmill_wire::{BytesJson, StateJson, TracedVerdict};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -32,9 +32,9 @@ const FRESH_MAX: u64 = 100;
 /// Run a directory's modules on its input, and compare the results with the expected ones
 ///
 /// Uses the real engine, but no broker. Time is virtual, so backoffs are instant. A test file, which
-/// `test` in logmill.toml names, can also have records of several topics, advance the clocks, and
-/// respond to HTTP requests. Prints the cost per record. Exits with 3 if a result differs, or if a fresh instance returns a different result
-/// than one that has already processed records.
+/// `test` in logmill.toml names, can also have records of several topics, advance the clocks,
+/// respond to HTTP requests, and read the state. Prints the cost per record. Exits with 3 if a result
+/// differs, or if a fresh instance returns a different result than one that has already processed records.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  logmill module test greeter\n  logmill module test greeter --update"
@@ -178,6 +178,8 @@ struct ExpectedLine<'a> {
     records: ExpectedResult<'a>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     timers: Vec<ExpectedTimer<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<Vec<StateJson<'a>>>,
 }
 
 #[derive(Serialize)]
@@ -206,7 +208,7 @@ struct ExpectedAttempt<'a> {
 }
 
 impl<'a> ExpectedLine<'a> {
-    fn new(line: u64, LineResult { response, records, timers }: &'a LineResult) -> Self {
+    fn new(line: u64, LineResult { response, records, timers, state }: &'a LineResult) -> Self {
         let timers = timers.iter().map(|TestedTimer { timer, result }| ExpectedTimer {
             key: BytesJson(timer.key.clone()),
             name: &timer.entry.name,
@@ -215,7 +217,8 @@ impl<'a> ExpectedLine<'a> {
             result: result.into(),
         });
         let response = response.as_ref().map(ExpectedResult::from);
-        Self { line, response, records: records.into(), timers: timers.collect() }
+        let state = state.as_ref().map(|values| values.iter().map(StateJson::from).collect());
+        Self { line, response, records: records.into(), timers: timers.collect(), state }
     }
 }
 

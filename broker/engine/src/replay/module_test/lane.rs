@@ -1,5 +1,6 @@
 //! A consumer or stream module under test, with one partition per source.
 
+use std::ops::Bound;
 use std::sync::Arc;
 
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
@@ -8,7 +9,8 @@ use logmill_model::{
 };
 use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{StateKey, VersionRecord};
-use logmill_state::store::LaneState;
+use logmill_state::store::{DiskReads, LaneState};
+use logmill_wire::StateValue;
 
 use super::clocks::TestClocks;
 use super::requests::Requests;
@@ -21,6 +23,11 @@ use crate::modules::handler::Guest;
 use crate::replay::runner::Runner;
 use crate::replay::store::{ReplayStore, Source};
 use crate::settings::rejected;
+use crate::state_value::decode_value;
+
+/// The most keys and bytes of the state that are read at once.
+const PAGE_KEYS: usize = 1024;
+const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) struct TestLane {
     pub(super) runner: Runner,
@@ -118,6 +125,27 @@ impl TestLane {
         self.next_timer = offset.next();
         let mut call = self.runner.consumer.fire(timer.clone(), offset, clocks, clocks.processing);
         Ok(Some(TestedTimer { timer, result: self.finish(&mut call)? }))
+    }
+
+    /// The plain keys and entries of each input, in order.
+    pub(super) fn values(&self) -> Result<Vec<StateValue>, Error> {
+        // Applies the pending changes.
+        self.runner.store.state().map_err(rejected)?;
+        let end = Bound::Excluded(StateKey::MODULE_END);
+        let mut values = Vec::new();
+        for (input, state) in self.runner.consumer.inputs.iter().zip(&self.states) {
+            let scan = |start: Bound<&[u8]>| {
+                state.scan((start, end), PAGE_KEYS, PAGE_BYTES, &mut DiskReads::default())
+            };
+            let mut page = scan(Bound::Unbounded)?;
+            while let Some((last, _)) = page.last() {
+                for (key, value) in &page {
+                    values.push(decode_value(&input.topic, input.source, key, value.clone())?);
+                }
+                page = scan(Bound::Excluded(&last[..]))?;
+            }
+        }
+        Ok(values)
     }
 
     fn finish(&mut self, call: &mut Call) -> Result<TestedRecord, Error> {

@@ -7,9 +7,10 @@ use anyhow::{Context as _, bail, ensure};
 use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestResponse, TestedRecord, TestedTimer};
 use logmill_model::{Record, Timestamp, TopicName};
+use logmill_wire::StateValue;
 
 use super::FRESH_MAX;
-use super::steps::{Advance, Step, Steps, Target};
+use super::steps::{Advance, Keys, Step, Steps, Target};
 use crate::Result;
 
 /// Maximum timers that one line may fire.
@@ -36,6 +37,8 @@ pub(super) struct LineResult {
     /// The attempts and outputs of all records that it handled.
     pub(super) records: TestedRecord,
     pub(super) timers: Vec<TestedTimer>,
+    /// The values that the line has read.
+    pub(super) state: Option<Vec<StateValue>>,
 }
 
 struct Run<'a> {
@@ -83,6 +86,7 @@ impl Run<'_> {
                 watermark.map_or(Ok(()), |target| self.advance_watermark(target))?;
             }
             Step::Respond(response) => self.respond(response)?,
+            Step::ReadState(keys) => self.read_state(keys)?,
         }
         self.settle()
     }
@@ -142,6 +146,18 @@ impl Run<'_> {
             }
             None => bail!("no HTTP request awaits a response"),
         }
+    }
+
+    fn read_state(&mut self, keys: &Keys) -> Result<()> {
+        let mut has_state = false;
+        for module in self.modules.iter_mut() {
+            let Some(mut values) = module.test.state()? else { continue };
+            values.retain(|value| keys.contains(&value.key));
+            module.results.entry(self.line).or_default().state = Some(values);
+            has_state = true;
+        }
+        ensure!(has_state, "no module has state; only consumers and stream modules do");
+        Ok(())
     }
 
     /// Handles records, their outputs and timers until none is left. Due timers precede the next record, and

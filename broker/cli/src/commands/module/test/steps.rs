@@ -19,8 +19,7 @@ use crate::input::{Line, Records};
 use crate::mapping::in_line;
 use crate::project::ProjectInput;
 
-const NOT_A_STEP: &str =
-    "a step must be a JSON object with `topic`, `advance_time`, `advance_watermark` or `respond`";
+const NOT_A_STEP: &str = "a step must be a JSON object with `topic`, `advance_time`, `advance_watermark`, `respond` or `read_state`";
 
 pub(super) struct Steps {
     pub(super) file: PathBuf,
@@ -39,6 +38,13 @@ pub(super) enum Step {
     },
     Advance(Advance),
     Respond(TestResponse),
+    ReadState(Keys),
+}
+
+/// The keys of the state that a step reads; for entries, their record keys.
+pub(super) enum Keys {
+    One(Bytes),
+    Prefix(Bytes),
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -80,6 +86,19 @@ struct RespondLine {
     status: Option<u16>,
     content_type: Option<String>,
     body: Option<Content>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReadStateLine {
+    read_state: KeySelection,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with `key`, `prefix` or neither")]
+struct KeySelection {
+    key: Option<Content>,
+    prefix: Option<Content>,
 }
 
 /// The text of a string, the bytes of `{"base64":"…"}`, or the source of any other JSON value.
@@ -147,6 +166,14 @@ impl Step {
                 body: body.map(|body| body.0).unwrap_or_default(),
             }));
         }
+        if fields.contains_key("read_state") {
+            let ReadStateLine { read_state: KeySelection { key, prefix } } = from_json(line)?;
+            return Ok(Self::ReadState(match (key, prefix) {
+                (Some(_), Some(_)) => bail!("`key` and `prefix` are mutually exclusive"),
+                (Some(key), None) => Keys::One(key.0),
+                (None, prefix) => Keys::Prefix(prefix.map(|prefix| prefix.0).unwrap_or_default()),
+            }));
+        }
         ensure!(fields.keys().any(|name| name.starts_with("advance_")), NOT_A_STEP);
         match from_json(line)? {
             Advance { time: None, watermark: None } => bail!("a clock cannot advance to null"),
@@ -161,6 +188,15 @@ fn from_json<T: DeserializeOwned>(line: &str) -> Result<T> {
 
 fn parse_time(value: &Value) -> Option<Timestamp> {
     value.as_u64().map(Timestamp).or_else(|| Timestamp::from_rfc3339(value.as_str()?))
+}
+
+impl Keys {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::One(one) => *key == one[..],
+            Self::Prefix(prefix) => key.starts_with(prefix),
+        }
+    }
 }
 
 impl Target {
@@ -230,6 +266,9 @@ mod tests {
             (r#"{"advance_time":"soon"}"#, "got \"soon\""),
             (r#"{"advance_time":null}"#, "cannot advance to null"),
             (r#"{"respond":"*","status":42}"#, "got 42"),
+            (r#"{"read_state":"k"}"#, "an object with `key`"),
+            (r#"{"read_state":{"name":"k"}}"#, "unknown field `name`"),
+            (r#"{"read_state":{"key":"k","prefix":""}}"#, "mutually exclusive"),
         ] {
             let error = Step::parse(line).err().unwrap().to_string();
             assert!(error.contains(expected), "{line}: {error}");
