@@ -128,6 +128,31 @@ async fn a_read_waits_until_a_record_is_processed() {
 }
 
 #[tokio::test]
+async fn a_read_fails_while_the_awaited_record_is_a_dead_letter() {
+    let broker = start(&["0 count a", "1 count a reject", "2 count a drop"]).await;
+    let read = async |offset: u64| {
+        get(&broker, &format!("/modules/r/state/a?processed=in/0@{offset}")).await
+    };
+    for offset in [0, 2] {
+        assert_eq!(read(offset).await.json::<Value>(200)[0]["value"], "1");
+    }
+    let failure = "r has dead-lettered in/0@1 (reason: rejected)";
+    read(1).await.rejected(422, failure);
+    broker.run("module state r get a --processed in/0@1").await.rejected(1, failure);
+    assert_eq!(wait(&broker.admin().await, "in/0@1", LONG).await, Some(ErrorCode::RecordFailed));
+
+    let value = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(value.path(), "1 count a").unwrap();
+    broker.run(&format!("dlq edit r 0 --value-file {}", value.path().display())).await.ok();
+    broker.run("dlq redrive r").await.ok();
+    assert_eq!(read(1).await.json::<Value>(200)[0]["value"], "2");
+
+    // The source still has the value that fails.
+    broker.run("module reset r --to earliest --forget-state --yes").await.ok();
+    read(1).await.rejected(422, failure);
+}
+
+#[tokio::test]
 async fn a_parked_record_is_not_processed_and_a_deletion_ends_the_wait() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;

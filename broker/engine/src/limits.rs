@@ -145,7 +145,7 @@ pub(crate) const EXPIRE_MAX: usize = 4096;
 pub(crate) const EXPIRE_EVERY: Duration = Duration::from_secs(60);
 /// Bytes of keys and values in a page of module state, without the last one.
 pub(crate) const STATE_PAGE_BYTES_MAX: usize = 1 << 20;
-/// Pages of module state that a shard reads at once, each on a blocking thread.
+/// Pages of module state, each on a blocking thread, and outcomes of awaited records that a shard reads at once.
 pub(crate) const STATE_QUERIES_MAX: usize = 8;
 /// How long a query waits for module state that is being loaded or rebuilt.
 pub(crate) const STATE_READY_WAIT: Duration = Duration::from_secs(3);

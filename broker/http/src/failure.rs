@@ -117,7 +117,7 @@ pub fn status_for(code: ErrorCode) -> StatusCode {
         E::ConfirmationRequired => StatusCode::PRECONDITION_REQUIRED,
         E::BatchTooLarge | E::RecordTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         E::OffsetOutOfRange => StatusCode::RANGE_NOT_SATISFIABLE,
-        E::RouterRejected | E::ModuleRejected | E::DeploymentRejected => {
+        E::RouterRejected | E::ModuleRejected | E::DeploymentRejected | E::RecordFailed => {
             StatusCode::UNPROCESSABLE_ENTITY
         }
         E::DiskFull | E::TopicFull => StatusCode::INSUFFICIENT_STORAGE,

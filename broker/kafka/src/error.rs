@@ -96,6 +96,7 @@ pub fn topic_error_code(code: ErrorCode) -> i16 {
         | E::EndMoved
         | E::LeaseLost
         | E::UnknownKey
+        | E::RecordFailed
         | E::UnknownDeployment
         | E::UnknownModule
         | E::ModuleRejected

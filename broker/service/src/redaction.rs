@@ -87,6 +87,7 @@ impl Context {
             | Error::UnknownDeployment(_)
             | Error::StateNotReady(_)
             | Error::NotProcessed { .. }
+            | Error::RecordFailed { .. }
             | Error::TooManyWaiters(_)
             | Error::UnknownModule(_)
             | Error::ModuleRejected(_)

@@ -163,6 +163,7 @@ impl From<Fault> for Error {
             | E::NotMember
             | E::LeaseLost
             | E::UnknownKey
+            | E::RecordFailed
             | E::UnknownGroup
             | E::GroupInUse
             | E::ConfirmationRequired => Kind::BadParameter,

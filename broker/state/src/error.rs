@@ -209,6 +209,20 @@ pub enum Error {
         /// The record.
         record: logmill_wire::SourceOffset,
     },
+    /// An awaited record has failed, so it has not changed the state.
+    #[error(
+        "{deployment} has {outcome} {record} (reason: {reason}), so its state does not include that record; see `logmill trace {record}`"
+    )]
+    RecordFailed {
+        /// The deployment.
+        deployment: DeploymentName,
+        /// The record.
+        record: logmill_wire::SourceOffset,
+        /// `dead-lettered` or `dropped`.
+        outcome: &'static str,
+        /// Why it has failed.
+        reason: FailureReason,
+    },
     /// The limit on requests that wait for a deployment is reached.
     #[error("too many requests are waiting for {0} to process a record; try again later")]
     TooManyWaiters(DeploymentName),
@@ -538,6 +552,7 @@ impl From<Error> for Fault {
             Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
             Error::StateNotReady(_) | Error::StateUnavailable(_) => ErrorCode::Unavailable,
             Error::NotProcessed { .. } => ErrorCode::NotProcessed,
+            Error::RecordFailed { .. } => ErrorCode::RecordFailed,
             Error::TooManyWaiters(_) => ErrorCode::Overloaded,
             Error::UnknownModule(_) => ErrorCode::UnknownModule,
             Error::ModuleRejected(_) => ErrorCode::ModuleRejected,

@@ -180,6 +180,9 @@ codes! {
     /// The module's state does not have the key. Only HTTP reports this as an error; `state.read`
     /// returns an empty page.
     UnknownKey = 56 "unknown key" no_retry no_effect;
+    /// The awaited record was dead-lettered, or dropped without a call, so the module's state does not
+    /// include it.
+    RecordFailed = 57 "record failed" no_retry no_effect;
 }
 
 impl ErrorCode {

@@ -266,7 +266,7 @@ operations! {
     /// Reads a page of a module's state, including the entries of a stream module.
     "state.read" StateRead(pub Box<crate::StateRequest>) -> crate::StatePage, Read;
     /// Waits until a record has its final outcome in a deployment. Later reads of the state include its
-    /// changes.
+    /// changes. Fails with [`RecordFailed`](crate::ErrorCode::RecordFailed) if the record has failed.
     "state.wait" StateWait {
         /// The deployment.
         pub name: DeploymentName,

@@ -88,6 +88,7 @@ async fn entries_are_scanned_expired_and_queried_by_key() {
     assert_eq!(fixture.outputs(6).await, expected);
     let (letters, _) = fixture.dead_letters(2).await;
     assert_eq!(letters, ["error: set x/failed 8; fail 1", "missing-key: get x/a"]);
+    get(&fixture, "/k?processed=in/0@3").await.rejected(422, "dead-lettered in/0@3");
 
     fixture.run("module pause s").await.ok();
     let offset = fixture.send("in", timed("k", 101, "timer t event 500 say due")).await.offset;

@@ -1,14 +1,18 @@
 //! Queries of module state, and waiting until a record is processed.
 
+mod outcome;
 mod page;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, TopicName};
+use logmill_state::internal::CursorRecord;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::limits::STATE_WAIT_MS_MAX;
-use logmill_wire::{SourceOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest};
+use logmill_wire::{
+    Decision, SourceOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest,
+};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -17,6 +21,7 @@ use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_READY_WAIT;
 use crate::supervisor::deployment::Deployment;
+use outcome::final_outcome;
 use page::{PagePosition, PageQuery, QueriedLane};
 
 impl Deployments {
@@ -118,7 +123,8 @@ impl Deployments {
     /// # Errors
     /// [`Error::NotProcessed`] after `wait_ms`; [`Error::UnknownDeployment`], also if it is deleted
     /// meanwhile; [`Error::UnknownPartition`]; [`Error::InvalidParameter`] if the topic is not a source
-    /// or the offset does not exist yet; [`Error::TooManyWaiters`].
+    /// or the offset does not exist yet; [`Error::TooManyWaiters`]; [`Error::RecordFailed`] if the record
+    /// was dead-lettered, or dropped without a call.
     pub async fn wait_until_processed(
         &self,
         name: &DeploymentName,
@@ -134,20 +140,45 @@ impl Deployments {
         let (id, running) = self.running_deployment(name)?;
         // Subscribe first, so that no commit is missed. A deletion also writes to this partition.
         let mut commits = self.db.views.watch(PartitionId::CURSORS);
-        if self.is_processed(name, id, record)? {
+        if !self.is_processed(name, id, record)? {
+            let _permit =
+                running.waiters.try_acquire().map_err(|_| Error::TooManyWaiters(name.clone()))?;
+            let processed = async {
+                while !self.is_processed(name, id, record)? {
+                    commits.changed().await.map_err(|_| Error::ShuttingDown)?;
+                }
+                Ok::<_, Error>(())
+            };
+            let late = |_| Error::NotProcessed { deployment: name.clone(), record: record.clone() };
+            timeout(Duration::from_millis(wait_ms), processed).await.map_err(late)??;
+        }
+        self.check_outcome(name, id, record).await
+    }
+
+    /// Reports a processed record that has failed, since a reader would take an old value for its result.
+    async fn check_outcome(
+        &self,
+        name: &DeploymentName,
+        deployment: DeploymentId,
+        record: &SourceOffset,
+    ) -> Result<(), Error> {
+        let source = self.db.partition(&record.topic, record.partition)?;
+        let lane = LaneId { deployment, source };
+        let Some(cursor) = self.db.views.cursor(lane) else { return Ok(()) };
+        let CursorRecord { counts, reset_ts, .. } = cursor.record;
+        if counts.dead_lettered + counts.dropped + counts.expired == 0 {
             return Ok(());
         }
-        let _permit =
-            running.waiters.try_acquire().map_err(|_| Error::TooManyWaiters(name.clone()))?;
-        let processed = async {
-            while !self.is_processed(name, id, record)? {
-                commits.changed().await.map_err(|_| Error::ShuttingDown)?;
-            }
-            Ok::<_, Error>(())
-        };
-        let processed = timeout(Duration::from_millis(wait_ms), processed).await;
-        processed
-            .map_err(|_| Error::NotProcessed { deployment: name.clone(), record: record.clone() })?
+        let _permit = self.state_queries.acquire().await;
+        let decision = final_outcome(&self.db, lane, record.offset, reset_ts).await?;
+        let Some(reason) = decision.and_then(Decision::reason) else { return Ok(()) };
+        let is_dead_letter = matches!(decision, Some(Decision::DeadLettered(_)));
+        Err(Error::RecordFailed {
+            deployment: name.clone(),
+            record: record.clone(),
+            outcome: if is_dead_letter { "dead-lettered" } else { "dropped" },
+            reason,
+        })
     }
 
     fn is_processed(

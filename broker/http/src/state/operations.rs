@@ -17,10 +17,11 @@ use crate::openapi::schemas::{DURATION, STATE_VALUE, array, integer, named, stri
 
 const ACCESS: &str = "The token needs the right `read-state`.";
 
-const CAUSES: [Cause; 5] = [
+const CAUSES: [Cause; 6] = [
     (ErrorCode::UnknownDeployment, "The deployment does not exist."),
     (ErrorCode::UnknownPartition, "The partition in `processed` does not exist."),
     (ErrorCode::NotProcessed, "The record had no final outcome when the wait ended."),
+    (ErrorCode::RecordFailed, "The record was dead-lettered, or dropped without a call."),
     (ErrorCode::Unavailable, "The state is being loaded or rebuilt."),
     (ErrorCode::Corrupt, "A part of the state may be lost."),
 ];
@@ -68,7 +69,8 @@ fn with_page(operation: OperationBuilder) -> OperationBuilder {
     let after = format!("The `{NEXT}` header of the previous page.");
     let max = format!("The maximum number of values. A page has at most {STATE_ENTRIES_MAX}.");
     let processed = "A record of a source topic, as `TOPIC/PARTITION@OFFSET`. The request waits \
-                     until it has its final outcome, so the response includes its changes.";
+                     until it has its final outcome, so the response includes its changes. \
+                     If the record has failed, so does the request.";
     let wait = format!(
         "How long to wait for `processed`: `{}` by default, and at most `{}`.",
         format_duration(STATE_WAIT_MS_DEFAULT),

@@ -94,9 +94,9 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Rejected`]: not processed, which is retryable, after `timeout`; unknown deployment; unknown
-    /// partition; bad request if the topic is not a source, the offset does not exist yet, or `timeout` is
-    /// too long.
+    /// [`Error::Rejected`]: not processed, which is retryable, after `timeout`; record failed if it was
+    /// dead-lettered, or dropped without a call; unknown deployment; unknown partition; bad request if the
+    /// topic is not a source, the offset does not exist yet, or `timeout` is too long.
     pub async fn wait_until_processed(
         &self,
         name: DeploymentName,

@@ -62,7 +62,8 @@ struct ReadFlags {
     /// Show a stream module's values of the `state` interface instead of its entries
     #[arg(long)]
     unkeyed: bool,
-    /// First wait until the module has processed this record, given as TOPIC/PARTITION@OFFSET
+    /// First wait until the module has processed this record, given as TOPIC/PARTITION@OFFSET. Fails
+    /// if the record was dead-lettered
     #[arg(long, value_name = "RECORD")]
     processed: Option<SourceOffset>,
     /// How long to wait for that record, at most 30s
