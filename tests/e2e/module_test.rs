@@ -181,7 +181,7 @@ async fn entries_and_pending_timers_are_compared_with_the_expected_ones() {
     let results = results(dir.path(), "m0").await;
     let timer = |key: &str, ms: u64| {
         json!({
-            "topic": "m0.timers", "partition": 0, "key": key, "name": "after", "value": ms.to_string(),
+            "lane": 0, "key": key, "name": "after", "value": ms.to_string(),
             "due": {"time": "processing", "at_ts": START + ms, "timer": true},
         })
     };

@@ -53,7 +53,7 @@ impl From<StateValue> for Row {
             format!("{event} at {}, {domain} time", text::time(&at))
         });
         Self {
-            lane: format!("{}/{}", found.topic, found.partition),
+            lane: found.lane.to_string(),
             key: value::preview(Some(&found.key[..])),
             entry: found.name.unwrap_or_default(),
             value: value::preview(Some(&found.value[..])),

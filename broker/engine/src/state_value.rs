@@ -1,16 +1,27 @@
 //! Converts stored module state to the values that clients see.
 
 use bytes::Bytes;
-use logmill_model::{PartitionId, TopicName};
+use logmill_model::{StreamSpec, TopicName};
 use logmill_state::internal::{StateKey, StoredEntry};
-use logmill_wire::StateValue;
+use logmill_wire::{StateLane, StateValue};
 
 use crate::Error;
 
-/// Decodes a plain key or an entry of the lane with this topic and source.
-pub(crate) fn decode_value(
+/// The lane that reads a partition. `stream` is set for a stream module.
+pub(crate) fn lane_label(
+    stream: Option<&StreamSpec>,
     topic: &TopicName,
-    source: PartitionId,
+    partition: u32,
+) -> StateLane {
+    match stream {
+        Some(stream) => StateLane::Stream { lane: stream.lane_of(partition) },
+        None => StateLane::Partition { topic: topic.clone(), partition },
+    }
+}
+
+/// Decodes a plain key or an entry of a lane.
+pub(crate) fn decode_value(
+    lane: &StateLane,
     key: &Bytes,
     value: Bytes,
 ) -> Result<StateValue, Error> {
@@ -21,5 +32,5 @@ pub(crate) fn decode_value(
         }
         _ => (key.clone(), None, value, None),
     };
-    Ok(StateValue { topic: topic.clone(), partition: source.index, key, name, value, due })
+    Ok(StateValue { lane: lane.clone(), key, name, value, due })
 }

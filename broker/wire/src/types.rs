@@ -38,8 +38,8 @@ pub use group::{
     GroupState, MovedOffset, TopicPartition,
 };
 pub use module_state::{
-    InvalidSourceOffset, SourceOffset, StateEntry, StateJson, StateKey, StatePage, StateQuery,
-    StateRequest, StateValue,
+    InvalidSourceOffset, SourceOffset, StateEntry, StateJson, StateKey, StateLane, StatePage,
+    StateQuery, StateRequest, StateValue,
 };
 pub use outgoing_webhook::{AlterWebhook, CreateWebhook, WebhookHeader, WebhookSecret};
 pub use plan::{Plan, Total, Usage};

@@ -104,9 +104,9 @@ pub use logmill_wire::{
     ReplayOutput, ReplayPartition, ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict,
     ReplayVerdicts, RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest,
     SchedulesPage, SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane,
-    SourceOffset, StartOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest,
-    StateValue, StreamLaneDescription, TopicDescription, TopicPartition, Total, Trace,
-    TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict,
+    SourceOffset, StartOffset, StateEntry, StateKey, StateLane, StatePage, StateQuery,
+    StateRequest, StateValue, StreamLaneDescription, TopicDescription, TopicPartition, Total,
+    Trace, TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict,
     UnconfirmedClock, Usage, VersionDescription, Waiting, WaitingReplay, WebhookHeader,
     WebhookSecret, Welcome, ops,
 };

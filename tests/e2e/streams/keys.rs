@@ -98,7 +98,7 @@ async fn entries_are_scanned_expired_and_queried_by_key() {
     let (response, resumed) = tokio::join!(get(&fixture, &path), fixture.run("module resume s"));
     resumed.ok();
     let timer = json!({
-        "topic": "s.timers", "partition": 0, "key": "k", "name": "t", "value": "say due",
+        "lane": 0, "key": "k", "name": "t", "value": "say due",
         "due": {"time": "event", "at_ts": 500, "timer": true},
     });
     assert_eq!(response.json::<Value>(200), [timer]);
@@ -111,6 +111,28 @@ async fn entries_are_scanned_expired_and_queried_by_key() {
         assert_eq!(names, expected);
     }
     get(&fixture, "/k3").await.rejected(404, "unknown key");
+}
+
+#[tokio::test]
+async fn a_query_names_lanes_by_number_and_selects_them_by_source() {
+    let fixture = Fixture::start(&[("a", 2), ("b", 4)]).await;
+    fixture.deploy_script("--on a b").await;
+    let key = find_key(|key| Partitioner::Murmur2.partition(key, 4) == 3);
+    fixture.ask("b", record(&key, "count n")).await;
+    let entry = json!({"lane": 1, "key": key, "name": "n", "value": "1"});
+    for (query, is_selected) in [
+        ("topic=a", true),
+        ("partition=1", true),
+        ("topic=b&partition=3", true),
+        ("topic=b&partition=2", false),
+        ("topic=a&partition=3", false),
+    ] {
+        let lines: Vec<Value> = get(&fixture, &format!("?{query}")).await.json(200);
+        assert_eq!(lines, Vec::from_iter(is_selected.then(|| entry.clone())), "{query}");
+    }
+    get(&fixture, "?topic=out").await.rejected(400, "s has no lanes of topic out");
+    let printed = fixture.run("module state s ls --topic b").await.ok();
+    assert_eq!(printed.stdout, format!("lane 1  {key}  n  1\n"));
 }
 
 #[tokio::test]

@@ -214,6 +214,17 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
 /// Compares JSON, allowing for fields that later versions have added.
 fn assert_includes(found: &Value, expected: &Value, path: &str) {
     match (found, expected) {
+        // Version 8 named the lane of a stream module's entry by its partition of the timers topic.
+        (Value::Object(_), Value::Object(fields))
+            if path.starts_with("module state ")
+                && expected["topic"].as_str().is_some_and(|topic| topic.contains(".timers")) =>
+        {
+            let mut fields = fields.clone();
+            fields.remove("topic");
+            let lane = fields.remove("partition").unwrap();
+            fields.insert("lane".to_owned(), lane);
+            assert_includes(found, &Value::Object(fields), path);
+        }
         (Value::Object(_), Value::Object(fields)) => {
             for (name, expected) in fields {
                 assert_includes(&found[name], expected, &format!("{path}/{name}"));

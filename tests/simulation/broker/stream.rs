@@ -6,7 +6,7 @@ use std::time::Instant;
 use logmill_model::{Envelope, Record};
 use logmill_service::Fault;
 use logmill_tests::{DEADLINE, pause};
-use logmill_wire::{BrokerStatus, StateRequest};
+use logmill_wire::{BrokerStatus, StateLane, StateRequest};
 
 use super::Broker;
 use crate::model::stream::{Entry, History, Log, Logged, NAME, TOPIC_NAMES, text};
@@ -54,8 +54,11 @@ impl Broker {
                     page => page?,
                 };
             for found in page.values {
+                let StateLane::Stream { lane } = found.lane else {
+                    unreachable!("it is a stream module")
+                };
                 let entry = Entry { value: text(&found.value), due: found.due };
-                let entries = history.state.entry((text(&found.key), found.partition)).or_default();
+                let entries = history.state.entry((text(&found.key), lane)).or_default();
                 entries.insert(found.name.unwrap_or_default(), entry);
             }
             request.after = page.next;

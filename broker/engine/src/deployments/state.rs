@@ -3,23 +3,25 @@
 mod outcome;
 mod page;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, TopicName};
 use logmill_state::internal::CursorRecord;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::limits::STATE_WAIT_MS_MAX;
 use logmill_wire::{
-    Decision, SourceOffset, StateEntry, StateKey, StatePage, StateQuery, StateRequest,
+    Decision, SourceOffset, StateEntry, StateKey, StateLane, StatePage, StateQuery, StateRequest,
 };
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_READY_WAIT;
+use crate::state_value::lane_label;
 use crate::supervisor::deployment::Deployment;
 use outcome::final_outcome;
 use page::{PagePosition, PageQuery, QueriedLane};
@@ -36,38 +38,31 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let settings = active_settings(&catalog, name, id)?;
         let query = PageQuery::new(request, settings.stream().is_some())?;
-        let topics = lane_topics(settings);
-        if let Some(topic) = request.topic.as_ref().filter(|topic| !topics.contains(topic)) {
+        if let Some(topic) = request.topic.as_ref().filter(|topic| !settings.on.contains(topic)) {
             return Err(no_lanes(name, topic));
         }
         if settings.consumer().is_none() {
             return Ok(StatePage::default());
         }
+        let selected = selected_lanes(&catalog, settings, request);
         let store = running.deployment_store(id);
         let swaps = store.swaps.begun();
         let current_lanes = async {
             self.recover_state(&running, &store).await?;
-            let mut lanes = Vec::new();
             // A lane applies a commit only after it is visible. The waits run at once, because
             // each may take a while for a lane that is not running.
-            let mut applied = JoinSet::new();
-            for (LaneId { source, .. }, cursor) in self.db.views.lanes_of(id) {
-                let Some(topic) = catalog.topic_name(source.topic) else { continue };
-                if topics.contains(topic)
-                    && request.topic.as_ref().is_none_or(|only| only == topic)
-                    && request.partition.is_none_or(|only| only == source.index)
-                {
-                    let state = store.lane(source);
-                    let awaited = Arc::clone(&state);
-                    let revision = cursor.record.revision;
-                    applied.spawn(async move { awaited.wait_for_revision(revision).await });
-                    lanes.push(QueriedLane { topic: topic.clone(), source, state });
-                }
+            let mut lanes = Vec::new();
+            for (source, label) in selected {
+                let lane = LaneId { deployment: id, source };
+                let Some(cursor) = self.db.views.cursor(lane) else { continue };
+                let revision = cursor.record.revision;
+                let state = store.lane(source);
+                lanes.push(async move {
+                    state.wait_for_revision(revision).await?;
+                    Ok::<_, Error>(QueriedLane { label, source, state })
+                });
             }
-            while let Some(result) = applied.join_next().await {
-                result.map_err(|_| Error::Panicked("a query of module state panicked"))??;
-            }
-            Ok::<_, Error>(lanes)
+            try_join_all(lanes).await
         };
         let lanes = timeout(STATE_READY_WAIT, current_lanes).await;
         let lanes = lanes.map_err(|_| Error::StateNotReady(name.clone()))??;
@@ -91,9 +86,11 @@ impl Deployments {
     /// As [`read_state`](Self::read_state).
     pub async fn module_state(&self, query: &StateQuery) -> Result<Vec<StateEntry>, Error> {
         let StateQuery { name, topic, partition, key, after, max } = query.clone();
+        let catalog = self.db.views.catalog();
+        let settings = active_settings(&catalog, &name, self.deployment_id(&name)?)?;
+        // This operation names a lane by the partition under which it keeps its state.
+        let topics = settings.timers().map_or(&settings.on[..], std::slice::from_ref);
         let position = |after: StateKey| {
-            let catalog = self.db.views.catalog();
-            let topics = lane_topics(active_settings(&catalog, &name, self.deployment_id(&name)?)?);
             let record = catalog.topic(&after.topic).filter(|_| topics.contains(&after.topic));
             let record = record.ok_or_else(|| no_lanes(&name, &after.topic))?;
             let source = PartitionId::new(record.id, after.partition);
@@ -111,8 +108,11 @@ impl Deployments {
         let values = self.read_state(&request).await?.values.into_iter().take(max as usize);
         let entries = values.map(|value| {
             let key = String::from_utf8_lossy(&value.key).into_owned();
-            let place = StateKey { topic: value.topic, partition: value.partition, key };
-            StateEntry { place, value: value.value }
+            let (topic, partition) = match value.lane {
+                StateLane::Partition { topic, partition } => (topic, partition),
+                StateLane::Stream { lane } => (topics[0].clone(), lane),
+            };
+            StateEntry { place: StateKey { topic, partition, key }, value: value.value }
         });
         Ok(entries.collect())
     }
@@ -267,12 +267,26 @@ fn active_settings<'a>(
     Ok(&version.ok_or_else(|| Error::UnknownDeployment(name.clone()))?.settings)
 }
 
-/// The topics under whose partitions the lanes keep their state.
-fn lane_topics(settings: &DeploymentSpec) -> &[TopicName] {
-    match settings.stream() {
-        Some(stream) => std::slice::from_ref(&stream.timers),
-        None => &settings.on,
+/// The lanes that read the partitions which a request selects, by the partition that identifies their state.
+fn selected_lanes(
+    catalog: &Catalog,
+    settings: &DeploymentSpec,
+    request: &StateRequest,
+) -> BTreeMap<PartitionId, StateLane> {
+    let timers = settings.timers().and_then(|timers| catalog.topic(timers));
+    let mut lanes = BTreeMap::new();
+    for name in request.topic.as_ref().map_or(&settings.on[..], std::slice::from_ref) {
+        let Some(topic) = catalog.topic(name) else { continue };
+        for source in topic.partition_ids() {
+            if request.partition.is_none_or(|only| only == source.index) {
+                let home = timers.map_or(source, |home| {
+                    PartitionId::new(home.id, source.index % home.partitions)
+                });
+                lanes.insert(home, lane_label(settings.stream(), name, source.index));
+            }
+        }
     }
+    lanes
 }
 
 /// Does not reveal whether the topic exists.

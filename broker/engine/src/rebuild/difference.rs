@@ -24,7 +24,7 @@ use crate::lanes::swap::Swap;
 use crate::limits::{REBUILD_EXAMPLE_BYTES, REBUILD_EXAMPLES_MAX, SWAP_PAGE_BYTES, SWAP_PAGE_KEYS};
 use crate::replay::history::{Change, History};
 use crate::replay::store::add_keys;
-use crate::state_value::decode_value;
+use crate::state_value::{decode_value, lane_label};
 
 /// What the next comparison of a lane continues with.
 pub(super) struct Comparison {
@@ -97,7 +97,7 @@ fn compare_lanes(
                 _ => counts.changed += 1,
             }
             if examples.len() < REBUILD_EXAMPLES_MAX {
-                examples.push(example(lane, &key, before, after.clone())?);
+                examples.push(example(rebuild, lane, &key, before, after.clone())?);
             }
             if page.len() >= SWAP_PAGE_KEYS || bytes >= SWAP_PAGE_BYTES {
                 flush(std::mem::take(&mut page))?;
@@ -146,12 +146,15 @@ impl Comparison {
 }
 
 fn example(
+    rebuild: &Rebuild,
     lane: &RebuiltLane,
     key: &Bytes,
     before: Option<Bytes>,
     after: Option<Bytes>,
 ) -> Result<StateDifference, Error> {
-    let decode = |value| decode_value(&lane.sources[0].topic, lane.home(), key, value);
+    let label =
+        lane_label(rebuild.version.settings.stream(), &lane.sources[0].topic, lane.home().index);
+    let decode = |value| decode_value(&label, key, value);
     let mut before = before.map(decode).transpose()?;
     let mut after = after.map(decode).transpose()?;
     let mut truncated = false;

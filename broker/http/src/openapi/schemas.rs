@@ -110,8 +110,9 @@ fn bytes() -> OneOfBuilder {
 
 /// `logmill_wire::StateJson`.
 fn state_value() -> ObjectBuilder {
-    let topic = "The lane's source topic; for a stream module, its timers topic.";
-    let partition = "The lane's partition; for a stream module, the lane's number.";
+    let topic = "The lane's source topic. Absent for a stream module.";
+    let partition = "The lane's partition. Absent for a stream module.";
+    let lane = "The number of a stream module's lane. Absent for other modules.";
     let due = "When an entry is removed: once the clock `time` has passed `at_ts`, in milliseconds \
                since 1970. If it is a `timer`, the module is then called with it.";
     // A module can set any `u64`, as a producer can.
@@ -120,9 +121,10 @@ fn state_value() -> ObjectBuilder {
         .property("at_ts", create_time())
         .property("timer", typed(Type::Boolean));
     let text = "A value of a module's state, or an entry of a stream module's record key.";
-    object(text, &["topic", "partition", "key", "value"])
+    object(text, &["key", "value"])
         .property("topic", string().description(Some(topic)))
         .property("partition", integer().description(Some(partition)))
+        .property("lane", integer().description(Some(lane)))
         .property("key", named(BYTES))
         .property("name", string().description(Some("The name of an entry.")))
         .property("value", named(BYTES))
@@ -237,7 +239,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use logmill_model::{Due, Header, Offset, Record, TimeDomain, Timestamp};
-    use logmill_wire::{RecordJson, ScheduleDescription, StateJson, StateValue, record_from_json};
+    use logmill_wire::{
+        RecordJson, ScheduleDescription, StateJson, StateLane, StateValue, record_from_json,
+    };
     use serde_json::Value;
 
     use super::*;
@@ -275,16 +279,19 @@ mod tests {
 
     #[test]
     fn the_schema_of_a_state_value_has_its_fields() {
-        let print = |name: Option<String>, due: Option<Due>| {
-            let topic = "t".parse().unwrap();
-            let value =
-                StateValue { topic, partition: 0, key: "k".into(), name, value: "v".into(), due };
+        let print = |lane: StateLane, name: Option<String>, due: Option<Due>| {
+            let value = StateValue { lane, key: "k".into(), name, value: "v".into(), due };
             json!(StateJson::from(&value))
         };
         let due = Due { domain: TimeDomain::Event, at: Timestamp(1), is_timer: true };
-        let entry = print(Some("n".to_owned()), Some(due));
-        assert_describes(state_value(), &entry, &print(None, None));
+        let entry = print(StateLane::Stream { lane: 0 }, Some("n".to_owned()), Some(due));
+        let lane = StateLane::Partition { topic: "t".parse().unwrap(), partition: 0 };
+        let plain = print(lane, None, None);
         let schema = json!(state_value().build());
+        assert_eq!(keys(&schema["properties"]), &keys(&entry) | &keys(&plain));
+        let required: BTreeSet<String> =
+            serde_json::from_value(schema["required"].clone()).unwrap();
+        assert_eq!(required, &keys(&entry) & &keys(&plain));
         assert_eq!(keys(&schema["properties"]["due"]["properties"]), keys(&entry["due"]));
     }
 

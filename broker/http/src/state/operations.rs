@@ -66,6 +66,7 @@ pub(super) fn list() -> OperationBuilder {
 fn with_page(operation: OperationBuilder) -> OperationBuilder {
     let unkeyed = "Whether to read a stream module's values of the `state` interface instead of \
                    its entries.";
+    let partition = "Only the lanes that read a partition with this number.";
     let after = format!("The `{NEXT}` header of the previous page.");
     let max = format!("The maximum number of values. A page has at most {STATE_ENTRIES_MAX}.");
     let processed = "A record of a source topic, as `TOPIC/PARTITION@OFFSET`. The request waits \
@@ -84,8 +85,8 @@ fn with_page(operation: OperationBuilder) -> OperationBuilder {
         .content(NDJSON, content(array(named(STATE_VALUE)), Some(example)));
     operation
         .parameter(query("unkeyed", typed(Type::Boolean), false, unkeyed))
-        .parameter(query("topic", string(), "clicks", "Only the lanes with this `topic`."))
-        .parameter(query("partition", integer(), 0, "Only the lanes with this `partition`."))
+        .parameter(query("topic", string(), "clicks", "Only the lanes that read this source."))
+        .parameter(query("partition", integer(), 0, partition))
         .parameter(query("after", string(), "AAAAAAAAABEAAAAAYWw", &after))
         .parameter(query("max", integer().minimum(Some(1_u32)), 100, &max))
         .parameter(query("processed", string(), "clicks/0@17", processed))

@@ -674,7 +674,7 @@ fn unknown_request_parameters_are_rejected() {
 fn state_requests_and_pages_round_trip() {
     use logmill_model::{Due, TimeDomain};
 
-    use crate::{StatePage, StateRequest, StateValue};
+    use crate::{StateLane, StatePage, StateRequest, StateValue};
 
     let key = Bytes::from_static(&[0xff, 0]);
     let request = StateRequest { key: Some(key.clone()), ..StateRequest::new(name("m")) };
@@ -682,12 +682,12 @@ fn state_requests_and_pages_round_trip() {
     let record = "t/1@2".parse().unwrap();
     round_trip(Request::from(ops::StateWait { name: name("m"), record, wait_ms: 3 }));
     let value = StateValue {
-        topic: name("t"),
-        partition: 1,
+        lane: StateLane::Partition { topic: name("t"), partition: 1 },
         key,
         name: Some("n".to_owned()),
         value: Bytes::new(),
         due: Some(Due { domain: TimeDomain::Event, at: Timestamp(5), is_timer: true }),
     };
-    round_trip(Response::from(StatePage { values: vec![value], next: Some("x".to_owned()) }));
+    let values = vec![StateValue { lane: StateLane::Stream { lane: 1 }, ..value.clone() }, value];
+    round_trip(Response::from(StatePage { values, next: Some("x".to_owned()) }));
 }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use derive_more::Display;
 use logmill_model::{DeploymentName, Due, Offset, TimeDomain, Timestamp, TopicName};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -31,9 +32,9 @@ pub struct StateRequest {
     /// Whether to read the values of the `state` interface, even if the module is a stream module.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unkeyed: bool,
-    /// Only lanes with this [`StateValue::topic`].
+    /// Only lanes that read this source.
     pub topic: Option<TopicName>,
-    /// Only lanes with this [`StateValue::partition`].
+    /// Only lanes that read a partition with this number. Lane `i` of a stream module reads partition `i`.
     pub partition: Option<u32>,
     /// The [`next`](StatePage::next) of the previous page.
     pub after: Option<String>,
@@ -70,14 +71,33 @@ pub struct StatePage {
     pub next: Option<String>,
 }
 
+/// The lane that has a value. As text: `TOPIC/PARTITION`, or `lane NUMBER`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[serde(untagged)]
+pub enum StateLane {
+    /// The lane of one source partition.
+    #[display("{topic}/{partition}")]
+    Partition {
+        /// The topic.
+        topic: TopicName,
+        /// The partition.
+        partition: u32,
+    },
+    /// A lane of a stream module, which reads partitions of all sources.
+    #[display("lane {lane}")]
+    Stream {
+        /// Its number, from 0.
+        lane: u32,
+    },
+}
+
 /// A value of the `state` interface, or an entry of a stream module.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateValue {
-    /// The lane's source topic; for a stream module, its timers topic.
-    pub topic: TopicName,
-    /// The lane's partition; for a stream module, the lane's number.
-    pub partition: u32,
+    /// The lane.
+    #[serde(flatten)]
+    pub lane: StateLane,
     /// The key; for an entry, the record key.
     pub key: Bytes,
     /// The name of an entry.
@@ -92,8 +112,8 @@ pub struct StateValue {
 #[skip_serializing_none]
 #[derive(Debug, Serialize)]
 pub struct StateJson<'a> {
-    topic: &'a TopicName,
-    partition: u32,
+    #[serde(flatten)]
+    lane: &'a StateLane,
     key: BytesJson,
     name: Option<&'a str>,
     value: BytesJson,
@@ -108,10 +128,9 @@ struct DueJson {
 }
 
 impl<'a> From<&'a StateValue> for StateJson<'a> {
-    fn from(StateValue { topic, partition, key, name, value, due }: &'a StateValue) -> Self {
+    fn from(StateValue { lane, key, name, value, due }: &'a StateValue) -> Self {
         Self {
-            topic,
-            partition: *partition,
+            lane,
             key: BytesJson(key.clone()),
             name: name.as_deref(),
             value: BytesJson(value.clone()),
@@ -189,7 +208,7 @@ impl StateQuery {
 /// A key in the state of a lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateKey {
-    /// The lane's topic.
+    /// The lane's topic; for a stream module, its timers topic.
     pub topic: TopicName,
     /// The lane's partition.
     pub partition: u32,
@@ -215,20 +234,20 @@ mod tests {
     fn keys_and_values_print_as_those_of_a_record_do() {
         let line = |value: &StateValue| serde_json::to_string(&StateJson::from(value)).unwrap();
         let mut value = StateValue {
-            topic: "t".parse().unwrap(),
-            partition: 3,
+            lane: StateLane::Partition { topic: "t".parse().unwrap(), partition: 3 },
             key: "k".into(),
             name: None,
             value: "v".into(),
             due: None,
         };
         assert_eq!(line(&value), r#"{"topic":"t","partition":3,"key":"k","value":"v"}"#);
+        value.lane = StateLane::Stream { lane: 3 };
         value.key = Bytes::from_static(&[0xff]);
         value.value = Bytes::from_static(&[0xff]);
         value.name = Some("n".to_owned());
         value.due = Some(Due { domain: TimeDomain::Event, at: Timestamp(5), is_timer: true });
         let expected = concat!(
-            r#"{"topic":"t","partition":3,"key":{"base64":"/w=="},"name":"n","#,
+            r#"{"lane":3,"key":{"base64":"/w=="},"name":"n","#,
             r#""value":{"base64":"/w=="},"due":{"time":"event","at_ts":5,"timer":true}}"#
         );
         assert_eq!(line(&value), expected);

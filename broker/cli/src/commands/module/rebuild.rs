@@ -126,8 +126,7 @@ fn summary(rebuild: &RebuildDescription) -> serde_json::Value {
 
 fn show(output: &mut Output, difference: &StateDifference) -> Result<()> {
     let StateDifference { before, after, truncated } = difference;
-    let Some(StateValue { topic, partition, key, name, .. }) = before.as_ref().or(after.as_ref())
-    else {
+    let Some(StateValue { lane, key, name, .. }) = before.as_ref().or(after.as_ref()) else {
         return Ok(());
     };
     let text = |side: &Option<StateValue>| match side {
@@ -137,7 +136,7 @@ fn show(output: &mut Output, difference: &StateDifference) -> Result<()> {
             format!("{} (due at {})", record_text::excerpt_of(value), format_time(*at))
         }
     };
-    let mut columns = vec![format!("{topic}/{partition}"), record_text::text(key)];
+    let mut columns = vec![lane.to_string(), record_text::text(key)];
     columns.extend(name.clone());
     columns.push(format!("{} -> {}", text(before), text(after)));
     let object = json!({

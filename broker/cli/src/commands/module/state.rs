@@ -53,10 +53,10 @@ enum Commands {
 
 #[derive(Debug, clap::Args)]
 struct ReadFlags {
-    /// Only lanes of this topic
+    /// Only lanes that read this source
     #[arg(long, value_name = "T")]
     topic: Option<TopicName>,
-    /// Only lanes of this partition; for a stream module, the lane with this number
+    /// Only lanes that read a partition with this number; lane P of a stream module reads partition P
     #[arg(long, value_name = "P")]
     partition: Option<u32>,
     /// Show a stream module's values of the `state` interface instead of its entries
@@ -115,8 +115,8 @@ impl Args {
 
 /// Prints a value, truncating long ones in a list.
 fn show(output: &mut Output, found: &StateValue, is_list: bool) -> Result<()> {
-    let StateValue { topic, partition, key, name, value, due } = found;
-    let mut columns = vec![format!("{topic}/{partition}"), record_text::text(key)];
+    let StateValue { lane, key, name, value, due } = found;
+    let mut columns = vec![lane.to_string(), record_text::text(key)];
     columns.extend(name.clone());
     columns.push(if is_list { record_text::excerpt_of(value) } else { record_text::text(value) });
     columns.extend(due.map(|Due { domain, at, is_timer }| {

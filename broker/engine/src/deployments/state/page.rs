@@ -10,7 +10,7 @@ use logmill_model::{PartitionId, TopicId, TopicName};
 use logmill_state::internal::StateKey;
 use logmill_state::store::{DiskReads, LaneState, StateUnavailable};
 use logmill_wire::limits::STATE_ENTRIES_MAX;
-use logmill_wire::{StatePage, StateRequest};
+use logmill_wire::{StateLane, StatePage, StateRequest};
 
 use crate::Error;
 use crate::limits::STATE_PAGE_BYTES_MAX;
@@ -18,7 +18,7 @@ use crate::state_value::decode_value;
 
 /// A lane whose state is current.
 pub(super) struct QueriedLane {
-    pub(super) topic: TopicName,
+    pub(super) label: StateLane,
     pub(super) source: PartitionId,
     pub(super) state: Arc<LaneState>,
 }
@@ -160,7 +160,7 @@ impl PageQuery {
                 }
                 for (key, value) in found {
                     bytes += key.len() + value.len();
-                    values.push(decode_value(&lane.topic, lane.source, &key, value)?);
+                    values.push(decode_value(&lane.label, &key, value)?);
                     if values.len() >= self.max || bytes >= STATE_PAGE_BYTES_MAX {
                         let next = PagePosition { source: lane.source, key }.encode();
                         return Ok(StatePage { values, next: Some(next) });
@@ -192,7 +192,7 @@ mod tests {
         let state = LaneState::in_memory();
         state.restore(stored.into_iter().map(|(key, value)| (key.into(), Some(value)))).unwrap();
         let source = PartitionId::new(TopicId(20), index);
-        QueriedLane { topic: "m.timers".parse().unwrap(), source, state }
+        QueriedLane { label: StateLane::Stream { lane: index }, source, state }
     }
 
     /// Two lanes with every kind of stored key. The timer adds one to the index.
@@ -229,7 +229,8 @@ mod tests {
     fn listed(request: &StateRequest) -> Vec<String> {
         let line = |value: StateValue| {
             let name = value.name.as_deref().unwrap_or("-");
-            format!("{} {} {name}", value.partition, value.key.escape_ascii())
+            let StateLane::Stream { lane } = value.lane else { panic!("{value:?}") };
+            format!("{lane} {} {name}", value.key.escape_ascii())
         };
         page(request, &lanes()).values.into_iter().map(line).collect()
     }

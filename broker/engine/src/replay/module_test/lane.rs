@@ -23,7 +23,7 @@ use crate::modules::handler::Guest;
 use crate::replay::runner::Runner;
 use crate::replay::store::{ReplayStore, Source};
 use crate::settings::rejected;
-use crate::state_value::decode_value;
+use crate::state_value::{decode_value, lane_label};
 
 /// The most keys and bytes of the state that are read at once.
 const PAGE_KEYS: usize = 1024;
@@ -134,13 +134,15 @@ impl TestLane {
         let end = Bound::Excluded(StateKey::MODULE_END);
         let mut values = Vec::new();
         for (input, state) in self.runner.consumer.inputs.iter().zip(&self.states) {
+            let stream = self.runner.consumer.stream.as_ref().map(|stream| &stream.spec);
+            let lane = lane_label(stream, &input.topic, input.source.index);
             let scan = |start: Bound<&[u8]>| {
                 state.scan((start, end), PAGE_KEYS, PAGE_BYTES, &mut DiskReads::default())
             };
             let mut page = scan(Bound::Unbounded)?;
             while let Some((last, _)) = page.last() {
                 for (key, value) in &page {
-                    values.push(decode_value(&input.topic, input.source, key, value.clone())?);
+                    values.push(decode_value(&lane, key, value.clone())?);
                 }
                 page = scan(Bound::Excluded(&last[..]))?;
             }
