@@ -124,7 +124,7 @@ async fn read(
     let caller = visitor.sign_in(&headers).await?;
     let query = Query::parse(&uri)?;
     let name = query.request.name.clone();
-    let needs_value = query.request.key.is_some() && query.request.after.is_none();
+    let needs_value = !query.request.is_list() && query.request.after.is_none();
     // Authorize first, because a redirect reveals the deployment's location.
     caller.authorize(ops::StateRead::NAME, &Permission::State(&name))?;
     visitor.locate_deployment(&name).await?;

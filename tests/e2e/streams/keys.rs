@@ -105,12 +105,17 @@ async fn entries_are_scanned_expired_and_queried_by_key() {
     for (path, expected) in [
         ("/k?entry-prefix=x/", &["x/a", "x/b", "x/c"][..]),
         ("?prefix=k", &["t", "x/a", "x/b", "x/c", "y", "x/other"][..]),
+        ("/k?entry-prefix=z", &[][..]),
+        ("/k3?entry-prefix=x/", &[][..]),
     ] {
         let lines: Vec<Value> = get(&fixture, path).await.json(200);
         let names = Vec::from_iter(lines.iter().map(|line| line["name"].as_str().unwrap()));
         assert_eq!(names, expected);
     }
     get(&fixture, "/k3").await.rejected(404, "unknown key");
+    get(&fixture, "/k?entry=z").await.rejected(404, "unknown key");
+    assert_eq!(fixture.run("module state s get k --entry-prefix z -o json").await.ok().stdout, "");
+    fixture.run("module state s get k --entry z").await.rejected(1, "no such entry");
 }
 
 #[tokio::test]

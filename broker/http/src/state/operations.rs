@@ -40,13 +40,14 @@ pub(super) fn get() -> OperationBuilder {
     );
     let key = "The key. Percent-encode slashes, and bytes that are not ASCII.";
     let entry = "Only the entry with this name. It requires a stream module.";
-    let entry_prefix = "Only the entries whose names begin with this text. It excludes `entry`.";
+    let entry_prefix = "Only the entries whose names begin with this text, which may be none. \
+                        It excludes `entry`.";
     let operation = operation(TAG, "getState", "Get the state of a key", &text)
         .parameter(deployment())
         .parameter(path("key", string().min_length(Some(1)), "anna", key))
         .parameter(query("entry", string(), "total", entry))
         .parameter(query("entry-prefix", string(), "left/", entry_prefix));
-    let unknown: Cause = (ErrorCode::UnknownKey, "No lane has the key, or the selected entries.");
+    let unknown: Cause = (ErrorCode::UnknownKey, "No lane has the key, or the `entry`.");
     guarded(with_page(operation), &[&CAUSES[..], &[unknown][..]].concat())
 }
 

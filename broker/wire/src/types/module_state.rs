@@ -59,6 +59,11 @@ impl StateRequest {
             max: None,
         }
     }
+
+    /// Whether it lists keys or entries, so that an empty result is no error. Otherwise it names one.
+    pub fn is_list(&self) -> bool {
+        self.key.is_none() || self.entry_prefix.is_some()
+    }
 }
 
 /// A page of a module's state. It ends once it has 1 MiB.

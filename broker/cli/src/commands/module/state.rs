@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::ensure;
 use clap::Subcommand;
 use logmill_model::{DeploymentName, Due, TopicName};
 use logmill_wire::{SourceOffset, StateJson, StateRequest, StateValue};
@@ -89,36 +89,40 @@ impl Args {
         if let Some(record) = processed {
             admin.wait_until_processed(name.clone(), record, Duration::from_millis(wait)).await?;
         }
-        let is_list = request.key.is_none();
+        let is_brief = request.key.is_none();
         let mut is_found = false;
         loop {
             let page = admin.read_state(request.clone()).await?;
             is_found |= !page.values.is_empty();
-            page.values.iter().try_for_each(|value| show(&mut session.output, value, is_list))?;
+            page.values.iter().try_for_each(|value| show(&mut session.output, value, is_brief))?;
             let Some(next) = page.next else { break };
             request.after = Some(next);
         }
-        let has_names = request.entry.is_some() || request.entry_prefix.is_some();
-        match request.key.as_deref().map(String::from_utf8_lossy) {
-            _ if is_found => Ok(()),
-            Some(key) if has_names => bail!("{name} has no such entry of the key {key:?}"),
-            Some(key) => bail!(
+        if is_found {
+            return Ok(());
+        }
+        let key = request.key.as_deref().map(String::from_utf8_lossy);
+        let missing = match key {
+            Some(key) if request.entry.is_some() || request.entry_prefix.is_some() => {
+                format!("{name} has no such entry of the key {key:?}")
+            }
+            Some(key) => format!(
                 "{name} has no key {key:?} in the selected lanes; `logmill module state {name} ls` lists its keys"
             ),
-            None if request.prefix.is_some() => {
-                session.output.text(format_args!("{name} has no keys with this prefix"))
-            }
-            None => session.output.text(format_args!("{name} has no state in the selected lanes")),
-        }
+            None if request.prefix.is_some() => format!("{name} has no keys with this prefix"),
+            None => format!("{name} has no state in the selected lanes"),
+        };
+        ensure!(request.is_list(), "{missing}");
+        session.output.text(missing)
     }
 }
 
-/// Prints a value, truncating long ones in a list.
-fn show(output: &mut Output, found: &StateValue, is_list: bool) -> Result<()> {
+/// Prints a value, truncating a long one if it `is_brief`.
+fn show(output: &mut Output, found: &StateValue, is_brief: bool) -> Result<()> {
     let StateValue { lane, key, name, value, due } = found;
     let mut columns = vec![lane.to_string(), record_text::text(key)];
     columns.extend(name.clone());
-    columns.push(if is_list { record_text::excerpt_of(value) } else { record_text::text(value) });
+    columns.push(if is_brief { record_text::excerpt_of(value) } else { record_text::text(value) });
     columns.extend(due.map(|Due { domain, at, is_timer }| {
         let event = if is_timer { "timer" } else { "expires" };
         format!("({event} at {}, {domain} time)", format_time(at))
