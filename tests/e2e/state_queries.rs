@@ -198,7 +198,7 @@ async fn the_right_to_read_state_allows_nothing_else() {
     let missing = get(&reader, "/modules/r/state/a").await;
     deploy(&broker, "r", "--on secret --out secret.out").await;
     let foreign = get(&reader, "/modules/r/state/a").await;
-    foreign.rejected(403, "a topic of deployment r");
+    foreign.rejected(403, "deployment r, or on one of its source and output topics");
     assert_eq!(missing.body, foreign.body);
 }
 

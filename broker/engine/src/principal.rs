@@ -104,6 +104,14 @@ impl Principal {
         Error::Forbidden { token: self.name().to_owned(), right, resource: resource.to_owned() }
     }
 
+    /// The error for a principal that may not read a deployment's state. It names all that the right must
+    /// cover, but no topic.
+    #[must_use]
+    pub fn state_denial(&self, name: &DeploymentName) -> Error {
+        let resource = format!("deployment {name}, or on one of its source and output topics");
+        self.denial(Right::ReadState, &resource)
+    }
+
     /// Requires a right on each topic.
     ///
     /// # Errors
@@ -188,7 +196,7 @@ impl Principal {
             self.may_read_state(owner) && used.all(|topic| self.allows(Right::ReadState, topic))
         };
         match owners.find(|owner| !may_read(owner)) {
-            Some(owner) => Err(self.denial(Right::ReadState, &format!("deployment {owner}"))),
+            Some(owner) => Err(self.state_denial(&owner)),
             None => Ok(()),
         }
     }

@@ -103,9 +103,9 @@ impl Permission<'_> {
                 topics(Deploy, &engine.deployments().topics_of_all_versions(name))
             }
             Self::State(name) => {
-                require(ReadState, principal.may_read_state(name))?;
-                let is_allowed = covers_state(principal, engine, name);
-                is_allowed.then_some(()).ok_or_else(|| foreign(ReadState))
+                let is_allowed =
+                    principal.may_read_state(name) && covers_state(principal, engine, name);
+                is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name))
             }
             Self::Queue(right, name) | Self::LocalQueue(right, name) => {
                 match right {

@@ -81,7 +81,8 @@ async fn timers_need_the_right_to_read_state_and_tables_the_right_to_consume() {
 
     let grants = "--grant consume:topic:* --grant read-state:topic:other";
     let consumer = broker.with_token("consumer", grants).await;
-    consumer.run("consume shop.s.timers").await.rejected(1, "read-state right");
+    let denial = "read-state right on deployment shop.s, or on one of its source and output topics";
+    consumer.run("consume shop.s.timers").await.rejected(1, denial);
     let grants = "--grant consume:topic:* --grant read-state:topic:shop.*";
     broker.with_token("auditor", grants).await.run("consume shop.s.timers").await.ok();
 }
