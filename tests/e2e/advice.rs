@@ -31,6 +31,24 @@ async fn a_component_with_several_worlds_needs_a_world() {
 }
 
 #[tokio::test]
+async fn a_stream_module_accepts_the_suggested_resets() {
+    let component = guest("stream").await;
+    let broker = Broker::start(PROGRAM).await;
+    for topic in ["a", "b"] {
+        broker.create_topic(topic, 1).await;
+        broker.produce(topic, &["nothing"]).await;
+    }
+    let deploy = format!("module deploy s {} --world consumer", component.display());
+    let deployed = broker.run(&format!("{deploy} --on a b")).await.ok().stdout;
+    run_suggestion(&broker, &deployed, "--yes").await;
+    assert_eq!(broker.settled("s").await.counts.done, 2);
+
+    let rejected = broker.run(&format!("{deploy} --from earliest")).await;
+    run_suggestion(&broker, &rejected.rejected(1, "already exists").stderr, "--yes").await;
+    assert_eq!(broker.settled("s").await.counts.done, 4);
+}
+
+#[tokio::test]
 async fn records_that_a_new_deployment_skips_are_counted_and_can_be_handled() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;

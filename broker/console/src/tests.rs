@@ -48,6 +48,15 @@ fn deployment() -> Value {
     })
 }
 
+/// The deployment, as a stream module if it is requested as `sessions`.
+fn described(name: &str) -> Value {
+    let mut deployment = deployment();
+    if name == "sessions" {
+        deployment["settings"]["stream"] = json!({"lanes": 1, "timers": "triage.timers"});
+    }
+    deployment
+}
+
 fn replay() -> Value {
     let outcome = |verdict: &str| {
         json!({"verdict": verdict, "detail": HOSTILE,
@@ -80,7 +89,7 @@ fn respond(request: &Request) -> Value {
         R::TopicDescribe(ops::TopicDescribe { topic: name }) => ("topic", topic(name.as_str())),
         R::ModuleLs(ops::ModuleLs) => ("deployments", json!([deployment()])),
         R::QueueLs(ops::QueueLs) => ("deployments", json!([])),
-        R::ModuleDescribe(_) => ("deployment", deployment()),
+        R::ModuleDescribe(op) => ("deployment", described(op.name.as_str())),
         R::ModuleVersions(_) => (
             "versions",
             json!([
@@ -295,6 +304,18 @@ async fn each_field_has_a_label_and_each_button_a_name() {
             }
         }
         assert!(!page.contains("<button></button>"), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_stream_module_is_not_offered_a_replay_of_its_dead_letters() {
+    let (console, _) = console(false);
+    for (name, is_offered) in [("triage", true), ("sessions", false)] {
+        let (status, page) = get(&console, &format!("/dead-letters/{name}")).await;
+        assert_eq!(status, StatusCode::OK);
+        for offer in ["Preview redrive", "--failed"] {
+            assert_eq!(page.contains(offer), is_offered, "{offer}: {page}");
+        }
     }
 }
 

@@ -141,9 +141,12 @@ impl ResolvedSettings {
             && !request.complete
             && let Some(from) = request.patch.from
         {
+            let reset = match settings.stream() {
+                Some(_) => format!("`logmill module reset {name} --to {from} --forget-state`"),
+                None => format!("`logmill module reset {name} --to {from}`"),
+            };
             return Err(rejected(format!(
-                "{name} already exists and keeps its position; deploy it without --from, and move it with \
-                 `logmill module reset {name} --to {from}`"
+                "{name} already exists and keeps its position; deploy it without --from, and move it with {reset}"
             )));
         }
         change_config(&mut settings.config, request)?;
@@ -204,6 +207,7 @@ impl ResolvedSettings {
             digest,
             start,
             created: Vec::new(),
+            is_stream: self.settings.stream().is_some(),
             previous_version: self.previous.as_ref().map(|previous| previous.version),
             changed: self
                 .previous

@@ -259,7 +259,7 @@ fn skip_reason(replay: &ReplayDescription) -> &'static str {
     } else if replay.failed {
         "they have no open dead letter; a replay without --failed includes them, unless they had expired"
     } else {
-        "they had expired; a replay with --failed includes those that have an open dead letter"
+        "they had expired; a replay with --failed includes those that have an open dead letter, except for a stream module"
     }
 }
 

@@ -182,6 +182,7 @@ impl Deployments {
             created,
             previous_version: Some(record.active_version),
             changed: difference(before, target),
+            is_stream: target.settings.stream().is_some(),
         };
         Ok((change, deployed))
     }

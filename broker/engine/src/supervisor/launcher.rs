@@ -256,8 +256,9 @@ impl<'a> Launcher<'a> {
         let PlannedLane { id, cursor, spec, status, span } = lane;
         let db = &self.supervisor.db;
         let suspect = db.quarantine.lane(*id).map(str::to_owned);
+        let is_stream = self.version.settings.stream().is_some();
         if let Some(why) =
-            suspect.or_else(|| cursor.is_unknown().then(|| lost_cursor_message(spec)))
+            suspect.or_else(|| cursor.is_unknown().then(|| lost_cursor_message(spec, is_stream)))
         {
             span.in_scope(|| status.report_corrupt(why, None));
             return None;
@@ -327,9 +328,16 @@ fn group_inputs(planned: Vec<PlannedLane>, stream: Option<&StreamSpec>) -> Vec<V
 }
 
 /// The halt reason for a lane whose cursor was lost, after the loss was accepted.
-fn lost_cursor_message(LaneSpec { deployment, topic, source, .. }: &LaneSpec) -> String {
+fn lost_cursor_message(
+    LaneSpec { deployment, topic, source, .. }: &LaneSpec,
+    is_stream: bool,
+) -> String {
     let partition = source.index;
-    format!(
-        "corrupt: its cursor is lost, and no older one is known; set a position with `logmill module reset {deployment} --topic {topic} --partition {partition} --to POSITION`"
-    )
+    let reset = match is_stream {
+        true => format!("`logmill module reset {deployment} --forget-state --to POSITION`"),
+        false => format!(
+            "`logmill module reset {deployment} --topic {topic} --partition {partition} --to POSITION`"
+        ),
+    };
+    format!("corrupt: its cursor is lost, and no older one is known; set a position with {reset}")
 }

@@ -296,6 +296,7 @@ fn deployed() -> crate::Deployed {
         }],
         created: vec![name("t")],
         previous_version: Some(0),
+        is_stream: false,
         changed: vec![crate::SettingChange {
             setting: "config.tag".into(),
             before: None,

@@ -114,6 +114,9 @@ pub struct Deployed {
     /// The settings that changed; empty for a new deployment.
     #[serde(default)]
     pub changed: Vec<SettingChange>,
+    /// Whether it is a stream module.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stream: bool,
 }
 
 /// A changed setting of a deployment.

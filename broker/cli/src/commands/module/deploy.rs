@@ -304,7 +304,8 @@ pub(crate) fn summary(deployed: &Deployed, done: &str) -> String {
 
 /// Like [`summary`], with this arrow between the old and the new value of a setting.
 pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -> String {
-    let Deployed { name, version, digest, start, created, previous_version, changed } = deployed;
+    let Deployed { name, version, digest, start, created, previous_version, changed, is_stream } =
+        deployed;
     let digest = optional_digest::to_text(*digest);
     let label = format!("{name} version {version} ({})", &digest[..12]);
     let mut text = match previous_version {
@@ -332,6 +333,9 @@ pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -
     let has_several = skipped.len() > 1;
     for (topic, records) in skipped.into_iter().filter(|(_, records)| *records > 0) {
         let reset = match has_several {
+            _ if *is_stream => format!(
+                "`logmill module reset {name} --to earliest --forget-state`, which deletes its state and reprocesses all sources"
+            ),
             true => format!("`logmill module reset {name} --to earliest --topic {topic}`"),
             false => format!("`logmill module reset {name} --to earliest`"),
         };
@@ -387,6 +391,7 @@ mod tests {
             created: Vec::new(),
             previous_version,
             changed,
+            is_stream: false,
         };
         let long = "x".repeat(61);
         let cut = format!("{}…", "x".repeat(60));
