@@ -42,6 +42,21 @@ async fn lanes_follow_the_sources_which_grow_only_to_multiples() {
 }
 
 #[tokio::test]
+async fn text_calls_it_a_stream_module_and_json_has_its_world() {
+    let broker = Broker::start(PROGRAM).await;
+    deploy(&broker, "s", "--on in").await;
+    let described = broker.run("module describe s").await.ok();
+    assert!(described.stdout.starts_with("s, a stream module, version 1"), "{described}");
+    for line in ["module ls", "status"] {
+        let listed = broker.run(line).await.ok();
+        let is_row = |row: &str| row.split_whitespace().take(2).eq(["s", "stream"]);
+        assert!(listed.stdout.lines().any(is_row), "{listed}");
+    }
+    let listed: serde_json::Value = broker.run("module ls -o json").await.ok().json_line();
+    assert_eq!(listed["world"], "consumer");
+}
+
+#[tokio::test]
 async fn the_timers_topic_belongs_to_its_module() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("taken.timers", 1).await;

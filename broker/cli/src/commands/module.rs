@@ -169,8 +169,8 @@ impl Commands {
                 let what =
                     format!("{name} and its cursors, module state, idempotency keys and versions");
                 confirm.check(&format!("delete {what}"))?;
-                let world = session.admin().await?.deployment(name.clone()).await?.world;
-                confirm.require(&format!("delete the {world} {what}"))?;
+                let kind = session.admin().await?.deployment(name.clone()).await?.kind();
+                confirm.require(&format!("delete the {kind} {what}"))?;
                 delete(session, name).await
             }
         }

@@ -273,9 +273,11 @@ async fn show_untraced(session: &mut Session, topic: &TopicName, trace: &Trace) 
     let mut readers = session.admin().await?.deployments().await?;
     readers.retain(|reader| reader.sources.contains(topic));
     let mut is_explained = trace.dead_letter.is_some() || !trace.copies.is_empty();
-    for DeploymentDescription { name, world, settings, .. } in readers {
+    for reader in readers {
+        let kind = reader.kind();
+        let DeploymentDescription { name, world, settings, .. } = reader;
         if world.has_lanes() {
-            session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows its progress"))?;
+            session.output.text(format!("{kind} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows its progress"))?;
             is_explained = true;
         } else if matches!(settings.kind, DeploymentKind::Binding { .. }) && trace.copies.is_empty()
         {

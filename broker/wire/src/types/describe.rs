@@ -138,6 +138,12 @@ pub struct ExpressionFailures {
 }
 
 impl DeploymentDescription {
+    /// Its kind in a sentence: its world, or `stream module`.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        if self.settings.stream().is_some() { "stream module" } else { self.world.as_str() }
+    }
+
     /// Its dead-letter topic. For a deployment without lanes, this is the default name.
     #[must_use]
     pub fn dlq(&self) -> TopicName {

@@ -40,6 +40,8 @@ pub(crate) fn failures(deployment: &DeploymentDescription) -> String {
 
 fn summary(deployment: &DeploymentDescription) -> Vec<String> {
     let DeploymentDescription { name, world, active_version, counts, .. } = deployment;
+    // As `module new` calls it.
+    let world = if deployment.settings.stream().is_some() { "stream" } else { world.as_str() };
     let state = deployment.display_state();
     let on = deployment.sources.iter().join(",");
     let lag = deployment.lag();
@@ -51,8 +53,9 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
     let state = deployment.display_state();
     let state =
         deployment.reason.as_ref().map_or_else(|| state.clone(), |why| format!("{state}: {why}"));
-    let DeploymentDescription { name, world, active_version: version, .. } = deployment;
-    output.show(deployment, format_args!("{name}, a {world}, version {version}, {state}"))?;
+    let DeploymentDescription { name, active_version: version, .. } = deployment;
+    let kind = deployment.kind();
+    output.show(deployment, format_args!("{name}, a {kind}, version {version}, {state}"))?;
     for (name, value) in settings(deployment) {
         if !value.is_empty() {
             output.text(format_args!("  {name:<14}{value}"))?;

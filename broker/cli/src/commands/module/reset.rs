@@ -1,7 +1,7 @@
 //! `logmill module reset`: moves the cursors of a deployment.
 
 use logmill_model::{DeploymentName, StartPosition};
-use logmill_wire::{DeploymentDescription, MovedLane, ResetRequest};
+use logmill_wire::{MovedLane, ResetRequest};
 
 use crate::confirm::ConfirmFlag;
 use crate::lane_flags::LaneFlags;
@@ -48,8 +48,8 @@ impl Args {
         };
         confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys"))?;
         let admin = session.admin().await?;
-        let DeploymentDescription { world, state, .. } = admin.deployment(name.clone()).await?;
-        confirm.require(&format!("{what}; it is a {world}, {state}"))?;
+        let deployment = admin.deployment(name.clone()).await?;
+        confirm.require(&format!("{what}; it is a {}, {}", deployment.kind(), deployment.state))?;
         let confirmed = false;
         let request =
             ResetRequest { name, to, topic, partition, forget_claims, forget_state, confirmed };
