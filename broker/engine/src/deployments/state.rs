@@ -140,32 +140,22 @@ impl Deployments {
         let (id, running) = self.running_deployment(name)?;
         // Subscribe first, so that no commit is missed. A deletion also writes to this partition.
         let mut commits = self.db.views.watch(PartitionId::CURSORS);
-        if !self.is_processed(name, id, record)? {
-            let _permit =
-                running.waiters.try_acquire().map_err(|_| Error::TooManyWaiters(name.clone()))?;
-            let processed = async {
-                while !self.is_processed(name, id, record)? {
-                    commits.changed().await.map_err(|_| Error::ShuttingDown)?;
+        let processed = async {
+            let mut permit = None;
+            loop {
+                if let Some(found) = self.processed_by(name, id, record)? {
+                    return Ok::<_, Error>(found);
                 }
-                Ok::<_, Error>(())
-            };
-            let late = |_| Error::NotProcessed { deployment: name.clone(), record: record.clone() };
+                if permit.is_none() {
+                    let full = |_| Error::TooManyWaiters(name.clone());
+                    permit = Some(running.waiters.try_acquire().map_err(full)?);
+                }
+                commits.changed().await.map_err(|_| Error::ShuttingDown)?;
+            }
+        };
+        let late = |_| Error::NotProcessed { deployment: name.clone(), record: record.clone() };
+        let (lane, CursorRecord { counts, reset_ts, .. }) =
             timeout(Duration::from_millis(wait_ms), processed).await.map_err(late)??;
-        }
-        self.check_outcome(name, id, record).await
-    }
-
-    /// Reports a processed record that has failed, since a reader would take an old value for its result.
-    async fn check_outcome(
-        &self,
-        name: &DeploymentName,
-        deployment: DeploymentId,
-        record: &SourceOffset,
-    ) -> Result<(), Error> {
-        let source = self.db.partition(&record.topic, record.partition)?;
-        let lane = LaneId { deployment, source };
-        let Some(cursor) = self.db.views.cursor(lane) else { return Ok(()) };
-        let CursorRecord { counts, reset_ts, .. } = cursor.record;
         if counts.dead_lettered + counts.dropped + counts.expired == 0 {
             return Ok(());
         }
@@ -173,20 +163,22 @@ impl Deployments {
         let decision = final_outcome(&self.db, lane, record.offset, reset_ts).await?;
         let Some(reason) = decision.and_then(Decision::reason) else { return Ok(()) };
         let is_dead_letter = matches!(decision, Some(Decision::DeadLettered(_)));
+        let outcome = if is_dead_letter { "dead-lettered" } else { "dropped" };
         Err(Error::RecordFailed {
             deployment: name.clone(),
             record: record.clone(),
-            outcome: if is_dead_letter { "dead-lettered" } else { "dropped" },
+            outcome,
             reason,
         })
     }
 
-    fn is_processed(
+    /// The lane of a record and its cursor, once the record is processed.
+    fn processed_by(
         &self,
         name: &DeploymentName,
         deployment: DeploymentId,
         record: &SourceOffset,
-    ) -> Result<bool, Error> {
+    ) -> Result<Option<(LaneId, CursorRecord)>, Error> {
         let SourceOffset { topic, partition, offset } = record;
         let catalog = self.db.views.catalog();
         let settings = active_settings(&catalog, name, deployment)?;
@@ -205,8 +197,9 @@ impl Deployments {
                 "{record} is beyond the end of the partition; use the offset of a produced record"
             )));
         }
-        let cursor = self.db.views.cursor(LaneId { deployment, source });
-        Ok(cursor.is_some_and(|cursor| cursor.waiting(name, *offset).is_none()))
+        let lane = LaneId { deployment, source };
+        let cursor = self.db.views.cursor(lane).filter(|at| at.waiting(name, *offset).is_none());
+        Ok(cursor.map(|cursor| (lane, cursor.record)))
     }
 
     fn running_deployment(
