@@ -1,6 +1,6 @@
 //! Describes the lanes of stream modules: their clocks, and what holds them back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use logmill_model::{
@@ -60,15 +60,11 @@ impl Deployments {
         let running = self.supervisor.get(name);
         let store = running.as_ref().and_then(|running| running.ready_store(record.id));
         let cursors = BTreeMap::from_iter(self.db.views.lanes_of(record.id));
-        let mut has_event_time = vec![false; stream.lanes as usize];
-        for (lane, cursor) in &cursors {
-            has_event_time[(lane.source.index % stream.lanes) as usize] |=
-                cursor.record.event_ts.is_some();
-        }
+        let timed = cursors.iter().filter(|(_, cursor)| cursor.record.event_ts.is_some());
+        let timed_lanes = BTreeSet::from_iter(timed.map(|(id, _)| stream.lane_of(id.source.index)));
         let mut writers = BTreeMap::<TopicId, Holder>::new();
         let mut holder = |source: PartitionId| {
-            let lane = LaneId { deployment: record.id, source };
-            let cursor = cursors.get(&lane)?;
+            let cursor = cursors.get(&LaneId { deployment: record.id, source })?;
             let topic = catalog.topic_name(source.topic)?;
             let partition = format!("{topic}/{}", source.index);
             Some(if cursor.record.next < self.db.log.end_offset(source) {
@@ -80,7 +76,7 @@ impl Deployments {
                 let find = || self.upstream_holder(catalog, topic, format);
                 writers.entry(source.topic).or_insert_with(find).clone()
             } else {
-                let others_have_time = has_event_time[(source.index % stream.lanes) as usize];
+                let others_have_time = timed_lanes.contains(&stream.lane_of(source.index));
                 quiet_holder(&partition, cursor, stream, others_have_time)
             })
         };

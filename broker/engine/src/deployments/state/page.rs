@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::{Buf as _, Bytes};
 use logmill_model::limits::{ENTRY_KEY_BYTES_MAX, STATE_KEY_BYTES_MAX};
-use logmill_model::{PartitionId, TopicId, TopicName};
+use logmill_model::{PartitionId, TopicId};
 use logmill_state::internal::StateKey;
 use logmill_state::store::{DiskReads, LaneState, StateUnavailable};
 use logmill_wire::limits::STATE_ENTRIES_MAX;
@@ -213,11 +213,11 @@ mod tests {
         StateRequest::new("m".parse().unwrap())
     }
 
-    fn of_key(key: &[u8]) -> StateRequest {
+    fn with_key(key: &[u8]) -> StateRequest {
         StateRequest { key: Some(Bytes::copy_from_slice(key)), ..all() }
     }
 
-    fn of_prefix(prefix: &[u8]) -> StateRequest {
+    fn with_prefix(prefix: &[u8]) -> StateRequest {
         StateRequest { prefix: Some(Bytes::copy_from_slice(prefix)), ..all() }
     }
 
@@ -237,11 +237,11 @@ mod tests {
 
     #[test]
     fn a_record_key_has_its_entries_and_not_those_of_longer_keys() {
-        assert_eq!(listed(&of_key(b"a")), ["0 a left/1", "0 a left/2", "0 a right"]);
-        assert_eq!(listed(&of_key(b"\xff")), ["1 \\xff "]);
-        let left = StateRequest { entry_prefix: Some("left/".to_owned()), ..of_key(b"a") };
+        assert_eq!(listed(&with_key(b"a")), ["0 a left/1", "0 a left/2", "0 a right"]);
+        assert_eq!(listed(&with_key(b"\xff")), ["1 \\xff "]);
+        let left = StateRequest { entry_prefix: Some("left/".to_owned()), ..with_key(b"a") };
         assert_eq!(listed(&left), ["0 a left/1", "0 a left/2"]);
-        let named = |name: &str| StateRequest { entry: Some(name.to_owned()), ..of_key(b"a") };
+        let named = |name: &str| StateRequest { entry: Some(name.to_owned()), ..with_key(b"a") };
         assert!(listed(&named("left")).is_empty());
         let timer = page(&named("left/2"), &lanes()).values.remove(0);
         assert_eq!((timer.value, timer.due), (Bytes::from("v"), Some(TIMER)));
@@ -250,9 +250,9 @@ mod tests {
     #[test]
     fn a_prefix_applies_to_record_keys_in_all_lanes() {
         let expected = ["0 a left/1", "0 a left/2", "0 a right", "0 a\\x00 n", "1 ab n"];
-        assert_eq!(listed(&of_prefix(b"a")), expected);
-        assert_eq!(listed(&of_prefix(b"a\0")), ["0 a\\x00 n"]);
-        assert_eq!(listed(&of_prefix(b"\xff")), ["1 \\xff "]);
+        assert_eq!(listed(&with_prefix(b"a")), expected);
+        assert_eq!(listed(&with_prefix(b"a\0")), ["0 a\\x00 n"]);
+        assert_eq!(listed(&with_prefix(b"\xff")), ["1 \\xff "]);
     }
 
     #[test]
@@ -260,13 +260,15 @@ mod tests {
         assert_eq!(listed(&all()).len(), 7);
         assert_eq!(listed(&StateRequest { unkeyed: true, ..all() }), ["0 a -"]);
         let row = StateKey::row(TopicId(21), b"a");
-        for request in [of_key(&row), of_prefix(b"\xf8"), of_prefix(b"\xf9"), of_prefix(b"\xfa")] {
+        for request in
+            [with_key(&row), with_prefix(b"\xf8"), with_prefix(b"\xf9"), with_prefix(b"\xfa")]
+        {
             assert!(listed(&StateRequest { unkeyed: true, ..request }).is_empty());
         }
         let forged = |key: &'static [u8]| {
             let source = PartitionId::new(TopicId(20), 0);
             let after = Some(PagePosition { source, key: key.into() }.encode());
-            listed(&StateRequest { after, ..of_key(b"b") })
+            listed(&StateRequest { after, ..with_key(b"b") })
         };
         assert_eq!(forged(b""), ["0 b n"]);
         assert!(forged(b"\xf9").is_empty());
@@ -302,11 +304,11 @@ mod tests {
     fn contradictory_requests_are_rejected() {
         let name = || Some("n".to_owned());
         for (request, is_stream) in [
-            (StateRequest { prefix: Some(Bytes::new()), ..of_key(b"a") }, true),
-            (StateRequest { entry: name(), entry_prefix: name(), ..of_key(b"a") }, true),
-            (StateRequest { entry: name(), ..of_prefix(b"a") }, true),
-            (StateRequest { entry: name(), unkeyed: true, ..of_key(b"a") }, true),
-            (StateRequest { entry_prefix: name(), ..of_key(b"a") }, false),
+            (StateRequest { prefix: Some(Bytes::new()), ..with_key(b"a") }, true),
+            (StateRequest { entry: name(), entry_prefix: name(), ..with_key(b"a") }, true),
+            (StateRequest { entry: name(), ..with_prefix(b"a") }, true),
+            (StateRequest { entry: name(), unkeyed: true, ..with_key(b"a") }, true),
+            (StateRequest { entry_prefix: name(), ..with_key(b"a") }, false),
             (StateRequest { after: name(), ..all() }, true),
             (StateRequest { max: Some(0), ..all() }, true),
         ] {
