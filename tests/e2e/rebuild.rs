@@ -49,6 +49,11 @@ async fn prepare(broker: &Broker) -> ops::RebuildConfirm {
     ops::RebuildConfirm { name, rebuild }
 }
 
+async fn assert_unchanged(broker: &Broker) {
+    let result = broker.run("module rebuild r --dry-run").await.ok();
+    assert!(result.stdout.contains("needs no change"), "{result}");
+}
+
 async fn assert_aborts(broker: &Broker, reason: &str) {
     let before = state(broker).await;
     let result = broker.run("module rebuild r --yes").await;
@@ -63,8 +68,7 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
         ["0 count a", "1 count a flaky", "2 count a fail", "3 count a drop", "4 count b reject"];
     produce(&broker, "0", &values).await;
     produce(&broker, "1", &["0 count a"]).await;
-    let same = broker.run("module rebuild r --dry-run").await.ok();
-    assert!(same.stdout.contains("needs no change"), "{same}");
+    assert_unchanged(&broker).await;
 
     deploy(&broker, "--config step=1").await;
     let outputs = broker.values("out").await.len();
@@ -123,6 +127,39 @@ async fn the_history_begins_where_the_state_was_deleted() {
     deploy(&broker, "--config step=1").await;
     broker.run("module rebuild r --yes").await.ok();
     assert_eq!(state(&broker).await, "in/0  a  1\n");
+}
+
+#[tokio::test]
+async fn the_history_follows_added_partitions_a_removed_source_and_a_reset() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a"]).await;
+    broker.run("module reset r --to earliest --yes").await.ok();
+    broker.run("topic alter in --partitions 3 --yes").await.ok();
+    produce(&broker, "2", &["0 count a"]).await;
+    // Removing a source deletes its state. It is then read from the start, so each record counts once.
+    for flags in ["--on in --yes", "--config step=1"] {
+        deploy(&broker, "--on in more").await;
+        broker.logmill(&["produce", "more", "0 count a"]).await.ok();
+        broker.settled("r").await;
+        deploy(&broker, flags).await;
+    }
+    broker.run("module rebuild r --yes").await.ok();
+    assert_eq!(state(&broker).await, "in/0  a  2\nin/2  a  1\nmore/0  a  2\n");
+    assert_unchanged(&broker).await;
+}
+
+#[tokio::test]
+async fn a_replay_from_after_a_swap_begins_with_the_rebuilt_state() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a"]).await;
+    deploy(&broker, "--config step=1").await;
+    broker.run("module rebuild r --yes").await.ok();
+    produce(&broker, "0", &["1 count a"]).await;
+    let replay = broker.run("replay r --partition 0 --from 1").await.ok();
+    assert!(
+        replay.stdout.contains("1 done") && replay.stdout.contains("0 differences"),
+        "{replay}"
+    );
 }
 
 #[tokio::test]

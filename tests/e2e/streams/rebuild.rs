@@ -10,6 +10,11 @@ async fn assert_unchanged(fixture: &Fixture) {
     assert!(result.stdout.contains("needs no change"), "{result}");
 }
 
+async fn assert_incomplete(fixture: &Fixture) {
+    let result = fixture.run("module rebuild s --yes").await;
+    assert!(result.code == Some(1) && result.stderr.contains("history is incomplete"), "{result}");
+}
+
 #[tokio::test]
 async fn a_rebuild_with_the_same_version_finds_no_difference() {
     let fixture = Fixture::start(&[("in", 1)]).await;
@@ -50,6 +55,62 @@ async fn passed_timers_fire_without_outputs_and_later_ones_stay() {
     assert_eq!(fixture.entries("k").await, ["b=say later", "fired=1"]);
     fixture.send("in", shifted(timed("k", 0, "nothing"), 90_000)).await;
     assert_eq!(fixture.outputs(3).await[2..], ["k later"]);
+    assert_unchanged(&fixture).await;
+    fixture.run("replay s --from earliest --version 1").await.ok();
+}
+
+#[tokio::test]
+async fn redriven_records_and_timers_count_once_with_their_edited_values() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;
+    fixture.send("gates", record("g", "reject")).await;
+    let records = ["a", "b"].map(|key| timed(key, 1000, "gate g; count n"));
+    let timers = ["c", "d"].map(|key| timed(key, 1000, "timer t event 2000 gate g; count n"));
+    fixture.send_all("in", records.into_iter().chain(timers)).await;
+    fixture.send("in", timed("other", 9000, "nothing")).await;
+    fixture.dead_letters(4).await;
+    assert_unchanged(&fixture).await;
+
+    let edited = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(edited.path(), "count edited").unwrap();
+    let path = edited.path().to_str().unwrap();
+    for offset in ["1", "3"] {
+        fixture.logmill(&["dlq", "edit", "s", offset, "--value-file", path]).await.ok();
+    }
+    fixture.send("gates", record("g", "")).await;
+    fixture.run("dlq redrive s").await.ok();
+    let mut outputs = fixture.outputs(4).await;
+    outputs.sort();
+    assert_eq!(outputs, ["a n=1", "b edited=1", "c n=1", "d edited=1"]);
+    assert_unchanged(&fixture).await;
+}
+
+#[tokio::test]
+async fn the_history_follows_changes_of_partitions_sources_and_tables_and_a_reset() {
+    let fixture = Fixture::start(&[("in", 1), ("more", 1)]).await;
+    fixture.deploy_script("--on in --table gates").await;
+    fixture.send("gates", record("g", "")).await;
+    let count = async |topic: &str| fixture.ask(topic, record("k", "gate g; count n")).await;
+    count("in").await;
+    fixture.run("topic alter in --partitions 4 --yes").await.ok();
+    count("in").await;
+    fixture.deploy_script("--on in more --table gates --table other").await;
+    assert_eq!(count("more").await, "k n=3");
+    assert_unchanged(&fixture).await;
+
+    fixture.deploy_script("--on in --table other --yes").await;
+    fixture.ask("in", record("k", "count n")).await;
+    fixture.deploy_script("--table gates").await;
+    assert_eq!(count("in").await, "k n=5");
+    assert_incomplete(&fixture).await;
+    fixture.deploy_script("--on in more").await;
+    assert_unchanged(&fixture).await;
+
+    // A reset begins a new history, which does not need the removed source.
+    fixture.deploy_script("--on in --yes").await;
+    fixture.run("module reset s --to latest --forget-state --yes").await.ok();
+    assert_eq!(count("in").await, "k n=1");
+    assert_unchanged(&fixture).await;
 }
 
 #[tokio::test]
