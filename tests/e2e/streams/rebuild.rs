@@ -137,6 +137,28 @@ async fn the_swap_includes_keys_that_only_one_side_changed_after_the_comparison(
     assert_eq!(fixture.entries("real").await, ["t=count fired"]);
 }
 
+#[tokio::test]
+async fn a_parked_record_holds_only_the_entries_of_its_key() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;
+    let records = [
+        timed("parked", 1000, "gate closed"),
+        timed("expired", 1000, "set e v event 2000"),
+        timed("k", 1000, "timer t event +8500 set fired yes; say repeated"),
+        timed("other", 9000, "say now"),
+        timed("other", 9000, "say now"),
+    ];
+    fixture.send_all("in", records.map(|record| shifted(record, 5))).await;
+    fixture.outputs(2).await;
+    assert_unchanged(&fixture).await;
+
+    // The timer is now due before the lane's watermark, so it fires in the rebuild.
+    fixture.deploy_script("--event-time header:shifted --yes").await;
+    fixture.run("module rebuild s --yes").await.ok();
+    fixture.send("in", shifted(record("k", "get fired"), 5)).await;
+    assert_eq!(fixture.outputs(3).await[2..], ["k fired=yes"]);
+}
+
 /// Adds a second event time to a record.
 fn shifted(mut record: Record, time_ms: u64) -> Record {
     record.headers.push(Header::new("shifted", time_ms.to_string()));
