@@ -3,7 +3,7 @@
 use logmill_client::{Header, Record};
 use logmill_tests::record;
 
-use super::fixture::{Fixture, GATED, TIMED, parked, timed};
+use super::fixture::{Fixture, GATED, TIMED, parked, timed, tombstone};
 
 async fn assert_unchanged(fixture: &Fixture) {
     let result = fixture.run("module rebuild s --dry-run").await.ok();
@@ -157,6 +157,28 @@ async fn a_parked_record_holds_only_the_entries_of_its_key() {
     fixture.run("module rebuild s --yes").await.ok();
     fixture.send("in", shifted(record("k", "get fired"), 5)).await;
     assert_eq!(fixture.outputs(3).await[2..], ["k fired=yes"]);
+}
+
+#[tokio::test]
+async fn a_redriven_timer_that_awaits_a_retry_holds_the_timers_of_its_key() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;
+    fixture.send("gates", record("g", "reject")).await;
+    let records = [
+        timed("k", 1000, "timer timeout event 5000 count timeouts"),
+        timed("k", 1000, "timer t event 2000 gate g; delete timeout; say canceled"),
+        timed("other", 3000, "nothing"),
+    ];
+    fixture.send_all("in", records).await;
+    fixture.dead_letters(1).await;
+    fixture.send("gates", tombstone("g")).await;
+    fixture.run("dlq redrive s").await.ok();
+    fixture.described("s", |found| found.counts.retried > 0).await;
+    fixture.send_all("in", [9000, 9001].map(|time_ms| timed("other", time_ms, "say now"))).await;
+    fixture.outputs(2).await;
+    fixture.send("gates", record("g", "")).await;
+    assert_eq!(fixture.outputs(3).await[2..], ["k canceled"]);
+    assert_unchanged(&fixture).await;
 }
 
 /// Adds a second event time to a record.
