@@ -181,6 +181,18 @@ async fn a_redriven_timer_that_awaits_a_retry_holds_the_timers_of_its_key() {
     assert_unchanged(&fixture).await;
 }
 
+#[tokio::test]
+async fn a_table_whose_topic_was_recreated_aborts_a_rebuild() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script("--on in --table rates").await;
+    fixture.send("rates", record("eur", "1")).await;
+    assert_eq!(fixture.ask("in", record("k", "lookup rates eur")).await, "k eur=1");
+    fixture.deploy_script("--table other").await;
+    fixture.run("topic delete rates --yes").await.ok();
+    fixture.deploy_script("--table rates").await;
+    assert_incomplete(&fixture).await;
+}
+
 /// Adds a second event time to a record.
 fn shifted(mut record: Record, time_ms: u64) -> Record {
     record.headers.push(Header::new("shifted", time_ms.to_string()));
