@@ -235,3 +235,70 @@ async fn a_kill_during_the_swap_leaves_the_old_state_or_the_new_one() {
     }
     assert!(!outcomes[0] && outcomes.ends_with(&[true, true]), "{outcomes:?}");
 }
+
+/// Deploys a module that drops a record if its idempotency key is claimed, and else counts its key.
+async fn deploy_claiming(broker: &Broker, flags: &str) {
+    let config = "--config tag=t --config state=1 --config claims=1";
+    let flags = format!("--on in --out out {config} {flags}");
+    broker.deploy("r", World::Consumer, &guest("simulated").await, &flags).await;
+    broker.settled("r").await;
+}
+
+/// Produces a record that always has the same idempotency key.
+async fn produce_claiming(broker: &Broker, key: &str, value: &str) {
+    let args = ["produce", "in", value, "--key", key, "--header", "idempotency-key=1"];
+    broker.logmill(&args).await.ok();
+    broker.settled("r").await;
+}
+
+/// Produces records until one is counted.
+async fn outlast_claim(broker: &Broker) {
+    until("the claim expires", async || {
+        produce_claiming(broker, "later", "r pass").await;
+        state(broker).await.contains("later").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_claim_that_was_forgotten_drops_no_record() {
+    let broker = Broker::start_with(PROGRAM, Setup::default()).await;
+    deploy_claiming(&broker, "").await;
+    produce_claiming(&broker, "a", "r pass").await;
+    broker.run("module reset r --to latest --forget-claims --yes").await.ok();
+    produce_claiming(&broker, "b", "r pass").await;
+    assert_unchanged(&broker).await;
+}
+
+#[tokio::test]
+async fn a_claim_expires_with_the_window_of_its_time() {
+    let broker = Broker::start_with(PROGRAM, Setup::default()).await;
+    deploy_claiming(&broker, "--idempotency-window 2s").await;
+    produce_claiming(&broker, "a", "r pass").await;
+    outlast_claim(&broker).await;
+    deploy_claiming(&broker, "--idempotency-window 1h").await;
+    assert_unchanged(&broker).await;
+}
+
+#[tokio::test]
+async fn an_expired_claim_from_before_the_history_still_drops_its_duplicates() {
+    let broker = Broker::start_with(PROGRAM, Setup::default()).await;
+    deploy_claiming(&broker, "--idempotency-window 2s").await;
+    produce_claiming(&broker, "a", "r pass").await;
+    broker.run("module reset r --to latest --forget-state --yes").await.ok();
+    produce_claiming(&broker, "duplicate", "r pass").await;
+    outlast_claim(&broker).await;
+    assert_unchanged(&broker).await;
+}
+
+#[tokio::test]
+async fn an_expired_claim_of_a_live_replay_still_drops_its_duplicates() {
+    let broker = Broker::start_with(PROGRAM, Setup::default()).await;
+    deploy_claiming(&broker, "--idempotency-window 2s").await;
+    produce_claiming(&broker, "a", "r reject").await;
+    deploy_claiming(&broker, "--config fixed=1").await;
+    broker.run("replay r --from earliest --mode live --yes").await.ok();
+    produce_claiming(&broker, "duplicate", "r pass").await;
+    outlast_claim(&broker).await;
+    assert_unchanged(&broker).await;
+}
