@@ -5,6 +5,7 @@ mod deployments;
 mod faults;
 mod module;
 mod panics;
+mod rebuild;
 mod stream;
 mod topics;
 mod workers;
@@ -139,6 +140,7 @@ impl Driver {
             Operation::Seek { name, to } => self.seek(name, *to).await,
             Operation::LimitState { name, tight } => self.limit_state(name, *tight).await,
             Operation::Replay { name, live } => self.replay(name, *live).await,
+            Operation::Rebuild { name } => Box::pin(self.rebuild_consumer(name)).await,
             Operation::Receive { name, max, worker, key_runs } => {
                 self.receive(name, *max, *worker, *key_runs).await
             }

@@ -20,7 +20,7 @@ macro_rules! features {
 features! {
     Dedupe Ttl Delay Cron Retention Compaction Full Bindings Routers Modules State Claims Http Queues
     LateSettle KeyRuns Release Selection Webhooks Breaker Groups Redrive Edit Replay Deploy Rollback
-    Pause Seek Partitions Recreate Restore Crash Apply Streams
+    Pause Seek Partitions Recreate Restore Crash Apply Rebuild Streams
 }
 
 /// The pairs that cannot meet, and why.
@@ -30,7 +30,7 @@ const EXCLUSIVE: [(Feature, Feature, &str); 2] = [
 ];
 
 /// The features that can act on the stream module, which has topics of its own.
-const ON_STREAMS: [Feature; 7] = [
+const ON_STREAMS: [Feature; 8] = [
     Feature::Redrive,
     Feature::Replay,
     Feature::Deploy,
@@ -38,6 +38,7 @@ const ON_STREAMS: [Feature; 7] = [
     Feature::Partitions,
     Feature::Restore,
     Feature::Crash,
+    Feature::Rebuild,
 ];
 
 impl Feature {

@@ -49,6 +49,7 @@ const TABLE: &[(u64, Option<Feature>, Step)] = &[
     (2, Some(Feature::Restore), Generator::restore),
     (3, Some(Feature::Crash), Generator::crash),
     (2, Some(Feature::Apply), Generator::apply),
+    (3, Some(Feature::Rebuild), Generator::rebuild),
 ];
 
 const KINDS: [(Kind, Feature); 5] = [
@@ -415,6 +416,20 @@ impl Generator {
         let is_changed = self.has(Feature::Deploy) && (live || self.rng.once_in(2));
         let fix = is_changed.then(|| Operation::Deploy { name: name.clone() });
         Some(fix.into_iter().chain([Operation::Replay { name, live }]).collect())
+    }
+
+    /// Rebuilds a consumer. Another revision gives the swap keys to change, and a crash may interrupt it.
+    fn rebuild(&mut self) -> Option<Vec<Operation>> {
+        let name = self.name(|kind| kind == Kind::Consumer)?;
+        let mut operations = Vec::new();
+        if self.uses(Feature::Deploy, 2) {
+            operations.push(Operation::Deploy { name: name.clone() });
+        }
+        if self.uses(Feature::Crash, 3) {
+            operations.push(Operation::Crash { at: self.rng.between(1, 12), power_cut: true });
+        }
+        operations.push(Operation::Rebuild { name });
+        Some(operations)
     }
 
     fn deploy(&mut self) -> Option<Vec<Operation>> {

@@ -125,6 +125,10 @@ pub(crate) enum Operation {
         name: String,
         live: bool,
     },
+    /// Rebuilds the state of a consumer, and confirms the swap.
+    Rebuild {
+        name: String,
+    },
     /// Sends an operation as `logmill apply` would, if it [has that form](Self::is_declarative). What it
     /// creates has an owner. It replaces a cron entry in place, and the settings of a webhook but not its
     /// secret. A deployment keeps its pause, and loses its state limit.
@@ -193,6 +197,8 @@ pub(crate) enum StreamOperation {
     },
     /// Replays everything as a dry run.
     Replay,
+    /// Rebuilds the state, and confirms the swap.
+    Rebuild,
 }
 
 /// The settings of the stream module.

@@ -52,7 +52,7 @@ fn patch(spec: StreamSpec, revision: u32) -> DeploymentPatch {
 }
 
 impl Driver {
-    fn stream(&mut self) -> &mut Stream {
+    pub(super) fn stream(&mut self) -> &mut Stream {
         self.model.stream.as_mut().unwrap()
     }
 
@@ -94,6 +94,7 @@ impl Driver {
             }
             StreamOperation::Redrive { letter } => self.redrive_stream(*letter).await?,
             StreamOperation::Replay => self.replay_stream().await?,
+            StreamOperation::Rebuild => self.rebuild_stream().await?,
         }
         Ok(())
     }

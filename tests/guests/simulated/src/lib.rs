@@ -16,7 +16,8 @@
 //! If a record has both `ttl` and `deliver-at`, they are application data, and its outputs copy them.
 //!
 //! Config: `tag` is part of each output's ID. With `state`, the consumer counts the records of each key,
-//! and adds the header `count`. With `claims`, it drops records whose idempotency key it has seen.
+//! and adds the header `count`. With `fixed`, it stores a count with a leading zero, which gives a rebuild
+//! something to change. With `claims`, it drops records whose idempotency key it has seen.
 
 use logmill_module::prelude::*;
 
@@ -58,7 +59,8 @@ impl Consumer for Simulated {
         let mut count = 0;
         if self.has("state") {
             count = state::get_text(key)?.as_deref().unwrap_or("0").parse::<u64>()? + 1;
-            state::set(key, count.to_string());
+            let zero = if self.has("fixed") { "0" } else { "" };
+            state::set(key, format!("{zero}{count}"));
         }
         let mut words = message.value_text()?.split(' ');
         let id = words.next().unwrap_or_default();
