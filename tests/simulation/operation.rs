@@ -210,6 +210,9 @@ pub(crate) struct StreamSpec {
     pub(crate) event_time: bool,
     /// Whether a partition without new records stops holding the watermark.
     pub(crate) idle: bool,
+    /// Whether a second module reads its outputs, with its watermark. It needs `event_time`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) follower: bool,
 }
 
 /// A record for the stream module.

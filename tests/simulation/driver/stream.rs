@@ -15,7 +15,9 @@ use super::topics::creation;
 use super::{Driver, module};
 use crate::broker::clock;
 use crate::feature::Feature;
-use crate::model::stream::{LETTERS, NAME, REPORTS, ROWS, SIDES, Stream, TIME_HEADER};
+use crate::model::stream::{
+    FOLLOWER, LATE, LETTERS, NAME, REPORTS, ROWS, SIDES, Stream, TIME_HEADER,
+};
 use crate::operation::{
     BACKOFF_MS, GRACE_MS, IDLE_MS, Operation, StreamInput, StreamOperation, StreamSpec,
 };
@@ -109,7 +111,30 @@ impl Driver {
         self.create_topic(topic(REPORTS)).await?;
         self.create_topic(topic(LETTERS)).await?;
         self.model.stream = Some(Stream::new(spec));
-        self.deploy_stream().await
+        self.deploy_stream().await?;
+        if spec.follower { self.create_follower().await } else { Ok(()) }
+    }
+
+    async fn create_follower(&self) -> Checked {
+        self.create_topic(topic(LATE)).await?;
+        let digest = self.broker.call(module::upload_stream()).await?.digest;
+        let patch = DeploymentPatch {
+            on: Some(vec![topic(REPORTS)]),
+            out: Some(vec![OutputGrant { alias: Some("out".to_owned()), topic: topic(LATE) }]),
+            dlq: Some(topic(LATE)),
+            config: Some(vec![("follows".to_owned(), String::new())]),
+            event_time: Some(EventTime::Upstream),
+            deadline_ms: Some(60_000),
+            memory_bytes: Some(4 << 20),
+            ..DeploymentPatch::default()
+        };
+        let request = DeployRequest {
+            world: Some(World::Consumer),
+            patch,
+            ..DeployRequest::new(parsed(FOLLOWER), digest)
+        };
+        self.broker.call(ops::ModuleDeploy(Box::new(request))).await?;
+        Ok(())
     }
 
     /// Deploys the current revision, which also resumes the module.

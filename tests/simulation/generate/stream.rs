@@ -34,6 +34,7 @@ impl StreamGenerator {
             by_key: !self.rng.once_in(4),
             event_time,
             idle: event_time && self.rng.once_in(2),
+            follower: event_time && self.rng.once_in(2),
         };
         let create = Operation::Stream(StreamOperation::Create(spec));
         self.spills.then_some(Operation::Spill).into_iter().chain([create]).collect()

@@ -8,6 +8,7 @@ use logmill_wire::{BrokerStatus, DeploymentDescription, DeploymentStatus};
 use super::Model;
 use super::lanes::{Entry, Lane, LaneId};
 use super::queues::Ticket;
+use super::stream::Stream;
 use super::topics::{Content, Position, Stored, Topic};
 use crate::operation::{Kind, Spec};
 use crate::violation::{Checked, Violation, ensure};
@@ -169,7 +170,8 @@ impl Model {
     pub(super) fn check_deployments(&self, status: &BrokerStatus) -> Checked {
         ensure!(status.corrupt.is_empty(), "a crash corrupts nothing", "{:?}", status.corrupt);
         ensure!(
-            status.deployments.len() == self.deployments.len() + usize::from(self.stream.is_some()),
+            status.deployments.len()
+                == self.deployments.len() + self.stream.as_ref().map_or(0, Stream::deployments),
             "exactly the created deployments exist",
             "{:?}",
             status.deployments

@@ -4,6 +4,7 @@
 //! changed, and [`key`] checks that the reports of a key are one sequential history. This module checks
 //! them against the sources, the timers topic, the dead letters and the queried state.
 
+mod follower;
 mod key;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,12 @@ pub(crate) const REPORTS: &str = "reports";
 /// Its dead letters, in one partition.
 pub(crate) const LETTERS: &str = "letters";
 const TIMERS: &str = "stream.timers";
-pub(crate) const TOPIC_NAMES: [&str; 6] = [SIDES[0], SIDES[1], ROWS, REPORTS, LETTERS, TIMERS];
+/// The deployment that reads the reports, with `event_time = upstream`.
+pub(crate) const FOLLOWER: &str = "follower";
+/// The reports that were late for the follower, and its dead letters, in one partition.
+pub(crate) const LATE: &str = "late";
+pub(crate) const TOPIC_NAMES: [&str; 7] =
+    [SIDES[0], SIDES[1], ROWS, REPORTS, LETTERS, TIMERS, LATE];
 /// The header with a record's event time.
 pub(crate) const TIME_HEADER: &str = "time";
 
@@ -139,6 +145,11 @@ impl Stream {
         self.numbers
     }
 
+    /// The number of deployments: the module and its follower.
+    pub(crate) fn deployments(&self) -> usize {
+        1 + usize::from(self.spec.follower)
+    }
+
     pub(crate) fn has_reports(&self) -> bool {
         self.history.records(REPORTS).next().is_some()
     }
@@ -179,6 +190,7 @@ impl Stream {
             }
             self.history = history.clone();
             self.outcomes = self.check_history(now_ms)?;
+            self.check_late()?;
         }
         let lost = self.acknowledged.iter().find(|id| !self.outcomes.contains_key(*id));
         ensure!(lost.is_none(), "an acknowledged record of a stream module is stored", "{lost:?}");
@@ -296,6 +308,7 @@ impl Stream {
     pub(super) fn check_idle(&self, status: &BrokerStatus, now_ms: u64) -> Checked {
         let described = describe(status, NAME)?;
         ensure!(described.state != DeploymentStatus::Compiling, "a deployment starts", "{NAME}");
+        self.check_follower_idle(status)?;
         if self.is_paused || now_ms < self.retried.1 + BACKOFF_MS {
             return Ok(());
         }

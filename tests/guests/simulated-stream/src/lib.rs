@@ -16,6 +16,8 @@
 //! | `note`, `event-note` | sets the entry `note` with a time to live, in processing time and in event time |
 //!
 //! Such an entry has the value `IDt REST`. A record without a key only moves the watermark.
+//!
+//! With the config `follows`, it does none of this, and outputs the records that are late.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +29,7 @@ const DUE_AFTER_MS: u64 = 2100;
 
 struct Simulated {
     is_fixed: bool,
+    follows: bool,
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -104,10 +107,18 @@ impl Simulated {
 
 impl StreamModule for Simulated {
     fn init(config: &Config) -> Result<Self> {
-        Ok(Self { is_fixed: config.get("fixed").is_some() })
+        Ok(Self {
+            is_fixed: config.get("fixed").is_some(),
+            follows: config.get("follows").is_some(),
+        })
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
+        if self.follows {
+            let is_late = keyed::event_time_ms() < keyed::watermark_ms();
+            let output = Output::new().value(message.value_text()?);
+            return Ok(Verdict::done(is_late.then_some(output)));
+        }
         let Some(key) = &message.key else { return Ok(Verdict::drop("no key")) };
         self.call(key, message.value_text()?, message.attempt, Some(&message.topic))
     }

@@ -13,7 +13,7 @@ use crate::violation::{Checked, ensure};
 pub(super) struct Report {
     /// The record or timer.
     pub(super) id: String,
-    clocks: Clocks,
+    pub(super) clocks: Clocks,
     /// The key's row in the table; 0 for none.
     row: u64,
     /// The values of all entries at the start of the call, by name.
