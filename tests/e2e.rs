@@ -52,6 +52,7 @@ mod e2e {
     mod order;
     mod outbox;
     mod pages;
+    mod panics;
     mod patterns;
     mod pointers;
     mod positions;

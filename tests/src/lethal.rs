@@ -2,6 +2,7 @@
 //! it just before the call.
 
 use std::hint::black_box;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_model::Message;
 
@@ -12,6 +13,10 @@ pub const VARIABLE: &str = "HARNESS_LETHAL";
 pub const STUCK: &str = "HARNESS_STUCK";
 /// Printed to stderr when a call is blocked.
 pub const STUCK_WORDS: &str = "a call does not begin";
+/// The environment variable with a number N: a lane panics at every Nth poll of any lane's task.
+pub const PANIC_EVERY: &str = "HARNESS_PANIC_EVERY";
+/// The number of these panics.
+pub const LANE_PANICS: u64 = 5;
 /// Lethal records that also contain this text overflow the stack; others abort the process.
 const OVERFLOW: &str = "overflow";
 
@@ -32,6 +37,13 @@ pub fn strike(message: &Message) {
             std::thread::park();
         }
     }
+}
+
+/// Counts a poll of a lane's task, and panics as [`PANIC_EVERY`] describes.
+pub fn poll_lane(panic_every: u64) {
+    static POLLS: AtomicU64 = AtomicU64::new(1);
+    let poll = POLLS.fetch_add(1, Ordering::Relaxed);
+    assert!(!poll.is_multiple_of(panic_every) || poll > panic_every * LANE_PANICS, "scripted");
 }
 
 fn deeper(depth: u64) -> u64 {

@@ -119,6 +119,7 @@ fn options(
         http_client: None,
         tracer: None,
         before_call: hooks.before_call.clone(),
+        before_lane_poll: hooks.before_lane_poll.clone(),
     }
 }
 

@@ -15,6 +15,7 @@ pub struct Hooks {
     pub(crate) storage: Option<WrapStorage>,
     pub(crate) clock: Option<Clock>,
     pub(crate) before_call: Option<BeforeCall>,
+    pub(crate) before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
 impl Hooks {
@@ -42,6 +43,12 @@ impl Hooks {
             before(message);
             None
         })
+    }
+
+    /// Runs a function before the task of a lane is polled, so that a test can make the lane panic.
+    #[must_use]
+    pub fn call_before_lane_poll(self, before: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { before_lane_poll: Some(Arc::new(before)), ..self }
     }
 
     /// Handles records in place of a consumer's module, unless the function returns None.

@@ -179,23 +179,42 @@ impl Engine {
         pauses: mpsc::Receiver<PauseRequest>,
         read_bytes: u64,
     ) {
-        let db = || Arc::clone(&self.0.db);
         let stop = || self.0.stop.token().clone();
         let interval = self.0.options.retention_interval;
         let tasks = &self.0.background;
-        tasks.spawn(self.0.snapshot_task.clone().run(read_bytes, stop()));
+        let snapshots = self.0.snapshot_task.clone();
+        self.supervise("snapshots", move |_, stop| snapshots.clone().run(read_bytes, stop));
+        self.supervise("retention", move |db, stop| retention::run(db, interval, stop));
+        self.supervise("expiry", move |db, stop| expired::run(db, interval, stop));
+        self.supervise("shard directory", follow::run);
+        let groups = Arc::clone(&self.0.groups);
+        self.supervise("idle groups", move |_, stop| groups::idle::run(Arc::clone(&groups), stop));
+        let topics = self.topics().clone();
+        self.supervise("schedules", move |_, stop| schedules::run(topics.clone(), stop));
+        let owner = self.deployments().clone();
+        self.supervise("unused modules", move |_, stop| {
+            deployments::modules::run(owner.clone(), stop)
+        });
+        // These handle the panics of their work themselves.
         tasks.spawn(self.0.state_task.clone().run(stop()));
-        tasks.spawn(retention::run(db(), interval, stop()));
-        tasks.spawn(expired::run(db(), interval, stop()));
-        tasks.spawn(maintenance.run(db(), stop()));
-        tasks.spawn(follow::run(db(), stop()));
-        tasks.spawn(groups::idle::run(Arc::clone(&self.0.groups), stop()));
-        tasks.spawn(schedules::run(self.topics().clone(), stop()));
-        tasks.spawn(deployments::modules::run(self.deployments().clone(), stop()));
+        tasks.spawn(maintenance.run(self.0.db.clone(), stop()));
         // Canceled at any point: a shutdown may hold the lock that a pause needs.
         let pausing = handle_pause_requests(self.deployments().clone(), pauses);
         tasks.spawn(stop().run_until_cancelled_owned(pausing));
         tasks.close();
+    }
+
+    /// Spawns a background task that is restarted after a panic.
+    fn supervise<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        task: &'static str,
+        start: impl Fn(Arc<Database>, CancellationToken) -> F + Send + Sync + 'static,
+    ) {
+        let db = Arc::clone(&self.0.db);
+        let stop = self.0.stop.token().clone();
+        self.0.background.spawn(async move {
+            db.supervise(task, &stop, || start(Arc::clone(&db), stop.clone())).await;
+        });
     }
 
     /// Topics and their records.
@@ -428,6 +447,7 @@ impl Engine {
             unreadable_webhook_secrets: self.topics().unreadable_webhook_secrets(),
             unreadable_access_keys: self.tokens().unreadable_access_keys(),
             waiting_replays: self.replays().waiting(),
+            panics: self.0.db.recent_panics(),
             backup: self.backups().progress(),
             open_dead_letters: self.dead_letters().count_open(),
             topics: self.topics().list(),

@@ -511,6 +511,9 @@ impl Lane {
             }
             Err(Error::ShuttingDown) => Break(Interrupt::Shutdown),
             Err(error) => {
+                if let Error::Panicked(cause) = error {
+                    self.db.report_panic("run", Some(&self.home().spec.deployment), cause);
+                }
                 let rest = self.outcomes().await;
                 self.reload();
                 rest?;

@@ -43,6 +43,8 @@ pub struct Options {
     pub tracer: Option<Arc<dyn Tracer>>,
     /// For tests and benchmarks: called before each call of a consumer, on the same thread.
     pub before_call: Option<BeforeCall>,
+    /// For tests: called before the task of a lane is polled, so that it can panic there.
+    pub before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
 impl Options {
@@ -68,6 +70,7 @@ impl Options {
             http_client: None,
             tracer: None,
             before_call: None,
+            before_lane_poll: None,
         }
     }
 }

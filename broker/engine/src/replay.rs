@@ -58,6 +58,8 @@ const NICENESS: i32 = 19;
 /// The failure reason for replays of a deleted deployment.
 pub(crate) const DEPLOYMENT_DELETED: &str = "its deployment was deleted";
 
+const PANICKED: &str = "the replay panicked, which is a bug in Logmill";
+
 /// Starts, describes and controls replays.
 pub struct Replays {
     db: Arc<Database>,
@@ -130,32 +132,36 @@ impl Replays {
         let statuses = Arc::new(statuses.collect::<Statuses>());
         let reported = Arc::clone(&statuses);
         let task = tokio::spawn(async move {
-            let result = match compile(&modules, &record).await {
-                Ok(modules) => {
-                    let (differences, bytes) = kept_differences(&db, id);
-                    let job = Job {
-                        id,
-                        record,
-                        db: Arc::clone(&db),
-                        rules,
-                        runtime: Handle::current(),
-                        modules,
-                        store,
-                        stop: canceled,
-                        statuses: reported,
-                        differences: AtomicUsize::new(differences),
-                        difference_bytes: AtomicUsize::new(bytes),
-                        started: Instant::now(),
-                        handled: AtomicU64::new(0),
-                    };
-                    run(Arc::new(job)).await
+            let name = record.name.clone();
+            let work = async {
+                match compile(&modules, &record).await {
+                    Ok(modules) => {
+                        let (differences, bytes) = kept_differences(&db, id);
+                        let job = Job {
+                            id,
+                            record,
+                            db: Arc::clone(&db),
+                            rules,
+                            runtime: Handle::current(),
+                            modules,
+                            store,
+                            stop: canceled,
+                            statuses: reported,
+                            differences: AtomicUsize::new(differences),
+                            difference_bytes: AtomicUsize::new(bytes),
+                            started: Instant::now(),
+                            handled: AtomicU64::new(0),
+                        };
+                        run(Arc::new(job)).await
+                    }
+                    Err(error) => Err(End::from(error)),
                 }
-                Err(error) => Err(End::from(error)),
             };
-            let (state, reason) = match result {
-                Ok(()) => (ReplayState::Done, None),
-                Err(End::Stopped) => return,
-                Err(End::Failed(why)) => (ReplayState::Failed, Some(why)),
+            let (state, reason) = match db.catch_panic("replay", Some(&name), work).await {
+                Ok(Ok(())) => (ReplayState::Done, None),
+                Ok(Err(End::Stopped)) => return,
+                Ok(Err(End::Failed(why))) => (ReplayState::Failed, Some(why)),
+                Err(_) => (ReplayState::Failed, Some(PANICKED.to_owned())),
             };
             // If the broker stops first, the replay finishes after the restart.
             if let Err(error) = end_replay(&db, id, state, reason).await {
@@ -258,7 +264,11 @@ async fn run(job: Arc<Job>) -> Result<(), End> {
     }
     let mut result = Ok(());
     for end in ended {
-        let end = end.await.unwrap_or_else(|_| Err(End::Failed("a replay thread panicked".into())));
+        let end = end.await.unwrap_or_else(|_| {
+            job.stop.cancel();
+            job.db.report_panic("replay", Some(&job.record.name), "one of its threads panicked");
+            Err(End::Failed(PANICKED.to_owned()))
+        });
         match end {
             Err(End::Stopped) if result.is_ok() => result = Err(End::Stopped),
             Err(End::Failed(why)) => result = Err(End::Failed(why)),

@@ -8,6 +8,7 @@ mod bindings;
 pub(crate) mod control;
 pub(crate) mod deployment;
 mod launcher;
+mod restart;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -61,8 +62,9 @@ pub(crate) struct Supervisor {
 pub(crate) struct LaneServices {
     /// Tracks the records that runs are handling.
     pub(crate) in_flight: Arc<InFlightFile>,
-    /// A fail point for tests.
+    /// Fail points for tests.
     before_call: Option<BeforeCall>,
+    before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
     pub(crate) tracer: Option<Arc<dyn Tracer>>,
     /// Requests to pause deployments whose module fails on every record.
     pauses: mpsc::Sender<PauseRequest>,
@@ -79,8 +81,9 @@ impl LaneServices {
         let in_flight = Arc::new(in_flight);
         let outbox = Arc::new(outbox);
         let before_call = options.before_call.clone();
+        let before_lane_poll = options.before_lane_poll.clone();
         let tracer = options.tracer.clone();
-        Self { in_flight, before_call, tracer, pauses, outbox }
+        Self { in_flight, before_call, before_lane_poll, tracer, pauses, outbox }
     }
 }
 
@@ -183,6 +186,13 @@ impl Supervisor {
     /// Makes the running deployment match the catalog: loads the module of the active version, and starts the
     /// lanes of a consumer that is not paused. The caller holds its lock.
     pub(crate) async fn activate(&self, name: &DeploymentName) {
+        let activation = self.db.catch_panic("activation", Some(name), self.load_and_launch(name));
+        if let Err(panicked) = activation.await {
+            self.restart_later(name.clone(), panicked);
+        }
+    }
+
+    async fn load_and_launch(&self, name: &DeploymentName) {
         let deployment = self.get_or_insert(name);
         deployment.stop_lanes().await;
         let catalog = self.db.views.catalog();
@@ -242,7 +252,7 @@ impl Supervisor {
         let until = tokio::time::Instant::now() + LANES_SETTLE_MAX;
         for (deployment, tasks) in stopping {
             for mut task in tasks {
-                if timeout_at(until, deployment.join_lane(&mut task)).await.is_err() {
+                if timeout_at(until, &mut task).await.is_err() {
                     tracing::warn!(deployment = %deployment.name, "lane did not stop in time");
                     task.abort();
                 }

@@ -29,7 +29,7 @@ use catalog::{
     DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, GROUP_LAG, JOURNAL_BYTES,
     Kind, LAG_RECORDS, LAG_SECONDS, Metric, OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY,
     RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES,
-    SENT_RECORDS, STREAMS, SYNCS, TIMER_LAG, WATERMARK_LAG,
+    SENT_RECORDS, STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, WATERMARK_LAG,
 };
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
@@ -62,9 +62,14 @@ fn install() -> Registry {
     }
     describe();
     // Series start at zero, because `rate()` misses the increase up to their first sample.
-    for name in
-        [CONNECTIONS_TOTAL, DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, DELAYED_DELIVERED]
-    {
+    for name in [
+        CONNECTIONS_TOTAL,
+        DROPPED_SPANS,
+        DUPLICATE_BATCHES,
+        DUPLICATE_RECORDS,
+        DELAYED_DELIVERED,
+        TASK_PANICS,
+    ] {
         counter!(name).increment(0);
     }
     Registry { handle, batches: Protocol::ALL.map(BatchMetrics::register) }

@@ -27,7 +27,7 @@ use logmill_model::{
     CommitClass, Csn, Epoch, Offset, PartitionId, ProducerIdentity, ProducerName, TopicId,
 };
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::{Commit, Committed, Outcome, Rejection};
 
@@ -141,6 +141,16 @@ impl Sequencer {
         let (reply, handle) = CommitHandle::new();
         self.with_order(|order| order.correct_time(reply))?;
         Ok(handle.await)
+    }
+
+    /// Waits until every commit that was proposed so far is durable and in the views, or the journal has failed.
+    /// Returns at once if the sequencer is closed.
+    pub async fn wait_for_proposed(&self) {
+        let barrier = self.with_order(|order| order.held.barrier(order.validator.last_csn()));
+        if let Ok(barrier) = barrier {
+            // It resolves when its sender is dropped.
+            let _ = barrier.await;
+        }
     }
 
     /// Stops accepting proposals, and closes the journal once all earlier ones are durable.
@@ -320,12 +330,19 @@ struct Held {
     durable: Csn,
     /// In the order of the entries that they depend on.
     waiting: VecDeque<(Csn, Rejection, OutcomeSender)>,
+    /// Each is dropped once its entry is durable.
+    barriers: Vec<(Csn, oneshot::Sender<()>)>,
     failed: bool,
 }
 
 impl HeldRejections {
     fn after(durable: Csn) -> Self {
-        Self(Mutex::new(Held { durable, waiting: VecDeque::new(), failed: false }))
+        Self(Mutex::new(Held {
+            durable,
+            waiting: VecDeque::new(),
+            barriers: Vec::new(),
+            failed: false,
+        }))
     }
 
     fn hold(&self, depends_on: Csn, rejection: Rejection, reply: OutcomeSender) {
@@ -339,9 +356,19 @@ impl HeldRejections {
         }
     }
 
+    fn barrier(&self, entry: Csn) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        let mut held = self.0.lock();
+        if entry > held.durable && !held.failed {
+            held.barriers.push((entry, sender));
+        }
+        receiver
+    }
+
     fn release(&self, durable: Csn) {
         let mut held = self.0.lock();
         held.durable = durable;
+        held.barriers.retain(|(entry, _)| *entry > durable);
         while let Some((_, rejection, reply)) =
             held.waiting.pop_front_if(|(depends_on, ..)| *depends_on <= durable)
         {
@@ -353,6 +380,7 @@ impl HeldRejections {
     fn abandon(&self) {
         let mut held = self.0.lock();
         held.failed = true;
+        held.barriers.clear();
         held.waiting.drain(..).for_each(|(.., reply)| drop(reply.send(Outcome::Unknown)));
     }
 }

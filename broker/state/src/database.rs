@@ -4,6 +4,7 @@
 pub mod directory;
 mod groups;
 pub mod lanes;
+pub mod panics;
 mod position;
 mod state_history;
 mod topics;
@@ -24,6 +25,7 @@ use crate::cache::deployment::DeploymentState;
 use crate::clock::Clock;
 use crate::commit::Sequencer;
 use crate::database::directory::{Claimed, Directory, NewNames, new_names};
+use crate::database::panics::RecentPanics;
 use crate::internal::{CatalogRecord, CursorsRecord, PlacedName, SegmentsRecord};
 use crate::limits::{CATALOG_TRIES_MAX, DEAD_LETTERS_TRIES_MAX, ORPHANS_MAX, READS_MAX};
 use crate::recovery::RecoveredState;
@@ -59,6 +61,7 @@ pub struct Database {
     /// Tracks which shard owns which name.
     pub directory: Directory,
     pub schedule_ids: ScheduleIds,
+    panics: parking_lot::Mutex<RecentPanics>,
 }
 
 /// A change of the catalog, with the internal records that belong to it.
@@ -129,6 +132,7 @@ impl Database {
             catalog_changes: tokio::sync::Mutex::default(),
             directory: Directory::new(recovered.shard, epoch, cluster),
             schedule_ids: ScheduleIds::new(recovered.shard, epoch),
+            panics: parking_lot::Mutex::default(),
         });
         Started { db, recovered, maintenance }
     }

@@ -127,9 +127,17 @@ impl DeploymentState {
         }
         Ok(())
     }
+
+    /// Makes the next [recovery](Self::recover) rebuild the state without its cache, because a lane has
+    /// panicked and may not have applied its last commits. These must be durable.
+    pub async fn discard(&self) {
+        // A recovery that is running may have missed them, and would make the state ready.
+        let _writer = self.writer.lock().await;
+        self.invalidate(&StateUnavailable::new("a lane has panicked"));
+    }
 }
 
-/// Invalidates a state when it is dropped before the outcome of a commit is known.
+/// Invalidates a state when it is dropped before the outcome of a commit or a flush is known.
 struct Doubt<'a>(&'a DeploymentState);
 
 impl Drop for Doubt<'_> {

@@ -746,6 +746,7 @@ impl Sharded for Status {
         all.unreadable_access_keys.sort();
         all.unreadable_access_keys.dedup();
         all.waiting_replays.extend(more.waiting_replays);
+        all.panics.extend(more.panics);
         TopicLs.merge(&mut all.topics, more.topics);
         ModuleLs.merge(&mut all.deployments, more.deployments);
     }

@@ -30,7 +30,7 @@ pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOf
 pub use describe::{
     BackupProgress, BrokerStatus, ClockJump, DeploymentDescription, DeploymentStatus,
     ExpressionFailures, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
-    PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription,
+    PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription, TaskPanics,
     TopicDescription, UnconfirmedClock, WaitingReplay,
 };
 pub use group::{

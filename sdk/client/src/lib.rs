@@ -105,10 +105,10 @@ pub use logmill_wire::{
     ReplayVerdicts, RequestsDescription, ResetRequest, ScheduleDescription, ScheduleRequest,
     SchedulesPage, SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane,
     SourceOffset, StartOffset, StateEntry, StateKey, StateLane, StatePage, StateQuery,
-    StateRequest, StateValue, StreamLaneDescription, TopicDescription, TopicPartition, Total,
-    Trace, TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource, TracedVerdict,
-    UnconfirmedClock, Usage, VersionDescription, Waiting, WaitingReplay, WebhookHeader,
-    WebhookSecret, Welcome, ops,
+    StateRequest, StateValue, StreamLaneDescription, TaskPanics, TopicDescription, TopicPartition,
+    Total, Trace, TracedAttempt, TracedCopy, TracedDecision, TracedOutput, TracedSource,
+    TracedVerdict, UnconfirmedClock, Usage, VersionDescription, Waiting, WaitingReplay,
+    WebhookHeader, WebhookSecret, Welcome, ops,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};

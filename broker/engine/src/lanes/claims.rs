@@ -216,7 +216,7 @@ struct Held {
 }
 
 /// Keys held for records of one lane: those of a run, and after them those of the current call.
-/// They are released when this is dropped.
+/// They are released when this is dropped, unless the lane's task panics.
 #[derive(Debug)]
 pub(crate) struct HeldKeys {
     claims: Arc<Claims>,
@@ -305,7 +305,10 @@ impl HeldKeys {
 
 impl Drop for HeldKeys {
     fn drop(&mut self) {
-        if !self.keys.is_empty() {
+        // A lane's task that panics may have a commit in flight, so no other lane may claim its keys. They are
+        // held until the claims are reloaded. A run that panics on a worker thread has proposed nothing.
+        let may_be_committed = std::thread::panicking() && tokio::task::try_id().is_some();
+        if !self.keys.is_empty() && !may_be_committed {
             self.claims.release(&self.keys);
         }
     }

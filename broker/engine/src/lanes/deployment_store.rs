@@ -44,6 +44,11 @@ impl DeploymentStore {
         self.swaps.settle(db).await
     }
 
+    /// See [`DeploymentState::discard`].
+    pub(crate) async fn discard(&self) {
+        self.state.discard().await;
+    }
+
     /// Whether the state is recovered and intact, and is not being swapped.
     pub(crate) fn is_ready(&self) -> bool {
         self.state.is_ready() && self.swaps.is_settled()

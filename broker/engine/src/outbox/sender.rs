@@ -164,8 +164,14 @@ impl Sender {
                 let work = Arc::clone(self).handle(lane.keys, lease, record);
                 let report = report.clone();
                 let tasks = if is_probe { &mut probe } else { &mut sends };
-                // Fails only if the sender has exited.
-                tasks.spawn(async move { drop(report.send((work.await, slot)).await) });
+                let db = Arc::clone(&self.db);
+                tasks.spawn(async move {
+                    // After a panic, the lease expires and the record is sent again.
+                    if let Ok(settled) = db.catch_panic("HTTP request", None, work).await {
+                        // Fails only if the sender has exited.
+                        drop(report.send((settled, slot)).await);
+                    }
+                });
             }
             while sends.try_join_next().is_some() {}
             drop((numbers, memory, own));

@@ -18,7 +18,7 @@ use crate::supervisor::Supervisor;
 const PANICKED: &str = "a rebuild of module state panicked";
 
 pub(super) async fn run(rebuild: Arc<Rebuild>, supervisor: Arc<Supervisor>) {
-    let mut work = Box::pin(execute(&rebuild, &supervisor));
+    let mut work = Box::pin(execute_reporting_panics(&rebuild, &supervisor));
     let result = loop {
         tokio::select! {
             result = &mut work => break result,
@@ -34,6 +34,28 @@ pub(super) async fn run(rebuild: Arc<Rebuild>, supervisor: Arc<Supervisor>) {
     });
     let RebuildDescription { name, state, reason, .. } = rebuild.describe();
     tracing::info!(deployment = %name, %state, reason, "the rebuild of module state has ended");
+}
+
+async fn execute_reporting_panics(
+    rebuild: &Arc<Rebuild>,
+    supervisor: &Supervisor,
+) -> Result<(), Error> {
+    let Rebuild { db, name, .. } = &**rebuild;
+    match db.catch_panic("rebuild", Some(name), execute(rebuild, supervisor)).await {
+        Ok(Err(Error::Panicked(cause))) => {
+            db.report_panic("rebuild", Some(name), cause);
+            Err(Error::Panicked(cause))
+        }
+        Ok(result) => result,
+        Err(_) => {
+            // It may have stopped the lanes.
+            let _control = supervisor.control.lock(name).await;
+            if !supervisor.stopping.is_canceled() {
+                supervisor.restart(name).await;
+            }
+            Err(Error::Panicked(PANICKED))
+        }
+    }
 }
 
 async fn execute(rebuild: &Arc<Rebuild>, supervisor: &Supervisor) -> Result<(), Error> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::{DeploymentId, DeploymentName, LaneId, Timestamp};
+use logmill_state::database::panics::Panicked;
 use logmill_wasm::CancelFlag;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
@@ -36,7 +37,7 @@ pub(crate) struct Deployment {
     pub(crate) expression_failures: Arc<FailureCounter>,
     module_status: Mutex<ModuleStatus>,
     lanes: Mutex<Lanes>,
-    /// The state of its lanes; None before its first use, and after a lane has panicked.
+    /// The state of its lanes; None before its first use.
     deployment_store: Mutex<Option<Arc<DeploymentStore>>>,
     /// Limits the deployment's workers, so that a slow deployment cannot starve others.
     pub(super) slots: Arc<Semaphore>,
@@ -46,6 +47,9 @@ pub(crate) struct Deployment {
     pub(crate) state_recovery: Arc<Semaphore>,
 }
 
+/// The task of a lane, or of its sender.
+pub(super) type LaneTask = JoinHandle<Result<(), Panicked>>;
+
 /// The lanes of a running deployment.
 #[derive(Default)]
 pub(super) struct Lanes {
@@ -53,7 +57,7 @@ pub(super) struct Lanes {
     pub(super) stop: Option<DropGuard>,
     /// Cancels the calls of their instances.
     pub(super) cancel: CancelFlag,
-    pub(super) tasks: Vec<JoinHandle<()>>,
+    pub(super) tasks: Vec<LaneTask>,
     pub(super) statuses: BTreeMap<LaneId, SharedStatus>,
     /// Sends redrive requests to the running lanes.
     pub(super) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
@@ -135,17 +139,17 @@ impl Deployment {
     /// it does not count as an attempt, and its record is reprocessed.
     pub(crate) async fn stop_lanes(&self) {
         let mut is_clean = true;
-        for mut task in self.begin_stop() {
-            is_clean &= self.join_lane(&mut task).await;
+        for task in self.begin_stop() {
+            is_clean &= matches!(task.await, Ok(Ok(())));
         }
         if !is_clean {
-            // The store may lack the last commit of a lane that panicked.
-            *self.deployment_store.lock() = None;
+            // They lack the last commits of a lane that panicked, and its keys are still held.
+            self.forget_claims();
         }
     }
 
     /// Signals the lanes to stop, and returns their tasks.
-    pub(super) fn begin_stop(&self) -> Vec<JoinHandle<()>> {
+    pub(super) fn begin_stop(&self) -> Vec<LaneTask> {
         let stopped = std::mem::take(&mut *self.lanes.lock());
         drop(stopped.stop);
         if let Some(queue) = &stopped.queue {
@@ -155,14 +159,5 @@ impl Deployment {
         // Cancel last: a lane that has not been stopped would repeat the call.
         stopped.cancel.cancel();
         stopped.tasks
-    }
-
-    /// Waits for a lane to exit. Returns `false` if it panicked.
-    pub(super) async fn join_lane(&self, task: &mut JoinHandle<()>) -> bool {
-        let result = task.await;
-        if let Err(error) = &result {
-            tracing::error!(deployment = %self.name, %error, "lane panicked");
-        }
-        result.is_ok()
     }
 }

@@ -1,6 +1,7 @@
 //! Starts the lanes of a deployment: those of a module, a queue or a webhook.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
 
 use logmill_model::{
@@ -10,6 +11,7 @@ use logmill_model::{
 use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_state::limits::PARKED_BYTES_MAX;
+use logmill_state::store::LaneState;
 use logmill_state::views::cursors::LaneCursor;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -21,6 +23,7 @@ use crate::Error;
 use crate::lanes::Lane;
 use crate::lanes::breaker::CircuitBreaker;
 use crate::lanes::call::{Consumer, LaneContext};
+use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::driver::{LaneChannels, LaneDriver};
 use crate::lanes::spec::LaneSpec;
 use crate::lanes::status::SharedStatus;
@@ -102,7 +105,8 @@ impl<'a> Launcher<'a> {
                 deployment_store: self.deployment.deployment_store(self.record.id),
                 activities: activities.clone(),
             };
-            self.spawn(&inputs[0].span, Lane::new(drivers, Arc::clone(rules), context).run());
+            let store = Some(Arc::clone(&context.deployment_store));
+            self.spawn(&inputs[0], store, Lane::new(drivers, Arc::clone(rules), context).run());
         }
         self.start_requests();
         self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
@@ -200,7 +204,7 @@ impl<'a> Launcher<'a> {
         let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts, upgrade_ts };
         let status = lane.status.clone();
         let connection = SenderLane { keys, requests, available, status };
-        self.spawn(&lane.span, Arc::clone(sender).run(connection, self.stop.child_token()));
+        self.spawn(lane, None, Arc::clone(sender).run(connection, self.stop.child_token()));
     }
 
     /// Starts a lane that leases records. Returns `None` if it is halted.
@@ -213,7 +217,7 @@ impl<'a> Launcher<'a> {
         let driver = self.driver(lane)?;
         let (request, requests) = mpsc::channel(QUEUE_REQUESTS_MAX);
         let rules = Arc::clone(&self.supervisor.rules);
-        self.spawn(&lane.span, QueueLane::new(driver, rules, leasing, selection, requests).run());
+        self.spawn(lane, None, QueueLane::new(driver, rules, leasing, selection, requests).run());
         Some(request)
     }
 
@@ -270,8 +274,45 @@ impl<'a> Launcher<'a> {
         Some(LaneDriver::new(Arc::clone(db), *id, spec.clone(), cursor, channels))
     }
 
-    fn spawn(&mut self, span: &Span, task: impl Future<Output = ()> + Send + 'static) {
-        self.lanes.tasks.push(tokio::spawn(task.instrument(span.clone())));
+    /// Spawns a task of a lane. If it panics, the state in `store` is discarded and the deployment restarts.
+    fn spawn(
+        &mut self,
+        lane: &PlannedLane,
+        store: Option<Arc<DeploymentStore>>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let supervisor = self.supervisor.this.clone();
+        let db = Arc::clone(&self.supervisor.db);
+        let name = self.deployment.name.clone();
+        let source = lane.id.source;
+        let stop = self.stop.clone();
+        let before_poll = self.supervisor.lane_services.before_lane_poll.clone();
+        let task = Box::pin(task);
+        let task = async move {
+            // A local, so that a panic of the fail point drops it while unwinding, as its own would.
+            let mut task = task;
+            let polled = poll_fn(|context| {
+                if let Some(before_poll) = &before_poll {
+                    before_poll();
+                }
+                task.as_mut().poll(context)
+            });
+            polled.await;
+        };
+        let supervised = async move {
+            let Err(panicked) = db.catch_panic("lane", Some(&name), task).await else {
+                return Ok(());
+            };
+            if let Some(supervisor) = supervisor.upgrade() {
+                supervisor.restart_lanes(name, stop, panicked);
+            }
+            if let Some(store) = store {
+                store.discard().await;
+                store.lane(source).set_revision(LaneState::AT_REST);
+            }
+            Err(panicked)
+        };
+        self.lanes.tasks.push(tokio::spawn(supervised.instrument(lane.span.clone())));
     }
 
     fn leasing(&self, holder: LeaseHolder, lease_ms: u64) -> Leasing {

@@ -71,6 +71,31 @@ async fn an_ack_and_a_rejection_that_depends_on_it_wait_until_it_is_durable() {
     db.sequencer.close().await.unwrap();
 }
 
+#[tokio::test]
+async fn a_panic_is_returned_only_after_the_commits_in_flight_are_durable() {
+    let storage = MemoryStore::default();
+    let (log, state) = storage.open_log().unwrap();
+    let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
+
+    storage.log.hold();
+    let task = async {
+        let proposed = db.sequencer.propose(first_topic(16)).await;
+        assert!(proposed.is_err(), "scripted");
+    };
+    let mut caught = std::pin::pin!(db.catch_panic("lane", None, task));
+    tokio::select! {
+        biased;
+        _ = &mut caught => panic!("the commit is still in flight"),
+        () = tokio::task::yield_now() => {}
+    }
+    assert_eq!(db.recent_panics().len(), 1);
+
+    storage.log.release();
+    assert!(tokio::time::timeout(Duration::from_secs(60), caught).await.unwrap().is_err());
+    assert_eq!(db.log.end_offset(PartitionId::CATALOG), Offset(1));
+    db.sequencer.close().await.unwrap();
+}
+
 /// A producer's first batch. It goes to `_catalog`, because any partition will do.
 fn first_batch(producer: ProducerIdentity) -> Commit {
     let mut commit = first_topic(16);

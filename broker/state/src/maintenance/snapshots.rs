@@ -44,8 +44,9 @@ impl SnapshotTask {
         let task = self.clone();
         let runtime = Handle::current();
         // Encoding millions of records would block other tasks.
-        let save = move || runtime.block_on(task.save_now());
-        tokio::task::spawn_blocking(save).await.unwrap_or(false)
+        let save =
+            move || runtime.block_on(task.db.catch_panic("snapshots", None, task.save_now()));
+        matches!(tokio::task::spawn_blocking(save).await, Ok(Ok(true)))
     }
 
     async fn save_now(&self) -> bool {

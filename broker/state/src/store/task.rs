@@ -12,6 +12,7 @@ use metrics::{counter, gauge};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::Doubt;
 use super::checkpoint::{self, FAILURES, WRITTEN};
 use super::recovery::REBUILDS;
 use crate::Error;
@@ -54,14 +55,17 @@ impl StateTask {
 
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        let flushing = async {
-            let mut wanted = self.cache.budget.wanted.subscribe();
-            while stop.run_until_cancelled(timeout(CHECK_EVERY, wanted.changed())).await.is_some() {
-                self.flush_due().await;
-            }
-        };
-        let maintaining = stop.run_until_cancelled(Box::pin(self.maintain()));
-        tokio::join!(flushing, maintaining);
+        // Supervised separately, so that a panic of one does not drop a flush.
+        let flushing = self.db.supervise("state flushes", &stop, || self.flush_until(&stop));
+        let maintaining = self.db.supervise("state checkpoints", &stop, || self.maintain());
+        tokio::join!(flushing, stop.run_until_cancelled(Box::pin(maintaining)));
+    }
+
+    async fn flush_until(&self, stop: &CancellationToken) {
+        let mut wanted = self.cache.budget.wanted.subscribe();
+        while stop.run_until_cancelled(timeout(CHECK_EVERY, wanted.changed())).await.is_some() {
+            self.flush_due().await;
+        }
     }
 
     /// Brings all files up to date and closes them. Call it after the lanes and [`run`](Self::run) have stopped.
@@ -211,7 +215,11 @@ async fn flush(partition: PartitionId, state: &Arc<DeploymentState>) {
     if !state.is_ready() || state.is_retired() {
         return;
     }
-    match state.flush().await {
+    // After a panic, the next flush would overwrite the changes that this one has taken.
+    let doubt = Doubt(state);
+    let flushed = state.flush().await;
+    std::mem::forget(doubt);
+    match flushed {
         // Lanes report a full disk when they have to wait.
         Ok(()) | Err(Error::DiskFull) => {}
         Err(error) => tracing::warn!(%partition, %error, "failed to flush module state"),

@@ -322,6 +322,12 @@ fn every_response_round_trips() {
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),
         waiting_replays: Vec::new(),
+        panics: vec![crate::TaskPanics {
+            task: "cron".into(),
+            deployment: None,
+            count: 1,
+            age_ms: 2,
+        }],
         backup: Some(crate::BackupProgress { done_bytes: 1, total_bytes: 2 }),
         clock_unconfirmed: None,
         clock_jump: Some(crate::ClockJump { wall: Timestamp(9), believed: Timestamp(8) }),

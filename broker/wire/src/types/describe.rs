@@ -385,6 +385,20 @@ pub struct WaitingReplay {
     pub reason: String,
 }
 
+/// The recent panics of a task in the broker. Each is a bug in Logmill.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskPanics {
+    /// The kind of task, such as `lane` or `retention`.
+    pub task: String,
+    /// The deployment that it works for, if any.
+    pub deployment: Option<DeploymentName>,
+    /// The number of panics since the task last ran for an hour without one.
+    pub count: u32,
+    /// Milliseconds since the last one.
+    pub age_ms: u64,
+}
+
 /// The status of the broker.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -425,6 +439,9 @@ pub struct BrokerStatus {
     /// The running replays that are waiting.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_replays: Vec<WaitingReplay>,
+    /// The tasks that have panicked within the last hour.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub panics: Vec<TaskPanics>,
     /// The progress of a running backup.
     pub backup: Option<BackupProgress>,
     /// Number of open dead letters.

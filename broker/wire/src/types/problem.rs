@@ -6,7 +6,7 @@ use logmill_model::{
 };
 
 use crate::{
-    BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState,
+    BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, TaskPanics,
     WaitingReplay,
 };
 
@@ -26,6 +26,8 @@ named_enum! {
         Secret = "secret",
         /// A deployment cannot run.
         Failed = "failed",
+        /// A task of the broker has panicked within the last hour.
+        Panicked = "panicked",
         /// A deployment is halted until it is resumed.
         Paused = "paused",
         /// Retention has removed records that a lane had not handled.
@@ -108,6 +110,17 @@ impl BrokerStatus {
         for WaitingReplay { replay, name, reason } in &self.waiting_replays {
             let text = format!("replay {replay} of {name}: {reason}");
             problems.push(Problem::for_broker(ProblemKind::Waiting, text));
+        }
+        for TaskPanics { task, deployment, count, age_ms } in &self.panics {
+            let text = format!(
+                "task `{task}` has panics ({count}), most recently {}s ago; this is a bug in Logmill, so report it with the broker's log",
+                age_ms / 1000
+            );
+            problems.push(Problem {
+                kind: ProblemKind::Panicked,
+                deployment: deployment.clone(),
+                text,
+            });
         }
         problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());

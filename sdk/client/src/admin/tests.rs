@@ -144,6 +144,7 @@ fn status() -> BrokerStatus {
         corrupt: Vec::new(),
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),
+        panics: Vec::new(),
         waiting_replays: Vec::new(),
         backup: None,
         topics: vec![topic()],
