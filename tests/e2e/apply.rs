@@ -918,3 +918,22 @@ async fn a_failed_check_of_an_unknown_outcome_is_reported() {
         assert!(error.contains(part), "{applied}");
     }
 }
+
+#[tokio::test]
+async fn modules_with_the_same_source_share_one_build() {
+    let broker = Broker::start(PROGRAM).await;
+    let module = |name: &str, source: &str| {
+        format!(
+            "[[module]]\nname = '{name}'\nworld = 'consumer'\nbuild = 'echo {source} >> builds'\n\
+             component = 'scripted.wasm'\ndeploy = {{ on = ['in'] }}\n"
+        )
+    };
+    let modules = [module("a", "shared"), module("b", "own"), module("c", "shared")];
+    let project = Project::new(&modules.concat()).await;
+    let builds = project.0.path().join("builds");
+    for command in ["apply --yes", "module build .", "module deploy ."] {
+        project.run(&broker, command).await.ok();
+        assert_eq!(std::fs::read_to_string(&builds).unwrap(), "shared\nown\n", "{command}");
+        std::fs::remove_file(&builds).unwrap();
+    }
+}

@@ -119,6 +119,26 @@ pub(crate) struct Component {
     pub(crate) bytes: Vec<u8>,
 }
 
+/// The components that one command has built. Modules with the same directory and source share a build.
+#[derive(Default)]
+pub(crate) struct Builds(Vec<((PathBuf, Source), Component)>);
+
+impl Builds {
+    /// Like [`component`], unless the same source was built before.
+    pub(crate) async fn component(&mut self, module: &Module) -> Result<Component> {
+        // If the directory is missing, the build reports that.
+        let dir = module.dir.canonicalize().unwrap_or_else(|_| module.dir.clone());
+        let key = (dir, module.source.clone());
+        if let Some((_, component)) = self.0.iter().find(|(built, _)| *built == key) {
+            component.built.check_world(module)?;
+            return Ok(component.clone());
+        }
+        let component = component(module).await?;
+        self.0.push((key, component.clone()));
+        Ok(component)
+    }
+}
+
 /// Builds a module's component, and shows the progress on a terminal.
 pub(crate) async fn component(module: &Module) -> Result<Component> {
     let module = module.clone();

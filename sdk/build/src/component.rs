@@ -34,6 +34,20 @@ impl Built {
         let worlds = worlds(component);
         Self { path, bytes, digest: format!("{:x}", Sha256::digest(component)), worlds }
     }
+
+    /// Checks that it can be the component of a module, for modules that share one build.
+    ///
+    /// # Errors
+    /// [`Error::OtherWorld`] if the project file names another world.
+    pub fn check_world(&self, module: &Module) -> Result<(), Error> {
+        match module.world {
+            Some(world) if !self.worlds.is_empty() && !self.worlds.contains(&world) => {
+                let module = module.name.clone();
+                Err(Error::OtherWorld { module, world, exported: self.worlds.clone() })
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Builds a module of a project, in any language.
@@ -50,13 +64,8 @@ pub fn build_module(module: &Module, options: &Options<'_>) -> Result<Built, Err
             read(component)?
         }
     };
-    match module.world {
-        Some(world) if !built.worlds.is_empty() && !built.worlds.contains(&world) => {
-            let module = module.name.clone();
-            Err(Error::OtherWorld { module, world, exported: built.worlds })
-        }
-        _ => Ok(built),
-    }
+    built.check_world(module)?;
+    Ok(built)
 }
 
 /// Builds the Rust crate in `dir` from its current files, regardless of earlier builds. Concurrent

@@ -172,8 +172,10 @@ impl Desired {
         for each in &declared.topics {
             add(Kind::Topic, each.name.as_str(), each.location, topic(dir, each))?;
         }
+        let mut builds = project::Builds::default();
         for each in &declared.modules {
-            add(Kind::Module, each.name.as_str(), each.location, module(dir, each).await)?;
+            let converted = module(dir, each, &mut builds).await;
+            add(Kind::Module, each.name.as_str(), each.location, converted)?;
         }
         for each in &declared.queues {
             let request = DeployRequest::queue(each.name.clone(), each.lease_ms, each.patch());
@@ -234,9 +236,13 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
     Ok((Request::Topic(Box::new(request)), None, None))
 }
 
-async fn module(dir: &Path, declared: &ModuleDeclaration) -> Result<Converted> {
+async fn module(
+    dir: &Path,
+    declared: &ModuleDeclaration,
+    builds: &mut project::Builds,
+) -> Result<Converted> {
     let module = declared.module(dir);
-    let component = project::component(&module).await?;
+    let component = builds.component(&module).await?;
     let world = match (module.world, component.built.worlds.as_slice()) {
         (Some(world), _) | (None, &[world]) => world,
         (None, []) => bail!("its component is not a module; `logmill module check` shows why"),

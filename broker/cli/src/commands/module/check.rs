@@ -43,8 +43,9 @@ struct Finding {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let mut rejection = None;
+        let mut builds = project::Builds::default();
         for module in project::load(&self.path)?.modules {
-            let component = project::component(&module).await?;
+            let component = builds.component(&module).await?;
             let finding = tokio::task::spawn_blocking(move || examine(module.name, component))
                 .await
                 .context("the check was canceled")?;

@@ -57,8 +57,9 @@ impl Args {
             )));
         };
         let mut modules = Vec::new();
+        let mut builds = project::Builds::default();
         for module in project.modules {
-            let component = project::component(&module).await?;
+            let component = builds.component(&module).await?;
             modules.push((module, component.bytes));
         }
         let work = move || -> Result<_> {
