@@ -7,6 +7,7 @@
 use itertools::Itertools as _;
 use logmill_model::{Clocks, Offset, Order, Timestamp};
 
+use super::parked::UNKNOWN_KEY;
 use super::{Admission, Delivery};
 use crate::internal::{Arrival, ParkedRecord, StreamProgress};
 
@@ -54,6 +55,10 @@ pub trait LaneDelivery {
 
     /// The lane's `clocks`, held back to those of its parked records.
     fn settled_clocks(&self, clocks: Clocks) -> Clocks;
+
+    /// Whether parked records block only their own keys, and the first of each key awaits a retry. The
+    /// recorded attempts then tell which keys are blocked.
+    fn blocks_only_retried_keys(&self) -> bool;
 }
 
 impl AsRef<Self> for Delivery {
@@ -126,6 +131,11 @@ impl<D: AsRef<Delivery>> LaneDelivery for [D] {
             .flat_map(|delivery| delivery.parked.range(Offset::ZERO..delivery.cursor.next))
             .filter_map(|(_, record)| record.arrival.as_deref())
             .fold(clocks, |clocks, arrival| clocks.earliest(arrival.settled()))
+    }
+
+    fn blocks_only_retried_keys(&self) -> bool {
+        // A record without a failed attempt is due before all others.
+        !self.blocks(UNKNOWN_KEY) && self.next_due() != Some(Timestamp::ZERO)
     }
 }
 

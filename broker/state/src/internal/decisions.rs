@@ -59,6 +59,10 @@ pub struct StreamDecisions {
     /// After the commit, no entry is due by these clocks and no parked record is behind them. Its
     /// watermark is the lane's output watermark.
     pub settled: Clocks,
+    /// After the commit, only the entries of keys that await a retry are due by these clocks. `None` unless
+    /// they are ahead of `settled`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub swept: Option<Clocks>,
     sources: Vec<PartitionId>,
     steps: Vec<Step>,
 }
@@ -80,7 +84,14 @@ serialize_as_array!(Step [range, source, processing, watermark, is_redriven]);
 impl StreamDecisions {
     /// Creates the value for a commit without attempts.
     pub fn new(generation: u32, start: Clocks) -> Self {
-        Self { generation, start, settled: start, sources: Vec::new(), steps: Vec::new() }
+        Self {
+            generation,
+            start,
+            settled: start,
+            swept: None,
+            sources: Vec::new(),
+            steps: Vec::new(),
+        }
     }
 
     /// The step of the range with this index.

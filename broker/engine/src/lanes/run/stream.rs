@@ -311,6 +311,8 @@ impl Run {
         if let Some(decisions) = self.result.decisions.as_mut().and_then(|all| all.stream.as_mut())
         {
             decisions.settled = settled;
+            decisions.swept = Some(state.due.swept_clocks(progress.clocks))
+                .filter(|swept| *swept != settled && self.deliveries.blocks_only_retried_keys());
         }
         self.deliveries[TIMERS].set_progress(progress.clone());
     }

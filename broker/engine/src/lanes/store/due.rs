@@ -80,14 +80,17 @@ impl DueEntries {
         next.any(|(domain, at)| at.is_some_and(|at| clocks.get(domain) > at))
     }
 
+    /// The `clocks`, held back to the earliest due times of the entries that are not held.
+    pub(crate) fn swept_clocks(&self, clocks: Clocks) -> Clocks {
+        let next = TimeDomain::ALL.into_iter().zip(self.next_times());
+        next.fold(clocks, |clocks, (domain, at)| at.map_or(clocks, |at| clocks.held_at(domain, at)))
+    }
+
     /// The `clocks`, held back to the earliest due times.
     pub(crate) fn settled_clocks(&self, clocks: Clocks) -> Clocks {
-        let next = TimeDomain::ALL.into_iter().zip(self.next_times());
         let held =
             self.held.values().flat_map(first_of_each).flatten().filter_map(|key| split(key));
-        next.filter_map(|(domain, at)| Some((domain, at?)))
-            .chain(held.map(|(domain, at, _)| (domain, at)))
-            .fold(clocks, |clocks, (domain, at)| clocks.held_at(domain, at))
+        held.fold(self.swept_clocks(clocks), |clocks, (domain, at, _)| clocks.held_at(domain, at))
     }
 
     /// Whether no more entries should be held.

@@ -88,6 +88,10 @@ impl RepeatedCommit<'_> {
         }
         if let Some(stream) = stream {
             self.fire_due(Keys::All, None, stream.settled)?;
+            if let Some(swept) = stream.swept {
+                let is_held = |holder: u64| lane.parked.holds(holder);
+                self.fire_due(Keys::Except(&is_held), None, swept)?;
+            }
         }
         self.rebuild.status.send_modify(|status| status.counts.records += records);
         Ok(())

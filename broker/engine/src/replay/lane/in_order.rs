@@ -16,7 +16,7 @@ mod window;
 use std::collections::HashMap;
 
 use logmill_model::{
-    Csn, FailureReason, LaneId, MisplacedKeys, Offset, PartitionId, Timer, Timestamp,
+    Clocks, Csn, FailureReason, LaneId, MisplacedKeys, Offset, PartitionId, Timer, Timestamp,
 };
 use logmill_state::internal::{
     InputPosition, RecordPosition, RecordedAttempt, RecordedOrder, ReplayLane,
@@ -52,6 +52,8 @@ pub(super) struct InOrder<'a> {
     /// Set for a stream module.
     clocks: Option<LaneClocks>,
     generation: Option<u32>,
+    /// The lane's clocks before the first repeated commit of that generation.
+    first_clocks: Clocks,
     /// Whether the timers that fire now are compared and written.
     reports_timers: bool,
     /// The number of reported timers that the lane did not fire, including those before a restart.
@@ -127,6 +129,7 @@ impl<'a> InOrder<'a> {
             redriven: HashMap::new(),
             clocks: LaneClocks::new(&lane.runner.consumer, &order.former_sources),
             generation: None,
+            first_clocks: Clocks::default(),
             reports_timers: plan.selects_timers,
             new_timers: 0,
             is_stateless: !lane.has_state,
@@ -214,6 +217,7 @@ impl<'a> InOrder<'a> {
         let job = self.lane.job;
         let before = self.generation.replace(stream.generation);
         if before != Some(stream.generation) {
+            self.first_clocks = stream.start;
             self.clocks = LaneClocks::new(&self.lane.runner.consumer, &self.order.former_sources);
         }
         if before.is_some_and(|before| before != stream.generation) {

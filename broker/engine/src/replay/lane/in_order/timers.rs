@@ -58,7 +58,9 @@ impl InOrder<'_> {
     /// Fires the timers that the lane would have fired by the end of a commit, if it had had them.
     pub(super) fn end_commit(&mut self, commit: &RecordedCommit) -> Result<(), Error> {
         let Some(stream) = &commit.decisions.stream else { return Ok(()) };
-        let clocks = stream.settled;
+        // The replay does not know the keys of records that were parked before its start.
+        let knows_held_keys = stream.settled.processing > self.first_clocks.processing;
+        let clocks = stream.swept.filter(|_| knows_held_keys).unwrap_or(stream.settled);
         self.replay_new_sources(|envelope| envelope.append_ts < clocks.processing)?;
         self.clocks.iter_mut().for_each(|lane| lane.raise(clocks));
         let is_held = self.held_keys();
