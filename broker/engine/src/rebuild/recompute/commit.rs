@@ -16,7 +16,7 @@ use crate::lanes::run::Blocker;
 use crate::lanes::store::ClaimCheck;
 use crate::lanes::stream::TIMERS;
 use crate::rebuild::{Rebuild, rejected};
-use crate::replay::history::{RecordedCommit, incomplete, is_handled};
+use crate::replay::history::{RecordedCommit, StoredRecord, incomplete, is_handled};
 use crate::replay::runner::{Keys, Runner, holder};
 
 /// The records and timers that await a retry, by the holder of their key. A timer's position maps to its
@@ -33,6 +33,16 @@ pub(super) struct RepeatedCommit<'a> {
 impl ParkedKeys {
     fn holds(&self, holder: u64) -> bool {
         self.0.contains_key(&holder)
+    }
+
+    /// Holds or releases the key of a record or redriven timer after an attempt.
+    fn follow(&mut self, stored: Option<&StoredRecord>, attempt: &RecordedAttempt<'_>) {
+        let Some(key) = stored.and_then(|stored| stored.record.key.as_deref()) else { return };
+        if let Decision::Retried(_) = attempt.decision {
+            self.insert(key, attempt.position, None);
+        } else {
+            self.remove(key, attempt.position);
+        }
     }
 
     fn insert(&mut self, key: &[u8], position: RecordPosition, timer: Option<Timer>) {
@@ -110,15 +120,7 @@ impl RepeatedCommit<'_> {
         if let Some(clocks) = attempt.clocks {
             let key = stored.as_ref().and_then(|stored| stored.record.key.as_deref());
             self.fire_before(&lane.parked, attempt, key, clocks)?;
-            match (key, attempt.decision) {
-                (Some(key), Decision::Retried(_)) => {
-                    lane.parked.insert(key, attempt.position, None);
-                }
-                (Some(key), _) => {
-                    lane.parked.remove(key, attempt.position);
-                }
-                (None, _) => {}
-            }
+            lane.parked.follow(stored.as_ref(), attempt);
         }
         if !is_handled(attempt) {
             return Ok(());
@@ -159,6 +161,7 @@ impl RepeatedCommit<'_> {
         let clocks = attempt.clocks.unwrap_or_default();
         let stored = lane.history.record(self.commit, attempt)?;
         if attempt.is_redriven {
+            lane.parked.follow(stored.as_ref(), attempt);
             if !is_handled(attempt) {
                 return Ok(());
             }
