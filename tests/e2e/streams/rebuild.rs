@@ -191,6 +191,8 @@ async fn a_table_whose_topic_was_recreated_aborts_a_rebuild() {
     fixture.run("topic delete rates --yes").await.ok();
     fixture.deploy_script("--table rates").await;
     assert_incomplete(&fixture).await;
+    let replay = fixture.run("replay s --from earliest").await;
+    assert!(replay.code == Some(1) && replay.to_string().contains("created again"), "{replay}");
 }
 
 /// Adds a second event time to a record.

@@ -228,7 +228,10 @@ impl<'a> InOrder<'a> {
         }
         if self.lane.runners().any(|runner| runner.has_tables()) {
             let rows = self.history.rows(commit)?;
-            self.lane.runners().try_for_each(|runner| runner.copy_rows(&rows))?;
+            for runner in self.lane.runners() {
+                self.history.require_tables(&runner.consumer, commit, &rows)?;
+                runner.copy_rows(&rows)?;
+            }
         }
         Ok(())
     }
