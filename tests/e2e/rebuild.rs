@@ -268,6 +268,8 @@ async fn a_claim_that_was_forgotten_drops_no_record() {
     broker.run("module reset r --to latest --forget-claims --yes").await.ok();
     produce_claiming(&broker, "b", "r pass").await;
     assert_unchanged(&broker).await;
+    let replay = broker.run("replay r --from earliest").await.ok();
+    assert!(replay.stdout.contains("; 0 differences"), "{replay}");
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use crate::guest;
 pub(crate) const SERVE_FLAGS: [&str; 2] = ["--state-checkpoint-bytes", "8KiB"];
 
 /// Entries, a table, a pending timer on each clock, a dead-lettered timer, a checkpoint with changes
-/// after it, a replay and a parked record. Returns a token that may only read this state.
+/// after it, claims, a replay and a parked record. Returns a token that may only read this state.
 pub(crate) async fn add_stream_module(broker: &Broker) -> String {
     let flags = "--on streamed --out streamed.out --table gates --event-time header:time --grace 1s \
         --backoff fixed:1h";
@@ -32,6 +32,9 @@ pub(crate) async fn add_stream_module(broker: &Broker) -> String {
         async || (metric(broker, "logmill_state_checkpoints_total").await > 0).then_some(());
     until("a checkpoint is written", is_written).await;
     produce_timed(broker, "k", 6000, "delete large; count n").await;
+    for _ in 0..2 {
+        produce_timed(broker, "claimed", 6000, "claim once; set claimed yes").await;
+    }
     broker.settled("streamer").await;
 
     let replay = broker.run("replay streamer --from earliest").await.ok();
@@ -40,6 +43,9 @@ pub(crate) async fn add_stream_module(broker: &Broker) -> String {
     broker
         .described("streamer", |streamer| streamer.lanes.iter().any(|lane| lane.parked == 1))
         .await;
+    // The processing time of the other keys passes that of the parked record.
+    produce_timed(broker, "claimed", 6000, "claim once").await;
+    broker.described("streamer", |streamer| streamer.counts.dropped == 2).await;
 
     let rights = "--allow read-state --grant read-state:deployment:streamer";
     broker.with_token("reader", rights).await.token().to_owned()

@@ -65,8 +65,8 @@ pub use cursor::{
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{
-    AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt, StoredOutput,
-    StreamDecisions,
+    AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt,
+    RecordedClaim, StoredOutput, StreamDecisions,
 };
 pub use groups::{CommittedRecord, GroupsRecord};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};

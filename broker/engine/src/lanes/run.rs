@@ -239,7 +239,7 @@ impl Run {
         self.result.times.count(decision, duration);
         self.result.failures.count(decision);
         self.result.last = Some(call.at);
-        self.budget.bytes += self.store.settle(decision);
+        self.budget.bytes += self.store.settle(decision, self.result.decisions.as_mut());
         self.count_record();
         if self.result.failures.after(self.context.breaker.length()) >= BROKEN_RECORDS_MAX {
             self.order.is_over = true;

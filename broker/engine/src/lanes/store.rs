@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_model::{LaneId, Offset, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::internal::{RecordPosition, StateKey};
+use logmill_state::internal::{DecisionsRecord, RecordPosition, StateKey};
 use logmill_state::store::{LaneState, StateChanges};
 use logmill_wasm::{Claim, SharedStateBackend, StateLimitExceeded};
 use logmill_wire::Decision;
@@ -209,9 +209,17 @@ impl RunStore {
         self.lock().state.is_changed()
     }
 
-    /// Keeps the changes that the record's outcome allows, and returns their size in bytes.
-    pub(crate) fn settle(&self, decision: Decision) -> usize {
+    /// Keeps the changes that the record's outcome allows, and returns their size in bytes. Adds the results
+    /// of its claims to the last of the `decisions`.
+    pub(crate) fn settle(
+        &self,
+        decision: Decision,
+        decisions: Option<&mut DecisionsRecord>,
+    ) -> usize {
         let mut buffered = self.lock();
+        if let Some(decisions) = decisions {
+            buffered.claims.record_results(decisions);
+        }
         let mut bytes = buffered.settle_state(decision);
         if kept(decision) != Kept::Nothing {
             bytes += buffered.claims.keep();

@@ -1,7 +1,7 @@
 //! Repeats the recorded commits of a deployment's lanes against private states.
 //!
-//! The commits of all lanes are repeated in one order with one table of claims, so a key is claimed by the
-//! same record as then, even after the real claim has expired.
+//! Claims return their recorded results. For those without one, the commits of all lanes are repeated in one
+//! order with one table of claims.
 
 mod commit;
 

@@ -1,7 +1,8 @@
 //! The state and claims that a replayed module sees: a copy that is discarded with the replay.
 //!
 //! A record may reclaim a key that it claimed itself. A live replay uses the deployment's claims,
-//! so that no other record with the key is also handled.
+//! so that no other record with the key is also handled. Otherwise, a claim returns its recorded result, and
+//! is recomputed only if the attempt has none for the key.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use logmill_model::{
     Csn, DeploymentId, DeploymentSpec, Offset, PartitionId, RecordSource, Timestamp, TopicName,
 };
 use logmill_state::database::Database;
-use logmill_state::internal::{RecordPosition, StateKey};
+use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim, StateKey};
 use logmill_state::store::{LaneState, StateUnavailable};
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{Claim, StateLimitExceeded};
@@ -74,10 +75,40 @@ pub(crate) struct ReplayClaims {
     error: Option<Error>,
     /// The recorded claim result for the next record's idempotency key, if any.
     recorded: Option<ClaimCheck>,
+    repeated: RepeatedClaims,
+    /// Whether a key was kept that the lane is not known to have kept in that attempt.
+    has_new_claims: bool,
     /// Whether the next record has no side effects. A live replay then claims no keys for it.
     is_silent: bool,
     /// Whether a claim or a change of the state was kept: later records depend on it.
     has_changed: bool,
+}
+
+/// The recorded results of the module's claims in the attempt that is being repeated. The default has none.
+#[derive(Default)]
+pub(crate) struct RepeatedClaims {
+    results: Vec<RecordedClaim>,
+    /// Whether the attempt kept its keys.
+    were_kept: bool,
+    /// Whether a key that was new then is new again, even if this version has claimed it earlier.
+    are_binding: bool,
+}
+
+impl RepeatedClaims {
+    /// For a replay, which shows the consequences if its version claims a key earlier than the lane did.
+    pub(crate) fn for_replay(attempt: &RecordedAttempt<'_>) -> Self {
+        let were_kept = kept(attempt.decision) != Kept::Nothing;
+        Self { results: attempt.claims.to_vec(), were_kept, are_binding: false }
+    }
+
+    /// For a rebuild, in which the results always apply.
+    pub(crate) fn for_rebuild(attempt: &RecordedAttempt<'_>) -> Self {
+        Self { are_binding: true, ..Self::for_replay(attempt) }
+    }
+
+    fn find(&self, key: Fingerprint) -> Option<&RecordedClaim> {
+        self.results.iter().find(|claim| claim.key == key.hash())
+    }
 }
 
 enum OwnClaims {
@@ -152,6 +183,8 @@ impl ReplayStore {
             wait: None,
             error: None,
             recorded: None,
+            repeated: RepeatedClaims::default(),
+            has_new_claims: false,
             is_silent: false,
             has_changed: false,
         };
@@ -161,6 +194,11 @@ impl ReplayStore {
     /// Sets the claim result that the next record's declared key had when it was first handled.
     pub(crate) fn expect(&self, recorded: Option<ClaimCheck>) {
         self.lock().claims.recorded = recorded;
+    }
+
+    /// Sets the recorded results of the module's claims, for all calls until they are set again.
+    pub(crate) fn repeat_claims(&self, repeated: RepeatedClaims) {
+        self.lock().claims.repeated = repeated;
     }
 
     /// Sets the commit that recorded the next attempts. They see only the deployment's claims before it.
@@ -321,11 +359,16 @@ impl ReplayClaims {
                 if own.call.contains(&fingerprint) {
                     return Claim::First;
                 }
-                if let Some(record) = own.owner(fingerprint, self.now) {
+                let recorded = self.repeated.find(fingerprint);
+                let is_binding = self.repeated.are_binding || !self.has_new_claims;
+                let private = own.owner(fingerprint, self.now);
+                let private = private.filter(|_| recorded.is_none() || !is_binding);
+                if let Some(record) = private.or_else(|| recorded.and_then(RecordedClaim::claimant))
+                {
                     return Claim::Seen(name(&self.sources, record));
                 }
                 let now = self.now;
-                let deployment = self.deployment.as_mut();
+                let deployment = self.deployment.as_mut().filter(|_| recorded.is_none());
                 let owner = deployment
                     .and_then(|(claims, find)| find(claims.claimed(fingerprint, now)?).transpose());
                 let owner = owner.transpose().unwrap_or_else(|error| {
@@ -377,7 +420,13 @@ impl ReplayClaims {
     /// Keeps the keys of the call; returns whether there are any.
     fn keep(&mut self) -> bool {
         match &mut self.own {
-            OwnClaims::Private(own) => own.keep(self.record, self.now),
+            OwnClaims::Private(own) => {
+                let repeated = &self.repeated;
+                let is_new =
+                    |key: &Fingerprint| !repeated.were_kept || repeated.find(*key).is_none();
+                self.has_new_claims |= own.call.iter().any(is_new);
+                own.keep(self.record, self.now)
+            }
             OwnClaims::Live(held) => held.keep() > 0,
         }
     }
@@ -476,6 +525,7 @@ impl PrivateClaims {
 #[cfg(test)]
 mod tests {
     use logmill_model::TopicId;
+    use logmill_state::internal::DecisionsRecord;
 
     use super::*;
 
@@ -509,6 +559,29 @@ mod tests {
             (claim_key(&store, 20, "a"), claim_key(&store, 21, "a")),
             (Claim::First, seen(20))
         );
+    }
+
+    #[test]
+    fn a_recorded_result_applies_unless_a_replay_has_claimed_the_key_earlier() {
+        let mut decisions = DecisionsRecord::new(source().partition, 1, Timestamp::ZERO);
+        decisions.push(Offset(1), 1, Decision::Done, &[], None);
+        for (key, claimant) in [("a", None), ("b", Some(at(0))), ("c", None)] {
+            decisions.push_claim(Fingerprint::from_key(key.as_bytes()).hash(), claimant);
+        }
+        let attempt = decisions.attempts().next().unwrap();
+        let store = ReplayStore::new(LaneState::in_memory(), vec![source()], None, 1000);
+        store.repeat_claims(RepeatedClaims::for_replay(&attempt));
+        assert_eq!(claim_key(&store, 1, "a"), Claim::First);
+        assert_eq!(claim_key(&store, 2, "a"), Claim::First);
+        assert_eq!(claim_key(&store, 3, "b"), seen(0));
+
+        store.repeat_claims(RepeatedClaims::default());
+        assert_eq!(claim_key(&store, 4, "a"), seen(2));
+        assert_eq!(claim_key(&store, 5, "c"), Claim::First);
+        store.repeat_claims(RepeatedClaims::for_replay(&attempt));
+        assert_eq!(claim_key(&store, 6, "c"), seen(5));
+        store.repeat_claims(RepeatedClaims::for_rebuild(&attempt));
+        assert_eq!(claim_key(&store, 7, "c"), Claim::First);
     }
 
     #[test]

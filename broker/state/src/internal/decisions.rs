@@ -4,7 +4,9 @@
 //! share one range, so a run without failures takes about ten bytes. Decisions are never changed or
 //! compacted; they are removed together with the records that they describe.
 
-use logmill_model::{Clocks, Error, Offset, PartitionId, Record, Timestamp, serialize_as_array};
+use logmill_model::{
+    Clocks, Error, Offset, PartitionId, Record, Timestamp, TopicId, serialize_as_array,
+};
 use logmill_wire::Decision;
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +49,31 @@ pub struct DecisionsRecord {
     /// Marks, without outcomes, that a rebuild may have replaced the lane's state before its next commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rebuilt: bool,
+    /// The results of the module's own claims, in the order of the decisions. `_claims` keeps only the
+    /// successful ones, and only within the window. Old brokers stored none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub claims: Vec<RecordedClaim>,
+}
+
+/// The result of a key that a module has claimed in an attempt. Takes at most 40 bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordedClaim {
+    /// The attempt: the index of its range, and its index there.
+    range: usize,
+    index: u32,
+    /// A hash of the key.
+    pub key: u64,
+    claimant: Option<(TopicId, u32, Offset)>,
+}
+
+serialize_as_array!(RecordedClaim [range, index, key, claimant]);
+
+impl RecordedClaim {
+    /// The record that had claimed the key before; `None` if the key was new.
+    pub fn claimant(&self) -> Option<RecordPosition> {
+        let (topic, index, offset) = self.claimant?;
+        Some(RecordPosition { partition: PartitionId::new(topic, index), offset })
+    }
 }
 
 /// The partitions and clocks of the attempts in one commit of a stream module's lane.
@@ -125,6 +152,8 @@ pub struct RecordedAttempt<'a> {
     pub is_redriven: bool,
     /// The clocks that a stream module saw.
     pub clocks: Option<Clocks>,
+    /// The results of the module's claims.
+    pub claims: &'a [RecordedClaim],
 }
 
 /// An output that was not stored, because its topic had a record with its idempotency key.
@@ -202,6 +231,7 @@ impl DecisionsRecord {
             duplicates,
             stream: None,
             is_rebuilt: false,
+            claims: Vec::new(),
         }
     }
 
@@ -262,6 +292,15 @@ impl DecisionsRecord {
         self.ranges.push(DecisionRange { from: offset, count: 1, attempt, decision, outputs });
     }
 
+    /// Adds the result of a claim to the outcome that was pushed last: the hash of its key, and the record
+    /// that had claimed it before.
+    pub fn push_claim(&mut self, key: u64, claimant: Option<RecordPosition>) {
+        let Some(last) = self.ranges.last() else { return };
+        let (range, index) = (self.ranges.len() - 1, last.count - 1);
+        let claimant = claimant.map(|by| (by.partition.topic, by.partition.index, by.offset));
+        self.claims.push(RecordedClaim { range, index, key, claimant });
+    }
+
     fn index_of(&mut self, partition: PartitionId) -> u32 {
         let at = self.written.iter().position(|id| *id == partition).unwrap_or_else(|| {
             self.written.push(partition);
@@ -286,13 +325,19 @@ impl DecisionsRecord {
     /// All attempts, in the order in which they were made.
     pub fn attempts(&self) -> impl Iterator<Item = RecordedAttempt<'_>> {
         let mut hashes = self.hashes.iter().copied();
+        let mut later_claims = self.claims.as_slice();
         let records = self.ranges.iter().enumerate().flat_map(|(index, range)| {
             let partition = self.source_at(index);
             let step = self.stream.as_ref().and_then(|stream| Some((stream, stream.step(index)?)));
             let offsets = (range.from.0..).take(range.count as usize).map(Offset);
-            offsets.map(move |offset| (RecordPosition { partition, offset }, range, step))
+            offsets.zip(0_u32..).map(move |(offset, within)| {
+                (RecordPosition { partition, offset }, (index, within), range, step)
+            })
         });
-        records.map(move |(position, range, step)| {
+        records.map(move |(position, at, range, step)| {
+            let own = later_claims.iter().take_while(|claim| (claim.range, claim.index) == at);
+            let (claims, rest) = later_claims.split_at(own.count());
+            later_claims = rest;
             let has_hash = range.decision == Decision::Done && !range.outputs.is_empty();
             RecordedAttempt {
                 position,
@@ -305,6 +350,7 @@ impl DecisionsRecord {
                     None => self.redriven.contains(&position.offset),
                 },
                 clocks: step.map(|(stream, step)| stream.clocks(step)),
+                claims,
             }
         })
     }
@@ -403,8 +449,6 @@ pub struct AttemptOutcome {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::TopicId;
-
     use logmill_model::FailureReason;
 
     use super::*;
@@ -445,6 +489,24 @@ mod tests {
         assert_eq!(read.source_of(A, 3), Some(other(7)));
         assert_eq!(read.outcomes_at(other(8))[0].outputs, [(A, 4)]);
         assert!(read.outcomes_at(at(8)).is_empty() && read.reads(B) && !read.reads(A));
+    }
+
+    #[test]
+    fn each_attempt_finds_the_results_of_its_claims() {
+        let expected = [vec![], vec![(7, None), (8, Some(at(1)))], vec![], vec![(7, Some(at(3)))]];
+        let mut decisions = decisions();
+        for (offset, claims) in [2, 3, 4, 9].into_iter().zip(&expected) {
+            decisions.push(Offset(offset), 1, Decision::Done, &[], None);
+            for (key, claimant) in claims {
+                decisions.push_claim(*key, *claimant);
+            }
+        }
+        let read = DecisionsRecord::decode(decisions.encode().value.as_deref()).unwrap();
+        let found = read.attempts().map(|attempt| {
+            attempt.claims.iter().map(|claim| (claim.key, claim.claimant())).collect::<Vec<_>>()
+        });
+        assert_eq!(found.collect::<Vec<_>>(), expected);
+        assert_eq!(read.ranges.len(), 2);
     }
 
     fn decisions() -> DecisionsRecord {

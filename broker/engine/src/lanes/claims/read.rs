@@ -7,7 +7,7 @@ use std::sync::Arc;
 use logmill_log::{Log, StoredBatch};
 use logmill_model::{DeploymentId, Offset, PartitionId, RecordRef, RecordSource, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::internal::ClaimRecord;
+use logmill_state::internal::{ClaimRecord, RecordPosition};
 use logmill_state::views::recovery::recover;
 use logmill_state::views::view::{AppendPoint, LogChange, View};
 
@@ -71,7 +71,7 @@ impl Claimants {
     }
 
     /// The record whose claim is at this offset of `_claims`; None if the claim is only on disk.
-    pub(crate) fn record_of(&self, position: Offset) -> Option<RecordSource> {
+    pub(crate) fn record_of(&self, position: Offset) -> Option<RecordPosition> {
         let read = &self.read;
         let known = read.claims.get(&position).cloned();
         let known = known.or_else(|| claim_at(read.last.as_ref()?, position).ok());
@@ -80,7 +80,7 @@ impl Claimants {
             claim_at(batches.first()?, position).ok()
         };
         let ClaimRecord { source, offset } = known.or_else(in_memory)?;
-        Some(self.name(source, offset))
+        Some(RecordPosition { partition: source, offset })
     }
 
     /// Names a record for a module.

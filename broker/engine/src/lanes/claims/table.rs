@@ -49,8 +49,8 @@ impl Fingerprint {
         usize::try_from((high * SHARDS as u128) >> u32::BITS).expect("less than SHARDS")
     }
 
-    /// Uses bits that hardly affect the shard.
-    pub(super) fn hash(self) -> u64 {
+    /// Uses bits that hardly affect the shard. `_decisions` stores this hash, so it must not change.
+    pub(crate) fn hash(self) -> u64 {
         let low = (self.0 >> TIME_BITS) & u128::from(u64::MAX);
         u64::try_from(low).expect("masked to 64 bits")
     }

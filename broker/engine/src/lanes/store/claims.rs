@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{Offset, PartitionId, Timestamp};
-use logmill_state::internal::RecordPosition;
+use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wasm::{Claim, StateLimitExceeded};
 
 use super::CallClaims;
 use crate::lanes::claims::{ClaimLookup, Claimants, Claims, Fingerprint, HeldKeys};
-use crate::limits::CLAIMS_CALL_BYTES_MAX;
+use crate::limits::{CLAIMS_CALL_BYTES_MAX, CLAIMS_RECORDED_MAX};
 
 pub(crate) const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
     what: "keys claimed in one call",
@@ -47,13 +47,24 @@ pub(crate) struct ClaimBuffer {
     record: RecordPosition,
     now: Timestamp,
     wait: Option<ClaimWait>,
+    /// The results of the module's claims in the current call: the key's hash, and an earlier claimant.
+    results: Vec<(u64, Option<RecordPosition>)>,
 }
 
 impl ClaimBuffer {
     pub(super) fn new(claims: Arc<Claims>, claimants: Claimants, lane: PartitionId) -> Self {
         let held = HeldKeys::none(Arc::clone(&claims), lane);
         let record = RecordPosition { partition: lane, offset: Offset::ZERO };
-        Self { claimants, lane, held, record, now: Timestamp::ZERO, wait: None, claims }
+        Self {
+            claimants,
+            lane,
+            held,
+            record,
+            now: Timestamp::ZERO,
+            wait: None,
+            results: Vec::new(),
+            claims,
+        }
     }
 
     pub(super) fn deployment_claims(&self) -> &Arc<Claims> {
@@ -63,16 +74,24 @@ impl ClaimBuffer {
     /// Releases the keys of the call.
     pub(super) fn release(&mut self) {
         self.held.release_call();
+        self.results.clear();
     }
 
-    fn try_claim(&mut self, key: Bytes) -> ClaimLookup {
+    /// Adds the results of the call's claims to its decision, which is the last one.
+    pub(super) fn record_results(&self, decisions: &mut DecisionsRecord) {
+        for (key, claimant) in &self.results {
+            decisions.push_claim(*key, *claimant);
+        }
+    }
+
+    fn try_claim(&mut self, key: Bytes) -> (Fingerprint, ClaimLookup) {
         let (fingerprint, lookup) = self.held.try_claim(key, self.record, self.now);
         match lookup {
             ClaimLookup::Held => self.wait = Some(ClaimWait::Key(fingerprint)),
             ClaimLookup::Full => self.wait = Some(ClaimWait::Room),
             _ => {}
         }
-        lookup
+        (fingerprint, lookup)
     }
 
     /// Moves the call's keys to the run and returns their size in bytes.
@@ -97,7 +116,7 @@ impl CallClaims for ClaimBuffer {
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
-        match self.try_claim(key) {
+        match self.try_claim(key).1 {
             ClaimLookup::First | ClaimLookup::Own => ClaimCheck::First,
             ClaimLookup::Earlier(_) | ClaimLookup::Seen(_) => ClaimCheck::Duplicate,
             ClaimLookup::Held | ClaimLookup::Full => ClaimCheck::Waits(self.take_wait()),
@@ -105,24 +124,28 @@ impl CallClaims for ClaimBuffer {
     }
 
     fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        Ok(match self.try_claim(Bytes::copy_from_slice(key.as_bytes())) {
+        let (fingerprint, lookup) = self.try_claim(Bytes::copy_from_slice(key.as_bytes()));
+        let claimant = match lookup {
             ClaimLookup::First if self.held.call_bytes() > CLAIMS_CALL_BYTES_MAX => {
                 return Err(CALL_FULL);
             }
-            ClaimLookup::First | ClaimLookup::Own => Claim::First,
-            ClaimLookup::Earlier(record) => {
-                Claim::Seen(self.claimants.name(record.partition, record.offset))
-            }
+            ClaimLookup::First | ClaimLookup::Own => None,
+            ClaimLookup::Earlier(record) => Some(record),
             ClaimLookup::Seen(position) => match self.claimants.record_of(position) {
-                Some(record) => Claim::Seen(record),
+                Some(record) => Some(record),
                 None if self.claimants.is_full() => return Err(CALL_FULL),
                 None => {
                     self.wait = Some(ClaimWait::Read { record: self.record.offset, position });
-                    Claim::Busy
+                    return Ok(Claim::Busy);
                 }
             },
-            ClaimLookup::Held | ClaimLookup::Full => Claim::Busy,
-        })
+            ClaimLookup::Held | ClaimLookup::Full => return Ok(Claim::Busy),
+        };
+        if self.results.len() < CLAIMS_RECORDED_MAX {
+            self.results.push((fingerprint.hash(), claimant));
+        }
+        Ok(claimant
+            .map_or(Claim::First, |by| Claim::Seen(self.claimants.name(by.partition, by.offset))))
     }
 
     fn take_wait(&mut self) -> ClaimWait {

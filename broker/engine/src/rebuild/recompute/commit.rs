@@ -18,6 +18,7 @@ use crate::lanes::stream::TIMERS;
 use crate::rebuild::{Rebuild, rejected};
 use crate::replay::history::{RecordedCommit, StoredRecord, incomplete, is_handled};
 use crate::replay::runner::{Keys, Runner, holder};
+use crate::replay::store::RepeatedClaims;
 
 /// The records and timers that await a retry, by the holder of their key. A timer's position maps to its
 /// counterpart, which was taken from the rebuilt state.
@@ -130,7 +131,8 @@ impl RepeatedCommit<'_> {
         let stored = stored.ok_or_else(|| self.missing(attempt))?;
         // The record was no duplicate then.
         self.runner.store.expect(Some(ClaimCheck::First));
-        self.finish(self.commit.call(&self.runner.consumer, input, attempt, stored, None))
+        let call = self.commit.call(&self.runner.consumer, input, attempt, stored, None);
+        self.finish(call, Some(attempt))
     }
 
     /// Fires the timers that precede an attempt. Those of other keys do not precede a parked record.
@@ -169,7 +171,7 @@ impl RepeatedCommit<'_> {
             }
             let stored = stored.ok_or_else(|| self.missing(attempt))?;
             let call = self.commit.call(&self.runner.consumer, TIMERS, attempt, stored, None);
-            return self.finish(call);
+            return self.finish(call, Some(attempt));
         }
         let Some(stored) = stored else {
             // The clocks fire the counterpart, which is wrong only if the timer never took effect.
@@ -190,7 +192,7 @@ impl RepeatedCommit<'_> {
                 lane.parked.insert(&recorded.key, attempt.position, timer);
                 Ok(())
             }
-            (_, Some(timer)) if is_handled(attempt) => self.fire(timer, clocks, false),
+            (_, Some(timer)) if is_handled(attempt) => self.fire(timer, clocks, Some(attempt)),
             _ => Ok(()),
         }
     }
@@ -225,23 +227,36 @@ impl RepeatedCommit<'_> {
                 self.runner.remove_timer(&timer)?;
                 return Ok(Some(timer));
             }
-            self.fire(timer, clocks, true)?;
+            self.fire(timer, clocks, None)?;
         }
         Ok(None)
     }
 
-    fn fire(&mut self, timer: Timer, clocks: Clocks, is_in_state: bool) -> Result<(), Error> {
+    /// Fires a timer. The counterpart of a `recorded` one has already left the state.
+    fn fire(
+        &mut self,
+        timer: Timer,
+        clocks: Clocks,
+        recorded: Option<&RecordedAttempt<'_>>,
+    ) -> Result<(), Error> {
         let mut call = self.runner.consumer.fire(timer, Offset::ZERO, clocks, self.commit.now());
         if let Some(stream) = &mut call.stream {
-            stream.is_firing = is_in_state;
+            stream.is_firing = recorded.is_none();
         }
-        self.finish(call)
+        self.finish(call, recorded)
     }
 
     /// Makes a call, with the retries of the deployment in virtual time, and discards its outputs.
-    fn finish(&mut self, mut call: Call) -> Result<(), Error> {
+    fn finish(
+        &mut self,
+        mut call: Call,
+        recorded: Option<&RecordedAttempt<'_>>,
+    ) -> Result<(), Error> {
         let rebuild = self.rebuild;
         rebuild.check_stop()?;
+        self.runner
+            .store
+            .repeat_claims(recorded.map(RepeatedClaims::for_rebuild).unwrap_or_default());
         let retry_time = |due: Timestamp| rebuild.check_stop().ok().map(|()| due);
         let handled = self.runner.finish(&mut call, &retry_time);
         self.runner.store.check()?;

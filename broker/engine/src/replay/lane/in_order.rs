@@ -34,6 +34,7 @@ use crate::replay::Job;
 use crate::replay::history::{History, RecordedCommit, StoredRecord, is_handled, resume};
 use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::{Handled, Keys, Runner, holder, stopped};
+use crate::replay::store::RepeatedClaims;
 use clocks::LaneClocks;
 use unrecorded::Input;
 use window::{Point, Survey, Window};
@@ -367,7 +368,9 @@ impl<'a> InOrder<'a> {
             };
             runner.store.set_commit(Some(commit.csn));
             runner.store.expect(Some(claim_check(decision)));
+            runner.store.repeat_claims(RepeatedClaims::for_replay(attempt));
             run.attempt(runner, &mut call, failure.clone(), is_last)?;
+            runner.store.repeat_claims(RepeatedClaims::default());
             if let Some(clocks) = self.clocks.as_mut().filter(|_| index == 0) {
                 clocks.note_event_time(&call);
             }
