@@ -84,6 +84,7 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
     );
     let counts = json!({"records": 4, "total": 4, "added": 0, "changed": 2, "removed": 0});
     assert_eq!(lines[2]["counts"], counts);
+    wait_for(&broker, RebuildState::Canceled).await;
     assert_eq!(state(&broker).await, "in/0  a  20\nin/1  a  10\n");
 
     // The swap includes a record that arrives after the comparison.

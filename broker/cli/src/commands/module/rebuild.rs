@@ -53,15 +53,19 @@ impl Args {
         let started = admin.call(ops::RebuildStart { name: name.clone() }).await?;
         let mut rebuild = wait(&admin, started).await?;
         if rebuild.state == RebuildState::Ready {
-            rebuild.examples.iter().try_for_each(|example| show(output, example))?;
             let RebuildCounts { records, added, changed, removed, .. } = rebuild.counts;
+            let is_unchanged = added + changed + removed == 0;
+            if is_unchanged || dry_run {
+                // It would count towards the limit on rebuilds until it times out.
+                rebuild.state = admin.call(ops::RebuildCancel { name: name.clone() }).await?.state;
+            }
+            rebuild.examples.iter().try_for_each(|example| show(output, example))?;
             let records = counted(records, "record");
             let keys = keys(&rebuild.counts);
             output.text(format_args!("version {} on {records}: {keys}", rebuild.version))?;
-            if added + changed + removed == 0 {
-                let canceled = admin.call(ops::RebuildCancel { name: name.clone() }).await?;
+            if is_unchanged {
                 let text = format!("the state of {name} needs no change");
-                return output.show(&summary(&canceled), text);
+                return output.show(&summary(&rebuild), text);
             }
             if dry_run {
                 output.json(&summary(&rebuild))?;
