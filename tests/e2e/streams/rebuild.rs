@@ -106,6 +106,12 @@ async fn the_history_follows_changes_of_partitions_sources_and_tables_and_a_rese
     fixture.deploy_script("--on in more").await;
     assert_unchanged(&fixture).await;
 
+    // The record from before its source was removed counts too.
+    let preview = fixture.run("module rebuild s --dry-run -o json").await.ok();
+    let lines: Vec<serde_json::Value> = preview.json();
+    let (records, total) = (&lines[0]["counts"]["records"], &lines[0]["counts"]["total"]);
+    assert!(records.as_u64() >= Some(5) && records == total, "{preview}");
+
     // A reset begins a new history, which does not need the removed source.
     fixture.deploy_script("--on in --yes").await;
     fixture.run("module reset s --to latest --forget-state --yes").await.ok();

@@ -50,6 +50,8 @@ pub(super) struct RebuiltLane {
     history: History,
     /// By input: the start of its history, and the records since then that were done or dropped.
     handled: Vec<(HistoryStart, u64)>,
+    /// The repeated records that no cursor counts: their source was removed and added again.
+    uncounted: u64,
     /// Whether a commit with clocks was repeated.
     has_clocks: bool,
     due: DueEntries,
@@ -94,7 +96,8 @@ impl Recomputation {
         let expected = self.expected();
         let covered = rebuild.db.log.durable_csn();
         let end = rebuild.db.history_start(rebuild.record.id, 0).decisions;
-        let total: u64 = expected.iter().flatten().sum();
+        let uncounted = self.lanes.iter().map(|lane| &lane.uncounted);
+        let total: u64 = expected.iter().flatten().chain(uncounted).sum();
         rebuild.status.send_modify(|status| status.counts.total = total);
         let mut next = Vec::new();
         let mut order = BinaryHeap::<Reverse<(Offset, usize)>>::new();
@@ -196,6 +199,7 @@ impl RebuiltLane {
                 comparison: None,
                 history: History::new(db, runtime, id(home), from, start.state),
                 handled: sources.iter().map(|source| (start_of(source.partition), 0)).collect(),
+                uncounted: 0,
                 has_clocks: false,
                 due: DueEntries::default(),
                 parked: ParkedKeys::default(),

@@ -79,7 +79,7 @@ impl RepeatedCommit<'_> {
             lane.history.require_tables(&self.runner.consumer, commit, &rows)?;
             self.runner.copy_rows(&rows)?;
         }
-        let mut records = 0;
+        let (mut records, mut uncounted) = (0, 0);
         for attempt in commit.decisions.attempts() {
             let input = self.runner.input_of(attempt.position.partition);
             match input {
@@ -87,10 +87,15 @@ impl RepeatedCommit<'_> {
                 Some(input) => {
                     self.repeat_record(lane, input, &attempt)?;
                     let (start, handled) = &mut lane.handled[input];
-                    let is_counted = commit.offset >= start.decisions
-                        && (is_handled(&attempt) || attempt.decision == Decision::TooManyHops);
-                    *handled += u64::from(is_counted);
-                    records += u64::from(is_counted);
+                    let count = u64::from(
+                        is_handled(&attempt) || attempt.decision == Decision::TooManyHops,
+                    );
+                    records += count;
+                    if commit.offset >= start.decisions {
+                        *handled += count;
+                    } else {
+                        uncounted += count;
+                    }
                 }
                 None if is_handled(&attempt) => {
                     let record = self.describe(attempt.position);
@@ -106,7 +111,11 @@ impl RepeatedCommit<'_> {
                 self.fire_due(Keys::Except(&is_held), None, swept)?;
             }
         }
-        self.rebuild.status.send_modify(|status| status.counts.records += records);
+        lane.uncounted += uncounted;
+        self.rebuild.status.send_modify(|status| {
+            status.counts.records += records;
+            status.counts.total += uncounted;
+        });
         Ok(())
     }
 
