@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_log::StoredBatch;
-use logmill_model::{Csn, Envelope, LaneId, Offset, PartitionId, Record, Timestamp, TopicName};
+use logmill_model::{Csn, Envelope, LaneId, Offset, PartitionId, Record, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{
@@ -149,41 +149,6 @@ impl History {
         Ok(rows)
     }
 
-    /// Fails if a table of `consumer` was another topic in a commit, which has these [`rows`](Self::rows).
-    /// Lookups would not find the rows of that topic.
-    pub(crate) fn require_tables(
-        &self,
-        consumer: &Consumer,
-        commit: &RecordedCommit,
-        rows: &[Change],
-    ) -> Result<(), Error> {
-        let Some(stream) = &consumer.stream else { return Ok(()) };
-        let catalog = self.log.db.views.catalog();
-        let time = commit.now().max(commit.append_ts);
-        let is_newer =
-            |table: &TopicName| catalog.topic(table).is_some_and(|topic| topic.created_ts > time);
-        let sets_deleted_table = |(key, value): &Change| match StateKey::decode(key) {
-            Some(StateKey::Row { table, .. }) => {
-                value.is_some() && catalog.topic_name(table).is_none()
-            }
-            _ => false,
-        };
-        let version = catalog.version(&consumer.spec().deployment, commit.decisions.version);
-        let was_table = |table: &TopicName| match version {
-            Some(version) => {
-                version.settings.stream().is_some_and(|spec| spec.tables.contains(table))
-            }
-            // Neither that version nor the name of a deleted topic is kept.
-            None => rows.iter().any(sets_deleted_table),
-        };
-        match stream.spec.tables.iter().find(|table| is_newer(table) && was_table(table)) {
-            Some(table) => Err(incomplete(&format!(
-                "the topic of its table {table} was deleted and created again"
-            ))),
-            None => Ok(()),
-        }
-    }
-
     /// Passes the changes of the lane's state in some commits to `visit`, batch by batch, continuing after
     /// the previous call. Returns `false` if compaction may have removed some.
     pub(crate) fn changes(
@@ -255,6 +220,20 @@ impl RecordedCommit {
     /// The time that the module saw. Old brokers did not record it, so it is that of the record.
     pub(crate) fn time(&self, stored: &StoredRecord) -> Timestamp {
         self.decisions.time.unwrap_or(stored.envelope.append_ts)
+    }
+
+    /// Fails if a table of `consumer` was another topic then, whose rows its lookups would not find.
+    pub(crate) fn require_tables(&self, consumer: &Consumer) -> Result<(), Error> {
+        let Some((then, now)) = self.decisions.stream.as_ref().zip(consumer.stream.as_ref()) else {
+            return Ok(());
+        };
+        for (table, topic) in &then.tables {
+            if now.tables.iter().any(|(name, id)| name == table && id != topic) {
+                let why = format!("the topic of its table {table} was deleted and created again");
+                return Err(incomplete(&why));
+            }
+        }
+        Ok(())
     }
 
     /// Builds the call of one of its attempts at a stored record, with the recorded time, number and clocks.

@@ -5,7 +5,7 @@
 //! compacted; they are removed together with the records that they describe.
 
 use logmill_model::{
-    Clocks, Error, Offset, PartitionId, Record, Timestamp, TopicId, serialize_as_array,
+    Clocks, Error, Offset, PartitionId, Record, Timestamp, TopicId, TopicName, serialize_as_array,
 };
 use logmill_wire::Decision;
 use serde::{Deserialize, Serialize};
@@ -90,6 +90,9 @@ pub struct StreamDecisions {
     /// they are ahead of `settled`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swept: Option<Clocks>,
+    /// The topics that the names of the tables stood for. Old brokers did not store them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<(TopicName, TopicId)>,
     sources: Vec<PartitionId>,
     steps: Vec<Step>,
 }
@@ -116,6 +119,7 @@ impl StreamDecisions {
             start,
             settled: start,
             swept: None,
+            tables: Vec::new(),
             sources: Vec::new(),
             steps: Vec::new(),
         }

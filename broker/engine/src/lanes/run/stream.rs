@@ -49,7 +49,8 @@ impl Run {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         if let Some(decisions) = &mut self.result.decisions {
             let generation = self.deliveries[TIMERS].cursor().generation;
-            decisions.stream = Some(StreamDecisions::new(generation, stream.progress.clocks));
+            let recorded = StreamDecisions::new(generation, stream.progress.clocks);
+            decisions.stream.insert(recorded).tables = stream.context.tables.to_vec();
         }
         self.order.is_over = !tables.is_complete;
         for (partition, next) in tables.skipped {

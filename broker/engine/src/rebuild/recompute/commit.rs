@@ -75,9 +75,8 @@ impl RepeatedCommit<'_> {
         self.runner.use_legacy_seeds(upgrade.is_some_and(|upgrade| commit.csn <= upgrade.csn));
         self.runner.store.set_commit(Some(commit.csn));
         if self.runner.has_tables() {
-            let rows = lane.history.rows(commit)?;
-            lane.history.require_tables(&self.runner.consumer, commit, &rows)?;
-            self.runner.copy_rows(&rows)?;
+            commit.require_tables(&self.runner.consumer)?;
+            self.runner.copy_rows(&lane.history.rows(commit)?)?;
         }
         let (mut records, mut uncounted) = (0, 0);
         for attempt in commit.decisions.attempts() {

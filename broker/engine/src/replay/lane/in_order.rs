@@ -230,7 +230,7 @@ impl<'a> InOrder<'a> {
         if self.lane.runners().any(|runner| runner.has_tables()) {
             let rows = self.history.rows(commit)?;
             for runner in self.lane.runners() {
-                self.history.require_tables(&runner.consumer, commit, &rows)?;
+                commit.require_tables(&runner.consumer)?;
                 runner.copy_rows(&rows)?;
             }
         }
