@@ -103,6 +103,9 @@ impl Outputs {
 
 /// Gives copied headers the role that they have in the input, since a guest sees only names and values.
 pub(crate) fn restore_roles(outputs: &mut [Output], input: &[Header]) {
+    if input.is_empty() {
+        return;
+    }
     let mut roles = HashMap::new();
     for header in input {
         // It had no effect in the input, so copying it is not the module's mistake.

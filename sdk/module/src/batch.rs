@@ -1,6 +1,6 @@
 //! The batch call: decodes records and encodes verdicts, in the layouts that the WIT package defines.
 
-use crate::{Header, Message, Retry, Verdict};
+use crate::{Header, Message, Output, Retry, Verdict};
 
 /// The length of absent bytes.
 const NONE: u32 = u32::MAX;
@@ -8,6 +8,9 @@ const NONE: u32 = u32::MAX;
 const BACKOFF: u64 = u64::MAX;
 /// The initial size of the buffer that all verdicts of a batch share.
 const VERDICT_BYTES: usize = 1024;
+
+/// The largest buffer of an output that is reused for the next record.
+const REUSED_BYTES_MAX: usize = 4096;
 
 const DONE: u8 = 0;
 const RETRY: u8 = 1;
@@ -27,13 +30,14 @@ pub(crate) fn run(
     let partition = reader.u32();
     let append_time_ms = Some(reader.u64());
     let mut verdict = Vec::with_capacity(VERDICT_BYTES);
+    let mut last = Output::new();
     while !reader.0.is_empty() {
         // The fields are read in this order.
         let message = Message {
             offset: Some(reader.u64()),
             create_time_ms: reader.u64(),
-            key: reader.bytes().map(<[u8]>::to_vec),
-            value: reader.bytes().map(<[u8]>::to_vec),
+            key: reader.bytes().map(|key| copy(key, last.key.take())),
+            value: reader.bytes().map(|value| copy(value, last.value.take())),
             headers: (0..reader.u32()).map(|_| reader.header()).collect(),
             topic: topic.to_owned(),
             partition,
@@ -42,11 +46,31 @@ pub(crate) fn run(
             first_failed_time_ms: None,
         };
         verdict.clear();
-        put_verdict(&mut verdict, &handle(message));
+        let mut result = handle(message);
+        put_verdict(&mut verdict, &result);
+        if let Ok(Verdict::Done(outputs)) = &mut result
+            && let Some(output) = outputs.last_mut()
+        {
+            let is_small = |buffer: &Vec<u8>| buffer.capacity() <= REUSED_BYTES_MAX;
+            last.key = output.key.take().filter(is_small);
+            last.value = output.value.take().filter(is_small);
+        }
+        // Freed within the record's own attempt.
+        drop(result);
         if !settle(&verdict) {
             return;
         }
     }
+}
+
+/// Copies bytes into a used buffer if they fit, since allocating takes much of a small module's time.
+fn copy(bytes: &[u8], used: Option<Vec<u8>>) -> Vec<u8> {
+    let Some(mut buffer) = used.filter(|buffer| buffer.capacity() >= bytes.len()) else {
+        return bytes.to_vec();
+    };
+    buffer.clear();
+    buffer.extend_from_slice(bytes);
+    buffer
 }
 
 /// The unread part of a batch. The broker wrote it, so a malformed one is a panic.
@@ -125,7 +149,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::Output;
 
     const BATCH: &[u8] = b"\x02\0\0\0in\x03\0\0\0\x09\0\0\0\0\0\0\0\
         \x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0k\0\0\0\0\x01\0\0\0\x01\0\0\0h\x01\0\0\0v\
@@ -158,7 +181,10 @@ mod tests {
         let first = first.with_key("k").with_header("h", "v");
         let second = Message { offset: Some(6), create_time_ms: 8, value: None, ..base };
         let done = Ok(Verdict::done([]));
-        assert_eq!(handled(&done, true).0, [first.clone(), second]);
+        assert_eq!(handled(&done, true).0, [first.clone(), second.clone()]);
+        let with_output = Ok(Verdict::done([Output::new().key("long key").value("long value")]));
+        assert_eq!(handled(&with_output, true).0, [first.clone(), second]);
+        assert_eq!(copy(b"new", Some(b"used buffer".to_vec())), b"new");
         assert_eq!(handled(&done, false).0, [first]);
     }
 

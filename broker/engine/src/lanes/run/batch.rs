@@ -39,7 +39,8 @@ impl Run {
         let mut handler = self.handler.take();
         let instance = handler.as_mut().and_then(|handler| handler.as_batched());
         let instance = instance.expect("`can_batch` has found the instance");
-        let (input, following) = self.encode(&current.call);
+        let mut input = std::mem::take(&mut self.order.batch_input);
+        let following = self.encode(&current.call, &mut input);
         let first = self.batch_call(&current.call);
         let state = self.store.shared();
         let driver = Box::new(BatchRun { run: self, current, following, next: None, settled: 0 });
@@ -50,6 +51,7 @@ impl Run {
         let driver = (driver as Box<dyn Any>).downcast().expect("the driver is returned as it was");
         let BatchRun { mut run, current, next, settled, .. } = *driver;
         run.order.batch_records = 2 * settled;
+        run.order.batch_input = input;
         run.handler = handler;
         match unsettled.map(|called| Consumer::returned(&mut run.handler, &run.store, called)) {
             Some(Ok(result)) => run.conclude(&current, result),
@@ -61,8 +63,7 @@ impl Run {
     }
 
     /// Encodes the record of a call and those after it, whose offsets it returns in reverse order.
-    fn encode(&self, call: &Call) -> (BatchInput, Vec<Offset>) {
-        let mut input = BatchInput::default();
+    fn encode(&self, call: &Call, input: &mut BatchInput) -> Vec<Offset> {
         let mut following = Vec::new();
         if let Some((_, open)) = &self.order.open {
             input.begin(&call.message.topic, call.message.partition, open.envelope.append_ts);
@@ -77,7 +78,7 @@ impl Run {
         }
         following.reverse();
         following.pop();
-        (input, following)
+        following
     }
 
     fn batch_call(&self, call: &Call) -> BatchCall {

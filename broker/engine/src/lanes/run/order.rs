@@ -11,6 +11,7 @@ use logmill_model::{Csn, LaneId, Offset, Timestamp};
 use logmill_state::delivery::{
     Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement,
 };
+use logmill_wasm::BatchInput;
 
 use super::records::OpenBatch;
 use super::{Blocker, Run, record_info};
@@ -43,6 +44,8 @@ pub(in crate::lanes) struct RunOrder {
     is_past_new: bool,
     /// The records that the last batch call has settled: a guess for the size of the next.
     pub(super) batch_records: usize,
+    /// The buffer of the last batch call.
+    pub(super) batch_input: BatchInput,
     /// For records and for timers: the slot in the in-flight file, and the input and end of its note.
     notes: [Option<(Option<Slot>, InputOffset)>; RUN_SLOTS],
 }
