@@ -31,8 +31,10 @@ impl StateChange {
         let values = [before, after.as_deref()];
         let [old_cost, new_cost] = values.map(|value| value.map_or(0, |value| cost(&key, value)));
         *state_bytes = (*state_bytes + new_cost).saturating_sub(old_cost);
-        let indexes = values.map(|value| StateKey::derived_index(&key, value?));
-        let [old, new] = if indexes[0] == indexes[1] { [None, None] } else { indexes };
+        let dues = values.map(|value| StateKey::due(&key, value?));
+        let [old_time, new_time] = dues.map(|due| due.map(|due| (due.domain, due.at)));
+        let moved = dues.map(|due| due.filter(|_| old_time != new_time));
+        let [old, new] = moved.map(|due| due.map(|due| StateKey::index(due, &key)));
         let removed = old.map(|index| (index.into(), Self { value: None, existed: true }));
         let added =
             new.map(|index| (index.into(), Self { value: Some(Bytes::new()), existed: false }));

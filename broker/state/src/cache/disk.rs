@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use fjall::config::{CompressionPolicy, PartitioningPolicy};
+use fjall::config::{
+    CompressionPolicy, HashRatioPolicy, PartitioningPolicy, RestartIntervalPolicy,
+};
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use logmill_model::PartitionId;
 use xxhash_rust::xxh3::xxh3_128;
@@ -75,6 +77,9 @@ impl Disk {
             KeyspaceCreateOptions::default()
                 .index_block_partitioning_policy(PartitioningPolicy::all(true))
                 .filter_block_partitioning_policy(PartitioningPolicy::all(true))
+                // Most reads are of single keys, which these two make about a tenth faster.
+                .data_block_hash_ratio_policy(HashRatioPolicy::all(1.0))
+                .data_block_restart_interval_policy(RestartIntervalPolicy::all(8))
                 .data_block_compression_policy(CompressionPolicy::disabled())
         })?;
         Ok(Self { keyspace, database })

@@ -161,9 +161,13 @@ impl<'a> StateKey<'a> {
 
     /// The index key that a key and its value imply: there is one for each entry with a due time.
     pub fn derived_index(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+        Some(Self::index(Self::due(key, value)?, key))
+    }
+
+    /// The due time in the value of a key, if the key is that of an entry.
+    pub(crate) fn due(key: &[u8], value: &[u8]) -> Option<Due> {
         let mut value = Some(value).filter(|_| key.first() == Some(&ENTRY))?;
-        let (due, ..) = StoredEntry::get_due(&mut value).flatten()?;
-        Some(Self::index(due, key))
+        StoredEntry::get_due(&mut value).flatten().map(|(due, ..)| due)
     }
 
     /// Whether a key belongs to the index, which is not logged and does not count towards the quota.
