@@ -1,7 +1,8 @@
 //! Repeats one commit of a lane: the records that were done or dropped, and the timers between them.
 //!
 //! Timers are those that the rebuilt state has. One fires where the timer with its key and name fired, or
-//! else once the recorded clocks have passed it. As in the lane, a key that awaits a retry holds its timers.
+//! else once the recorded clocks have passed it: before an attempt of its key, or at the end of a commit.
+//! An attempt of another key proves nothing, since a record that is parked without one holds its timers.
 
 use std::collections::HashMap;
 
@@ -130,7 +131,9 @@ impl RepeatedCommit<'_> {
         let stored = lane.history.record(self.commit, attempt)?;
         if let Some(clocks) = attempt.clocks {
             let key = stored.as_ref().and_then(|stored| stored.record.key.as_deref());
-            self.fire_before(&lane.parked, attempt, key, clocks)?;
+            if let Some(key) = key {
+                self.fire_due(Keys::Only(key), None, clocks)?;
+            }
             lane.parked.follow(stored.as_ref(), attempt);
         }
         if !is_handled(attempt) {
@@ -141,26 +144,6 @@ impl RepeatedCommit<'_> {
         self.runner.store.expect(Some(ClaimCheck::First));
         let call = self.commit.call(&self.runner.consumer, input, attempt, stored, None);
         self.finish(call, Some(attempt))
-    }
-
-    /// Fires the timers that precede an attempt. Those of other keys do not precede a parked record.
-    fn fire_before(
-        &mut self,
-        parked: &ParkedKeys,
-        attempt: &RecordedAttempt<'_>,
-        key: Option<&[u8]>,
-        clocks: Clocks,
-    ) -> Result<(), Error> {
-        let start = self.commit.decisions.stream.as_ref().map_or(clocks, |stream| stream.start);
-        let is_behind = clocks.processing < start.processing || clocks.watermark < start.watermark;
-        let was_parked = is_behind || attempt.attempt > 1 || attempt.is_redriven;
-        let is_held = |holder: u64| parked.holds(holder);
-        let keys = match key {
-            Some(key) if was_parked => Keys::Only(key),
-            None if was_parked => return Ok(()),
-            _ => Keys::Except(&is_held),
-        };
-        self.fire_due(keys, None, clocks).map(drop)
     }
 
     /// Gives the counterpart of a recorded timer the same fate. A timer that awaits a retry or is a dead
@@ -193,7 +176,7 @@ impl RepeatedCommit<'_> {
         })?;
         let timer = match lane.parked.remove(&recorded.key, attempt.position) {
             Some(timer) => timer,
-            None => self.take_counterpart(&lane.parked, &recorded, clocks)?,
+            None => self.take_counterpart(&recorded, clocks)?,
         };
         match (attempt.decision, timer) {
             (Decision::Retried(_), timer) => {
@@ -205,20 +188,17 @@ impl RepeatedCommit<'_> {
         }
     }
 
-    /// Removes the due timer with the key and name of a recorded one, after firing those that
-    /// precede it.
+    /// Removes the due timer with the key and name of a recorded one, after firing the earlier ones of
+    /// that key.
     fn take_counterpart(
         &mut self,
-        parked: &ParkedKeys,
         recorded: &Timer,
         clocks: Clocks,
     ) -> Result<Option<Timer>, Error> {
         if self.runner.counterpart(recorded)?.is_none_or(|timer| !timer.due().has_passed(clocks)) {
             return Ok(None);
         }
-        let own = holder(&recorded.key);
-        let is_held = |other: u64| other != own && parked.holds(other);
-        self.fire_due(Keys::Except(&is_held), Some(recorded), clocks)
+        self.fire_due(Keys::Only(&recorded.key), Some(recorded), clocks)
     }
 
     /// Fires the due timers of some keys. Stops at the counterpart of `until`, which it removes and returns.
