@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logmill_client::{DeploymentDescription, Timestamp, World};
-use logmill_model::partition_of_key;
+use logmill_model::{RecordBatch, partition_of_key};
 use logmill_tests::{guest, read_all, record, until};
 
 use super::fixture::{
@@ -16,6 +16,30 @@ const YEAR_2100_MS: u64 = 4_102_444_800_000;
 fn watermark(deployment: &DeploymentDescription) -> u64 {
     let lanes = deployment.stream_lanes.iter();
     lanes.map(|lane| lane.watermark.unwrap_or_default().0).min().unwrap()
+}
+
+#[tokio::test]
+async fn a_backlog_keeps_its_commit_order_unless_a_batch_is_earlier_in_event_time() {
+    let fixture = Fixture::start(&[("orders", 1), ("payments", 1)]).await;
+    let batches: [(&str, &[u64]); 8] = [
+        ("orders", &[10]),
+        ("orders", &[20]),
+        ("payments", &[25, 5]),
+        ("orders", &[30]),
+        ("orders", &[40]),
+        ("orders", &[50]),
+        ("payments", &[35]),
+        ("payments", &[55]),
+    ];
+    for (topic, times) in batches {
+        let records = times.iter().map(|time| timed("k", *time, &format!("say {time}")));
+        let batch = RecordBatch::from_records(&Vec::from_iter(records)).unwrap();
+        let producer = fixture.client.producer(topic.parse().unwrap()).await.unwrap();
+        producer.send_batch(0, batch).await.unwrap().wait().await.unwrap();
+    }
+    fixture.deploy_script(&format!("--on orders payments {TIMED} --from earliest")).await;
+    let expected = ["10", "20", "25", "5", "30", "40", "35", "50", "55"];
+    assert_eq!(of_key(&fixture.outputs(9).await, "k"), expected);
 }
 
 #[tokio::test]

@@ -1,13 +1,14 @@
 //! Decides which call of a run is next.
 //!
 //! Due parked records come first, then new ones. Of several partitions, the batch that was committed first
-//! is next; with event time, that of the partition which is furthest behind. In a stream module's lane,
+//! is next, unless another one is entirely earlier in event time. In a stream module's lane,
 //! the entries that are due by a record's clocks precede it.
 
 use std::collections::VecDeque;
+use std::iter;
 
 use logmill_log::StoredBatch;
-use logmill_model::{Csn, LaneId, Offset, Timestamp};
+use logmill_model::{LaneId, Offset, Timestamp};
 use logmill_state::delivery::{
     Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement,
 };
@@ -17,7 +18,7 @@ use super::records::OpenBatch;
 use super::{Blocker, Run, record_info};
 use crate::lanes::call::Call;
 use crate::lanes::read::{Batches, DueRecord, NewBatches};
-use crate::lanes::stream::{StreamContext, TIMERS};
+use crate::lanes::stream::TIMERS;
 use crate::limits::{IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::in_flight::{InFlightRanges, RUN_SLOTS, Slot};
 
@@ -171,26 +172,18 @@ impl Run {
 
     /// Opens the next batch, if it is known to be next, and advances the clocks to it.
     fn open_next(&mut self) -> Result<(), Blocker> {
-        let Some(NewBatches { inputs, cut }) = &mut self.order.new else { return Ok(()) };
-        let by_event_time =
-            self.context.stream.as_ref().is_some_and(StreamContext::reads_event_time);
-        let mut first = None::<(Option<Timestamp>, Csn, usize)>;
-        let mut oldest = None::<Timestamp>;
-        let mut is_known = true;
-        for (input, unread) in inputs.iter().enumerate() {
-            let cursor = self.deliveries[input].cursor();
-            let Some(stored) = unread.batches.front() else {
-                is_known &= cursor.next >= unread.end;
-                continue;
-            };
-            let rank = (cursor.event_ts.filter(|_| by_event_time), stored.envelope.csn, input);
-            first = Some(first.map_or(rank, |first| first.min(rank)));
-            let append_ts = stored.envelope.append_ts;
-            oldest = Some(oldest.map_or(append_ts, |oldest| oldest.min(append_ts)));
-        }
+        let Some(NewBatches { inputs, cut }) = &self.order.new else { return Ok(()) };
+        let is_known = inputs.iter().zip(&self.deliveries).all(|(unread, delivery)| {
+            !unread.batches.is_empty() || delivery.cursor().next >= unread.end
+        });
+        let fronts = inputs.iter().enumerate();
+        let fronts = fronts.filter_map(|(input, unread)| Some((input, unread.batches.front()?)));
+        let oldest = fronts.clone().map(|(_, stored)| stored.envelope.append_ts).min();
         // After the cut, a partition that was not read may have an earlier commit.
-        let next = first.filter(|(_, csn, _)| is_known && csn <= cut);
-        match next.and_then(|(.., input)| Some((input, inputs[input].batches.pop_front()?))) {
+        let next =
+            self.choose(fronts.filter(|(_, stored)| is_known && stored.envelope.csn <= *cut));
+        let next = next.zip(self.order.new.as_mut());
+        match next.and_then(|(input, new)| Some((input, new.inputs[input].batches.pop_front()?))) {
             Some((input, stored)) => self.order.open = Some((input, self.budget.open(&stored)?)),
             None => self.order.is_past_new = true,
         }
@@ -199,6 +192,37 @@ impl Run {
         }
         self.advance_watermark();
         Ok(())
+    }
+
+    /// Of the next batches of the inputs, returns the input of the one that was committed first, so that a
+    /// response follows its request. But if sources were loaded one after the other, the watermark would then
+    /// wait for the last. So the input that is furthest behind goes first if all records of its batch are
+    /// earlier than the event time that the other has reached.
+    fn choose<'a>(
+        &self,
+        fronts: impl Iterator<Item = (usize, &'a StoredBatch)> + Clone,
+    ) -> Option<usize> {
+        let cursor = |input: usize| self.deliveries[input].cursor();
+        let (first, _) = fronts.clone().min_by_key(|(_, stored)| stored.envelope.csn)?;
+        let Some(stream) = self.context.stream.as_ref().filter(|stream| stream.reads_event_time())
+        else {
+            return Some(first);
+        };
+        let (behind, stored) = fronts.min_by_key(|(input, _)| cursor(*input).event_ts)?;
+        let reached = cursor(first).event_ts;
+        // An invalid batch or time is reported when it is handled.
+        let is_earlier = |mut open: OpenBatch| {
+            let mut next = cursor(behind).next;
+            let mut times = iter::from_fn(|| {
+                let (offset, record) = open.take_from(next)?;
+                next = offset.next();
+                Some(stream.spec.event_time.extract(&record).ok().flatten())
+            });
+            times.all(|time| time < reached)
+        };
+        let overtakes =
+            cursor(behind).event_ts < reached && OpenBatch::new(stored).is_ok_and(is_earlier);
+        Some(if overtakes { behind } else { first })
     }
 
     pub(super) fn is_suspect(&self, at: InputOffset) -> bool {
