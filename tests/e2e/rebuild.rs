@@ -43,7 +43,7 @@ async fn wait_for(broker: &Broker, state: RebuildState) -> RebuildDescription {
 
 /// Starts a rebuild, and returns the request that confirms it.
 async fn prepare(broker: &Broker) -> ops::RebuildConfirm {
-    let start = ops::RebuildStart { name: "r".parse().unwrap() };
+    let start = ops::RebuildStart { name: "r".parse().unwrap(), allow_rejected: false };
     broker.admin().await.call(start).await.unwrap();
     let RebuildDescription { name, rebuild, .. } = wait_for(broker, RebuildState::Ready).await;
     ops::RebuildConfirm { name, rebuild }
@@ -82,7 +82,8 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
         (&lines[0]["before"]["value"], &lines[0]["after"]["value"]),
         (&json!("20"), &json!("2"))
     );
-    let counts = json!({"records": 4, "total": 4, "added": 0, "changed": 2, "removed": 0});
+    let counts =
+        json!({"records": 4, "total": 4, "rejected": 0, "added": 0, "changed": 2, "removed": 0});
     assert_eq!(lines[2]["counts"], counts);
     wait_for(&broker, RebuildState::Canceled).await;
     assert_eq!(state(&broker).await, "in/0  a  20\nin/1  a  10\n");
@@ -173,6 +174,32 @@ async fn a_failing_record_or_the_state_limit_aborts_a_rebuild() {
     deploy(&broker, "--config step=1").await;
     broker.run("module limits r --max-state 64KiB --yes").await.ok();
     assert_aborts(&broker, "in/1 offset 2: the lane has reached its state limit").await;
+}
+
+#[tokio::test]
+async fn rejected_records_are_left_out_only_if_that_is_allowed() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a", "1 count a", "2 count a", "3 count b"]).await;
+    deploy(&broker, "--config step=x").await;
+    let failed = broker.run("module rebuild r --allow-rejected --yes").await;
+    let failed = failed.rejected(1, "fails on the record at in/0 offset 0");
+    assert!(!failed.stderr.contains("--allow-rejected"), "{failed}");
+
+    deploy(&broker, "--config step=10 --config max=10").await;
+    assert_aborts(&broker, "add --allow-rejected").await;
+    let first = "the record at in/0 offset 1: rejected: over the maximum";
+    let unconfirmed = broker.run("module rebuild r --allow-rejected").await.rejected(2, "--yes");
+    let shown = format!("2 rejected and left out; the first is {first}");
+    assert!(unconfirmed.stdout.contains(&shown), "{unconfirmed}");
+    assert_aborts(&broker, "unfinished rebuild with --allow-rejected").await;
+
+    let done = broker.run("module rebuild r --allow-rejected --yes -o json").await.ok();
+    let lines: Vec<Value> = done.json();
+    let summary = lines.last().unwrap();
+    assert_eq!(summary["counts"]["rejected"], 2);
+    assert_eq!(summary["first_rejected"], first);
+    assert_eq!(state(&broker).await, "in/0  a  10\nin/0  b  10\n");
+    assert!(broker.values("r.dlq").await.is_empty());
 }
 
 #[tokio::test]

@@ -40,6 +40,8 @@ struct Rebuild {
     record: Arc<DeploymentRecord>,
     version: Arc<VersionRecord>,
     basis: Basis,
+    /// Whether the module's verdict dead-letter is counted, instead of failing the rebuild.
+    allow_rejected: bool,
     status: watch::Sender<RebuildDescription>,
     /// Set when it has ended, to stop its thread and its calls.
     stop: CancelFlag,
@@ -65,16 +67,27 @@ impl Rebuilds {
     }
 
     /// Starts a rebuild and returns at once. If the deployment has an unfinished one, returns that
-    /// instead; one that awaits confirmation catches up and is compared again.
+    /// instead; one that awaits confirmation catches up and is compared again. With `allow_rejected`,
+    /// the module's verdict dead-letter is counted, instead of failing the rebuild.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::RebuildRejected`] if it is not a consumer module, or too many
-    /// rebuilds are unfinished; [`Error::Quarantined`].
-    pub fn start(&self, name: &DeploymentName) -> Result<RebuildDescription, Error> {
-        let rebuild = Arc::new(Rebuild::new(&self.supervisor.db, name)?);
+    /// [`Error::UnknownDeployment`]; [`Error::RebuildRejected`] if it is not a consumer module, if too many
+    /// rebuilds are unfinished, or if its own has another `allow_rejected`; [`Error::Quarantined`].
+    pub fn start(
+        &self,
+        name: &DeploymentName,
+        allow_rejected: bool,
+    ) -> Result<RebuildDescription, Error> {
+        let rebuild = Arc::new(Rebuild::new(&self.supervisor.db, name, allow_rejected)?);
         let mut latest = self.latest.lock();
         latest.values().for_each(|other| other.check_basis());
         if let Some(earlier) = latest.get(&rebuild.record.id).filter(|other| !other.has_ended()) {
+            if earlier.allow_rejected != allow_rejected {
+                let with = if earlier.allow_rejected { "with" } else { "without" };
+                return Err(rejected(format!(
+                    "{name} has an unfinished rebuild {with} --allow-rejected; continue {with} that flag, or end it with --cancel"
+                )));
+            }
             earlier.advance(RebuildState::Ready, RebuildState::Running);
             return Ok(earlier.describe());
         }
@@ -154,7 +167,7 @@ impl Rebuilds {
 }
 
 impl Rebuild {
-    fn new(db: &Arc<Database>, name: &DeploymentName) -> Result<Self, Error> {
+    fn new(db: &Arc<Database>, name: &DeploymentName, allow_rejected: bool) -> Result<Self, Error> {
         let catalog = db.views.catalog();
         let record = Arc::clone(catalog.existing(name)?);
         let version = catalog.active_version(name).filter(|_| record.world == World::Consumer);
@@ -168,11 +181,21 @@ impl Rebuild {
             state: RebuildState::Running,
             reason: None,
             counts: RebuildCounts::default(),
+            first_rejected: None,
             examples: Vec::new(),
         });
         let basis = Basis::new(db, &record)?;
         let stop = CancelFlag::default();
-        Ok(Self { db: Arc::clone(db), name: name.clone(), record, version, basis, status, stop })
+        Ok(Self {
+            db: Arc::clone(db),
+            name: name.clone(),
+            record,
+            version,
+            basis,
+            allow_rejected,
+            status,
+            stop,
+        })
     }
 
     fn describe(&self) -> RebuildDescription {
@@ -210,6 +233,25 @@ impl Rebuild {
         let RebuildDescription { name, state, reason, .. } = self.describe();
         let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
         rejected(format!("the rebuild of {name} cannot be {action}: its state is {state}{reason}"))
+    }
+
+    /// Handles a call that has not succeeded: counts it if that is allowed, and else fails.
+    /// `is_rejected` states whether the module's verdict was dead-letter.
+    fn report_failure(&self, subject: &str, why: &str, is_rejected: bool) -> Result<(), Error> {
+        if is_rejected && self.allow_rejected {
+            self.status.send_modify(|status| {
+                status.counts.rejected += 1;
+                status.first_rejected.get_or_insert_with(|| format!("{subject}: {why}"));
+            });
+            return Ok(());
+        }
+        let version = self.record.active_version;
+        let remedy = if is_rejected {
+            "; to leave out the records and timers that it rejects, add --allow-rejected"
+        } else {
+            ""
+        };
+        Err(rejected(format!("version {version} fails on {subject}: {why}{remedy}")))
     }
 
     /// Fails if the rebuild must stop.

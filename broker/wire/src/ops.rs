@@ -204,6 +204,9 @@ operations! {
     "rebuild.start" RebuildStart {
         /// The deployment name.
         pub name: DeploymentName,
+        /// Whether the module's verdict dead-letter is counted, instead of failing the rebuild.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub allow_rejected: bool,
     } -> RebuildDescription, Admin;
     /// Describes the latest rebuild of a deployment.
     "rebuild.show" RebuildShow {

@@ -60,6 +60,26 @@ async fn passed_timers_fire_without_outputs_and_later_ones_stay() {
 }
 
 #[tokio::test]
+async fn a_rejected_timer_is_removed_and_changes_nothing_else() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;
+    fixture.send("gates", record("g", "reject")).await;
+    let records =
+        [timed("k", 50_000, "timer t event +20000 count n; gate g"), timed("k", 60_000, "say now")];
+    fixture.send_all("in", records.map(|record| shifted(record, 5))).await;
+    fixture.outputs(1).await;
+    // With these event times, the lane's watermark has passed the timer.
+    fixture.deploy_script("--event-time header:shifted --yes").await;
+    fixture.run("module rebuild s --yes").await.rejected(1, "add --allow-rejected");
+    let result = fixture.run("module rebuild s --allow-rejected --yes").await.ok();
+    for shown in
+        ["0 keys added, 0 changed, 1 removed", "1 rejected and left out; the first is the timer"]
+    {
+        assert!(result.stdout.contains(shown), "{result}");
+    }
+}
+
+#[tokio::test]
 async fn redriven_records_and_timers_count_once_with_their_edited_values() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;

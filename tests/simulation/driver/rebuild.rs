@@ -65,7 +65,10 @@ impl Driver {
 
     /// Rebuilds and swaps. Returns the number of changed keys, which must be 0 unless they `may_change`.
     async fn rebuild(&mut self, name: &str, aborts: Aborts, may_change: bool) -> Checked<u64> {
-        let started = self.broker.call(ops::RebuildStart { name: parsed(name) }).await?;
+        let started = self
+            .broker
+            .call(ops::RebuildStart { name: parsed(name), allow_rejected: false })
+            .await?;
         let mut described = self.wait_for_rebuild(started).await?;
         let RebuildCounts { added, changed, removed, .. } = described.counts;
         if described.state == RebuildState::Ready {

@@ -16,7 +16,7 @@ impl Handler for ops::RebuildStart {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().rebuilds().start(&self.name)
+        cx.engine().rebuilds().start(&self.name, self.allow_rejected)
     }
 }
 
@@ -36,9 +36,11 @@ impl Handler for ops::RebuildConfirm {
     }
 
     fn resolved_detail(confirmed: &Self::Response) -> Option<String> {
-        let RebuildCounts { added, changed, removed, .. } = confirmed.counts;
+        let RebuildCounts { rejected, added, changed, removed, .. } = confirmed.counts;
         let rebuild = confirmed.rebuild;
-        Some(format!("rebuild={rebuild} added={added} changed={changed} removed={removed}"))
+        Some(format!(
+            "rebuild={rebuild} added={added} changed={changed} removed={removed} rejected={rejected}"
+        ))
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

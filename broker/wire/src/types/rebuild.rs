@@ -23,6 +23,8 @@ pub struct RebuildDescription {
     pub reason: Option<String>,
     /// Its progress and result.
     pub counts: RebuildCounts,
+    /// The first [rejected](RebuildCounts::rejected) record or timer, and the module's reason.
+    pub first_rejected: Option<String>,
     /// The first 20 differences, by lane and key.
     pub examples: Vec<StateDifference>,
 }
@@ -65,6 +67,8 @@ pub struct RebuildCounts {
     pub records: u64,
     /// The records in the history. It grows while the lanes run.
     pub total: u64,
+    /// The records and timers whose verdict was dead-letter, so that their calls changed no state.
+    pub rejected: u64,
     /// Keys that only the rebuilt state has.
     pub added: u64,
     /// Keys with another value or due time.

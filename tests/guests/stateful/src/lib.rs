@@ -25,12 +25,15 @@ struct Stateful {
     query: String,
     /// The config `step`. Counting fails if it is not a number.
     step: Option<String>,
+    /// The config `max`. A record that counts beyond it is rejected, after it has set the state.
+    max: Option<u64>,
 }
 
 impl Consumer for Stateful {
     fn init(config: &Config) -> Result<Self> {
         let query = config.get("query").unwrap_or_default().to_owned();
-        Ok(Self { query, step: config.get("step").map(str::to_owned) })
+        let max = config.get("max").map(str::parse::<u64>).transpose()?;
+        Ok(Self { query, step: config.get("step").map(str::to_owned), max })
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
@@ -50,6 +53,9 @@ impl Consumer for Stateful {
                 let count: u64 = state::get_text(key)?.as_deref().unwrap_or("0").parse()?;
                 let count = count + self.step.as_deref().unwrap_or("1").parse::<u64>()?;
                 state::set(key, count.to_string());
+                if self.max.is_some_and(|max| count > max) {
+                    return Ok(Verdict::dead_letter("over the maximum"));
+                }
                 let output = Output::new().key(key).value(format!("{key} {count}"));
                 finish(words.get(3), &message, output)
             }

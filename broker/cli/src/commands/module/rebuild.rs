@@ -33,8 +33,11 @@ pub(crate) struct Args {
     /// Only show the difference, and exit with 3 if there is one
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
+    /// Continue if the module's verdict on a record or timer is dead-letter; that call changes no state
+    #[arg(long)]
+    allow_rejected: bool,
     /// Cancel the deployment's rebuild, unless it is confirmed
-    #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["yes", "dry_run", "allow_rejected"])]
     cancel: bool,
     #[command(flatten)]
     confirm: ConfirmFlag,
@@ -42,7 +45,7 @@ pub(crate) struct Args {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { name, dry_run, cancel, confirm } = self;
+        let Self { name, dry_run, allow_rejected, cancel, confirm } = self;
         let admin = session.admin().await?;
         let output = &mut session.output;
         if cancel {
@@ -50,9 +53,11 @@ impl Args {
             return output
                 .show(&summary(&canceled), format_args!("canceled the rebuild of {name}"));
         }
-        let started = admin.call(ops::RebuildStart { name: name.clone() }).await?;
+        let started = admin.call(ops::RebuildStart { name: name.clone(), allow_rejected }).await?;
         let mut rebuild = wait(&admin, started).await?;
+        let mut shown_rejected = 0;
         if rebuild.state == RebuildState::Ready {
+            shown_rejected = rebuild.counts.rejected;
             let RebuildCounts { records, added, changed, removed, .. } = rebuild.counts;
             let is_unchanged = added + changed + removed == 0;
             if is_unchanged || dry_run {
@@ -63,6 +68,7 @@ impl Args {
             let records = counted(records, "record");
             let keys = keys(&rebuild.counts);
             output.text(format_args!("version {} on {records}: {keys}", rebuild.version))?;
+            show_rejected(output, &rebuild)?;
             if is_unchanged {
                 let text = format!("the state of {name} needs no change");
                 return output.show(&summary(&rebuild), text);
@@ -83,6 +89,10 @@ impl Args {
             }
             let request = ops::RebuildConfirm { name: name.clone(), rebuild: rebuild.rebuild };
             rebuild = wait(&admin, admin.call(request).await?).await?;
+        }
+        // The swap includes the records that were handled after the comparison.
+        if rebuild.counts.rejected > shown_rejected {
+            show_rejected(output, &rebuild)?;
         }
         let text = format!("replaced the state of {name}: {}", keys(&rebuild.counts));
         output.show(&summary(&rebuild), text)
@@ -107,7 +117,7 @@ async fn wait(admin: &Admin, mut rebuild: RebuildDescription) -> Result<RebuildD
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => {
                 return Err(anyhow!(
-                    "interrupted while the rebuild is {state}; `logmill module rebuild {name}` continues with it"
+                    "interrupted while the rebuild of {name} is {state}; the same command continues with it"
                 ));
             }
         }
@@ -123,9 +133,24 @@ fn keys(RebuildCounts { added, changed, removed, .. }: &RebuildCounts) -> String
     format!("{} added, {changed} changed, {removed} removed", counted(*added, "key"))
 }
 
+fn show_rejected(output: &mut Output, rebuild: &RebuildDescription) -> Result<()> {
+    if let Some(first) = &rebuild.first_rejected {
+        let rejected = rebuild.counts.rejected;
+        output.text(format_args!("{rejected} rejected and left out; the first is {first}"))?;
+    }
+    Ok(())
+}
+
 fn summary(rebuild: &RebuildDescription) -> serde_json::Value {
-    let RebuildDescription { rebuild, name, version, state, counts, .. } = rebuild;
-    json!({"rebuild": rebuild, "name": name, "version": version, "state": state, "counts": counts})
+    let RebuildDescription { rebuild, name, version, state, counts, first_rejected, .. } = rebuild;
+    json!({
+        "rebuild": rebuild,
+        "name": name,
+        "version": version,
+        "state": state,
+        "counts": counts,
+        "first_rejected": first_rejected,
+    })
 }
 
 fn show(output: &mut Output, difference: &StateDifference) -> Result<()> {

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use logmill_model::{Clocks, Offset, Timer, Timestamp};
+use logmill_model::{Clocks, FailureReason, Offset, Timer, Timestamp};
 use logmill_state::internal::{RecordPosition, RecordedAttempt};
 use logmill_wire::Decision;
 
@@ -248,6 +248,8 @@ impl RepeatedCommit<'_> {
         let retry_time = |due: Timestamp| rebuild.check_stop().ok().map(|()| due);
         let handled = self.runner.finish(&mut call, &retry_time);
         self.runner.store.check()?;
+        let verdict = Decision::DeadLettered(FailureReason::Rejected);
+        let is_rejected = handled.as_ref().is_ok_and(|handled| handled.decision == verdict);
         let why = match handled {
             Ok(handled) if handled.dead_letter.is_none() => return Ok(()),
             Ok(mut handled) => handled.failures.pop().map(|(failure, _)| failure.to_string()),
@@ -260,8 +262,7 @@ impl RepeatedCommit<'_> {
             }
             None => self.describe(self.runner.consumer.position(call.at)),
         };
-        let version = rebuild.record.active_version;
-        Err(rejected(format!("version {version} fails on {subject}: {}", why.unwrap_or_default())))
+        rebuild.report_failure(&subject, &why.unwrap_or_default(), is_rejected)
     }
 
     fn missing(&self, attempt: &RecordedAttempt<'_>) -> Error {
