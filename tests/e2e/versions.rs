@@ -119,6 +119,13 @@ async fn accepting_changed_outcomes_confirms_no_loss() {
 }
 
 #[tokio::test]
+async fn the_world_stream_is_rejected_with_its_replacement() {
+    let broker = Broker::start(PROGRAM).await;
+    let result = broker.run("module deploy m --world stream").await;
+    result.rejected(2, "a stream module is deployed as a consumer");
+}
+
+#[tokio::test]
 async fn a_diff_states_that_limits_are_not_versioned() {
     let broker = two_versions().await;
     let shown = broker.run("module diff m 1 2").await.ok().stdout;

@@ -52,6 +52,13 @@ pub struct UnknownName {
     choices: String,
 }
 
+impl UnknownName {
+    /// Replaces the list of names with advice, which follows the word "use".
+    pub(crate) fn with_advice(self, advice: &str) -> Self {
+        Self { choices: advice.to_owned(), ..self }
+    }
+}
+
 /// Returns the variant whose name is `text`.
 pub fn find_by_name<T: Copy>(
     noun: &'static str,

@@ -34,7 +34,15 @@ impl FromStr for World {
     type Err = UnknownName;
 
     fn from_str(text: &str) -> Result<Self, UnknownName> {
-        find_by_name("world", &Self::MODULE_WORLDS, Self::as_str, text)
+        find_by_name("world", &Self::MODULE_WORLDS, Self::as_str, text).map_err(
+            |error| match text {
+                // The name of a template and of a WIT world.
+                "stream" => error.with_advice(
+                    "consumer or omit the world: a stream module is deployed as a consumer",
+                ),
+                _ => error,
+            },
+        )
     }
 }
 

@@ -89,6 +89,7 @@ fn invalid_values_are_located() {
             ("", "project = »'a b'", "1 to 100 characters"),
             ("", "name = »'a/b'", "invalid deployment name"),
             (MODULE, "world = »'sink'", "invalid world \"sink\""),
+            (MODULE, "world = »'stream'", "a stream module is deployed as a consumer"),
             (MODULE, "world = »'queue'", "use consumer, router or filter"),
             (MODULE, "input = { file = 'é', topic = 't', key = »'id' }", "invalid JSON pointer"),
             (DEPLOY, "max_attempts = »-1", "whole number"),
