@@ -233,7 +233,7 @@ impl Report {
         // Waiting for these could take forever, and would only deliver the same record twice.
         for SkippedDeadLetters { why, offsets } in &marked.busy {
             let why = format!(
-                "{why}, so a redrive would deliver it twice; purge the dead letter, or redrive it after the record is settled"
+                "{why}, so a redrive would deliver it twice, even after it is settled; purge the dead letter"
             );
             self.skip(why, offsets);
         }
