@@ -206,6 +206,7 @@ async fn add_consumers(broker: &Broker) {
     let edit = broker.data().path().join("edit");
     std::fs::write(&edit, "6 count edited").unwrap();
     broker.run("dlq purge counter --offset 0 --yes").await.ok();
+    // The decisions of this attempt have the position of its dead letter.
     broker.run("dlq redrive counter --offset 1").await.ok();
     broker.described("counter", |counter| counter.counts.dead_lettered == 4).await;
     broker.run(&format!("dlq edit counter 2 --value-file {}", edit.display())).await.ok();

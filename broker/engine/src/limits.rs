@@ -83,8 +83,9 @@ pub(crate) const WEBHOOK_KEY_MS: u64 = 24 * 3_600_000;
 
 /// Records that a lane handles before it commits: its decisions have to fit a batch.
 pub(crate) const RUN_RECORDS_MAX: usize = 16_384;
-/// Results of a module's claims that a lane records before it commits, for the same reason.
-pub(crate) const RUN_CLAIMS_MAX: usize = 8192;
+/// Results of claims and positions of redriven dead letters that a lane records before it commits, for
+/// the same reason.
+pub(crate) const RUN_DETAILS_MAX: usize = 8192;
 /// Results of claims that are recorded for one call. Replays and rebuilds recompute further ones.
 pub(crate) const CLAIMS_RECORDED_MAX: usize = 1024;
 /// Records of a lane that are marked in flight at once. After a crash, they are retried one by one.

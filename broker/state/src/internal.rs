@@ -66,7 +66,7 @@ pub use cursor::{
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{
     AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt,
-    RecordedClaim, StoredOutput, StreamDecisions,
+    RecordedClaim, RecordedDeadLetter, StoredOutput, StreamDecisions,
 };
 pub use groups::{CommittedRecord, GroupsRecord};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};

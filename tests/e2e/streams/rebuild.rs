@@ -106,6 +106,34 @@ async fn redriven_records_and_timers_count_once_with_their_edited_values() {
 }
 
 #[tokio::test]
+async fn two_redriven_dead_letters_of_a_record_each_count_with_their_own_value() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {GATED}")).await;
+    fixture.send("gates", record("g", "reject")).await;
+    fixture.send("in", record("k", "gate g; count original")).await;
+    fixture.dead_letters(1).await;
+    let edited = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(edited.path(), "count edited").unwrap();
+    let path = edited.path().to_str().unwrap();
+    fixture.logmill(&["dlq", "edit", "s", "0", "--value-file", path]).await.ok();
+    fixture.run("module reset s --to earliest --forget-state --yes").await.ok();
+    fixture.dead_letters(2).await;
+
+    fixture.send("gates", record("g", "")).await;
+    fixture.run("dlq redrive s --offset 1").await.ok();
+    fixture.outputs(1).await;
+    fixture.run("dlq redrive s --offset 2").await.ok();
+    assert_eq!(fixture.outputs(2).await, ["k edited=1", "k original=1"]);
+    assert_unchanged(&fixture).await;
+
+    // A replay compares the outputs of this record, which depend on both.
+    fixture.send("in", record("k", "count edited; count original")).await;
+    fixture.outputs(4).await;
+    let replay = fixture.run("replay s --from earliest").await.ok();
+    assert!(replay.stdout.contains("; 0 differences"), "{replay}");
+}
+
+#[tokio::test]
 async fn the_history_follows_changes_of_partitions_sources_and_tables_and_a_reset() {
     let fixture = Fixture::start(&[("in", 1), ("more", 1)]).await;
     fixture.deploy_script("--on in --table gates").await;

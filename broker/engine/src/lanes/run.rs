@@ -227,6 +227,10 @@ impl Run {
         }
         let delivery = &mut self.deliveries[input];
         let is_new = offset >= delivery.cursor().next;
+        let dead_letter = call
+            .dead_letter
+            .as_ref()
+            .and_then(|_| delivery.parked_record(offset)?.place.as_deref().copied());
         let settlement =
             delivery.settle(offset, result, || record_info(offset, &call.message.record));
         self.order.has_parked |= settlement == Settlement::Retry;
@@ -236,6 +240,11 @@ impl Run {
             self.keep_clocks(call);
         }
         let decision = self.add(call, outcome, settlement, traced.as_deref());
+        if let Some(dead_letter) = dead_letter
+            && let Some(decisions) = &mut self.result.decisions
+        {
+            decisions.push_dead_letter(dead_letter);
+        }
         self.result.times.count(decision, duration);
         self.result.failures.count(decision);
         self.result.last = Some(call.at);

@@ -183,16 +183,19 @@ impl History {
         Ok(true)
     }
 
-    /// The record of an attempt; for a redriven one, its dead letter, as last edited. `None` if retention or
+    /// The record of an attempt; for a redriven one, the dead letter that it read. `None` if retention or
     /// compaction has removed it. A timer's record has no value if its first attempt succeeded.
     pub(crate) fn record(
         &mut self,
         commit: &RecordedCommit,
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<StoredRecord>, Error> {
-        let position = match attempt.is_redriven {
-            true => self.dead_letters.find(&self.log, self.lane, attempt.position, commit.csn)?,
-            false => Some(attempt.position),
+        let position = match attempt.dead_letter {
+            Some(dead_letter) => Some(dead_letter),
+            None if attempt.is_redriven => {
+                self.dead_letters.find(&self.log, self.lane, attempt.position, commit.csn)?
+            }
+            None => Some(attempt.position),
         };
         let Some(position) = position else { return Ok(None) };
         let found = self.first_from(position)?;

@@ -53,7 +53,24 @@ pub struct DecisionsRecord {
     /// successful ones, and only within the window. Old brokers stored none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub claims: Vec<RecordedClaim>,
+    /// The dead letter that each redriven attempt of a module has read, in the order of the decisions.
+    /// Old brokers stored none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dead_letters: Vec<RecordedDeadLetter>,
 }
+
+/// The position of the dead letter that an attempt has read. Takes at most 40 bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordedDeadLetter {
+    /// The attempt: the index of its range, and its index there.
+    range: usize,
+    index: u32,
+    topic: TopicId,
+    partition: u32,
+    offset: Offset,
+}
+
+serialize_as_array!(RecordedDeadLetter [range, index, topic, partition, offset]);
 
 /// The result of a key that a module has claimed in an attempt. Takes at most 40 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,6 +171,8 @@ pub struct RecordedAttempt<'a> {
     pub hash: Option<u32>,
     /// Whether it was handled as a redriven dead letter.
     pub is_redriven: bool,
+    /// The position of that dead letter. Queues, webhooks and old brokers do not record it.
+    pub dead_letter: Option<RecordPosition>,
     /// The clocks that a stream module saw.
     pub clocks: Option<Clocks>,
     /// The results of the module's claims.
@@ -236,6 +255,7 @@ impl DecisionsRecord {
             stream: None,
             is_rebuilt: false,
             claims: Vec::new(),
+            dead_letters: Vec::new(),
         }
     }
 
@@ -299,10 +319,22 @@ impl DecisionsRecord {
     /// Adds the result of a claim to the outcome that was pushed last: the hash of its key, and the record
     /// that had claimed it before.
     pub fn push_claim(&mut self, key: u64, claimant: Option<RecordPosition>) {
-        let Some(last) = self.ranges.last() else { return };
-        let (range, index) = (self.ranges.len() - 1, last.count - 1);
+        let Some((range, index)) = self.last_attempt() else { return };
         let claimant = claimant.map(|by| (by.partition.topic, by.partition.index, by.offset));
         self.claims.push(RecordedClaim { range, index, key, claimant });
+    }
+
+    /// Adds the position of the dead letter that was read to the outcome that was pushed last.
+    pub fn push_dead_letter(&mut self, position: RecordPosition) {
+        let Some((range, index)) = self.last_attempt() else { return };
+        let RecordPosition { partition, offset } = position;
+        let (topic, partition) = (partition.topic, partition.index);
+        self.dead_letters.push(RecordedDeadLetter { range, index, topic, partition, offset });
+    }
+
+    /// The index of the last range, and that of its last attempt.
+    fn last_attempt(&self) -> Option<(usize, u32)> {
+        self.ranges.last().map(|last| (self.ranges.len() - 1, last.count - 1))
     }
 
     fn index_of(&mut self, partition: PartitionId) -> u32 {
@@ -330,6 +362,7 @@ impl DecisionsRecord {
     pub fn attempts(&self) -> impl Iterator<Item = RecordedAttempt<'_>> {
         let mut hashes = self.hashes.iter().copied();
         let mut later_claims = self.claims.as_slice();
+        let mut dead_letters = self.dead_letters.iter().peekable();
         let records = self.ranges.iter().enumerate().flat_map(|(index, range)| {
             let partition = self.source_at(index);
             let step = self.stream.as_ref().and_then(|stream| Some((stream, stream.step(index)?)));
@@ -342,6 +375,7 @@ impl DecisionsRecord {
             let own = later_claims.iter().take_while(|claim| (claim.range, claim.index) == at);
             let (claims, rest) = later_claims.split_at(own.count());
             later_claims = rest;
+            let dead_letter = dead_letters.next_if(|letter| (letter.range, letter.index) == at);
             let has_hash = range.decision == Decision::Done && !range.outputs.is_empty();
             RecordedAttempt {
                 position,
@@ -353,6 +387,10 @@ impl DecisionsRecord {
                     Some((_, step)) => step.is_redriven,
                     None => self.redriven.contains(&position.offset),
                 },
+                dead_letter: dead_letter.map(|letter| RecordPosition {
+                    partition: PartitionId::new(letter.topic, letter.partition),
+                    offset: letter.offset,
+                }),
                 clocks: step.map(|(stream, step)| stream.clocks(step)),
                 claims,
             }
@@ -511,6 +549,22 @@ mod tests {
         });
         assert_eq!(found.collect::<Vec<_>>(), expected);
         assert_eq!(read.ranges.len(), 2);
+    }
+
+    #[test]
+    fn each_redriven_attempt_finds_its_dead_letter() {
+        let letter = |offset| Some(RecordPosition { partition: B, ..at(offset) });
+        let expected = [None, letter(7), None, letter(0)];
+        let mut decisions = decisions();
+        for (offset, letter) in [2, 3, 4, 3].into_iter().zip(expected) {
+            decisions.push(Offset(offset), 1, Decision::Done, &[], None);
+            if let Some(letter) = letter {
+                decisions.push_dead_letter(letter);
+            }
+        }
+        let read = DecisionsRecord::decode(decisions.encode().value.as_deref()).unwrap();
+        let found: Vec<_> = read.attempts().map(|attempt| attempt.dead_letter).collect();
+        assert_eq!(found, expected);
     }
 
     fn decisions() -> DecisionsRecord {

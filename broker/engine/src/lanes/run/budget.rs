@@ -9,7 +9,7 @@ use super::RunResult;
 use super::blocker::Blocker;
 use super::records::OpenBatch;
 use crate::limits::{
-    RUN_BATCHES_MAX, RUN_BYTES_MAX, RUN_CLAIMS_MAX, RUN_TIME_MAX, SHARED_RUN_TIME_MAX,
+    RUN_BATCHES_MAX, RUN_BYTES_MAX, RUN_DETAILS_MAX, RUN_TIME_MAX, SHARED_RUN_TIME_MAX,
 };
 use crate::modules::pool::Pool;
 
@@ -45,7 +45,10 @@ impl RunBudget {
         result.records >= self.records_max
             || self.bytes + result.outputs.bytes() * self.fan_out >= RUN_BYTES_MAX
             || result.outputs.batches() * self.fan_out >= RUN_BATCHES_MAX
-            || result.decisions.as_ref().is_some_and(|all| all.claims.len() >= RUN_CLAIMS_MAX)
+            || result
+                .decisions
+                .as_ref()
+                .is_some_and(|all| all.claims.len() + all.dead_letters.len() >= RUN_DETAILS_MAX)
             || time >= RUN_TIME_MAX
             || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting()
     }

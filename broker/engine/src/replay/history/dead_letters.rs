@@ -1,7 +1,8 @@
-//! Finds the dead letter from which a lane read a redriven record.
+//! Finds the dead letter from which a lane read a redriven record, if its decisions do not name it.
 //!
-//! Decisions do not name it. It is the record's last dead letter before the commit that is marked as
-//! redriven, since an edit purges the original and appends a copy.
+//! Old brokers did not record it. It is taken to be the record's last dead letter before the commit that is
+//! marked as redriven, since an edit purges the original and appends a copy. That can be wrong if several
+//! were redriven.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -288,7 +288,10 @@ impl<'a> InOrder<'a> {
             self.open.insert(position, attempts);
             return Ok(());
         }
-        if let Some(is_settled) = self.redriven.get_mut(&position) {
+        // After a reset, a record can have several dead letters: a success does not settle the others.
+        if matches!(decision, Decision::DeadLettered(_))
+            && let Some(is_settled) = self.redriven.get_mut(&position)
+        {
             let is_dead = |handled: &Handled| handled.dead_letter.is_some();
             *is_settled =
                 attempts.runs.each_ref().map(|run| !run.handled.as_ref().is_some_and(is_dead));
