@@ -214,6 +214,35 @@ impl Principal {
         self.authorize_timers(catalog, settings.on.iter().chain(tables))
     }
 
+    /// Authorizes using the history of a stream module's state, which may hold data of every topic that
+    /// was ever among its sources or tables. Other deployments need no further right.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`], which names no topic.
+    pub(crate) fn authorize_state_history(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+    ) -> Result<(), Error> {
+        let Some(record) = catalog.deployment(name) else { return Ok(()) };
+        let mut inputs = record.former_inputs.clone();
+        for number in catalog.version_numbers(name) {
+            if let Some(version) = catalog.version(name, number) {
+                inputs.add(&version.settings);
+            }
+        }
+        // Whoever may deploy on a topic can read it through a module.
+        let rights = [Right::Consume, Right::Deploy];
+        let may_read = |topic: &TopicName| rights.iter().any(|right| self.allows(*right, topic));
+        let is_allowed = (!inputs.is_truncated
+            || rights.iter().any(|right| self.allows_everywhere(*right)))
+            && inputs.topics.iter().all(may_read)
+            && self.authorize_timers(catalog, &inputs.topics).is_ok();
+        is_allowed.then_some(()).ok_or_else(|| {
+            self.denial(Right::Consume, &format!("a current or former source or table of {name}"))
+        })
+    }
+
     /// Authorizes replacing the `active` version of a deployment with one that has these settings.
     pub(crate) fn authorize_version(
         &self,

@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::Error;
 use crate::limits::{REBUILDS_KEPT, REBUILDS_MAX};
 use crate::supervisor::Supervisor;
+use crate::{Error, Principal};
 
 /// Starts, describes, confirms and cancels rebuilds of module state.
 pub struct Rebuilds {
@@ -64,6 +64,15 @@ fn rejected(why: impl Into<String>) -> Error {
 impl Rebuilds {
     pub(crate) fn new(supervisor: Arc<Supervisor>) -> Self {
         Self { supervisor, latest: Mutex::default(), tasks: TaskTracker::new() }
+    }
+
+    /// Authorizes the rebuilds of a deployment, whose differences and errors may show past state.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`] unless the principal may read all current and former sources and tables
+    /// of a stream module.
+    pub fn authorize(&self, principal: &Principal, name: &DeploymentName) -> Result<(), Error> {
+        principal.authorize_state_history(&self.supervisor.db.views.catalog(), name)
     }
 
     /// Starts a rebuild and returns at once. If the deployment has an unfinished one, returns that

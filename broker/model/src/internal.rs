@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use catalog::{
-    CatalogRecord, DeploymentRecord, Moving, TopicRecord, UpgradePoint, VersionRecord,
-    WebhookRecord,
+    CatalogRecord, DeploymentRecord, FormerInputs, Moving, TopicRecord, UpgradePoint,
+    VersionRecord, WebhookRecord,
 };
 pub use placement::{NameClaim, PlacedName, PlacementRecord, ShardContents};
 pub use segments::{

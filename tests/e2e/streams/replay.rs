@@ -79,10 +79,42 @@ async fn the_records_of_a_removed_source_are_replayed_or_reported_as_omitted() {
     assert_eq!(counts(&fixture).await, json!([4, 0, 0]));
 
     // The first record of `b` is part of the state that the replay starts with.
-    let restricted = fixture.with_token("shop", "--grant deploy:topic:shop.*").await;
+    let restricted =
+        fixture.with_token("shop", "--grant deploy:topic:shop.* --grant consume:topic:b").await;
     assert_eq!(counts(&restricted).await, json!([2, 1, 1]));
     fixture.run("topic delete b --yes").await.ok();
     assert_eq!(counts(&fixture).await, json!([2, 1, 1]));
     let result = fixture.run("replay shop.s --from earliest").await;
     assert!(result.stdout.contains("1 record omitted"), "{result}");
+}
+
+#[tokio::test]
+async fn past_state_requires_the_right_to_consume_former_sources_and_tables() {
+    async fn assert_denied(token: &Connector) {
+        for command in ["replay shop.s --from earliest", "module rebuild shop.s --dry-run"] {
+            let result = token.run(command).await;
+            assert!(result.stderr.contains("former source or table of shop.s"), "{result}");
+            assert!(!result.stderr.contains("hidden"), "{result}");
+        }
+    }
+    let fixture = Fixture::start(&[("shop.a", 1), ("hidden.a", 1)]).await;
+    let module = guest("stream").await;
+    let flags = "--on shop.a hidden.a --table hidden.t --out shop.out";
+    fixture.deploy("shop.s", World::Consumer, &module, flags).await;
+    let flags = "--on shop.a --table shop.t --yes";
+    fixture.deploy("shop.s", World::Consumer, &module, flags).await;
+    let grants = |topics| format!("--grant deploy:topic:shop.* --grant consume:topic:{topics}");
+    let without_table = fixture.with_token("source", &grants("hidden.a")).await;
+    let without_source = fixture.with_token("table", &grants("hidden.t")).await;
+    assert_denied(&without_table).await;
+    assert_denied(&without_source).await;
+
+    // The broker keeps only 20 versions.
+    for tag in 0..20 {
+        fixture.deploy("shop.s", World::Consumer, &module, &format!("--config tag={tag}")).await;
+    }
+    assert_denied(&without_table).await;
+    assert_denied(&without_source).await;
+    let reader = fixture.with_token("reader", &grants("hidden.*")).await;
+    reader.run("replay shop.s --from earliest").await.ok();
 }

@@ -80,6 +80,12 @@ impl Deployments {
         };
         let versions = catalog.version_numbers(name);
         let version = versions.last().copied().unwrap_or(0) + 1;
+        let old = versions.len().saturating_sub(VERSIONS_MAX - 1).min(VERSIONS_REMOVED_MAX);
+        let mut former_inputs =
+            existing.map(|record| record.former_inputs.clone()).unwrap_or_default();
+        for removed in versions[..old].iter().filter_map(|number| catalog.version(name, *number)) {
+            former_inputs.add(&removed.settings);
+        }
         let records_before = existing.map_or(0, |record| {
             self.end_version(name, record, catalog, &plan.settings, &mut change)
         });
@@ -98,6 +104,7 @@ impl Deployments {
                 upgrade: existing.and_then(|record| record.upgrade),
                 declared: plan.declared.clone(),
                 owner: existing.map_or(&request.owner, |record| &record.owner).clone(),
+                former_inputs,
             }),
         ));
         change.catalog.push(CatalogRecord::Version(
@@ -111,7 +118,6 @@ impl Deployments {
                 records: 0,
             }),
         ));
-        let old = versions.len().saturating_sub(VERSIONS_MAX - 1).min(VERSIONS_REMOVED_MAX);
         let removed = versions[..old].iter();
         change
             .catalog

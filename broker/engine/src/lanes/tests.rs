@@ -193,6 +193,7 @@ impl Bench {
             upgrade: None,
             declared: Default::default(),
             owner: None,
+            former_inputs: logmill_model::internal::FormerInputs::default(),
         };
         let deployment = CatalogRecord::Deployment("scripted".parse().unwrap(), Some(deployment));
         self.append(PartitionId::CATALOG, &[deployment.encode()]).await;

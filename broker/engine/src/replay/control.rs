@@ -69,6 +69,7 @@ impl Replays {
                 rejected(format!("the module of version {} cannot be used: {error}", used.number))
             })?;
         }
+        principal.authorize_state_history(&catalog, name)?;
         let former = order::former_sources(principal, name, &version.version.settings, &catalog);
         for used in std::iter::once(&mut version).chain(&mut baseline) {
             let on = &mut used.version.settings.on;
@@ -292,7 +293,11 @@ impl Replays {
     /// [`Error::Forbidden`].
     pub fn authorize(&self, principal: &Principal, id: ReplayId) -> Result<(), Error> {
         let replays = self.db.views.replays();
-        replays.get(id).map_or(Ok(()), |(record, _)| authorize(principal, id, record))
+        let Some((record, _)) = replays.get(id) else { return Ok(()) };
+        authorize(principal, id, record)?;
+        let name = record.name.clone();
+        drop(replays);
+        principal.authorize_state_history(&self.db.views.catalog(), &name)
     }
 
     /// All replays, oldest first.

@@ -43,7 +43,7 @@ pub(super) fn check_stream(
 
 /// The topics that have been removed from the sources of a stream module, and that a version with these
 /// settings lacks. Their records have changed the state that the other sources share. Omits those that no
-/// longer exist, or that the principal may not read.
+/// longer exist, or on which the principal has no `deploy` right.
 pub(super) fn former_sources(
     principal: &Principal,
     name: &DeploymentName,

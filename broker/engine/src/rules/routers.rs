@@ -117,6 +117,7 @@ mod tests {
             upgrade: None,
             declared: BTreeSet::new(),
             owner: None,
+            former_inputs: logmill_model::internal::FormerInputs::default(),
         };
         let version = VersionRecord {
             digest: None,

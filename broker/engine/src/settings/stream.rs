@@ -239,6 +239,7 @@ mod tests {
             upgrade: None,
             declared,
             owner: None,
+            former_inputs: logmill_model::internal::FormerInputs::default(),
         };
         let version = VersionRecord {
             digest: request.digest,

@@ -112,6 +112,33 @@ pub struct DeploymentRecord {
     pub declared: BTreeSet<String>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
+    /// The sources and tables of a stream module's versions that are no longer stored.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub former_inputs: FormerInputs,
+}
+
+/// A bounded set of topics that have contributed to a module's state.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct FormerInputs {
+    /// At most 256 topics.
+    pub topics: BTreeSet<TopicName>,
+    /// Whether there were more, so that any topic may have contributed.
+    pub is_truncated: bool,
+}
+
+impl FormerInputs {
+    const TOPICS_MAX: usize = 256;
+
+    /// Adds the sources and tables of a version, if it is a stream module.
+    pub fn add(&mut self, settings: &DeploymentSpec) {
+        let Some(stream) = settings.stream() else { return };
+        for topic in settings.on.iter().chain(&stream.tables) {
+            if self.topics.len() < Self::TOPICS_MAX {
+                self.topics.insert(topic.clone());
+            }
+            self.is_truncated |= !self.topics.contains(topic);
+        }
+    }
 }
 
 /// The last commit of a broker that derived random numbers and ids from positions alone. Records up to
@@ -316,6 +343,7 @@ mod tests {
             upgrade: None,
             declared: Default::default(),
             owner: None,
+            former_inputs: FormerInputs::default(),
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment.clone())));
         check_old_state_limit(&name, deployment);

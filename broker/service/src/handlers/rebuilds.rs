@@ -16,6 +16,7 @@ impl Handler for ops::RebuildStart {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().rebuilds().authorize(cx.principal(), &self.name)?;
         cx.engine().rebuilds().start(&self.name, self.allow_rejected)
     }
 }
@@ -26,6 +27,7 @@ impl Handler for ops::RebuildShow {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().rebuilds().authorize(cx.principal(), &self.name)?;
         cx.engine().rebuilds().describe(&self.name)
     }
 }
@@ -44,6 +46,7 @@ impl Handler for ops::RebuildConfirm {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().rebuilds().authorize(cx.principal(), &self.name)?;
         cx.engine().rebuilds().confirm(&self.name, self.rebuild)
     }
 }
@@ -54,6 +57,7 @@ impl Handler for ops::RebuildCancel {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().rebuilds().authorize(cx.principal(), &self.name)?;
         cx.engine().rebuilds().cancel(&self.name)
     }
 }

@@ -123,6 +123,7 @@ impl Site {
                 upgrade: None,
                 declared: Default::default(),
                 owner: None,
+                former_inputs: logmill_model::internal::FormerInputs::default(),
             };
             broker.append(PartitionId::CATALOG, &deployment(Some(record))).await;
         }

@@ -234,6 +234,7 @@ fn deployment(name: &str, id: u64, world: World, exists: bool) -> Commit {
         upgrade: None,
         declared: Default::default(),
         owner: None,
+        former_inputs: logmill_model::internal::FormerInputs::default(),
     };
     catalog(&[CatalogRecord::Deployment(name.parse().unwrap(), exists.then_some(record))])
 }

@@ -316,6 +316,7 @@ fn deployment(name: DeploymentName, settings: DeploymentSpec) -> [Record; 2] {
         upgrade: None,
         declared: Default::default(),
         owner: None,
+        former_inputs: logmill_model::internal::FormerInputs::default(),
     };
     let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
     [
