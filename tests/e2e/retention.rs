@@ -125,6 +125,9 @@ async fn a_lane_that_lost_records_is_halted_until_it_skips_them_while_others_con
     assert_eq!(skipped, json!({"resumed": "m", "skipped": lost, "lost": [], "corrupt": []}));
     let counts = broker.settled("m").await.counts;
     assert_eq!((counts.done, counts.lost), (3, 3));
+    let read = broker.run("module state m ls --processed short/0@2").await;
+    read.rejected(1, "m has lost short/0@2");
+    broker.run("module state m ls --processed short/0@3").await.ok();
     let data = broker.kill().await;
     let broker = Broker::start_on(PROGRAM, &data).await;
     assert_eq!(broker.settled("m").await.counts, counts, "the count is durable");

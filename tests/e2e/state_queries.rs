@@ -153,6 +153,25 @@ async fn a_read_fails_while_the_awaited_record_is_a_dead_letter() {
 }
 
 #[tokio::test]
+async fn a_read_fails_if_the_awaited_record_was_skipped() {
+    let broker = start(&["0 count a"]).await;
+    let read = async |name: &str, offset: u64| {
+        get(&broker, &format!("/modules/{name}/state/a?processed=in/0@{offset}")).await
+    };
+    deploy(&broker, "late", "--on in --out out --from latest").await;
+    broker.run("module pause r").await.ok();
+    broker.produce("in", &["1 count a"]).await;
+    assert_eq!(read("late", 1).await.json::<Value>(200)[0]["value"], "1");
+    read("late", 0).await.rejected(422, "late has skipped in/0@0");
+
+    broker.run("module reset r --to latest --yes").await.ok();
+    assert_eq!(read("r", 0).await.json::<Value>(200)[0]["value"], "1");
+    read("r", 1).await.rejected(422, "r has skipped in/0@1");
+    broker.run("module reset r --to latest --forget-state --yes").await.ok();
+    read("r", 0).await.rejected(422, "r has skipped in/0@0");
+}
+
+#[tokio::test]
 async fn a_parked_record_is_not_processed_and_a_deletion_ends_the_wait() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;

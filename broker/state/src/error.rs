@@ -218,10 +218,10 @@ pub enum Error {
         deployment: DeploymentName,
         /// The record.
         record: logmill_wire::SourceOffset,
-        /// `dead-lettered` or `dropped`.
+        /// `dead-lettered`, `dropped`, `lost` or `skipped`.
         outcome: &'static str,
         /// Why it has failed.
-        reason: FailureReason,
+        reason: String,
     },
     /// The limit on requests that wait for a deployment is reached.
     #[error("too many requests are waiting for {0} to process a record; try again later")]

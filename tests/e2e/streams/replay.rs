@@ -118,3 +118,16 @@ async fn past_state_requires_the_right_to_consume_former_sources_and_tables() {
     let reader = fixture.with_token("reader", &grants("hidden.*")).await;
     reader.run("replay shop.s --from earliest").await.ok();
 }
+
+#[tokio::test]
+async fn outcomes_outlive_the_removal_of_their_source() {
+    let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
+    fixture.deploy_script("--on a b --max-attempts 1").await;
+    fixture.send_all("b", [record("k", "count n"), record("k", "fail 9")]).await;
+    fixture.settled("s").await;
+    fixture.deploy_script("--on a --yes").await;
+    fixture.deploy_script("--on a b --yes").await;
+    fixture.run("module state s get k --processed b/0@0").await.ok();
+    let read = fixture.run("module state s get k --processed b/0@1").await;
+    read.rejected(1, "s has dead-lettered b/0@1");
+}

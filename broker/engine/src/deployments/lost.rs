@@ -83,7 +83,7 @@ impl Deployments {
 }
 
 fn skip(change: &mut CatalogChange, lane: LaneId, cursor: &LaneCursor, lost: LostOffsets) {
-    let changes = Delivery::move_cursor(cursor, |delivery| delivery.skip_lost(lost));
+    let changes = Delivery::move_cursor(cursor, |delivery| delivery.accept_loss(lost));
     change.cursors.extend(changes.records(lane));
     change.preconditions.push(changes.precondition(lane));
 }

@@ -13,7 +13,7 @@ use logmill_state::internal::CursorRecord;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::limits::STATE_WAIT_MS_MAX;
 use logmill_wire::{
-    Decision, SourceOffset, StateEntry, StateKey, StateLane, StatePage, StateQuery, StateRequest,
+    SourceOffset, StateEntry, StateKey, StateLane, StatePage, StateQuery, StateRequest,
 };
 use tokio::time::timeout;
 
@@ -23,7 +23,7 @@ use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_READY_WAIT;
 use crate::state_value::lane_label;
 use crate::supervisor::deployment::Deployment;
-use outcome::final_outcome;
+use outcome::Lookup;
 use page::{PagePosition, PageQuery, QueriedLane};
 
 impl Deployments {
@@ -124,7 +124,7 @@ impl Deployments {
     /// [`Error::NotProcessed`] after `wait_ms`; [`Error::UnknownDeployment`], also if it is deleted
     /// meanwhile; [`Error::UnknownPartition`]; [`Error::InvalidParameter`] if the topic is not a source
     /// or the offset does not exist yet; [`Error::TooManyWaiters`]; [`Error::RecordFailed`] if the record
-    /// was dead-lettered, or dropped without a call.
+    /// was dead-lettered, dropped without a call, or is known to be lost or skipped.
     pub async fn wait_until_processed(
         &self,
         name: &DeploymentName,
@@ -154,16 +154,14 @@ impl Deployments {
             }
         };
         let late = |_| Error::NotProcessed { deployment: name.clone(), record: record.clone() };
-        let (lane, CursorRecord { counts, reset_ts, .. }) =
+        let (lane, cursor) =
             timeout(Duration::from_millis(wait_ms), processed).await.map_err(late)??;
-        if counts.dead_lettered + counts.dropped + counts.expired == 0 {
+        let lookup = Lookup::new(&self.db, name, lane, cursor, record.offset)?;
+        if lookup.is_known_done() {
             return Ok(());
         }
         let _permit = self.state_queries.acquire().await;
-        let decision = final_outcome(&self.db, lane, record.offset, reset_ts).await?;
-        let Some(reason) = decision.and_then(Decision::reason) else { return Ok(()) };
-        let is_dead_letter = matches!(decision, Some(Decision::DeadLettered(_)));
-        let outcome = if is_dead_letter { "dead-lettered" } else { "dropped" };
+        let Some((outcome, reason)) = lookup.failure(&self.db).await? else { return Ok(()) };
         Err(Error::RecordFailed {
             deployment: name.clone(),
             record: record.clone(),

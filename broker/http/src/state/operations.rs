@@ -21,7 +21,10 @@ const CAUSES: [Cause; 6] = [
     (ErrorCode::UnknownDeployment, "The deployment does not exist."),
     (ErrorCode::UnknownPartition, "The partition in `processed` does not exist."),
     (ErrorCode::NotProcessed, "The record had no final outcome when the wait ended."),
-    (ErrorCode::RecordFailed, "The record was dead-lettered, or dropped without a call."),
+    (
+        ErrorCode::RecordFailed,
+        "The record was dead-lettered, dropped without a call, lost or skipped.",
+    ),
     (ErrorCode::Unavailable, "The state is being loaded or rebuilt."),
     (ErrorCode::Corrupt, "A part of the state may be lost."),
 ];

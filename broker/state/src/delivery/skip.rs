@@ -35,6 +35,15 @@ impl Delivery {
         }
     }
 
+    /// As [`skip_lost`](Self::skip_lost), and keeps the offsets of the unfetched records in the cursor.
+    pub fn accept_loss(&mut self, lost: LostOffsets) {
+        let unfetched = self.cursor.next.max(lost.from)..lost.to;
+        if !unfetched.is_empty() {
+            self.cursor.last_lost = Some(Box::new(unfetched));
+        }
+        self.skip_lost(lost);
+    }
+
     /// Skips the new records before `start`, which retention has removed, and up to `max` parked ones.
     /// Counts them as lost, and returns their number.
     ///

@@ -8,6 +8,7 @@
 //! Other records without an outcome are *leased* to a worker outside the broker, until a deadline.
 //! All records of one lease are stored in one internal record.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
@@ -56,6 +57,8 @@ pub struct CursorRecord {
     pub stream: Option<Box<StreamProgress>>,
     /// Set if earlier decisions about the partition did not contribute to the module's state.
     pub history_start: Option<Box<HistoryStart>>,
+    /// The unfetched records that an operator last skipped because retention had removed them.
+    pub last_lost: Option<Box<Range<Offset>>>,
 }
 
 /// The point at which a lane was last without state: its creation, or a reset that deleted the state.
@@ -377,6 +380,7 @@ mod tests {
             event_ts: None,
             stream: None,
             history_start: None,
+            last_lost: None,
             generation: 1,
             revision: 2,
             next,
@@ -503,6 +507,7 @@ mod tests {
             event_ts: None,
             stream: None,
             history_start: None,
+            last_lost: None,
             generation: 1,
             revision: 2,
             next: Offset(3),

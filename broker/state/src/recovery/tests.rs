@@ -69,6 +69,7 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
         event_ts: None,
         stream: None,
         history_start: None,
+        last_lost: None,
         generation: 1,
         revision,
         next: Offset(revision),

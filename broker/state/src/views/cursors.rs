@@ -47,6 +47,7 @@ impl LaneCursor {
             event_ts: None,
             stream: None,
             history_start: None,
+            last_lost: None,
         };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
@@ -66,6 +67,7 @@ impl LaneCursor {
             event_ts: None,
             stream: None,
             history_start: None,
+            last_lost: None,
         };
         Self { record, parked_records, leases }
     }

@@ -1,27 +1,122 @@
 //! Looks up whether a processed record has failed.
 
-use logmill_model::{LaneId, Offset, PartitionId, Timestamp};
+use logmill_model::{DeploymentName, LaneId, Offset, PartitionId, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::internal::{DecisionsRecord, RecordPosition};
+use logmill_state::internal::{CursorRecord, DecisionsRecord, RecordPosition};
 use logmill_wire::Decision;
 
 use crate::Error;
 use crate::limits::{TRACE_BYTES_MAX, TRACE_READ_BYTES};
 
-/// The latest final outcome of a record in a lane that was last reset at `reset_ts`. `None` if the lane has
-/// never handled it, or its decisions are removed.
+/// A record that a lane has passed, and what its outcome is looked up with.
+pub(super) struct Lookup {
+    lane: LaneId,
+    cursor: CursorRecord,
+    offset: Offset,
+    is_module: bool,
+    is_compacted: bool,
+    /// The decisions before this offset did not contribute to the current state.
+    state_start: Offset,
+    /// Records up to this time may have been handled by a broker that recorded no decisions.
+    upgrade_ts: Option<Timestamp>,
+}
+
+impl Lookup {
+    pub(super) fn new(
+        db: &Database,
+        name: &DeploymentName,
+        lane: LaneId,
+        cursor: CursorRecord,
+        offset: Offset,
+    ) -> Result<Self, Error> {
+        let catalog = db.views.catalog();
+        let settings = super::active_settings(&catalog, name, lane.deployment)?;
+        // The state of a stream module outlives the cursors of its sources.
+        let start = match settings.timers().and_then(|timers| catalog.topic(timers)) {
+            Some(timers) => {
+                let source = PartitionId::new(timers.id, lane.source.index % timers.partitions);
+                let home = db.views.cursor(LaneId { source, ..lane });
+                home.and_then(|home| home.record.history_start)
+            }
+            None => cursor.history_start.clone(),
+        };
+        let topic = catalog.topic_name(lane.source.topic).and_then(|topic| catalog.topic(topic));
+        Ok(Self {
+            lane,
+            cursor,
+            offset,
+            is_module: settings.consumer().is_some(),
+            is_compacted: topic.is_some_and(|topic| topic.policy.compact),
+            state_start: start.map_or(Offset::ZERO, |start| start.decisions),
+            upgrade_ts: catalog.existing(name)?.upgrade.map(|upgrade| upgrade.time),
+        })
+    }
+
+    /// Whether the cursor alone proves that the record has not failed: the lane has never been moved,
+    /// none of its records has failed, and it has handled so many that this one is among them.
+    pub(super) fn is_known_done(&self) -> bool {
+        let CursorRecord { generation, next, counts, history_start, .. } = &self.cursor;
+        *generation == 1
+            && history_start.is_none()
+            && !self.is_compacted
+            && counts.dead_lettered + counts.dropped + counts.expired + counts.lost == 0
+            && self.offset.distance_to(*next) <= counts.done
+    }
+
+    /// What has happened to the record and why, if the state is known not to include it.
+    ///
+    /// # Errors
+    /// As [`final_outcome`].
+    pub(super) async fn failure(
+        &self,
+        db: &Database,
+    ) -> Result<Option<(&'static str, String)>, Error> {
+        let Some(decisions) = PartitionId::decisions_of(self.lane.deployment) else {
+            return Ok(None);
+        };
+        let position = RecordPosition { partition: self.lane.source, offset: self.offset };
+        let append_ts = append_time(db, position).await?;
+        let from = db.log.offset_at(decisions, append_ts).await?.max(self.state_start);
+        let decision = final_outcome(db, decisions, from, position, self.cursor.reset_ts).await?;
+        if let Some(decision) = decision {
+            let is_dead_letter = matches!(decision, Decision::DeadLettered(_));
+            let outcome = if is_dead_letter { "dead-lettered" } else { "dropped" };
+            return Ok(decision.reason().map(|reason| (outcome, reason.to_string())));
+        }
+        if self.cursor.last_lost.as_ref().is_some_and(|lost| lost.contains(&self.offset)) {
+            return Ok(Some(("lost", "removed before it was processed".to_owned())));
+        }
+        // Decisions are removed with their records. Checked after the search, which retention may overtake.
+        let is_stored = self.offset >= db.log.start_offset(position.partition);
+        // A source that was added later may have been removed before, and its decisions with it.
+        let is_added =
+            self.cursor.history_start.as_ref().is_some_and(|own| own.decisions > self.state_start);
+        let is_complete = db.log.start_offset(decisions) <= self.state_start
+            || (is_stored && !self.is_compacted && !is_added);
+        if !self.is_module || !is_complete || Some(append_ts) <= self.upgrade_ts {
+            return Ok(None);
+        }
+        let reason = if self.is_compacted || self.cursor.counts.lost > 0 {
+            "removed before it was processed, or before the position of its start or reset"
+        } else {
+            "before the position of its start or reset"
+        };
+        Ok(Some(("skipped", reason.to_owned())))
+    }
+}
+
+/// The latest final outcome of a record in the decisions from `next` on, in a lane that was last reset at
+/// `reset_ts`.
 ///
 /// # Errors
 /// [`Error::InvalidParameter`] if the outcome is not within the decisions that a trace reads.
-pub(super) async fn final_outcome(
+async fn final_outcome(
     db: &Database,
-    lane: LaneId,
-    offset: Offset,
+    decisions: PartitionId,
+    mut next: Offset,
+    position: RecordPosition,
     reset_ts: Option<Timestamp>,
 ) -> Result<Option<Decision>, Error> {
-    let Some(decisions) = PartitionId::decisions_of(lane.deployment) else { return Ok(None) };
-    let position = RecordPosition { partition: lane.source, offset };
-    let mut next = db.log.offset_at(decisions, append_time(db, position).await?).await?;
     let end = db.log.end_offset(decisions);
     let mut bytes = 0;
     let mut outcome = None;

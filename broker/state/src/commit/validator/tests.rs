@@ -62,6 +62,7 @@ fn cursor(revision: u64, condition: u64) -> Commit {
         event_ts: None,
         stream: None,
         history_start: None,
+        last_lost: None,
         generation: 1,
         revision,
         next: Offset(revision),
