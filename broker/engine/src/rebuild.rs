@@ -156,9 +156,7 @@ impl Rebuilds {
     fn get(&self, name: &DeploymentName) -> Result<Arc<Rebuild>, Error> {
         let id = self.supervisor.db.views.catalog().existing(name)?.id;
         let rebuild = self.latest.lock().get(&id).cloned().ok_or_else(|| {
-            rejected(format!(
-                "{name} has no rebuild, or the broker has restarted; start one with `logmill module rebuild {name}`"
-            ))
+            rejected(format!("{name} has no rebuild, or the broker has restarted"))
         })?;
         rebuild.check_basis();
         Ok(rebuild)

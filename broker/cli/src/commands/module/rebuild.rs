@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
-use logmill_client::Admin;
+use anyhow::{Context as _, anyhow, bail};
+use logmill_client::{Admin, ErrorCode};
 use logmill_model::{DeploymentName, Due};
 use logmill_wire::{
     RebuildCounts, RebuildDescription, RebuildState, StateDifference, StateJson, StateValue, ops,
@@ -54,7 +54,7 @@ impl Args {
                 .show(&summary(&canceled), format_args!("canceled the rebuild of {name}"));
         }
         let started = admin.call(ops::RebuildStart { name: name.clone(), allow_rejected }).await?;
-        let mut rebuild = wait(&admin, started).await?;
+        let mut rebuild = require_success(wait(&admin, started).await?)?;
         let mut shown_rejected = 0;
         if rebuild.state == RebuildState::Ready {
             shown_rejected = rebuild.counts.rejected;
@@ -87,8 +87,7 @@ impl Args {
                 admin.call(ops::RebuildCancel { name }).await?;
                 return Err(declined);
             }
-            let request = ops::RebuildConfirm { name: name.clone(), rebuild: rebuild.rebuild };
-            rebuild = wait(&admin, admin.call(request).await?).await?;
+            rebuild = swap(&admin, &name, rebuild.rebuild).await?;
         }
         // The swap includes the records that were handled after the comparison.
         if rebuild.counts.rejected > shown_rejected {
@@ -99,18 +98,41 @@ impl Args {
     }
 }
 
-/// Waits until a rebuild awaits confirmation or is done.
+/// Confirms a rebuild, and waits until its swap is done.
+async fn swap(admin: &Admin, name: &DeploymentName, rebuild: u64) -> Result<RebuildDescription> {
+    let swapping = match admin.call(ops::RebuildConfirm { name: name.clone(), rebuild }).await {
+        // The request is not retried, so a rejection means that the swap has not begun.
+        Err(error) if error.code() == Some(ErrorCode::BadRequest) => return Err(error.into()),
+        result => result.with_context(|| unknown_outcome(name))?,
+    };
+    require_success(wait(admin, swapping).await.with_context(|| unknown_outcome(name))?)
+}
+
+fn unknown_outcome(name: &DeploymentName) -> String {
+    format!(
+        "the outcome of the swap is unknown. It is all-or-nothing: {name} has either its old state or the rebuilt one. \
+        To find out, run `logmill module rebuild {name} --dry-run`, which finds no difference if the state was replaced. Cause"
+    )
+}
+
+fn require_success(rebuild: RebuildDescription) -> Result<RebuildDescription> {
+    let RebuildDescription { name, state, reason, .. } = &rebuild;
+    match state {
+        RebuildState::Canceled => bail!("the rebuild of {name} was canceled"),
+        RebuildState::Failed => {
+            bail!("the rebuild of {name} failed: {}", reason.as_deref().unwrap_or_default());
+        }
+        _ => Ok(rebuild),
+    }
+}
+
+/// Waits until a rebuild awaits confirmation or has ended.
 async fn wait(admin: &Admin, mut rebuild: RebuildDescription) -> Result<RebuildDescription> {
     let line = terminal::spinner("{spinner} {msg}");
     loop {
-        let RebuildDescription { name, state, reason, counts, .. } = &rebuild;
-        match state {
-            RebuildState::Ready | RebuildState::Done => return Ok(rebuild),
-            RebuildState::Canceled => bail!("the rebuild of {name} was canceled"),
-            RebuildState::Failed => {
-                bail!("the rebuild of {name} failed: {}", reason.as_deref().unwrap_or_default());
-            }
-            RebuildState::Running | RebuildState::Swapping => {}
+        let RebuildDescription { name, state, counts, .. } = &rebuild;
+        if !matches!(state, RebuildState::Running | RebuildState::Swapping) {
+            return Ok(rebuild);
         }
         line.set_message(format!("{state}: {} of {} records", counts.records, counts.total));
         tokio::select! {
@@ -174,4 +196,18 @@ fn show(output: &mut Output, difference: &StateDifference) -> Result<()> {
         "truncated": truncated,
     });
     output.show(&object, columns.join("  "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_says_how_to_find_it_out_and_keeps_its_cause() {
+        let error = anyhow!("m has no rebuild").context(unknown_outcome(&"m".parse().unwrap()));
+        let text = crate::error::message(&error).unwrap();
+        for part in ["is unknown", "all-or-nothing", "m --dry-run", "Cause: m has no rebuild"] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
 }
