@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use logmill_build::{Options, Project};
+use logmill_build::Project;
 use logmill_client::{DeploymentDescription, DeploymentStatus};
 use logmill_tests::{
     Broker, CommandResult, DEADLINE, Program, Setup, example, repository, require_python, soaks,
@@ -56,13 +56,9 @@ impl Run {
         generator.args([events, events / EVENT_SECONDS].map(|number| number.to_string()));
         CommandResult::run(&mut generator, b"").await.ok();
 
-        // `apply` would run Cargo for each stage.
-        let build = || logmill_build::build(&example("nexmark/queries"), &Options::default());
-        let built = tokio::task::spawn_blocking(build).await.unwrap();
-        let component = built.unwrap_or_else(|error| panic!("{error}")).path;
         let project = fs::read_to_string(example("nexmark/logmill.toml")).unwrap();
         let project = project
-            .replace("path = \"queries\"", &format!("component = {component:?}"))
+            .replace("path = \"queries\"", &format!("path = {:?}", example("nexmark/queries")))
             .replace("config = { ", &format!("config = {{ {config}"));
         fs::write(dir.path().join("logmill.toml"), project).unwrap();
         let modules = Project::load(dir.path()).unwrap().modules;
