@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::guest;
 use crate::storage::copy_kept;
-use crate::streams::{SERVE_FLAGS, add_rebuilt_module, add_stream_module};
+use crate::streams::{SERVE_FLAGS, add_module_with_a_loss, add_rebuilt_module, add_stream_module};
 
 /// The commands whose output every later version must reproduce.
 const QUERIES: [&str; 17] = [
@@ -62,6 +62,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_consumers(&broker).await;
     let state_token = Some(add_stream_module(&broker).await);
     add_rebuilt_module(&broker).await;
+    add_module_with_a_loss(&broker).await;
     add_queue(&broker).await;
     let ended_lease = Some(add_slow_queue(&broker).await);
     add_topics(&broker).await;

@@ -3,6 +3,7 @@
 use logmill_model::World;
 use logmill_tests::golden::{produce, produce_timed};
 use logmill_tests::{Broker, metric, until};
+use serde_json::Value;
 
 use crate::guest;
 
@@ -63,5 +64,28 @@ pub(crate) async fn add_rebuilt_module(broker: &Broker) {
     broker.deploy("rebuilt", World::Consumer, &module, "--event-time header:new --yes").await;
     let rebuild = broker.run("module rebuild rebuilt --yes").await.ok();
     assert!(rebuild.stdout.contains("1 changed"), "{rebuild}");
+    // The deployment remembers the inputs of versions that are no longer stored.
+    for tag in 0..20 {
+        broker.deploy("rebuilt", World::Consumer, &module, &format!("--config tag={tag}")).await;
+    }
     broker.settled("rebuilt").await;
+}
+
+/// A cursor with the offsets of a record that retention removed before it was processed.
+pub(crate) async fn add_module_with_a_loss(broker: &Broker) {
+    let flags = "--on brief --out brief.out";
+    broker.deploy("lossy", World::Consumer, &guest("stream").await, flags).await;
+    broker.run("module pause lossy").await.ok();
+    produce(broker, "brief", "k", &["say lost"]).await;
+    broker.run("topic alter brief --retention-time 1ms --yes").await.ok();
+    until("retention removes the record", async || {
+        let topic = broker.run("topic describe brief -o json").await.ok();
+        let topic: Value = serde_json::from_str(&topic.stdout).unwrap();
+        (topic["partitions"][0]["start"] == 1).then_some(())
+    })
+    .await;
+    broker.run("topic alter brief --retention-time unlimited").await.ok();
+    broker.run("module resume lossy --skip-lost").await.ok();
+    broker.described("lossy", |lossy| lossy.counts.lost == 1).await;
+    broker.settled("lossy").await;
 }

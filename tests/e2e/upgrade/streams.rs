@@ -40,7 +40,10 @@ async fn golden_checkpoints_are_read() {
 }
 
 pub(super) async fn wait_until_loaded(broker: &Broker) {
-    for name in ["rebuilt", "streamer"] {
+    let deployments = broker.admin().await.deployments().await.unwrap();
+    // The first is only in later versions.
+    let has_lossy = deployments.iter().any(|found| found.name.as_str() == "lossy");
+    for name in has_lossy.then_some("lossy").into_iter().chain(["rebuilt", "streamer"]) {
         broker.running(name).await;
         broker.described(name, |found| found.stream_lanes[0].state_bytes.is_some()).await;
     }
