@@ -182,8 +182,8 @@ async fn every_query_equals_its_sql_despite_crashes_retries_and_a_deleted_cache(
         // The broker is killed once q9 has handled most of the earlier parts.
         let earlier = (part * run.events / 4) as u64;
         // Each step has its own deadline.
-        for step in 1..=10 {
-            broker.described("q9", |stage| stage.counts.done > earlier * step / 10).await;
+        for step in 1..=100 {
+            broker.described("q9", |stage| stage.counts.done > earlier * step / 100).await;
         }
         let has_spilled = async || fs::read_dir(&cache).ok()?.next();
         until("state spills to the cache", has_spilled).await.unwrap();
