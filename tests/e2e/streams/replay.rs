@@ -103,7 +103,11 @@ async fn past_state_requires_the_right_to_consume_former_sources_and_tables() {
     fixture.deploy("shop.s", World::Consumer, &module, flags).await;
     let flags = "--on shop.a --table shop.t --yes";
     fixture.deploy("shop.s", World::Consumer, &module, flags).await;
-    let grants = |topics| format!("--grant deploy:topic:shop.* --grant consume:topic:{topics}");
+    let grants = |topics| {
+        format!(
+            "--grant deploy:topic:shop.* --grant consume:topic:shop.t --grant consume:topic:{topics}"
+        )
+    };
     let without_table = fixture.with_token("source", &grants("hidden.a")).await;
     let without_source = fixture.with_token("table", &grants("hidden.t")).await;
     assert_denied(&without_table).await;
