@@ -1,6 +1,6 @@
 //! Watermarks close windows, and move neither too early nor backward.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_client::{DeploymentDescription, Timestamp, World};
 use logmill_model::{RecordBatch, partition_of_key};
@@ -18,10 +18,24 @@ fn watermark(deployment: &DeploymentDescription) -> u64 {
     lanes.map(|lane| lane.watermark.unwrap_or_default().0).min().unwrap()
 }
 
+/// Produces batches with these event times, deploys a module on them, and returns the times as it saw them.
+async fn order_of_backlog(batches: &[(&str, &[u64])]) -> Vec<u64> {
+    let topics = Vec::from_iter(BTreeSet::from_iter(batches.iter().map(|(topic, _)| *topic)));
+    let fixture = Fixture::start(&Vec::from_iter(topics.iter().map(|topic| (*topic, 1)))).await;
+    for (topic, times) in batches {
+        let records = times.iter().map(|time| timed("k", *time, &format!("say {time}")));
+        let batch = RecordBatch::from_records(&Vec::from_iter(records)).unwrap();
+        let producer = fixture.client.producer(topic.parse().unwrap()).await.unwrap();
+        producer.send_batch(0, batch).await.unwrap().wait().await.unwrap();
+    }
+    fixture.deploy_script(&format!("--on {} {TIMED} --from earliest", topics.join(" "))).await;
+    let outputs = fixture.outputs(batches.iter().map(|(_, times)| times.len()).sum()).await;
+    of_key(&outputs, "k").iter().map(|time| time.parse().unwrap()).collect()
+}
+
 #[tokio::test]
 async fn a_backlog_keeps_its_commit_order_unless_a_batch_is_earlier_in_event_time() {
-    let fixture = Fixture::start(&[("orders", 1), ("payments", 1)]).await;
-    let batches: [(&str, &[u64]); 8] = [
+    let order = order_of_backlog(&[
         ("orders", &[10]),
         ("orders", &[20]),
         ("payments", &[25, 5]),
@@ -30,16 +44,23 @@ async fn a_backlog_keeps_its_commit_order_unless_a_batch_is_earlier_in_event_tim
         ("orders", &[50]),
         ("payments", &[35]),
         ("payments", &[55]),
-    ];
-    for (topic, times) in batches {
-        let records = times.iter().map(|time| timed("k", *time, &format!("say {time}")));
-        let batch = RecordBatch::from_records(&Vec::from_iter(records)).unwrap();
-        let producer = fixture.client.producer(topic.parse().unwrap()).await.unwrap();
-        producer.send_batch(0, batch).await.unwrap().wait().await.unwrap();
-    }
-    fixture.deploy_script(&format!("--on orders payments {TIMED} --from earliest")).await;
-    let expected = ["10", "20", "25", "5", "30", "40", "35", "50", "55"];
-    assert_eq!(of_key(&fixture.outputs(9).await, "k"), expected);
+    ]);
+    assert_eq!(order.await, [10, 20, 25, 5, 30, 40, 35, 50, 55]);
+}
+
+#[tokio::test]
+async fn a_batch_must_be_earlier_than_every_input_that_it_overtakes() {
+    let order = order_of_backlog(&[
+        ("orders", &[10]),
+        ("clicks", &[100]),
+        ("clicks", &[110]),
+        ("orders", &[20]),
+        ("payments", &[25]),
+        ("orders", &[30]),
+        ("orders", &[40]),
+        ("payments", &[26]),
+    ]);
+    assert_eq!(order.await, [10, 100, 20, 25, 30, 26, 40, 110]);
 }
 
 #[tokio::test]

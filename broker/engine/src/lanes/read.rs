@@ -2,9 +2,11 @@
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow::{Break, Continue};
+use std::sync::{Arc, OnceLock};
 
 use logmill_log::StoredBatch;
-use logmill_model::{Csn, Offset, PartitionId};
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{Csn, EventTime, Offset, PartitionId, Timestamp};
 use logmill_state::delivery::{InputOffset, LaneDelivery as _};
 use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
@@ -45,8 +47,30 @@ pub(super) struct NewBatches {
 }
 
 pub(super) struct Unread {
-    pub(super) batches: VecDeque<StoredBatch>,
+    pub(super) batches: VecDeque<Arc<NewBatch>>,
     pub(super) end: Offset,
+}
+
+/// An unread batch, shared by the runs that it is [kept](ReadAhead) for.
+pub(super) struct NewBatch {
+    pub(super) stored: StoredBatch,
+    latest_event_ts: OnceLock<Option<Timestamp>>,
+}
+
+impl NewBatch {
+    fn new(stored: StoredBatch) -> Arc<Self> {
+        Arc::new(Self { stored, latest_event_ts: OnceLock::new() })
+    }
+
+    /// The highest event time of its records. Only the first call decompresses them. An invalid batch or
+    /// time is left out here, and reported when it is handled.
+    pub(super) fn latest_event_ts(&self, event_time: &EventTime) -> Option<Timestamp> {
+        *self.latest_event_ts.get_or_init(|| {
+            let records = self.stored.batch.decompressed(BATCH_BYTES_MAX).ok()?;
+            let records = records.iter().map(|record| record.to_record(records.bytes()));
+            records.filter_map(|record| event_time.extract(&record).ok().flatten()).max()
+        })
+    }
 }
 
 /// The batches that were last read of an input. A slow module needs many runs for them. A lane keeps them
@@ -55,15 +79,16 @@ pub(super) struct Unread {
 pub(super) struct ReadAhead {
     /// The cursor before the last run.
     from: Offset,
-    batches: VecDeque<StoredBatch>,
+    batches: VecDeque<Arc<NewBatch>>,
 }
 
 impl ReadAhead {
     /// Moves to the cursor `next`. Returns whether enough records remain for a run like the last one.
     fn advance(&mut self, next: Offset) -> bool {
         let from = std::mem::replace(&mut self.from, next);
-        self.batches.retain(|stored| stored.envelope.end_offset() > next);
-        let left = self.batches.back().map(|last| next.distance_to(last.envelope.end_offset()));
+        let end = |batch: &Arc<NewBatch>| batch.stored.envelope.end_offset();
+        self.batches.retain(|batch| end(batch) > next);
+        let left = self.batches.back().map(|last| next.distance_to(end(last)));
         from <= next && left.is_some_and(|left| left >= from.distance_to(next))
     }
 }
@@ -88,7 +113,7 @@ impl Batches {
     pub(super) fn records(&self, input: usize, max: u64) -> u64 {
         let due = self.due.iter().filter(|record| record.at.input == input).count();
         let new = self.new.iter().flat_map(|new| &new.inputs[input].batches);
-        let new: u64 = new.map(|stored| u64::from(stored.envelope.records)).sum();
+        let new: u64 = new.map(|batch| u64::from(batch.stored.envelope.records)).sum();
         (due as u64 + new).min(max)
     }
 
@@ -130,7 +155,8 @@ impl Lane {
         for from in &behind {
             let mut read = read_ahead.remove(&from.input).unwrap_or_default();
             if !read.advance(from.offset) {
-                read.batches = self.read_at(*from, READ_BYTES_MAX / behind.len()).await?.into();
+                let batches = self.read_at(*from, READ_BYTES_MAX / behind.len()).await?;
+                read.batches = batches.into_iter().map(NewBatch::new).collect();
             }
             inputs[from.input].batches = read.batches.clone();
             self.read_ahead.insert(from.input, read);
@@ -236,7 +262,7 @@ fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{Envelope, Record, RecordBatch, Timestamp};
+    use logmill_model::{Envelope, Record, RecordBatch};
 
     use super::*;
 
@@ -260,7 +286,10 @@ mod tests {
 
     #[test]
     fn batches_are_reused_while_they_fill_a_run_and_the_cursor_moves_forward() {
-        let read = || ReadAhead { from: Offset(10), batches: [batch(10), batch(20)].into() };
+        let read = || ReadAhead {
+            from: Offset(10),
+            batches: [batch(10), batch(20)].map(NewBatch::new).into(),
+        };
         for (next, is_reused, kept) in [
             (10, true, 2),
             (19, true, 2),

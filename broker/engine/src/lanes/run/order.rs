@@ -5,8 +5,8 @@
 //! the entries that are due by a record's clocks precede it.
 
 use std::collections::VecDeque;
-use std::iter;
 
+use itertools::Itertools as _;
 use logmill_log::StoredBatch;
 use logmill_model::{LaneId, Offset, Timestamp};
 use logmill_state::delivery::{
@@ -17,7 +17,7 @@ use logmill_wasm::BatchInput;
 use super::records::OpenBatch;
 use super::{Blocker, Run, record_info};
 use crate::lanes::call::Call;
-use crate::lanes::read::{Batches, DueRecord, NewBatches};
+use crate::lanes::read::{Batches, DueRecord, NewBatch, NewBatches};
 use crate::lanes::stream::TIMERS;
 use crate::limits::{IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::in_flight::{InFlightRanges, RUN_SLOTS, Slot};
@@ -177,14 +177,16 @@ impl Run {
             !unread.batches.is_empty() || delivery.cursor().next >= unread.end
         });
         let fronts = inputs.iter().enumerate();
-        let fronts = fronts.filter_map(|(input, unread)| Some((input, unread.batches.front()?)));
-        let oldest = fronts.clone().map(|(_, stored)| stored.envelope.append_ts).min();
+        let fronts = fronts.filter_map(|(input, unread)| Some((input, &**unread.batches.front()?)));
+        let oldest = fronts.clone().map(|(_, batch)| batch.stored.envelope.append_ts).min();
         // After the cut, a partition that was not read may have an earlier commit.
         let next =
-            self.choose(fronts.filter(|(_, stored)| is_known && stored.envelope.csn <= *cut));
+            self.choose(fronts.filter(|(_, batch)| is_known && batch.stored.envelope.csn <= *cut));
         let next = next.zip(self.order.new.as_mut());
         match next.and_then(|(input, new)| Some((input, new.inputs[input].batches.pop_front()?))) {
-            Some((input, stored)) => self.order.open = Some((input, self.budget.open(&stored)?)),
+            Some((input, batch)) => {
+                self.order.open = Some((input, self.budget.open(&batch.stored)?))
+            }
             None => self.order.is_past_new = true,
         }
         if is_known {
@@ -196,33 +198,25 @@ impl Run {
 
     /// Of the next batches of the inputs, returns the input of the one that was committed first, so that a
     /// response follows its request. But if sources were loaded one after the other, the watermark would then
-    /// wait for the last. So the input that is furthest behind goes first if all records of its batch are
-    /// earlier than the event time that the other has reached.
-    fn choose<'a>(
-        &self,
-        fronts: impl Iterator<Item = (usize, &'a StoredBatch)> + Clone,
-    ) -> Option<usize> {
-        let cursor = |input: usize| self.deliveries[input].cursor();
-        let (first, _) = fronts.clone().min_by_key(|(_, stored)| stored.envelope.csn)?;
+    /// wait for the last. So an input that is behind all those with earlier commits goes first, if its whole
+    /// batch is earlier than the event time that each of them has reached.
+    fn choose<'a>(&self, fronts: impl Iterator<Item = (usize, &'a NewBatch)>) -> Option<usize> {
+        let csn = |(_, batch): &(usize, &NewBatch)| batch.stored.envelope.csn;
         let Some(stream) = self.context.stream.as_ref().filter(|stream| stream.reads_event_time())
         else {
-            return Some(first);
+            return fronts.min_by_key(csn).map(|(input, _)| input);
         };
-        let (behind, stored) = fronts.min_by_key(|(input, _)| cursor(*input).event_ts)?;
-        let reached = cursor(first).event_ts;
-        // An invalid batch or time is reported when it is handled.
-        let is_earlier = |mut open: OpenBatch| {
-            let mut next = cursor(behind).next;
-            let mut times = iter::from_fn(|| {
-                let (offset, record) = open.take_from(next)?;
-                next = offset.next();
-                Some(stream.spec.event_time.extract(&record).ok().flatten())
-            });
-            times.all(|time| time < reached)
-        };
-        let overtakes =
-            cursor(behind).event_ts < reached && OpenBatch::new(stored).is_ok_and(is_earlier);
-        Some(if overtakes { behind } else { first })
+        let reached = |input: usize| self.deliveries[input].cursor().event_ts;
+        let mut fronts = fronts.sorted_by_key(csn);
+        let (mut chosen, _) = fronts.next()?;
+        let mut lowest = reached(chosen);
+        for (input, batch) in fronts {
+            if reached(input) < lowest && batch.latest_event_ts(&stream.spec.event_time) < lowest {
+                chosen = input;
+            }
+            lowest = lowest.min(reached(input));
+        }
+        Some(chosen)
     }
 
     pub(super) fn is_suspect(&self, at: InputOffset) -> bool {
