@@ -93,7 +93,9 @@ pub(crate) const IN_FLIGHT_RECORDS_MAX: usize = 256;
 /// Commits of a lane that are in flight at once.
 pub(crate) const COMMITS_AHEAD_MAX: usize = 4;
 /// Parked records that a lane fetches in one run.
-pub(crate) const DUE_RECORDS_MAX: usize = 64;
+pub(crate) const DUE_RECORDS_MAX: usize = 1024;
+/// Batches that a lane reads for them. Each is a read of its own, which the next run may have to repeat.
+pub(crate) const DUE_BATCHES_MAX: usize = 64;
 /// Redrive requests that wait for a lane.
 pub(crate) const REDRIVES_MAX: usize = 4;
 /// How long a lane handles records before it commits.

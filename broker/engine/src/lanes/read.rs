@@ -14,7 +14,7 @@ use logmill_wire::LostOffsets;
 use super::source::{corruption, covers};
 use super::{Flow, Interrupt, Lane};
 use crate::Error;
-use crate::limits::READ_BYTES_MAX;
+use crate::limits::{DUE_BATCHES_MAX, READ_BYTES_MAX};
 
 /// The records of a run.
 #[derive(Default)]
@@ -173,10 +173,10 @@ impl Lane {
             let position = dead_letter.unwrap_or_else(|| driver.source.position(at.offset));
             let mut read = batches.due_batches.iter();
             let known =
-                read.position(|stored| covers(stored.partition, &stored.envelope, position));
+                read.rposition(|stored| covers(stored.partition, &stored.envelope, position));
             let batch = known.unwrap_or(batches.due_batches.len());
             if known.is_none() {
-                if bytes >= READ_BYTES_MAX {
+                if bytes >= READ_BYTES_MAX || batch >= DUE_BATCHES_MAX {
                     break;
                 }
                 let read = match dead_letter {

@@ -47,6 +47,11 @@ pub trait LaneDelivery {
     /// When the next parked record is due; `None` if none is parked.
     fn next_due(&self) -> Option<Timestamp>;
 
+    /// Whether a parked record has had no attempt, and is first among those of its key.
+    fn has_untried_ready(&self) -> bool {
+        self.next_due() == Some(Timestamp::ZERO)
+    }
+
     /// As [`Delivery::due_records`], in the order in which to handle them.
     fn due_records(&self, now: Timestamp, max: usize) -> Vec<InputOffset>;
 
@@ -134,8 +139,7 @@ impl<D: AsRef<Delivery>> LaneDelivery for [D] {
     }
 
     fn blocks_only_retried_keys(&self) -> bool {
-        // A record without a failed attempt is due before all others.
-        !self.blocks(UNKNOWN_KEY) && self.next_due() != Some(Timestamp::ZERO)
+        !self.blocks(UNKNOWN_KEY) && !self.has_untried_ready()
     }
 }
 

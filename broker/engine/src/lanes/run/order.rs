@@ -32,6 +32,9 @@ pub(in crate::lanes) struct RunOrder {
     pub(super) has_parked: bool,
     /// Whether the run has parked a suspect. That must be durable before the next call, which may crash too.
     pub(super) has_isolated: bool,
+    /// Whether untried parked records are ready, but left to the next run. Parking more records behind
+    /// them would keep their key's queue from ever draining.
+    has_backlog: bool,
     due: VecDeque<DueRecord>,
     due_batches: Vec<StoredBatch>,
     /// The batch of the last due record, by its index.
@@ -86,6 +89,7 @@ impl Run {
             self.order.is_past_due = true;
             self.order.is_over = self.order.new.is_none();
             self.order.open_due = None;
+            self.order.has_backlog = self.deliveries.has_untried_ready();
             self.release_entries();
             return Ok(None);
         };
@@ -164,8 +168,8 @@ impl Run {
         match admission {
             Admission::Now if self.note(at, true) => self.prefetch_claims(),
             Admission::Now => {}
-            Admission::Later => self.park(&call),
-            Admission::Full => self.order.is_over = true,
+            Admission::Later if !self.order.has_backlog => self.park(&call),
+            Admission::Later | Admission::Full => self.order.is_over = true,
         }
         Ok(Some(call).filter(|_| admission == Admission::Now))
     }

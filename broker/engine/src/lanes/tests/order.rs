@@ -3,6 +3,7 @@
 use logmill_state::database::CatalogChange;
 
 use super::*;
+use crate::limits::DUE_BATCHES_MAX;
 
 const KEYS: u64 = 5;
 const INPUTS: u64 = 120;
@@ -113,6 +114,33 @@ async fn a_key_that_keeps_failing_blocks_no_other() {
         .filter(|parked_record| parked_record.failed.is_some())
         .collect();
     assert_eq!(tried.len(), 1, "the records after it were not tried");
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn no_record_is_parked_behind_a_queue_that_is_ready_to_drain() {
+    const PARKED: u64 = 3 * DUE_BATCHES_MAX as u64;
+    let storage = MemoryStore::default();
+    let mut bench = Bench::open(&storage).by_key();
+    bench.parked_limits.records = PARKED;
+    bench.run_records = 10_000;
+    bench.prepare(0).await;
+    for _ in 0..2 * PARKED {
+        bench.append(SOURCE, &[Record { key: Some("hot".into()), ..Record::default() }]).await;
+    }
+    let fails_once = |offset, attempt| match (offset, attempt) {
+        (0, 1) => Ok(retry()),
+        _ => Ok(Verdict::Done(Vec::new())),
+    };
+    bench.run(&module(fails_once), 2 * PARKED).await;
+    let parked = bench.read(PartitionId::CURSORS).into_iter().filter_map(|record| {
+        match CursorsRecord::decode(record.key.as_deref(), record.value.as_deref()).unwrap() {
+            CursorsRecord::Parked(_, offset, Some(_)) => Some(offset.0),
+            _ => None,
+        }
+    });
+    let last = parked.max().unwrap();
+    assert!(last < PARKED, "offset {last} was parked after the only retry had succeeded");
     bench.close().await;
 }
 
