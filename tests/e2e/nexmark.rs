@@ -1,10 +1,12 @@
 //! `examples/nexmark`: every query equals its SQL in DuckDB, also after crashes and retries.
 
 use std::fs::{self, File};
+use std::future::ready;
 use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt as _, stream};
 use logmill_build::Project;
 use logmill_client::{DeploymentDescription, DeploymentStatus};
 use logmill_tests::{
@@ -194,18 +196,21 @@ async fn every_query_equals_its_sql_despite_crashes_retries_and_a_deleted_cache(
         broker = Broker::start_with(run.program, setup.clone()).await;
     }
     run.produce_part(&broker, 2, 3).await;
-    let mut problems = run.finish(&broker).await;
+    let problems = run.finish(&broker).await;
+    assert!(problems.is_empty(), "{}", problems.join("\n\n"));
     assert!(broker.describe("q11").await.counts.retried > 0, "no failure was injected");
 
-    for stage in &run.stages {
-        let replay = broker.run(&format!("replay {stage} --from earliest -o json")).await;
-        let summary = replay.stdout.lines().last().unwrap_or_default();
-        let records =
-            serde_json::from_str::<Value>(summary).unwrap_or_default()["records"].as_u64();
-        if replay.code != Some(0) || records.unwrap_or(0) == 0 {
-            let first = replay.stdout.lines().next().unwrap_or_default();
-            problems.push(format!("replay of {stage}:\n{first}\n{summary}\n{}", replay.stderr));
-        }
-    }
+    let replays = stream::iter(&run.stages).map(|stage| replay_problem(&broker, stage));
+    let problems: Vec<_> = replays.buffer_unordered(2).filter_map(ready).collect().await;
     assert!(problems.is_empty(), "{}", problems.join("\n\n"));
+}
+
+/// Replays a stage with its own version, which must repeat its records without a difference.
+async fn replay_problem(broker: &Broker, stage: &str) -> Option<String> {
+    let replay = broker.run(&format!("replay {stage} --from earliest -o json")).await;
+    let first = replay.stdout.lines().next().unwrap_or_default();
+    let summary = replay.stdout.lines().last().unwrap_or_default();
+    let records = serde_json::from_str::<Value>(summary).unwrap_or_default()["records"].as_u64();
+    (replay.code != Some(0) || records.unwrap_or(0) == 0)
+        .then(|| format!("replay of {stage}:\n{first}\n{summary}\n{}", replay.stderr))
 }
