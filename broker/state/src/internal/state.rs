@@ -159,11 +159,6 @@ impl<'a> StateKey<'a> {
         [INDEX, domain as u8]
     }
 
-    /// The index key that a key and its value imply: there is one for each entry with a due time.
-    pub fn derived_index(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-        Some(Self::index(Self::due(key, value)?, key))
-    }
-
     /// The due time in the value of a key, if the key is that of an entry.
     pub(crate) fn due(key: &[u8], value: &[u8]) -> Option<Due> {
         let mut value = Some(value).filter(|_| key.first() == Some(&ENTRY))?;
@@ -329,9 +324,9 @@ mod tests {
             assert_eq!(StoredEntry::decode(&entry.encode()).as_ref(), Ok(entry));
         }
         assert!(StoredEntry::decode(&timer.encode().slice(..9)).is_err());
-        assert_eq!(StateKey::derived_index(&key, &plain.encode()), None);
-        assert_eq!(StateKey::derived_index(b"plain", &timer.encode()), None);
-        let index = StateKey::derived_index(&key, &timer.encode()).unwrap();
+        assert_eq!(StateKey::due(&key, &plain.encode()), None);
+        assert_eq!(StateKey::due(b"plain", &timer.encode()), None);
+        let index = StateKey::index(StateKey::due(&key, &timer.encode()).unwrap(), &key);
         let expected = StateKey::Index { domain: due.domain, at: due.at, entry: &key };
         assert_eq!(StateKey::decode(&index), Some(expected));
         assert!(StateKey::is_derived(&index) && !StateKey::is_derived(&key));

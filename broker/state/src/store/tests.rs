@@ -57,7 +57,9 @@ struct Pending {
 }
 
 fn with_index(model: &Model) -> Model {
-    let index = model.iter().filter_map(|(key, value)| StateKey::derived_index(key, value));
+    let index = model
+        .iter()
+        .filter_map(|(key, value)| Some(StateKey::index(StateKey::due(key, value)?, key)));
     index.map(|key| (Bytes::from(key), Bytes::new())).chain(model.clone()).collect()
 }
 
