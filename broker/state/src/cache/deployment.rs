@@ -65,8 +65,10 @@ struct Contents {
     recovered: Offset,
     /// The memory of the changes that are not on disk.
     memory: u64,
-    /// The cost of the changes since the last flush; `u64::MAX` if the files have no position yet.
+    /// The cost of the changes since the last flush.
     since_flush: u64,
+    /// Whether a checkpoint was loaded since the last flush, so that the files have no position.
+    lacks_position: bool,
     /// The cost of the changes since the last checkpoint.
     since_checkpoint: u64,
     /// The time of the batch that the files end at.
@@ -197,7 +199,8 @@ impl DeploymentState {
             memory: contents.memory,
             since_checkpoint: contents.since_checkpoint,
             flushed_time: contents.flushed_time,
-            has_tail: contents.disk.is_some() && contents.since_flush > 0,
+            has_tail: contents.disk.is_some()
+                && (contents.since_flush > 0 || contents.lacks_position),
         }
     }
 
@@ -283,7 +286,7 @@ impl DeploymentState {
 impl Contents {
     fn advance(&mut self, offsets: Range<Offset>, cost: u64) {
         self.applied.add(offsets);
-        self.since_flush = self.since_flush.saturating_add(cost);
+        self.since_flush += cost;
         self.since_checkpoint += cost;
     }
 }
@@ -307,7 +310,8 @@ impl DeploymentState {
     fn is_due(&self, contents: &Contents) -> bool {
         let Some(cache) = self.cache().filter(|_| self.partition.is_some()) else { return false };
         let is_tail_long = contents.since_flush > cache.budget.checkpoint_bytes / 2;
-        cache.budget.is_tight(contents.memory) || (contents.disk.is_some() && is_tail_long)
+        let is_stale = contents.disk.is_some() && (is_tail_long || contents.lacks_position);
+        is_stale || cache.budget.is_tight(contents.memory)
     }
 
     pub(super) async fn wait_for_room(self: &Arc<Self>) -> Result<(), StateUnavailable> {
@@ -373,6 +377,7 @@ impl DeploymentState {
         let mut inner = self.inner.lock();
         let Inner { lanes, contents, .. } = &mut *inner;
         contents.since_flush = 0;
+        contents.lacks_position = false;
         let mut flush = Flush {
             position: contents.applied.low..contents.applied.high,
             lanes: Vec::new(),
@@ -480,7 +485,7 @@ impl DeploymentState {
     pub(crate) fn start_at(&self, stamp: Stamp) {
         let contents = &mut self.inner.lock().contents;
         contents.applied = stamp.into();
-        contents.since_flush = u64::MAX;
+        contents.lacks_position = true;
     }
 
     /// Declares that the log was folded up to `end`, by changes of this cost.
