@@ -231,7 +231,7 @@ impl Principal {
                 inputs.add(&version.settings);
             }
         }
-        // Whoever may deploy on a topic can read it through a module.
+        // A principal that may deploy on a topic can read it through a module.
         let rights = [Right::Consume, Right::Deploy];
         let may_read = |topic: &TopicName| rights.iter().any(|right| self.allows(*right, topic));
         let is_allowed = (!inputs.is_truncated
