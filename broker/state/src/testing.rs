@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use logmill_log::faulty::FaultyStorage;
-use logmill_log::{JournalStore, LogStore, MemoryStore, OpenLog, Settings};
-use logmill_model::Timestamp;
+use logmill_log::{JournalStore, LogStore, MemoryStore, OpenLog, Settings, StoredBatch};
+use logmill_model::{Csn, Envelope, Offset, PartitionId, RecordBatch, Timestamp, TopicId};
 use tokio::runtime::Builder;
 
 use crate::Error;
@@ -18,6 +18,24 @@ use crate::recovery::{RecoveredState, recover};
 pub fn wait<T: Send>(future: impl Future<Output = T> + Send) -> T {
     let run = || Builder::new_current_thread().build().expect("a runtime").block_on(future);
     std::thread::scope(|scope| scope.spawn(run).join().expect("the future does not panic"))
+}
+
+/// A batch as a log would return it from `base_offset`.
+pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
+    let envelope = Envelope {
+        base_offset,
+        append_ts: Timestamp(1),
+        csn: Csn(1),
+        producer: None,
+        last_delta: batch.last_delta(),
+        records: batch.record_count(),
+        bytes: batch.bytes().len() as u32,
+        crc: batch.crc(),
+        rewritten: false,
+        compression: batch.compression(),
+        hops: 0,
+    };
+    StoredBatch { partition: PartitionId::new(TopicId(16), 0), envelope, batch }
 }
 
 /// Where a test keeps its log: in memory, or on a disk that fails.

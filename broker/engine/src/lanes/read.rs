@@ -262,26 +262,14 @@ fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{Envelope, Record, RecordBatch};
+    use logmill_model::{Record, RecordBatch};
+    use logmill_state::testing::stored_batch;
 
     use super::*;
 
     fn batch(base: u64) -> StoredBatch {
         let batch = RecordBatch::from_records(&vec![Record::default(); 10]).unwrap();
-        let envelope = Envelope {
-            base_offset: Offset(base),
-            append_ts: Timestamp::ZERO,
-            csn: Csn(1),
-            producer: None,
-            last_delta: 9,
-            records: 10,
-            bytes: 0,
-            crc: 0,
-            rewritten: false,
-            compression: batch.compression(),
-            hops: 0,
-        };
-        StoredBatch { partition: PartitionId::CATALOG, envelope, batch }
+        stored_batch(Offset(base), batch)
     }
 
     #[test]

@@ -292,33 +292,17 @@ fn message(
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{Compression, Csn, Envelope, Timestamp, TopicId};
+    use logmill_model::Compression;
+    use logmill_state::testing::stored_batch;
 
     use super::*;
-
-    fn stored(batch: RecordBatch) -> StoredBatch {
-        let envelope = Envelope {
-            base_offset: Offset(5),
-            append_ts: Timestamp(1),
-            csn: Csn(1),
-            producer: None,
-            last_delta: batch.last_delta(),
-            records: batch.record_count(),
-            bytes: u32::try_from(batch.bytes().len()).unwrap(),
-            crc: batch.crc(),
-            rewritten: false,
-            compression: batch.compression(),
-            hops: 0,
-        };
-        StoredBatch { partition: PartitionId::new(TopicId(16), 0), envelope, batch }
-    }
 
     #[test]
     fn a_filtered_batch_is_served_as_sent_or_marked_as_rewritten() {
         let record = Record { value: Some("again ".repeat(50).into()), ..Record::default() };
         let plain = RecordBatch::from_records(&vec![record; 3]).unwrap();
         for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
-            let stored = stored(plain.compress(compression));
+            let stored = stored_batch(Offset(5), plain.compress(compression));
             let records = stored.batch.decompressed(BATCH_BYTES_MAX).unwrap();
             let reduced = |kept: &[u32], end| {
                 reduced(&stored, &records, &kept.iter().copied().collect(), Offset(end))
