@@ -27,6 +27,7 @@ use logmill_log::{Log, Objects};
 use logmill_model::{ClusterId, CommitClass, DiskLevel, Offset, PartitionId};
 use rustix::fs::statvfs;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 
 use crate::Error;
 use crate::internal::StateKey;
@@ -66,14 +67,21 @@ pub struct DiskReads {
     pub time: Duration,
 }
 
-/// The cache is damaged, or is being rebuilt.
+/// The cache is damaged, or is being rebuilt. Restricted tokens can read the text, so it has only the
+/// kind of failure. Details such as paths are logged.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the module's state is unavailable: {0}")]
 pub struct StateUnavailable(pub(crate) String);
 
 impl StateUnavailable {
-    pub(crate) fn new(reason: impl Display) -> Self {
-        Self(reason.to_string())
+    pub(crate) fn new(reason: &'static str) -> Self {
+        Self(reason.to_owned())
+    }
+
+    /// Logs the failure of a task, whose message may have any detail.
+    pub(crate) fn from_task(error: JoinError) -> Self {
+        tracing::warn!(%error, "a task for module state has failed");
+        Self::new("a task has failed")
     }
 }
 
@@ -166,5 +174,5 @@ pub(crate) fn unique_name(prefix: impl Display) -> String {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StateUnavailable> + Send + 'static,
 ) -> Result<T, StateUnavailable> {
-    tokio::task::spawn_blocking(work).await.map_err(StateUnavailable::new)?
+    tokio::task::spawn_blocking(work).await.map_err(StateUnavailable::from_task)?
 }

@@ -326,7 +326,9 @@ impl DeploymentState {
                 && !self.is_retired()
         };
         while is_full() {
-            cache.check_space_to_flush(self.progress().memory).map_err(StateUnavailable::new)?;
+            cache
+                .check_space_to_flush(self.progress().memory)
+                .map_err(|error| StateUnavailable(error.to_string()))?;
             let mut flushed = cache.budget.flushed.subscribe();
             cache.budget.wanted.send_replace(());
             if is_full() {
@@ -349,7 +351,9 @@ impl DeploymentState {
             return Err(self.unavailable());
         }
         let Some(cache) = self.cache().filter(|_| self.is_tight()) else { return Ok(()) };
-        cache.check_space_to_flush(self.progress().memory).map_err(StateUnavailable::new)?;
+        cache
+            .check_space_to_flush(self.progress().memory)
+            .map_err(|error| StateUnavailable(error.to_string()))?;
         self.ingest(cache, &self.freeze(), None).inspect_err(|error| self.invalidate(error))
     }
 

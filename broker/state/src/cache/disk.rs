@@ -164,24 +164,25 @@ fn key_of(source: PartitionId, key: &[u8]) -> Vec<u8> {
     [&source.topic.0.to_be_bytes()[..], &source.index.to_be_bytes()[..], key].concat()
 }
 
-/// Runs an operation of fjall, which panics on some damage.
+/// Runs an operation of fjall, which panics on some damage. Logs an error, and returns only its kind.
 fn guarded<T>(operation: impl FnOnce() -> fjall::Result<T>) -> Result<T, StateUnavailable> {
-    let reason = match catch_unwind(AssertUnwindSafe(operation)) {
-        Ok(Ok(done)) => return Ok(done),
-        Ok(Err(fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)))) => {
-            error.to_string()
+    let inconsistent = || StateUnavailable::new("its cache has failed: its files are inconsistent");
+    let result = catch_unwind(AssertUnwindSafe(operation)).map_err(|_| inconsistent())?;
+    result.map_err(|error| {
+        tracing::warn!(%error, "failed to access the cache of module state");
+        match error {
+            fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => {
+                StateUnavailable(format!("its cache has failed: I/O error ({})", error.kind()))
+            }
+            _ => inconsistent(),
         }
-        Ok(Err(fjall::Error::Poisoned)) => "a compaction of its files has failed".to_owned(),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "its files are inconsistent".to_owned(),
-    };
-    Err(StateUnavailable(format!("its cache has failed: {reason}")))
+    })
 }
 
 /// Verifies the files that list the tables and their order. fjall stores their checksums, but does
 /// not check them, and a table in the wrong place would bring old values back.
 fn verify_manifests(path: &Path) -> io::Result<()> {
-    let damaged = || io::Error::other("a list of tables is damaged");
+    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "a list of tables is damaged");
     // Without its journal, which is empty, fjall would number new tables as the oldest.
     fs::metadata(path.join("0.jnl"))?;
     for keyspace in fs::read_dir(path.join("keyspaces"))? {
@@ -220,5 +221,25 @@ pub(crate) fn remove(dir: &Path, is_selected: impl Fn(&str) -> bool) {
         find(dir, is_selected).and_then(|found| found.iter().try_for_each(fs::remove_dir_all));
     if let Err(error) = removed {
         tracing::warn!(%error, dir = %dir.display(), "failed to remove cached module state");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::blocking;
+
+    #[tokio::test]
+    async fn a_failure_names_its_kind_and_no_path() {
+        let denied = || io::Error::new(io::ErrorKind::PermissionDenied, "at path /data/cache");
+        for error in [fjall::Error::Io(denied()), fjall::LsmError::Io(denied()).into()] {
+            let text = guarded::<()>(|| Err(error)).unwrap_err().to_string();
+            assert!(
+                text.ends_with("its cache has failed: I/O error (permission denied)"),
+                "{text}"
+            );
+        }
+        let failed = blocking::<()>(|| panic!("at path /data/cache")).await.unwrap_err();
+        assert!(!failed.to_string().contains("/data"), "{failed}");
     }
 }

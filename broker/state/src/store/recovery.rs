@@ -53,7 +53,7 @@ impl DeploymentState {
             }
             recovered
         });
-        recovery.await.map_err(StateUnavailable::new)?
+        recovery.await.map_err(StateUnavailable::from_task)?
     }
 }
 
@@ -122,7 +122,7 @@ impl Loader {
         let Some((disk, header)) = blocking(move || Disk::open(&shared, &prefix)).await? else {
             return Ok(false);
         };
-        let unusable = |reason: &str| Err(Error::from(StateUnavailable::new(reason)));
+        let unusable = |reason: &'static str| Err(Error::from(StateUnavailable::new(reason)));
         let Some((stamp, header)) = unseal(&header) else {
             return unusable("its cache has no position");
         };
