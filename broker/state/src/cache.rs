@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::{Bound, Range};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,15 +67,21 @@ pub struct DiskReads {
     pub time: Duration,
 }
 
-/// The cache is damaged, or is being rebuilt. Restricted tokens can read the text, so it has only the
+/// Why state cannot be read or flushed now. Restricted tokens can read the text, so it has only the
 /// kind of failure. Details such as paths are logged.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the module's state is unavailable: {0}")]
-pub struct StateUnavailable(pub(crate) String);
+pub enum StateUnavailable {
+    /// The cache has no space. It is intact.
+    #[error("{}", Error::DiskFull)]
+    DiskFull,
+    /// The cache is damaged, or is being rebuilt.
+    #[error("the module's state is unavailable: {0}")]
+    Other(String),
+}
 
 impl StateUnavailable {
     pub(crate) fn new(reason: &'static str) -> Self {
-        Self(reason.to_owned())
+        Self::Other(reason.to_owned())
     }
 
     /// Logs the failure of a task, whose message may have any detail.
@@ -87,7 +93,10 @@ impl StateUnavailable {
 
 impl From<StateUnavailable> for Error {
     fn from(error: StateUnavailable) -> Self {
-        Self::StateUnavailable(error.0)
+        match error {
+            StateUnavailable::DiskFull => Self::DiskFull,
+            StateUnavailable::Other(reason) => Self::StateUnavailable(reason),
+        }
     }
 }
 
@@ -111,17 +120,11 @@ impl Cache {
         if self.space.borrow().admits(CommitClass::Produce) { Ok(()) } else { Err(Error::DiskFull) }
     }
 
-    /// Also requires space for a flush of changes that use this much memory, since a failed flush
-    /// discards the cache. The disk level changes only when the log needs another file.
-    pub(crate) fn check_space_to_flush(&self, memory: u64) -> Result<(), Error> {
-        self.check_space()?;
-        // The directory may not exist yet. Any other failure is left to the flush.
-        match self.dir.ancestors().find_map(|dir| statvfs(dir).ok()) {
-            Some(stat) if stat.f_bavail.saturating_mul(stat.f_frsize) < memory => {
-                Err(Error::DiskFull)
-            }
-            _ => Ok(()),
-        }
+    /// Also requires space for a flush of changes that use this much memory. The disk level changes
+    /// only when the log needs another file.
+    pub(crate) fn check_space_to_flush(&self, memory: u64) -> Result<(), StateUnavailable> {
+        let has_space = self.check_space().is_ok() && free_bytes(&self.dir) >= memory;
+        if has_space { Ok(()) } else { Err(StateUnavailable::DiskFull) }
     }
 
     /// Identifies a position in the log; `None` if the log has no batch that ends there, or may have
@@ -163,6 +166,12 @@ impl Cache {
     ) -> Result<bool, Error> {
         Ok(self.stamp(partition, stamp.low..stamp.high).await? == Some(stamp))
     }
+}
+
+/// The free space of the file system of `dir`, which may not exist yet; `u64::MAX` if it is unknown.
+fn free_bytes(dir: &Path) -> u64 {
+    let stat = dir.ancestors().find_map(|dir| statvfs(dir).ok());
+    stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// A name that begins with `prefix` and a hyphen, and was not used before.

@@ -26,7 +26,7 @@ const STAMP_WAIT_MAX: Duration = Duration::from_secs(5);
 const ROOM_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The module state of a deployment. It is unavailable until it is recovered, and after any failure
-/// of its cache.
+/// of its cache other than a full disk.
 #[derive(derive_more::Debug)]
 #[debug("DeploymentState({partition:?})")]
 pub struct DeploymentState {
@@ -73,6 +73,8 @@ struct Contents {
     since_checkpoint: u64,
     /// The time of the batch that the files end at.
     flushed_time: Option<Timestamp>,
+    /// The flush that has run out of space. The next one repeats it.
+    stalled: Option<Flush>,
 }
 
 /// The changes of one flush.
@@ -174,12 +176,15 @@ impl DeploymentState {
         self.damage().unwrap_or_else(|| StateUnavailable::new("it is being loaded"))
     }
 
-    /// Makes the state unavailable until it is rebuilt.
+    /// Makes the state unavailable until it is rebuilt, unless the reason is a full disk.
     pub(crate) fn invalidate(&self, reason: &StateUnavailable) {
         self.invalidate_locked(&mut self.inner.lock(), reason);
     }
 
     fn invalidate_locked(&self, inner: &mut Inner, reason: &StateUnavailable) {
+        if matches!(reason, StateUnavailable::DiskFull) {
+            return;
+        }
         self.is_ready.store(false, Release);
         inner.damage.get_or_insert_with(|| reason.clone());
     }
@@ -200,7 +205,9 @@ impl DeploymentState {
             since_checkpoint: contents.since_checkpoint,
             flushed_time: contents.flushed_time,
             has_tail: contents.disk.is_some()
-                && (contents.since_flush > 0 || contents.lacks_position),
+                && (contents.since_flush > 0
+                    || contents.lacks_position
+                    || contents.stalled.is_some()),
         }
     }
 
@@ -302,16 +309,22 @@ impl DeploymentState {
         })
     }
 
-    /// Whether a logged state must be flushed, to free memory or to keep the next start short.
+    /// Whether a logged state must be flushed, to free memory, to keep the next start short, or to
+    /// repair its files.
     pub(crate) fn needs_flush(&self) -> bool {
-        self.is_due(&self.inner.lock().contents)
+        let is_due = self.is_due(&self.inner.lock().contents);
+        is_due || (self.is_ready() && self.disk().is_some_and(|disk| disk.needs_repair()))
+    }
+
+    fn disk(&self) -> Option<Arc<Disk>> {
+        self.inner.lock().contents.disk.clone()
     }
 
     fn is_due(&self, contents: &Contents) -> bool {
         let Some(cache) = self.cache().filter(|_| self.partition.is_some()) else { return false };
         let is_tail_long = contents.since_flush > cache.budget.checkpoint_bytes / 2;
         let is_stale = contents.disk.is_some() && (is_tail_long || contents.lacks_position);
-        is_stale || cache.budget.is_tight(contents.memory)
+        is_stale || contents.stalled.is_some() || cache.budget.is_tight(contents.memory)
     }
 
     pub(super) async fn wait_for_room(self: &Arc<Self>) -> Result<(), StateUnavailable> {
@@ -326,9 +339,10 @@ impl DeploymentState {
                 && !self.is_retired()
         };
         while is_full() {
-            cache
-                .check_space_to_flush(self.progress().memory)
-                .map_err(|error| StateUnavailable(error.to_string()))?;
+            cache.check_space_to_flush(self.progress().memory)?;
+            if self.inner.lock().contents.stalled.is_some() {
+                return Err(StateUnavailable::DiskFull);
+            }
             let mut flushed = cache.budget.flushed.subscribe();
             cache.budget.wanted.send_replace(());
             if is_full() {
@@ -351,21 +365,21 @@ impl DeploymentState {
             return Err(self.unavailable());
         }
         let Some(cache) = self.cache().filter(|_| self.is_tight()) else { return Ok(()) };
-        cache
-            .check_space_to_flush(self.progress().memory)
-            .map_err(|error| StateUnavailable(error.to_string()))?;
-        self.ingest(cache, &self.freeze(), None).inspect_err(|error| self.invalidate(error))
+        let spilled = self.prepare(cache).and_then(|()| self.ingest(cache, self.freeze(), None));
+        spilled.inspect_err(|error| self.invalidate(error))
     }
 
     /// Writes the changes in memory to disk. For a logged state, the caller holds `writer` and does
     /// not drop the future.
     ///
     /// # Errors
-    /// [`Error::DiskFull`]: nothing has changed. [`Error::StateUnavailable`]: the state is invalid.
+    /// [`Error::DiskFull`]: the changes stay in memory. [`Error::StateUnavailable`]: the state is invalid.
     pub(crate) async fn flush(self: &Arc<Self>) -> Result<(), Error> {
         let Some(cache) = self.cache().cloned() else { return Ok(()) };
         let Some(partition) = self.partition else { return Ok(self.spill_async().await?) };
-        cache.check_space_to_flush(self.progress().memory)?;
+        let (state, shared) = (Arc::clone(self), Arc::clone(&cache));
+        let prepared = blocking(move || state.prepare(&shared)).await;
+        prepared.inspect_err(|error| self.invalidate(error))?;
         let flush = self.freeze();
         let stamp = timeout(STAMP_WAIT_MAX, cache.stamp(partition, flush.position.clone())).await;
         let stamp = stamp.unwrap_or(Err(Error::NoStore)).unwrap_or_else(|error| {
@@ -373,13 +387,22 @@ impl DeploymentState {
             None
         });
         let state = Arc::clone(self);
-        let ingested = blocking(move || state.ingest(&cache, &flush, stamp)).await;
+        let ingested = blocking(move || state.ingest(&cache, flush, stamp)).await;
         Ok(ingested.inspect_err(|error| self.invalidate(error))?)
+    }
+
+    /// Checks the space for a flush, after freeing any that a failed compaction has taken. Blocks.
+    fn prepare(&self, cache: &Cache) -> Result<(), StateUnavailable> {
+        self.disk().map_or(Ok(()), |disk| disk.repair())?;
+        cache.check_space_to_flush(self.progress().memory)
     }
 
     fn freeze(&self) -> Flush {
         let mut inner = self.inner.lock();
         let Inner { lanes, contents, .. } = &mut *inner;
+        if let Some(flush) = contents.stalled.take() {
+            return flush;
+        }
         contents.since_flush = 0;
         contents.lacks_position = false;
         let mut flush = Flush {
@@ -406,16 +429,18 @@ impl DeploymentState {
     fn ingest(
         &self,
         cache: &Cache,
-        flush: &Flush,
+        flush: Flush,
         stamp: Option<Stamp>,
     ) -> Result<(), StateUnavailable> {
-        let existing = self.inner.lock().contents.disk.clone();
-        let disk = match existing {
-            Some(disk) => disk,
-            None => Arc::new(Disk::create(cache, &self.prefix(cache), self.partition.is_none())?),
-        };
         let header = stamp.map(|stamp| seal(stamp, flush.header.iter().copied()));
-        disk.ingest(&flush.lanes, &header.unwrap_or_default())?;
+        let disk = self.disk().map_or_else(|| self.create_disk(cache), Ok);
+        let ingested = disk
+            .and_then(|disk| disk.ingest(&flush.lanes, &header.unwrap_or_default()).map(|()| disk));
+        if matches!(ingested, Err(StateUnavailable::DiskFull)) {
+            self.inner.lock().contents.stalled = Some(flush);
+            return Err(StateUnavailable::DiskFull);
+        }
+        let disk = ingested?;
         counter!(FLUSHES).increment(1);
         let mut inner = self.inner.lock();
         for lane in inner.lanes.values() {
@@ -425,11 +450,16 @@ impl DeploymentState {
             layers.epoch += 1;
         }
         let contents = &mut inner.contents;
-        contents.disk = Some(disk);
         contents.flushed_time = stamp.map(|stamp| stamp.time);
         let memory = contents.memory - flush.memory;
         self.set_memory(contents, memory);
         Ok(())
+    }
+
+    fn create_disk(&self, cache: &Cache) -> Result<Arc<Disk>, StateUnavailable> {
+        let is_temporary = self.partition.is_none();
+        let disk = Disk::create(&cache.dir, &cache.budget, &self.prefix(cache), is_temporary)?;
+        Ok(Arc::clone(self.inner.lock().contents.disk.insert(Arc::new(disk))))
     }
 
     /// How the name of its directory begins.

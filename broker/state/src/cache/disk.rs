@@ -3,6 +3,11 @@
 //! A key is the lane's source (topic u64, partition u32, big-endian) and the key in the lane's state.
 //! Each flush is one sorted ingestion, which is atomic and bypasses fjall's journal. It ends with the
 //! header. Each state has a database of its own, because fjall stops a whole database after an error.
+//!
+//! A write that runs out of space leaves the database intact, but its partial tables stay until it is
+//! opened again. If that write is a background compaction, fjall also stops its worker and drops the
+//! error. In both cases the database is reopened without a worker, which would only fill the disk again.
+//! Once there is space, a flush compacts it in the foreground, where damage shows as an error.
 
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,14 +21,16 @@ use fjall::config::{
 };
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use logmill_model::PartitionId;
+use parking_lot::RwLock;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::budget::StateBudget;
 use super::change::merge_layers;
 use super::layers::{Layer, page};
-use super::{Cache, Change, KeyRange, StateUnavailable, unique_name};
+use super::{Cache, Change, KeyRange, StateUnavailable, free_bytes, unique_name};
 use crate::internal::StateKey;
 
+const KEYSPACE: &str = "state";
 /// The key of the header, which is above all others.
 const HEADER: &[u8] = &[u8::MAX; 13];
 /// fjall panics on longer keys. Those of a state are much shorter.
@@ -33,21 +40,77 @@ const OPEN_FILES_MAX: usize = 64;
 /// backpressure of its own.
 const NEW_TABLES_MAX: usize = 64;
 
-/// An open database. Dropping it waits for its thread.
+/// The files of a state. Dropping it waits for its thread. Only one thread at a time may write.
 pub(crate) struct Disk {
+    path: PathBuf,
+    budget: Arc<StateBudget>,
+    /// Whether the files are removed when it is dropped.
+    is_temporary: bool,
+    /// An error if reopening has failed.
+    files: RwLock<Result<Files, StateUnavailable>>,
+}
+
+/// An open database.
+struct Files {
     keyspace: Keyspace,
     database: Database,
+    compaction: Compaction,
+}
+
+/// Whether a database has a worker that compacts it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Compaction {
+    Running,
+    Paused,
+}
+
+impl Files {
+    /// Opens a database that must exist. fjall removes the files of unfinished writes.
+    fn open(path: &Path, budget: &StateBudget, compaction: Compaction) -> fjall::Result<Self> {
+        verify_manifests(path)?;
+        Self::open_at(path, budget, compaction, false)
+    }
+
+    fn open_at(
+        path: &Path,
+        budget: &StateBudget,
+        compaction: Compaction,
+        is_new: bool,
+    ) -> fjall::Result<Self> {
+        let workers = usize::from(compaction == Compaction::Running);
+        let builder = Database::builder(path).worker_threads_unchecked(workers);
+        let mut config = builder.max_cached_files(Some(OPEN_FILES_MAX)).into_config();
+        config.cache = Arc::clone(&budget.blocks.cache);
+        let database = Database::open(config)?;
+        if !is_new && !database.keyspace_exists(KEYSPACE) {
+            return Err(fjall::Error::KeyspaceDeleted);
+        }
+        // Partitioned indexes and filters are in the block cache, and so within the budget.
+        let keyspace = database.keyspace(KEYSPACE, || {
+            KeyspaceCreateOptions::default()
+                .index_block_partitioning_policy(PartitioningPolicy::all(true))
+                .filter_block_partitioning_policy(PartitioningPolicy::all(true))
+                // Most reads are of single keys, which these two make about a tenth faster.
+                .data_block_hash_ratio_policy(HashRatioPolicy::all(1.0))
+                .data_block_restart_interval_policy(RestartIntervalPolicy::all(8))
+                .data_block_compression_policy(CompressionPolicy::disabled())
+        })?;
+        Ok(Self { keyspace, database, compaction })
+    }
 }
 
 impl Disk {
     /// Creates a database. Its directory gets a new name, since an old one may not be closed yet.
     pub(super) fn create(
-        cache: &Cache,
+        dir: &Path,
+        budget: &Arc<StateBudget>,
         prefix: &str,
         is_temporary: bool,
     ) -> Result<Self, StateUnavailable> {
-        let path = cache.dir.join(unique_name(prefix));
-        guarded(|| Self::open_at(&path, &cache.budget, is_temporary))
+        let path = dir.join(unique_name(prefix));
+        let files = guarded(|| Files::open_at(&path, budget, Compaction::Running, true));
+        let files = RwLock::new(Ok(files.inspect_err(|_| remove_database(&path))?));
+        Ok(Self { path, budget: Arc::clone(budget), is_temporary, files })
     }
 
     /// Opens the database with this prefix, if there is one, and returns its header.
@@ -59,30 +122,79 @@ impl Disk {
             let Some(path) = find(&cache.dir, |found| found == prefix)?.pop() else {
                 return Ok(None);
             };
-            verify_manifests(&path)?;
-            let disk = Self::open_at(&path, &cache.budget, false)?;
+            let budget = Arc::clone(&cache.budget);
+            let files = Files::open(&path, &budget, Compaction::Running)?;
             let header =
-                Bytes::copy_from_slice(disk.keyspace.get(HEADER)?.as_deref().unwrap_or(&[]));
+                Bytes::copy_from_slice(files.keyspace.get(HEADER)?.as_deref().unwrap_or(&[]));
+            let disk = Self { path, budget, is_temporary: false, files: RwLock::new(Ok(files)) };
             Ok(Some((Arc::new(disk), header)))
         })
     }
 
-    fn open_at(path: &Path, budget: &StateBudget, is_temporary: bool) -> fjall::Result<Self> {
-        let builder = Database::builder(path).worker_threads(1).temporary(is_temporary);
-        let mut config = builder.max_cached_files(Some(OPEN_FILES_MAX)).into_config();
-        config.cache = Arc::clone(&budget.blocks.cache);
-        let database = Database::open(config)?;
-        // Partitioned indexes and filters are in the block cache, and so within the budget.
-        let keyspace = database.keyspace("state", || {
-            KeyspaceCreateOptions::default()
-                .index_block_partitioning_policy(PartitioningPolicy::all(true))
-                .filter_block_partitioning_policy(PartitioningPolicy::all(true))
-                // Most reads are of single keys, which these two make about a tenth faster.
-                .data_block_hash_ratio_policy(HashRatioPolicy::all(1.0))
-                .data_block_restart_interval_policy(RestartIntervalPolicy::all(8))
-                .data_block_compression_policy(CompressionPolicy::disabled())
+    /// Reads wait meanwhile.
+    fn reopen(&self, compaction: Compaction) -> Result<(), StateUnavailable> {
+        let mut files = self.files.write();
+        let old = std::mem::replace(&mut *files, Err(StateUnavailable::new("it was closed")));
+        *files = guarded(|| {
+            drop(old);
+            Files::open(&self.path, &self.budget, compaction)
+        });
+        files.as_ref().map(|_| ()).map_err(Clone::clone)
+    }
+
+    fn access<T>(
+        &self,
+        operation: impl FnOnce(&Files) -> fjall::Result<T>,
+    ) -> Result<T, StateUnavailable> {
+        let files = self.files.read();
+        let files = files.as_ref().map_err(Clone::clone)?;
+        guarded(|| operation(files))
+    }
+
+    /// Gives back the space that a write has taken if it was not enough.
+    fn write(
+        &self,
+        operation: impl FnOnce(&Keyspace) -> fjall::Result<()>,
+    ) -> Result<(), StateUnavailable> {
+        let written = self.access(|files| operation(&files.keyspace));
+        if matches!(written, Err(StateUnavailable::DiskFull)) {
+            self.reopen(Compaction::Paused)?;
+        }
+        written
+    }
+
+    /// Whether a background compaction, or reopening the database, has failed.
+    pub(super) fn needs_repair(&self) -> bool {
+        // The journal is empty, so this only checks whether the database is poisoned.
+        !self
+            .files
+            .read()
+            .as_ref()
+            .is_ok_and(|files| files.database.persist(PersistMode::Buffer).is_ok())
+    }
+
+    /// Reopens the database if it needs that.
+    pub(super) fn repair(&self) -> Result<(), StateUnavailable> {
+        if !self.needs_repair() {
+            return Ok(());
+        }
+        tracing::warn!(dir = %self.path.display(), "failed to compact the cache of module state; will retry when the disk has space for a copy of it");
+        self.reopen(Compaction::Paused)
+    }
+
+    /// Compacts all tables if the worker is paused or too slow, and their copy fits into `free_bytes`.
+    fn compact(&self, free_bytes: u64) -> Result<(), StateUnavailable> {
+        let (is_paused, is_required, bytes) = self.access(|files| {
+            let is_required = files.keyspace.l0_table_count() >= NEW_TABLES_MAX;
+            Ok((files.compaction == Compaction::Paused, is_required, files.keyspace.disk_space()))
         })?;
-        Ok(Self { keyspace, database })
+        if bytes > free_bytes {
+            return if is_required { Err(StateUnavailable::DiskFull) } else { Ok(()) };
+        }
+        if is_paused || is_required {
+            self.write(Keyspace::major_compact)?;
+        }
+        if is_paused { self.reopen(Compaction::Running) } else { Ok(()) }
     }
 
     pub(super) fn get(
@@ -91,8 +203,8 @@ impl Disk {
         key: &[u8],
     ) -> Result<Option<Bytes>, StateUnavailable> {
         // A copy, since the value keeps its whole block in memory.
-        guarded(|| {
-            Ok(self.keyspace.get(key_of(source, key))?.as_deref().map(Bytes::copy_from_slice))
+        self.access(|files| {
+            Ok(files.keyspace.get(key_of(source, key))?.as_deref().map(Bytes::copy_from_slice))
         })
     }
 
@@ -115,8 +227,8 @@ impl Disk {
             }
             bound => bound.map(|key| key_of(source, key)),
         };
-        guarded(|| {
-            let stored = self.keyspace.range::<Vec<u8>, _>((start, end)).map(|entry| {
+        self.access(|files| {
+            let stored = files.keyspace.range::<Vec<u8>, _>((start, end)).map(|entry| {
                 entry.into_inner().map(|(key, value)| {
                     let key = Bytes::copy_from_slice(&key[prefix.len()..]);
                     (key, Some(Bytes::copy_from_slice(&value)))
@@ -128,19 +240,16 @@ impl Disk {
         })
     }
 
-    /// Writes the changes of lanes, which are in order, and the header: all or nothing.
+    /// Writes the changes of lanes, which are in order, and the header: all or nothing. After
+    /// [`StateUnavailable::DiskFull`], it can be repeated.
     pub(super) fn ingest(
         &self,
         lanes: &[(PartitionId, Arc<Layer>)],
         header: &[u8],
     ) -> Result<(), StateUnavailable> {
-        guarded(|| {
-            // Fails if a compaction has failed, after which there are no more.
-            self.database.persist(PersistMode::Buffer)?;
-            if self.keyspace.l0_table_count() >= NEW_TABLES_MAX {
-                self.keyspace.major_compact()?;
-            }
-            let mut ingestion = self.keyspace.start_ingestion()?;
+        self.compact(free_bytes(&self.path))?;
+        self.write(|keyspace| {
+            let mut ingestion = keyspace.start_ingestion()?;
             for (source, changes) in lanes {
                 for (key, change) in changes.iter() {
                     if key.len() >= KEY_BYTES_MAX {
@@ -158,6 +267,15 @@ impl Disk {
     }
 }
 
+impl Drop for Disk {
+    fn drop(&mut self) {
+        if self.is_temporary {
+            *self.files.get_mut() = Err(StateUnavailable::new("it was closed"));
+            remove_database(&self.path);
+        }
+    }
+}
+
 /// A key that is cut still compares to all stored keys as before.
 fn key_of(source: PartitionId, key: &[u8]) -> Vec<u8> {
     let key = &key[..key.len().min(KEY_BYTES_MAX)];
@@ -172,7 +290,14 @@ fn guarded<T>(operation: impl FnOnce() -> fjall::Result<T>) -> Result<T, StateUn
         tracing::warn!(%error, "failed to access the cache of module state");
         match error {
             fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => {
-                StateUnavailable(format!("its cache has failed: I/O error ({})", error.kind()))
+                match error.kind() {
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                        StateUnavailable::DiskFull
+                    }
+                    kind => {
+                        StateUnavailable::Other(format!("its cache has failed: I/O error ({kind})"))
+                    }
+                }
             }
             _ => inconsistent(),
         }
@@ -217,17 +342,100 @@ pub(crate) fn find(dir: &Path, is_selected: impl Fn(&str) -> bool) -> io::Result
 /// Removes the databases in `dir` whose prefix is selected. Failures are logged: one that stays is
 /// verified before any use.
 pub(crate) fn remove(dir: &Path, is_selected: impl Fn(&str) -> bool) {
-    let removed =
-        find(dir, is_selected).and_then(|found| found.iter().try_for_each(fs::remove_dir_all));
-    if let Err(error) = removed {
+    match find(dir, is_selected) {
+        Ok(found) => found.iter().for_each(|path| remove_database(path)),
+        Err(error) => {
+            tracing::warn!(%error, dir = %dir.display(), "failed to list cached module state")
+        }
+    }
+}
+
+fn remove_database(dir: &Path) {
+    if let Err(error) = fs::remove_dir_all(dir)
+        && error.kind() != io::ErrorKind::NotFound
+    {
         tracing::warn!(%error, dir = %dir.display(), "failed to remove cached module state");
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+    use std::time::{Duration, Instant};
+
     use super::*;
     use crate::cache::blocking;
+    use crate::cache::change::StateChange;
+    use crate::cache::layers::InlineKey;
+
+    const SOURCE: PartitionId = PartitionId::CATALOG;
+    const VALUE: Bytes = Bytes::from_static(&[7; 1000]);
+
+    fn set(disk: &Disk, key: &[u8]) -> Result<(), StateUnavailable> {
+        let change = StateChange { value: Some(VALUE), existed: false };
+        let layer = Layer::from([(InlineKey::from_slice(key), change)]);
+        disk.ingest(&[(SOURCE, Arc::new(layer))], b"header")
+    }
+
+    fn is_paused(disk: &Disk) -> bool {
+        disk.access(|files| Ok(files.compaction == Compaction::Paused)).unwrap()
+    }
+
+    /// A database with the key `a` whose worker has run out of space, and the directory of its keyspace.
+    fn poisoned(dir: &Path) -> (Disk, PathBuf) {
+        let disk = Disk::create(dir, &StateBudget::new(1 << 20, 1 << 20), "0", true).unwrap();
+        let keyspace = disk.access(|files| Ok(files.keyspace.path().to_owned())).unwrap();
+        // The flush writes the list of tables `v1`. The worker then moves its table to the last level.
+        symlink("/dev/full", keyspace.join("v2")).unwrap();
+        set(&disk, b"a").unwrap();
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !disk.needs_repair() {
+            assert!(Instant::now() < deadline, "the compaction has not failed");
+            std::thread::yield_now();
+        }
+        (disk, keyspace)
+    }
+
+    #[test]
+    fn a_compaction_without_space_keeps_the_entries_and_resumes_when_there_is_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, keyspace) = poisoned(dir.path());
+        let partial = keyspace.join("tables/99");
+        fs::write(&partial, "unfinished").unwrap();
+        disk.repair().unwrap();
+        assert!(!disk.needs_repair() && !partial.exists());
+        disk.compact(0).unwrap();
+        assert!(is_paused(&disk));
+
+        // The free space was reported, but is not there.
+        symlink("/dev/full", keyspace.join("v2")).unwrap();
+        assert!(matches!(set(&disk, b"b"), Err(StateUnavailable::DiskFull)));
+        assert_eq!(disk.get(SOURCE, b"a").unwrap(), Some(VALUE));
+
+        set(&disk, b"b").unwrap();
+        assert!(!is_paused(&disk));
+        for key in [b"a", b"b"] {
+            assert_eq!(disk.get(SOURCE, key).unwrap(), Some(VALUE));
+        }
+        drop(disk);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn damage_after_a_failed_compaction_is_not_taken_for_a_full_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, keyspace) = poisoned(dir.path());
+        let table = fs::read_dir(keyspace.join("tables")).unwrap().next().unwrap().unwrap().path();
+        let mut bytes = fs::read(&table).unwrap();
+        bytes[500] ^= 1;
+        fs::write(table, bytes).unwrap();
+        let flushed = disk.repair().and_then(|()| set(&disk, b"b"));
+        assert!(matches!(flushed, Err(StateUnavailable::Other(_))));
+
+        fs::remove_dir_all(keyspace).unwrap();
+        assert!(matches!(disk.reopen(Compaction::Paused), Err(StateUnavailable::Other(_))));
+        assert!(disk.get(SOURCE, b"a").is_err());
+    }
 
     #[tokio::test]
     async fn a_failure_names_its_kind_and_no_path() {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::ops::Range;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -229,6 +230,14 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
+/// Makes the next write to the only database in `dir` run out of space, at its list of tables.
+fn exhaust_space(dir: &Path) {
+    let current =
+        files(dir).into_iter().find(|path| path.ends_with("keyspaces/1/current")).unwrap();
+    let version = u64::from_le_bytes(*fs::read(&current).unwrap().first_chunk().unwrap());
+    symlink("/dev/full", current.with_file_name(format!("v{}", version + 1))).unwrap();
+}
+
 #[derive(Debug, Clone)]
 enum Step {
     Commit(usize, Vec<(u8, Option<u64>)>),
@@ -440,6 +449,49 @@ async fn a_cache_that_cannot_be_written_reports_why_and_is_rebuilt_once_it_can()
     fs::remove_file(site.cache()).unwrap();
     broker.state.recover(&broker.db).await.unwrap();
     site.check(&broker);
+}
+
+#[tokio::test]
+async fn a_flush_without_space_keeps_the_cache_and_is_repeated() {
+    let mut site = Site::new();
+    let broker = site.start().await;
+    // No compaction follows the second flush.
+    site.fill(&broker, 1).await;
+    site.fill(&broker, 2).await;
+    exhaust_space(&site.cache());
+    site.fill(&broker, 3).await;
+    let lane = broker.state.lane(LANES[0]);
+    let full = lane.wait_for_room().await.unwrap_err();
+    assert!(full.to_string().starts_with("disk full"), "{full}");
+    // A commit that was in flight.
+    let pending = site.commit(&broker, 0, &[(3, None), (4, Some(4))]).await;
+    broker.apply(pending);
+    site.check(&broker);
+
+    broker.task.flush_due().await;
+    site.check(&broker);
+    broker.task.flush_due().await;
+    lane.wait_for_room().await.unwrap();
+    // Only the cache can replace these records.
+    broker.db.log.trim(STATE, Offset(240));
+    broker.state.reset(false).await.unwrap();
+    broker.state.recover(&broker.db).await.unwrap();
+    site.check(&broker);
+}
+
+#[tokio::test]
+async fn a_private_state_survives_a_flush_without_space() {
+    let site = Site::new();
+    let broker = site.start().await;
+    let state = scratch_state(&broker.db);
+    let changes = |at| (0..40).map(move |number| (key(number), value(at)));
+    state.restore(changes(1)).unwrap();
+    state.restore(changes(2)).unwrap();
+    exhaust_space(&site.cache());
+    assert!(matches!(state.restore(changes(3)), Err(StateUnavailable::DiskFull)));
+    state.wait_for_room().await.unwrap();
+    let model: Model = changes(3).map(|(key, value)| (key, value.unwrap())).collect();
+    check(&state, &model);
 }
 
 #[tokio::test]
