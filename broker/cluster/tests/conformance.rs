@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::harness::faulty_store::FaultyStore;
-use crate::log::reference::{Subject, wait};
+use crate::log::reference::{Subject, check_panic_of_writer, wait};
 use logmill_cluster::{Bucket, Ownership, Sizes, SlateStore};
 use logmill_log::{ExpectedState, LogStore as _, OpenLog};
 use logmill_model::ShardId;
@@ -24,4 +24,12 @@ fn in_a_bucket(seed: u64) -> Subject {
 #[test]
 fn bucket_log_matches_the_reference_model() {
     crate::log::seeds(20).for_each(|seed| in_a_bucket(seed).run(seed));
+}
+
+#[test]
+fn a_panic_of_the_writer_is_fatal() {
+    let bucket = Bucket::in_store(Arc::new(InMemory::new()), Path::default(), "memory:", false);
+    let bucket = Arc::new(wait(bucket).unwrap());
+    let ownership = Arc::new(Ownership::alone("memory:"));
+    check_panic_of_writer(&SlateStore::new(bucket, ShardId(0), ownership));
 }

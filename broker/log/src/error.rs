@@ -134,6 +134,9 @@ pub enum Error {
     /// The operation was canceled. Nothing was changed.
     #[error("interrupted; finished parts are kept or redone")]
     Interrupted,
+    /// A task has panicked, and only recovery can restore the log's state.
+    #[error("the log's {task} panicked; this is a bug in Logmill")]
+    Panicked { task: &'static str },
 }
 
 fn missing(first: &Csn, last: &Option<Csn>) -> String {

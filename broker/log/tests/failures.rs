@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::{DiskStorage, SyncSite};
-use logmill_log::{Error, Settings};
+use logmill_log::{Error, JournalStore, Settings};
 use parking_lot::Mutex;
 
+use crate::harness::reference::check_panic_of_writer;
 use crate::harness::{Running, mix, settings};
 
 type Reported = Arc<Mutex<Vec<Error>>>;
@@ -47,6 +48,11 @@ fn after_a_failed_sync_nothing_is_acknowledged_and_nothing_visible_is_lost() {
         assert!(third.recovered.last_csn >= last, "sync {nth}: visible entries were lost");
         third.check().unwrap();
     }
+}
+
+#[test]
+fn a_panic_of_the_writer_is_fatal() {
+    check_panic_of_writer(&JournalStore::new(Arc::new(FaultyStorage::new()), settings()));
 }
 
 #[test]

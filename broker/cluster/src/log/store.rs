@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use logmill_log::{
-    Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OpenLog, Recovered, Stats,
-    TimeCorrections,
+    Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OnPanic, OpenLog, Recovered,
+    Stats, TimeCorrections,
 };
 use logmill_model::{Csn, DiskUsage, Epoch, ShardId, Timestamp};
 use object_store::path::Path;
@@ -279,6 +279,7 @@ impl SlateStore {
 
 /// Checks the store for fencing whenever ownership is in doubt.
 async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
+    let _guard = OnPanic(|| on_fatal(&Error::Panicked { task: "ownership check" }));
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
     while ownership.is_doubtful().await {
         let Some(log) = log.upgrade() else { return };

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::{
-    Completion, Durability, Error, LogWriter, NewEntry, OnDiskLevel, OnFatal, Stopped, StoredBatch,
+    Completion, Durability, Error, LogWriter, NewEntry, OnDiskLevel, OnFatal, OnPanic, Stopped,
+    StoredBatch,
 };
 use logmill_model::{Csn, DiskLevel, PartitionId, Timestamp};
 use slatedb::config::{CloseOptions, FlushType};
@@ -145,14 +146,19 @@ impl WriteTask {
     }
 
     async fn run(mut self, queue: Arc<Queue>) -> Result<(), Error> {
+        let on_fatal = Arc::clone(&self.on_fatal);
+        let fail = |error: &Error| {
+            queue.abort();
+            on_fatal(error);
+        };
+        let _guard = OnPanic(|| fail(&Error::Panicked { task: "writer" }));
         loop {
             let group = queue.next_group().await;
             if group.is_empty() {
                 return Ok(());
             }
             if let Err(error) = self.write(group).await {
-                queue.abort();
-                (self.on_fatal)(&error);
+                fail(&error);
                 return Err(error);
             }
         }

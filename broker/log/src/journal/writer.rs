@@ -22,7 +22,7 @@ use crate::format::{
 };
 use crate::read::VisibleLog;
 use crate::storage::{Storage, StorageLock, SyncSite};
-use crate::{Error, Settings};
+use crate::{Error, OnPanic, Settings};
 pub(crate) use current::Current;
 use group::Group;
 
@@ -90,6 +90,8 @@ impl Writer {
 
     /// Runs until the journal is closed, dropped, or fails.
     pub(crate) fn run(mut self) -> Result<(), Error> {
+        let on_fatal = Arc::clone(&self.settings.on_fatal);
+        let _guard = OnPanic(|| on_fatal(&Error::Panicked { task: "writer" }));
         let result = self.work();
         if let Err(error) = &result {
             tracing::error!(%error, "the journal has failed");

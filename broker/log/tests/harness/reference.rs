@@ -5,11 +5,13 @@ use std::ops::Range;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, LazyLock};
 
-use logmill_log::{Durability, EnvelopePage, Error, Log, LogWriter, NewEntry, StoredBatch};
+use logmill_log::{
+    Durability, EnvelopePage, Error, ExpectedState, Log, LogStore, LogWriter, NewEntry, StoredBatch,
+};
 use logmill_model::{Csn, Envelope, Offset, PartitionId, ProducerStamp, Timestamp};
 use tokio::runtime::{Builder, Runtime};
 
-use super::{batch, mix, partition, partitions, stored};
+use super::{DEADLINE, Ends, batch, entry, mix, partition, partitions, stored};
 
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap());
@@ -207,4 +209,16 @@ impl Subject {
         let found = envelopes.into_iter().filter(has_producer);
         assert!(all.filter(|entry| entry.1.csn > after && has_producer(entry)).eq(found));
     }
+}
+
+/// Checks that a panic of an empty log's writer is reported as fatal.
+pub(crate) fn check_panic_of_writer(store: &dyn LogStore) {
+    let (report, reported) = sync_channel(1);
+    let on_fatal = Arc::new(move |error: &Error| drop(report.try_send(error.clone())));
+    let mut opened = wait(store.open(ExpectedState::default(), on_fatal)).unwrap();
+    let entry = entry(opened.recovered.last_csn.next(), &mut Ends::default());
+    // The writer runs the completion.
+    opened.writer.append(entry, Box::new(|_| unreachable!("scripted"))).unwrap();
+    let error = reported.recv_timeout(DEADLINE).unwrap();
+    assert!(matches!(error, Error::Panicked { task: "writer" }), "{error}");
 }
