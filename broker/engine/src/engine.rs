@@ -195,9 +195,10 @@ impl Engine {
         self.supervise("unused modules", move |_, stop| {
             deployments::modules::run(owner.clone(), stop)
         });
+        let maintain = maintenance.attach(self.0.db.clone());
+        self.supervise("log maintenance", move |_, stop| maintain(stop));
         // These handle the panics of their work themselves.
         tasks.spawn(self.0.state_task.clone().run(stop()));
-        tasks.spawn(maintenance.run(self.0.db.clone(), stop()));
         // Canceled at any point: a shutdown may hold the lock that a pause needs.
         let pausing = handle_pause_requests(self.deployments().clone(), pauses);
         tasks.spawn(stop().run_until_cancelled_owned(pausing));

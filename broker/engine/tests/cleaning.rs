@@ -14,6 +14,8 @@ use tempfile::TempDir;
 
 use crate::harness::{options, topic};
 
+mod panics;
+
 const DEADLINE: Duration = Duration::from_secs(60);
 const KEYS: u64 = 8;
 

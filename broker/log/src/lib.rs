@@ -62,8 +62,8 @@ pub use settings::{OnFatal, Settings};
 pub use stats::Stats;
 pub use storage::faulty;
 pub use store::{
-    CleanerStats, JournalStore, LogHost, LogMaintenance, LogStore, MemoryStore, NotCommitted,
-    OpenLog, Recovered, StateHistory, TaskFuture,
+    CleanerStats, JournalStore, LogHost, LogMaintenance, LogStore, MaintenanceTask, MemoryStore,
+    NotCommitted, OpenLog, Recovered, StateHistory, TaskFuture,
 };
 pub use stored::{Completion, Durability, EntryId, NewEntry, OffsetRange, StoredBatch};
 pub use traits::{EnvelopePage, Log, LogFuture, LogWriter, Loss};

@@ -75,13 +75,13 @@ pub trait LogMaintenance: fmt::Debug + Send {
     /// Subscribes to the progress and the backlog.
     fn watch(&self) -> watch::Receiver<CleanerStats>;
 
-    /// Runs until `stop` is canceled.
-    fn run(
-        self: Box<Self>,
-        host: Arc<dyn LogHost>,
-        stop: CancellationToken,
-    ) -> TaskFuture<'static, ()>;
+    /// Connects the log to its host, and returns the task for the host to run.
+    fn attach(self: Box<Self>, host: Arc<dyn LogHost>) -> MaintenanceTask;
 }
+
+/// Runs a log's maintenance until the token is canceled. It passes on the panics of its threads, and can be
+/// called again after one.
+pub type MaintenanceTask = Box<dyn Fn(CancellationToken) -> TaskFuture<'static, ()> + Send + Sync>;
 
 /// The engine services that log maintenance needs.
 pub trait LogHost: Send + Sync {

@@ -11,12 +11,11 @@ use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::{Storage, StorageFile, StorageLock, SyncSite};
 use logmill_log::{
     CleanerStats, ExpectedState, JournalStore, LogFuture, LogHost, LogMaintenance, LogStore,
-    NotCommitted, Objects, OnFatal, OpenLog, Settings, StateHistory, TaskFuture,
+    MaintenanceTask, NotCommitted, Objects, OnFatal, OpenLog, Settings, StateHistory, TaskFuture,
 };
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Csn, DiskUsage, PartitionId, Timestamp};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
@@ -164,12 +163,8 @@ impl LogMaintenance for Gated<Box<dyn LogMaintenance>> {
         self.inner.watch()
     }
 
-    fn run(
-        self: Box<Self>,
-        host: Arc<dyn LogHost>,
-        stop: CancellationToken,
-    ) -> TaskFuture<'static, ()> {
-        self.inner.run(Arc::new(Gated { inner: host, snapshots: self.snapshots }), stop)
+    fn attach(self: Box<Self>, host: Arc<dyn LogHost>) -> MaintenanceTask {
+        self.inner.attach(Arc::new(Gated { inner: host, snapshots: self.snapshots }))
     }
 }
 

@@ -14,7 +14,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use logmill_log::{
-    CleanerStats, Error, KeyCompaction, Log as _, LogHost, LogMaintenance, NotCommitted, TaskFuture,
+    CleanerStats, Error, KeyCompaction, Log as _, LogHost, LogMaintenance, MaintenanceTask,
+    NotCommitted,
 };
 use logmill_model::Csn;
 use parking_lot::RwLock;
@@ -73,30 +74,29 @@ impl LogMaintenance for SlateMaintenance {
         self.stats.subscribe()
     }
 
-    fn run(
-        self: Box<Self>,
-        host: Arc<dyn LogHost>,
-        stop: CancellationToken,
-    ) -> TaskFuture<'static, ()> {
+    fn attach(self: Box<Self>, host: Arc<dyn LogHost>) -> MaintenanceTask {
         // This is the only call.
         let _ = self.log.0.host.set(Arc::downgrade(&host));
-        Box::pin(async move {
-            let mut read_at = 0;
-            while timeout(INTERVAL, stop.cancelled()).await.is_err() {
-                match self.run_once(&*host, &mut read_at).await {
-                    Ok(()) => self.stats.send_modify(|stats| stats.jobs += 1),
-                    Err(Error::Fenced { .. }) => return,
-                    Err(error) => {
-                        tracing::warn!(%error, "log maintenance failed; no data was lost");
-                        self.stats.send_modify(|stats| stats.failed_jobs += 1);
-                    }
-                }
-            }
-        })
+        let this = Arc::new(*self);
+        Box::new(move |stop| Box::pin(Arc::clone(&this).run(Arc::clone(&host), stop)))
     }
 }
 
 impl SlateMaintenance {
+    async fn run(self: Arc<Self>, host: Arc<dyn LogHost>, stop: CancellationToken) {
+        let mut read_at = 0;
+        while timeout(INTERVAL, stop.cancelled()).await.is_err() {
+            match self.run_once(&*host, &mut read_at).await {
+                Ok(()) => self.stats.send_modify(|stats| stats.jobs += 1),
+                Err(Error::Fenced { .. }) => return,
+                Err(error) => {
+                    tracing::warn!(%error, "log maintenance failed; no data was lost");
+                    self.stats.send_modify(|stats| stats.failed_jobs += 1);
+                }
+            }
+        }
+    }
+
     async fn run_once(&self, host: &dyn LogHost, read_at: &mut u64) -> Result<(), Error> {
         let shared = &self.log.0;
         let (newest, _) = shared.newest();

@@ -3,11 +3,18 @@
 //! A job takes effect through a commit to `_segments`, like any other durable change. It has three
 //! steps: sync its segment, commit its records, switch readers to the segment. If the broker stops
 //! before the second, the work is lost; before the third, recovery completes it.
+//!
+//! So the cleaner can continue after a panic in the first step. After one in the others, only
+//! recovery knows which files are current.
 
+use std::panic::resume_unwind;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use logmill_model::{DiskLevel, as_ms};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -16,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 use super::{Cleaned, Cleaner, CleanerInputs, Job, Report, Throttle};
 use crate::journal::preallocate::FilePool;
 use crate::{
-    CleanerStats, Error, LogHost, LogMaintenance, NotCommitted, Scrubber, Settings, TaskFuture,
+    CleanerStats, Error, LogHost, LogMaintenance, MaintenanceTask, NotCommitted, OnPanic, Scrubber,
+    Settings,
 };
 
 /// How often the cleaner looks for work.
@@ -29,16 +37,13 @@ const CLEAN_FAILED_WAIT: Duration = Duration::from_secs(5);
 /// The cleaner and the scrubber of an open log.
 #[derive(Debug)]
 pub(crate) struct JournalMaintenance {
-    cleaner: Cleaner,
+    /// Only one step at a time uses it, so the lock is never contended.
+    cleaner: Arc<Mutex<Cleaner>>,
+    /// Whether the cleaner may have missed a committed job. It must not run again then.
+    is_inconsistent: AtomicBool,
     scrubber: Scrubber,
-    work: Work,
-}
-
-/// State that the cleaner's task shares with its supervisor and observers.
-#[derive(Debug, Clone)]
-struct Work {
     throttle: Arc<Throttle>,
-    stats: Arc<watch::Sender<CleanerStats>>,
+    stats: watch::Sender<CleanerStats>,
     pool: Arc<FilePool>,
     bytes_per_second: u64,
     segment_bytes: u64,
@@ -64,46 +69,45 @@ impl JournalMaintenance {
         settings: &Settings,
     ) -> Self {
         let bytes_per_second = settings.cleaner_bytes_per_second;
-        let work = Work {
+        Self {
+            cleaner: Arc::new(Mutex::new(cleaner)),
+            is_inconsistent: AtomicBool::new(false),
+            scrubber,
             throttle: Arc::new(Throttle::new(bytes_per_second)),
-            stats: Arc::new(watch::Sender::default()),
+            stats: watch::Sender::default(),
             pool,
             bytes_per_second,
             segment_bytes: settings.segment_bytes.max(1),
-        };
-        Self { cleaner, scrubber, work }
+        }
     }
 }
 
 impl LogMaintenance for JournalMaintenance {
     fn watch(&self) -> watch::Receiver<CleanerStats> {
-        self.work.stats.subscribe()
+        self.stats.subscribe()
     }
 
-    fn run(
-        self: Box<Self>,
-        host: Arc<dyn LogHost>,
-        stop: CancellationToken,
-    ) -> TaskFuture<'static, ()> {
-        let Self { cleaner, scrubber, work } = *self;
-        Box::pin(async move {
-            let cleaning = tokio::spawn(work.clone().run(cleaner, host, stop.clone()));
-            stop.cancelled().await;
-            work.throttle.stop();
-            scrubber.stop();
-            // A task that panicked has already logged it.
-            let _ = cleaning.await;
-        })
+    fn attach(self: Box<Self>, host: Arc<dyn LogHost>) -> MaintenanceTask {
+        let this = Arc::new(*self);
+        Box::new(move |stop| Box::pin(Arc::clone(&this).run(Arc::clone(&host), stop)))
     }
 }
 
-impl Work {
-    async fn run(self, cleaner: Cleaner, host: Arc<dyn LogHost>, stop: CancellationToken) {
-        let mut next_cleaner = Some(cleaner);
+impl JournalMaintenance {
+    async fn run(self: Arc<Self>, host: Arc<dyn LogHost>, stop: CancellationToken) {
+        let mut cleaning = pin!(self.clean(&host, &stop));
+        if stop.run_until_cancelled(cleaning.as_mut()).await.is_none() {
+            // Interrupts the running job.
+            self.throttle.stop();
+            cleaning.await;
+        }
+    }
+
+    async fn clean(&self, host: &Arc<dyn LogHost>, stop: &CancellationToken) {
         let mut policies = host.policies();
-        while let Some(cleaner) = next_cleaner.take() {
+        while !self.is_inconsistent.load(Ordering::Relaxed) {
             policies.mark_unchanged();
-            let (outcome, cleaner) = self.run_once(cleaner, &host).await;
+            let outcome = self.run_once(host).await;
             let wait = match outcome {
                 Outcome::Done => Duration::ZERO,
                 Outcome::Idle => CLEAN_EVERY,
@@ -114,7 +118,7 @@ impl Work {
             // records to expire.
             let begin = Instant::now();
             let is_due = || {
-                let has_changes = cleaner.as_ref().is_none_or(Cleaner::has_changes);
+                let has_changes = self.cleaner.lock().has_changes();
                 let is_changed = has_changes || policies.has_changed().unwrap_or(false);
                 !matches!(outcome, Outcome::Idle)
                     || is_changed
@@ -124,53 +128,45 @@ impl Work {
                 if timeout(wait, stop.cancelled()).await.is_ok() {
                     return;
                 }
+                self.scrubber.resume_panic();
                 if is_due() {
                     break;
                 }
             }
-            next_cleaner = cleaner;
         }
     }
 
-    /// Plans and runs one job. Returns the cleaner, unless its work has panicked.
-    async fn run_once(
-        &self,
-        cleaner: Cleaner,
-        host: &Arc<dyn LogHost>,
-    ) -> (Outcome, Option<Cleaner>) {
+    /// Plans and runs one job.
+    async fn run_once(&self, host: &Arc<dyn LogHost>) -> Outcome {
+        let newest = self.cleaner.lock().newest();
         // The entry after a checkpoint is the checkpoint itself: without `next`, every restart
         // would write another one.
-        if cleaner.newest() > host.checkpointed_csn().next()
+        if newest > host.checkpointed_csn().next()
             && let Err(outcome) = checkpoint(&**host).await
         {
-            return (outcome, Some(cleaner));
+            return outcome;
         }
         let planner = Arc::clone(host);
-        let planned = spawn_blocking(move || plan(cleaner, &*planner)).await;
-        let Ok((mut cleaner, job)) = planned.inspect_err(report_panic) else {
-            return (Outcome::Ended, None);
+        let cleaner = Arc::clone(&self.cleaner);
+        let Some(job) = run_blocking(move || plan(&cleaner, &*planner)).await else {
+            return Outcome::Ended;
         };
-        self.stats.send_modify(|stats| stats.backlog_bytes = cleaner.backlog_bytes());
-        self.throttle.set_pace(self.pace(cleaner.backlog_bytes()));
-        let Some(job) = job else { return (Outcome::Idle, Some(cleaner)) };
+        let backlog_bytes = self.cleaner.lock().backlog_bytes();
+        self.stats.send_modify(|stats| stats.backlog_bytes = backlog_bytes);
+        self.throttle.set_pace(self.pace(backlog_bytes));
+        let Some(job) = job else { return Outcome::Idle };
         let begin = Instant::now();
         let throttle = Arc::clone(&self.throttle);
-        let done = spawn_blocking(move || job.run(&throttle)).await;
-        let outcome = match done {
-            Ok(Ok(cleaned)) => self.commit(&mut cleaner, cleaned, &**host, begin).await,
-            Ok(Err(Error::Interrupted)) => Outcome::Ended,
-            Err(error) => {
-                report_panic(&error);
-                Outcome::Ended
-            }
-            Ok(Err(error)) => {
+        match run_blocking(move || job.run(&throttle)).await {
+            Some(Ok(cleaned)) => self.commit(cleaned, &**host, begin).await,
+            Some(Err(Error::Interrupted)) | None => Outcome::Ended,
+            Some(Err(error)) => {
                 tracing::warn!(%error, "cleaner job failed; no data was lost");
-                cleaner.failed(&error);
+                self.cleaner.lock().failed(&error);
                 self.stats.send_modify(|stats| stats.failed_jobs += 1);
                 Outcome::Failed
             }
-        };
-        (outcome, Some(cleaner))
+        }
     }
 
     /// The rate grows with the backlog to keep it bounded. On a full disk there is no limit, since
@@ -183,20 +179,19 @@ impl Work {
         self.bytes_per_second.saturating_mul(1 + segments_behind)
     }
 
-    async fn commit(
-        &self,
-        cleaner: &mut Cleaner,
-        cleaned: Cleaned,
-        host: &dyn LogHost,
-        begin: Instant,
-    ) -> Outcome {
+    async fn commit(&self, cleaned: Cleaned, host: &dyn LogHost, begin: Instant) -> Outcome {
+        let on_fatal = Arc::clone(&self.cleaner.lock().on_fatal);
+        let _guard = OnPanic(|| {
+            self.is_inconsistent.store(true, Ordering::Relaxed);
+            on_fatal(&Error::Panicked { task: "cleaner" });
+        });
         let records = cleaned.records();
         let committed =
             if records.is_empty() { Ok(()) } else { host.commit(records.to_vec()).await };
         match committed {
             Ok(()) => {
                 let report = cleaned.report();
-                cleaner.install(cleaned);
+                self.cleaner.lock().install(cleaned);
                 self.count(report, begin);
                 Outcome::Done
             }
@@ -204,7 +199,7 @@ impl Work {
             Err(NotCommitted::Unknown) => Outcome::Ended,
             Err(NotCommitted::Rejected(why)) => {
                 tracing::warn!(why, "failed to commit a cleaner job; no data was lost");
-                cleaner.discard(cleaned);
+                self.cleaner.lock().discard(cleaned);
                 self.stats.send_modify(|stats| stats.failed_jobs += 1);
                 Outcome::Failed
             }
@@ -239,18 +234,19 @@ async fn checkpoint(host: &dyn LogHost) -> Result<(), Outcome> {
     })
 }
 
-fn plan(mut cleaner: Cleaner, host: &dyn LogHost) -> (Cleaner, Option<Job>) {
-    let job = cleaner.plan(&CleanerInputs {
+fn plan(cleaner: &Mutex<Cleaner>, host: &dyn LogHost) -> Option<Job> {
+    cleaner.lock().plan(&CleanerInputs {
         now: host.confirmed_now(),
         views_csn: host.checkpointed_csn(),
         is_compacted: &*host.compacted(),
         state_since: host.state_since(),
-    });
-    (cleaner, job)
+    })
 }
 
-fn report_panic(error: &tokio::task::JoinError) {
-    if error.is_panic() {
-        tracing::error!(%error, "the cleaner has stopped; restart the broker");
+/// Runs work on the blocking thread pool, and passes on its panic. `None` if the runtime is shutting down.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    match spawn_blocking(work).await {
+        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+        result => result.ok(),
     }
 }

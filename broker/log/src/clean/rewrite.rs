@@ -19,7 +19,7 @@ use super::segment::{Origin, SegmentWriter, Written};
 use super::walk::Walk;
 use crate::files::{LogFile, Summary, index_file};
 use crate::read::VisibleLog;
-use crate::{Error, StoredBatch};
+use crate::{Error, OnPanic, StoredBatch};
 
 /// The largest size of a group of partitions, in bytes.
 const GROUP_BYTES: u64 = 16 * 1024 * 1024;
@@ -53,6 +53,9 @@ impl Rewrite {
         let visible = Arc::clone(&self.visible);
         let storage = visible.files.storage();
         let path = self.origin.name.path();
+        // Best effort: startup removes leftovers.
+        let remove = || drop(storage.remove(&path));
+        let _guard = OnPanic(&remove);
         let bytes = self.parts.iter().map(Part::bytes).sum();
         let writer = SegmentWriter::create(storage, self.origin, bytes, throttle);
         let written = writer.and_then(|mut writer| {
@@ -63,8 +66,7 @@ impl Rewrite {
         match written {
             Ok(written) => Ok(self.rewritten(written)),
             Err(error) => {
-                // Best effort: startup removes leftovers.
-                let _ = storage.remove(&path);
+                remove();
                 Err(error)
             }
         }

@@ -2,7 +2,9 @@
 //!
 //! The thread changes nothing on disk, and starts a new pass some time after finishing one.
 
+use std::any::Any;
 use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -24,8 +26,12 @@ const CHUNK_BYTES: u64 = 256 * 1024;
 #[derive(Debug)]
 pub struct Scrubber {
     stop: Arc<Stop>,
+    panic: Arc<LastPanic>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
+
+/// The panic of a pass, until it is passed on.
+type LastPanic = Mutex<Option<Box<dyn Any + Send>>>;
 
 #[derive(Debug, Default)]
 struct Stop {
@@ -57,14 +63,24 @@ impl Scrubber {
     /// Starts the thread, unless the rate is 0.
     pub(crate) fn start(visible: Arc<VisibleLog>, bytes_per_second: u64) -> std::io::Result<Self> {
         let stop = Arc::<Stop>::default();
+        let panic = Arc::<LastPanic>::default();
         let mut thread = None;
         if bytes_per_second > 0 {
             let stop = Arc::clone(&stop);
-            let run = move || while pass(&visible, bytes_per_second, &stop).is_continue() {};
+            let panic = Arc::clone(&panic);
+            let run = move || repeat(&stop, &panic, || pass(&visible, bytes_per_second, &stop));
             let builder = std::thread::Builder::new().name("logmill-scrubber".to_owned());
             thread = Some(builder.spawn(run)?);
         }
-        Ok(Self { stop, thread: Mutex::new(thread) })
+        Ok(Self { stop, panic, thread: Mutex::new(thread) })
+    }
+
+    /// Passes on the panic of a pass, if there was one since the last call. The thread continues.
+    pub(crate) fn resume_panic(&self) {
+        let payload = self.panic.lock().take();
+        if let Some(payload) = payload {
+            resume_unwind(payload);
+        }
     }
 
     pub fn stop(&self) {
@@ -82,6 +98,15 @@ impl Drop for Scrubber {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Runs passes until one breaks. After a panic, the next one follows after the usual pause.
+fn repeat(stop: &Stop, panic: &LastPanic, pass: impl Fn() -> ControlFlow<()>) {
+    let pause = |payload| {
+        *panic.lock() = Some(payload);
+        stop.wait(PAUSE)
+    };
+    while catch_unwind(AssertUnwindSafe(&pass)).unwrap_or_else(pause).is_continue() {}
 }
 
 /// Reads all sealed files once; breaks when stopped. It holds one file at a time, since a removed
@@ -131,5 +156,21 @@ impl Throttle<'_> {
         }
         let micros = std::mem::take(&mut self.bytes).saturating_mul(1_000_000);
         self.stop.wait(Duration::from_micros(micros / self.bytes_per_second))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_panic_of_a_pass_is_passed_on_once() {
+        let scrubber =
+            Scrubber { stop: Arc::default(), panic: Arc::default(), thread: Mutex::default() };
+        scrubber.stop();
+        repeat(&scrubber.stop, &scrubber.panic, || panic!("scripted"));
+        let payload = catch_unwind(AssertUnwindSafe(|| scrubber.resume_panic())).unwrap_err();
+        assert_eq!(payload.downcast_ref::<&str>(), Some(&"scripted"));
+        scrubber.resume_panic();
     }
 }

@@ -5,13 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_model::{ClusterId, DiskUsage, Epoch, ShardId};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::memory::MemoryLog;
 use crate::traits::ready;
 use crate::{
-    CleanerStats, ExpectedState, LogFuture, LogHost, LogMaintenance, LogStore, MemoryObjects,
-    Objects, OnFatal, OpenLog, Recovered, TaskFuture,
+    CleanerStats, ExpectedState, LogFuture, LogHost, LogMaintenance, LogStore, MaintenanceTask,
+    MemoryObjects, Objects, OnFatal, OpenLog, Recovered,
 };
 
 /// An in-memory log that survives being closed and reopened. Clones share the same store.
@@ -60,7 +59,7 @@ impl LogMaintenance for NoMaintenance {
         watch::Sender::default().subscribe()
     }
 
-    fn run(self: Box<Self>, _: Arc<dyn LogHost>, _: CancellationToken) -> TaskFuture<'static, ()> {
-        Box::pin(async {})
+    fn attach(self: Box<Self>, _: Arc<dyn LogHost>) -> MaintenanceTask {
+        Box::new(|_| Box::pin(async {}))
     }
 }
