@@ -83,7 +83,7 @@ impl Deployments {
     ) -> Result<Deployed, Error> {
         let principal = principal.clone();
         let this = self.clone();
-        run_to_completion(async move {
+        self.run_change(request.name.clone(), async move {
             let _quota = this.lock_quota(&principal).await;
             let deployed = this.prepare_deploy(&principal, &request).await?;
             this.remove_unused_modules().await;
@@ -313,7 +313,7 @@ impl Deployments {
     ) -> Result<(), Error> {
         let this = self.clone();
         let name = name.clone();
-        run_to_completion(async move {
+        self.run_change(name.clone(), async move {
             // No deploy or deletion can replace the deployment while this is held.
             let _control = this.supervisor.control.lock(&name).await;
             let found = this.db.views.catalog().existing(&name)?.owner.clone();
@@ -354,7 +354,7 @@ impl Deployments {
         let owner = owner.cloned();
         let this = self.clone();
         let name = name.clone();
-        run_to_completion(async move {
+        self.run_change(name.clone(), async move {
             this.apply_delete(&name, owner.as_ref()).await?;
             this.remove_unused_modules().await;
             Ok(())
@@ -411,6 +411,17 @@ impl Deployments {
             Err(_) => self.supervisor.activate(name).await,
         }
         deleted.map(drop)
+    }
+
+    /// Runs a change of a deployment to completion, and restarts the deployment if the change panics.
+    fn run_change<T: Send + 'static>(
+        &self,
+        name: DeploymentName,
+        change: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> impl Future<Output = Result<T, Error>> {
+        let supervisor = Arc::clone(&self.supervisor);
+        let change = Box::pin(change);
+        run_to_completion(async move { supervisor.catch_panic("change", &name, change).await? })
     }
 
     /// Locks a deployment and runs `change` while its lanes are stopped.
@@ -480,9 +491,37 @@ async fn run_to_completion<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use logmill_log::MemoryStore;
+    use logmill_model::DeploymentPatch;
     use tokio::sync::oneshot;
 
     use super::*;
+    use crate::{Engine, Options};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_change_that_panics_is_reported_and_the_lanes_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options::new(Arc::new(MemoryStore::default()), dir.path().to_owned());
+        let engine = Engine::open(options).await.unwrap();
+        let deployments = engine.deployments();
+        let name: DeploymentName = "q".parse().unwrap();
+        let on = Some(vec!["t".parse().unwrap()]);
+        let patch = DeploymentPatch { on, ..DeploymentPatch::default() };
+        let request = DeployRequest::queue(name.clone(), Some(30_000), patch);
+        deployments.deploy(&Principal::Operator, request).await.unwrap();
+        let this = deployments.clone();
+        let stopped = name.clone();
+        let change = async move {
+            let panics = async { assert!(std::hint::black_box(false), "scripted") };
+            this.while_stopped(&stopped, panics).await;
+            Ok(())
+        };
+        let result = deployments.run_change(name.clone(), change).await;
+        assert!(matches!(result, Err(Error::Panicked(_))));
+        assert!(deployments.supervisor.get(&name).unwrap().queue().is_some());
+        assert_eq!(deployments.db.recent_panics()[0].deployment, Some(name));
+        engine.shutdown().await.unwrap();
+    }
 
     #[tokio::test]
     async fn a_change_is_completed_after_its_caller_was_canceled() {

@@ -147,7 +147,8 @@ impl Supervisor {
                     catalog.active_version(name).and_then(|version| version.digest)
                 {
                     // Compile before taking the lock; `activate` reports errors.
-                    let _ = this.modules.get(digest).await;
+                    let compiled = this.modules.get(digest);
+                    let _ = this.db.catch_panic("activation", Some(name), compiled).await;
                 }
                 let _control = this.control.lock(name).await;
                 if this.stopping.is_canceled() {

@@ -3,7 +3,6 @@
 use logmill_model::{DeploymentName, DesiredState};
 use tokio::sync::mpsc;
 
-use super::run_to_completion;
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::lanes::breaker::PauseRequest;
@@ -29,7 +28,8 @@ impl Deployments {
         let this = self.clone();
         let version = request.version;
         let reason = request.reason.clone();
-        run_to_completion(async move { this.apply_pause(&name, version, reason).await }).await
+        self.run_change(name.clone(), async move { this.apply_pause(&name, version, reason).await })
+            .await
     }
 
     /// Pauses a deployment, unless it was redeployed, paused or deleted in the meantime.

@@ -8,7 +8,6 @@ use logmill_state::views::catalog::Catalog;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::{LostOffsets, SkippedLane};
 
-use super::run_to_completion;
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::limits::PARKED_RECORDS_MAX;
@@ -27,9 +26,9 @@ impl Deployments {
     ) -> Result<Vec<SkippedLane>, Error> {
         let this = self.clone();
         let name = name.clone();
-        run_to_completion(
-            async move { this.while_stopped(&name, this.skip_all(&name, owner)).await },
-        )
+        self.run_change(name.clone(), async move {
+            this.while_stopped(&name, this.skip_all(&name, owner)).await
+        })
         .await
     }
 

@@ -12,7 +12,6 @@ use logmill_wire::ops::QueueSeek;
 use logmill_wire::{MovedLane, ResetRequest};
 
 use super::queues::require_queue;
-use super::run_to_completion;
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::limits::PARKED_RECORDS_MAX;
@@ -46,7 +45,7 @@ impl Deployments {
     /// others.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let this = self.clone();
-        run_to_completion(async move {
+        self.run_change(request.name.clone(), async move {
             this.while_stopped(&request.name, this.move_lanes(&request)).await
         })
         .await

@@ -9,7 +9,6 @@ use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::{Deployed, SettingChange, VersionDescription};
 
-use super::run_to_completion;
 use crate::deployments::Deployments;
 use crate::deployments::webhooks::{check_filter_users, rollback_effects};
 use crate::rules::routers;
@@ -82,9 +81,9 @@ impl Deployments {
         let this = self.clone();
         let name = name.clone();
         let principal = principal.clone();
-        run_to_completion(
-            async move { this.apply_rollback(&principal, &name, to, confirmed).await },
-        )
+        self.run_change(name.clone(), async move {
+            this.apply_rollback(&principal, &name, to, confirmed).await
+        })
         .await
     }
 
@@ -260,7 +259,7 @@ impl Deployments {
         let this = self.clone();
         let name = name.clone();
         let principal = principal.clone();
-        let change = async move {
+        self.run_change(name.clone(), async move {
             let _quota = this.lock_quota(&principal).await;
             this.try_limits(&name, requested).await?;
             let _control = this.supervisor.control.lock(&name).await;
@@ -294,8 +293,8 @@ impl Deployments {
                 this.supervisor.activate(&name).await;
             }
             Ok(limits)
-        };
-        run_to_completion(change).await
+        })
+        .await
     }
 }
 

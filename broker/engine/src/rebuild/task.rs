@@ -41,21 +41,13 @@ async fn execute_reporting_panics(
     supervisor: &Supervisor,
 ) -> Result<(), Error> {
     let Rebuild { db, name, .. } = &**rebuild;
-    match db.catch_panic("rebuild", Some(name), execute(rebuild, supervisor)).await {
-        Ok(Err(Error::Panicked(cause))) => {
-            db.report_panic("rebuild", Some(name), cause);
-            Err(Error::Panicked(cause))
-        }
-        Ok(result) => result,
-        Err(_) => {
-            // It may have stopped the lanes.
-            let _control = supervisor.control.lock(name).await;
-            if !supervisor.stopping.is_canceled() {
-                supervisor.restart(name).await;
-            }
-            Err(Error::Panicked(PANICKED))
-        }
+    let work = Box::pin(execute(rebuild, supervisor));
+    let caught = supervisor.catch_panic("rebuild", name, work).await;
+    let result = caught.map_err(|_| Error::Panicked(PANICKED))?;
+    if let Err(Error::Panicked(cause)) = &result {
+        db.report_panic("rebuild", Some(name), cause);
     }
+    result
 }
 
 async fn execute(rebuild: &Arc<Rebuild>, supervisor: &Supervisor) -> Result<(), Error> {

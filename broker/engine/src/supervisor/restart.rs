@@ -9,8 +9,36 @@ use tokio_util::sync::CancellationToken;
 
 use super::Supervisor;
 use super::deployment::{Lanes, ModuleStatus};
+use crate::Error;
 
 impl Supervisor {
+    /// Runs a change that locks a deployment. After a panic it may have left the lanes stopped, or running with
+    /// replaced settings, so the deployment restarts from the catalog.
+    ///
+    /// # Errors
+    /// [`Error::Panicked`]; the change may then be partly committed.
+    pub(crate) async fn catch_panic<T>(
+        &self,
+        task: &'static str,
+        name: &DeploymentName,
+        change: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        if let Ok(result) = self.db.catch_panic(task, Some(name), change).await {
+            return Ok(result);
+        }
+        let _control = self.control.lock(name).await;
+        if let Some(deployment) = self.get(name) {
+            deployment.stop_lanes().await;
+            deployment.forget_claims();
+        }
+        if self.db.views.catalog().deployment(name).is_none() {
+            self.remove(name);
+        } else if !self.stopping.is_canceled() {
+            self.activate(name).await;
+        }
+        Err(Error::Panicked("a change of a deployment panicked"))
+    }
+
     /// Stops the lanes in the background and [restarts them later](Self::restart_later), unless a change of
     /// the deployment cancels their token `stop` first.
     pub(super) fn restart_lanes(
