@@ -267,6 +267,42 @@ async fn a_key_is_handled_once_by_a_live_replay_and_the_lanes_even_if_it_is_canc
 }
 
 #[tokio::test]
+async fn a_live_replay_and_the_lanes_share_their_claims_also_after_these_are_reloaded() {
+    const KEYS: usize = 40;
+    let component = guest("scripted").await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    let produce = async || {
+        let line = |id: usize| {
+            let record =
+                json!({"value": format!("{id} reject"), "headers": [["x", id.to_string()]]});
+            record.to_string() + "\n"
+        };
+        let lines: String = (0..KEYS).map(line).collect();
+        let args = ["produce", "in", "--file", "-", "--format", "record"];
+        broker.logmill_with_stdin(&args, lines.as_bytes()).await.ok();
+    };
+    produce().await;
+    let flags = "--on in --out out --from earliest --idempotency header:x --idempotency-window 1h";
+    broker.deploy("m", World::Consumer, &component, flags).await;
+    broker.settled("m").await;
+    broker.deploy("m", World::Consumer, &component, "--config fixed=1").await;
+    let replay = start_live(&broker, 10).await;
+    until("the replay writes", async || (!broker.values("out").await.is_empty()).then_some(()))
+        .await;
+    // Another window reloads the claims, as the panic of a lane does.
+    broker.deploy("m", World::Consumer, &component, "--idempotency-window 2h").await;
+    produce().await;
+    wait_until_done(&broker, replay).await;
+    broker.settled("m").await;
+    let mut outputs = broker.values("out").await;
+    let all = outputs.len();
+    outputs.sort_unstable();
+    outputs.dedup();
+    assert_eq!((outputs.len(), all), (KEYS, KEYS));
+}
+
+#[tokio::test]
 async fn slow_replays_do_not_block_others_and_can_be_canceled() {
     let broker = repairable(20).await;
     let slow = [start_live(&broker, 1).await];

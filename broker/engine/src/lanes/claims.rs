@@ -4,6 +4,9 @@
 //! **No lane waits while it holds keys.** A lane that requests a key held by another lane gets
 //! [`ClaimLookup::Held`], releases its own keys, and retries once the holder is settled, so lanes
 //! cannot deadlock.
+//!
+//! **Claims are committed only through the current table.** Lanes are stopped while it is
+//! [replaced](Claims::successor). Live replays are not, so they [pin](Claims::pin) it for each commit.
 
 mod read;
 mod ring;
@@ -11,6 +14,7 @@ mod table;
 
 use std::hint::black_box;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use hashbrown::HashTable;
@@ -18,7 +22,7 @@ use logmill_model::{DeploymentId, Offset, PartitionId, Record, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::internal::{ClaimRecord, RecordPosition};
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{OnceCell, RwLock, RwLockReadGuard, watch};
 
 use crate::Error;
 use crate::limits::{CLAIMS_MAX, EXPIRE_MAX};
@@ -38,6 +42,9 @@ pub(crate) struct Claims {
     known: Mutex<ClaimIndex>,
     /// Notified when claims of records in flight are settled.
     settled: watch::Sender<()>,
+    is_replaced: AtomicBool,
+    /// Read-locked during each commit of a live replay. Shared with its predecessors and successors.
+    pins: Arc<RwLock<()>>,
 }
 
 #[derive(Debug)]
@@ -111,7 +118,22 @@ impl Claims {
         let known = Mutex::new(ClaimIndex { durable, held: HashTable::new() });
         let is_read = OnceCell::new();
         let settled = watch::Sender::new(());
-        Self { deployment, window_ms, capacity, is_read, known, settled }
+        let (is_replaced, pins) = Default::default();
+        Self { deployment, window_ms, capacity, is_read, known, settled, is_replaced, pins }
+    }
+
+    /// Creates the empty set of claims that replaces this one.
+    pub(crate) fn successor(&self, window_ms: u64) -> Self {
+        // The lock of `pins` orders this before the pins that follow the successor's recovery.
+        self.is_replaced.store(true, Ordering::Relaxed);
+        Self { pins: Arc::clone(&self.pins), ..Self::new(self.deployment, window_ms) }
+    }
+
+    /// Keeps any successor from being recovered, so that it includes the caller's commit. `None` if there
+    /// already is one.
+    pub(crate) async fn pin(&self) -> Option<RwLockReadGuard<'_, ()>> {
+        let pin = self.pins.read().await;
+        (!self.is_replaced.load(Ordering::Relaxed)).then_some(pin)
     }
 
     pub(crate) fn window_ms(&self) -> u64 {
@@ -125,6 +147,8 @@ impl Claims {
     pub(crate) async fn recover(&self, db: &Database) -> Result<(), Error> {
         let Some(partition) = PartitionId::claims_of(self.deployment) else { return Ok(()) };
         let read = || async {
+            // Wait for the commits that have pinned a predecessor.
+            drop(self.pins.write().await);
             let log = &*db.log;
             let now = db.entry_time();
             let durable = read::durable(log, partition, self.window_ms, now).await?;

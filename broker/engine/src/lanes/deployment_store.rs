@@ -78,13 +78,19 @@ impl DeploymentStore {
         let mut claims = self.claims.lock();
         match &*claims {
             Some(current) if current.window_ms() == window_ms => Arc::clone(current),
-            _ => Arc::clone(claims.insert(Arc::new(Claims::new(self.deployment, window_ms)))),
+            Some(current) => {
+                let successor = Arc::new(current.successor(window_ms));
+                Arc::clone(claims.insert(successor))
+            }
+            None => Arc::clone(claims.insert(Arc::new(Claims::new(self.deployment, window_ms)))),
         }
     }
 
     /// Drops its claims. They are recovered at their next use.
     pub(crate) fn forget_claims(&self) {
-        *self.claims.lock() = None;
+        if let Some(claims) = self.claims.lock().as_mut() {
+            *claims = Arc::new(claims.successor(claims.window_ms()));
+        }
     }
 
     /// Replaces its claims.

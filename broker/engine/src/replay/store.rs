@@ -286,6 +286,13 @@ impl ReplayStore {
         matches!(&self.lock().claims.own, OwnClaims::Live(held) if !held.is_empty())
     }
 
+    /// The deployment's claims, if this is a live replay.
+    pub(super) fn live_claims(&self) -> Option<Arc<Claims>> {
+        let buffered = self.lock();
+        let (claims, _) = buffered.claims.deployment.as_ref()?;
+        buffered.claims.is_live().then(|| Arc::clone(claims))
+    }
+
     /// Takes the keys that a live replay has to commit.
     pub(super) fn take_claims(&self) -> Option<HeldKeys> {
         let mut buffered = self.lock();

@@ -2,10 +2,15 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use logmill_log::MemoryStore;
 use logmill_model::TopicId;
+use logmill_state::clock::Clock;
+use logmill_state::testing::Disk as _;
 use tokio::time::timeout;
 
 use super::*;
+use crate::lanes::deployment_store::DeploymentStore;
 
 const WINDOW_MS: u64 = 100;
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -117,4 +122,21 @@ async fn a_lane_stops_waiting_for_a_key_when_its_holder_commits_or_fails() {
         }
         timeout(Duration::from_secs(60), waiting).await.unwrap().unwrap();
     }
+}
+
+#[tokio::test]
+async fn forgotten_claims_cannot_be_pinned_and_their_successor_waits_for_earlier_pins() {
+    let (log, state) = MemoryStore::default().open_log().unwrap();
+    let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
+    let store = DeploymentStore::new(DeploymentId(3));
+    let old = store.claims(WINDOW_MS);
+    let pin = old.pin().await.unwrap();
+    store.forget_claims();
+    assert!(old.pin().await.is_none());
+    let new = store.claims(WINDOW_MS);
+    assert!(new.recover(&db).now_or_never().is_none());
+    drop(pin);
+    new.recover(&db).await.unwrap();
+    assert!(new.pin().await.is_some());
+    db.sequencer.close().await.unwrap();
 }

@@ -11,14 +11,16 @@ use logmill_state::internal::{
 use logmill_state::views::replays::revision_precondition;
 use logmill_state::{Append, Commit, Rejection};
 use logmill_wire::{DeadLetterStatus, Decision, ReplayCounts, ReplayMode};
+use tokio::sync::RwLockReadGuard;
 
 use super::LaneReplay;
 use crate::Error;
+use crate::lanes::claims::Claims;
 use crate::lanes::run::Blocker;
 use crate::limits::{REPLAY_COMMIT_EVERY, RUN_BYTES_MAX, RUN_RECORDS_MAX};
 use crate::modules::outputs::OutputsHash;
 use crate::replay::runner::Handled;
-use crate::replay::shadow_topic;
+use crate::replay::{Job, shadow_topic};
 use crate::rules::{OnFailure, count_duplicates, to_rejection};
 
 impl LaneReplay<'_> {
@@ -172,7 +174,10 @@ impl LaneReplay<'_> {
             appends.extend(marking.appends);
             preconditions.push(marking.precondition);
         }
-        let claims = self.runner.store.take_claims().zip(PartitionId::claims_of(deployment));
+        let claims_partition = PartitionId::claims_of(deployment);
+        let live = self.runner.store.live_claims().zip(claims_partition);
+        let _pin = live.as_ref().map(|(claims, id)| pin_claims(job, claims, *id)).transpose()?;
+        let claims = self.runner.store.take_claims().zip(claims_partition);
         let claims_at = appends.len();
         if let Some((claims, partition)) = &claims {
             appends
@@ -193,4 +198,15 @@ impl LaneReplay<'_> {
         (self.durable, self.committed) = (Some(Arc::new(progress)), Instant::now());
         Ok(())
     }
+}
+
+/// Pins the deployment's claims for a commit. If they were replaced, they lack the lanes' latest keys, and the
+/// conflict makes the replay resume from its durable progress with the current ones.
+fn pin_claims<'a>(
+    job: &Job,
+    claims: &'a Claims,
+    partition: PartitionId,
+) -> Result<RwLockReadGuard<'a, ()>, Error> {
+    let conflict = || Rejection::EndMoved { partition, end: job.db.log.end_offset(partition) };
+    job.wait(claims.pin()).ok_or_else(|| conflict().into())
 }
