@@ -154,7 +154,9 @@ pub(crate) async fn start(
     moves.add(Arc::clone(&task))?;
     let task_handle = task.handle.clone();
     tokio::spawn(async move {
-        let end = task.run(&handle, target).await;
+        let running = Arc::clone(&task);
+        let end = tokio::spawn(async move { running.run(&handle, target).await }).await;
+        let end = end.unwrap_or_else(|_| Err(Error::new(Kind::Internal, "the task panicked")));
         *task.end.lock() = Some(end);
     });
     Ok(Started { task_handle })
