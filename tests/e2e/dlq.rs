@@ -87,8 +87,8 @@ async fn dead_letters_are_redriven_unchanged_to_a_fixed_module() {
     let before = broker.describe("c").await;
     let report = redrive(&broker, "--dry-run").await;
     let expected = json!({
-        "deployment": "c", "redriven": 5, "not_open": 0, "skipped": 0, "left": 0, "reasons": {},
-        "dry_run": true,
+        "deployment": "c", "redriven": 5, "not_open": 0, "superseded": 0, "skipped": 0, "left": 0,
+        "reasons": {}, "dry_run": true,
     });
     assert_eq!(report, expected);
     assert_eq!((open(&broker).await, broker.describe("c").await), (5, before));
@@ -354,4 +354,62 @@ async fn a_purge_that_fails_partway_reports_its_progress() {
     let failed = broker.run("dlq purge c --offset 0 --offset 9 --yes").await;
     failed.rejected(1, "purged before the command stopped: at least 1;");
     assert_eq!(open(&broker).await, 1);
+}
+
+/// Redrives, and returns the numbers of redriven, superseded and skipped dead letters.
+async fn redrive_counts(broker: &Broker, flags: &str) -> [u64; 3] {
+    let report = redrive(broker, flags).await;
+    ["redriven", "superseded", "skipped"].map(|field| report[field].as_u64().unwrap())
+}
+
+#[tokio::test]
+async fn a_record_that_failed_again_after_a_reset_is_redriven_once() {
+    let broker = with_dead_letters(&["reject"], 3, "").await;
+    broker.run("module reset c --to 1 --yes").await.ok();
+    broker.described("c", |status| status.counts.dead_lettered == 5).await;
+    let (_, _, data) = broker.terminate().await;
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    deploy(&broker, "--config fixed=yes").await;
+    assert_eq!(redrive_counts(&broker, "--dry-run").await, [3, 2, 0]);
+    assert_eq!(open(&broker).await, 5);
+
+    // The dead letters of one record are in consecutive redrives, and those of another in the same.
+    assert_eq!(redrive_counts(&broker, "--offset 3").await, [1, 0, 0]);
+    broker.described("c", |status| status.counts.done == 1).await;
+    assert_eq!(redrive_counts(&broker, "").await, [2, 2, 0]);
+    broker.described("c", |status| status.counts.done == 3 && lag(status) == 0).await;
+    assert_eq!(broker.values("out").await, ["1 reject", "0 reject", "2 reject"]);
+    let statuses = Vec::from_iter(statuses(&broker).await.into_iter().map(|(_, status)| status));
+    assert_eq!(statuses, ["redriven", "purged", "purged", "redriven", "redriven"]);
+}
+
+#[tokio::test]
+async fn a_dead_letter_is_superseded_only_once_its_record_is_processed_again() {
+    let broker = with_dead_letters(&["reject"], 3, "").await;
+    deploy(&broker, "--config fixed=yes --paused").await;
+    broker.run("module reset c --to earliest --yes").await.ok();
+    assert_eq!(redrive_counts(&broker, "").await, [0, 0, 3]);
+
+    // A second reset skips the first record, so its dead letter is still needed.
+    broker.run("module reset c --to 1 --yes").await.ok();
+    broker.run("module resume c").await.ok();
+    broker.described("c", |status| status.counts.done == 2).await;
+    let result = broker.run("dlq redrive c").await.ok();
+    assert!(result.stdout.contains("2 superseded and purged"), "{result}");
+    broker.described("c", |status| status.counts.done == 3 && lag(status) == 0).await;
+    assert_eq!(broker.values("out").await, ["1 reject", "2 reject", "0 reject"]);
+    assert_eq!(open(&broker).await, 0);
+}
+
+#[tokio::test]
+async fn purging_the_newer_dead_letter_discards_the_record_unless_a_redrive_is_forced() {
+    let broker = with_dead_letters(&["reject"], 2, "").await;
+    broker.run("module reset c --to earliest --yes").await.ok();
+    broker.described("c", |status| status.counts.dead_lettered == 4).await;
+    broker.run("dlq purge c --offset 2 --offset 3 --yes").await.ok();
+    deploy(&broker, "--config fixed=yes").await;
+    assert_eq!(redrive_counts(&broker, "--offset 1 --force").await, [1, 0, 0]);
+    assert_eq!(redrive_counts(&broker, "").await, [0, 1, 0]);
+    broker.described("c", |status| status.counts.done == 1 && lag(status) == 0).await;
+    assert_eq!(broker.values("out").await, ["1 reject"]);
 }

@@ -133,16 +133,39 @@ async fn a_seek_warns_of_expired_records_and_reopened_dead_letters() {
 }
 
 #[tokio::test]
-async fn a_redrive_skips_a_dead_letter_whose_record_is_already_pending() {
+async fn a_redrive_delivers_a_record_with_two_dead_letters_once() {
     let broker = start_with_expired_record().await;
     broker.run("queue seek mails --to earliest --yes").await.ok();
     broker.described("mails", |queue| queue.open_dead_letters == 2).await;
     for command in ["dlq redrive mails --dry-run", "dlq redrive mails"] {
         let report = lines(&broker, command).await.remove(0);
-        assert_eq!((&report["redriven"], &report["skipped"]), (&json!(1), &json!(1)), "{report}");
+        let counts = (&report["redriven"], &report["superseded"]);
+        assert_eq!(counts, (&json!(1), &json!(1)), "{report}");
     }
-    broker.run("dlq redrive mails --offset 1").await.rejected(1, "already pending in its lane");
+    assert_eq!(broker.describe("mails").await.open_dead_letters, 0);
     assert_eq!(lines(&broker, "queue receive mails --max 10").await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_dead_letter_stays_open_until_its_record_is_settled_again() {
+    let broker = start(&["a"]).await;
+    let receive = async || {
+        let received = lines(&broker, "queue receive mails --wait 10s").await;
+        received[0]["lease"]["id"].as_str().unwrap().to_owned()
+    };
+    let lease = receive().await;
+    broker.run(&format!("queue reject mails {lease} invalid")).await.ok();
+    broker.run("queue seek mails --to earliest --yes").await.ok();
+    let lease = receive().await;
+    broker.run("dlq redrive mails --offset 0").await.rejected(1, "leased to a worker");
+    broker.run(&format!("queue release mails {lease}")).await.ok();
+    broker.run("dlq redrive mails --offset 0").await.rejected(1, "already pending in its lane");
+
+    let lease = receive().await;
+    broker.run(&format!("queue ack mails {lease}")).await.ok();
+    let report = lines(&broker, "dlq redrive mails").await.remove(0);
+    assert_eq!((&report["redriven"], &report["superseded"]), (&json!(0), &json!(1)), "{report}");
+    assert_eq!(broker.describe("mails").await.open_dead_letters, 0);
 }
 
 #[tokio::test]

@@ -127,8 +127,8 @@ pub struct DeadLetter {
     /// The identity of the source topic, which a later topic of the same name does not have. None for
     /// HTTP requests, and in dead letters from older brokers.
     pub source_topic_id: Option<u64>,
-    /// When a webhook was last reset before the record failed, which is part of its request's idempotency key.
-    /// Known if `source_topic_id` is.
+    /// When its lane was last reset before the record failed, which is part of the idempotency key of a
+    /// webhook's request. Older brokers stored it only for webhooks, and only with `source_topic_id`.
     pub reset_ts: Option<Timestamp>,
     /// Later failures as text, oldest first: each a [`LaterFailure`].
     pub history: Vec<String>,

@@ -17,6 +17,7 @@ mod key_runs;
 mod lane;
 mod leases;
 mod parked;
+mod passes;
 mod redrive;
 mod skip;
 
@@ -183,6 +184,7 @@ impl Delivery {
         if !self.parked.has_room_for(info.bytes, self.policy.limits) {
             return false;
         }
+        self.skip_to(offset);
         self.cursor.next = offset.next();
         // Without a time, it would precede all retries, and a steady backlog could starve them.
         let failed = Some(postponed(None, now, now.ms_until(due)));
@@ -199,8 +201,12 @@ impl Delivery {
         info: impl FnOnce() -> RecordInfo,
     ) -> Settlement {
         result.count(&mut self.cursor.counts);
+        if result == AttemptResult::Expired {
+            self.note_skipped(offset);
+        }
         let is_new = offset >= self.cursor.next;
         if is_new {
+            self.skip_to(offset);
             self.cursor.next = offset.next();
             if result.is_final() {
                 return Settlement::Final;

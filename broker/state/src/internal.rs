@@ -61,7 +61,7 @@ pub use audit::AuditRecord;
 pub use claims::ClaimRecord;
 pub use cursor::{
     Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
-    LeasedRecord, Lessee, ParkedRecord, RecordPosition, StreamProgress,
+    LeasedRecord, Lessee, ParkedRecord, Pass, RecordPosition, StreamProgress,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{

@@ -20,6 +20,9 @@ pub const CATALOG_TRIES_MAX: usize = 16;
 /// much has to be read again.
 pub const PARKED_BYTES_MAX: u64 = 64 << 20;
 
+/// Backward resets of a lane that its cursor tells apart, at least 2. Each adds up to 80 bytes to every commit.
+pub(crate) const PASSES_MAX: usize = 4;
+
 /// Parked records of deleted lanes that one commit deletes.
 pub(crate) const ORPHANS_MAX: usize = 1000;
 

@@ -508,6 +508,9 @@ operations! {
         /// Whether to only report what would change.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub dry_run: bool,
+        /// Whether to redrive them even if their records were processed again after a reset.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub force: bool,
     } -> DeadLettersMarked, Admin, unless |op| op.dry_run => Read;
     /// Purges dead letters.
     "dlq.purge" DlqPurge {

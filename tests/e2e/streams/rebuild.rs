@@ -120,7 +120,9 @@ async fn two_redriven_dead_letters_of_a_record_each_count_with_their_own_value()
     fixture.dead_letters(2).await;
 
     fixture.send("gates", record("g", "")).await;
-    fixture.run("dlq redrive s --offset 1").await.ok();
+    let preview = fixture.run("dlq redrive s --dry-run").await.ok();
+    assert!(preview.stdout.contains("1 superseded"), "{preview}");
+    fixture.run("dlq redrive s --offset 1 --force").await.ok();
     fixture.outputs(1).await;
     fixture.run("dlq redrive s --offset 2").await.ok();
     assert_eq!(fixture.outputs(2).await, ["k edited=1", "k original=1"]);

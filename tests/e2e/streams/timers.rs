@@ -43,6 +43,22 @@ async fn a_timeout_survives_kills_and_yields_to_a_payment_that_was_in_time() {
 }
 
 #[tokio::test]
+async fn a_timer_that_failed_before_and_after_a_reset_is_redriven_once() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script("--on in --table gates --max-attempts 1").await;
+    fixture.send("in", record("k", "timer t processing +0 gate open; count n")).await;
+    fixture.dead_letters(1).await;
+    fixture.run("module reset s --to earliest --forget-state --yes").await.ok();
+    fixture.dead_letters(2).await;
+
+    fixture.send("gates", record("open", "")).await;
+    fixture.run("dlq redrive s").await.ok();
+    assert_eq!(fixture.outputs(1).await, ["k n=1"]);
+    fixture.run("dlq redrive s --offset 0").await.rejected(1, "may have been processed again");
+    assert_eq!(fixture.ask("in", record("k", "count n")).await, "k n=2");
+}
+
+#[tokio::test]
 async fn a_timer_is_retried_dead_lettered_traced_and_redriven_like_a_record() {
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let fixture = Fixture::start(&[("in", 1)]).await;

@@ -192,7 +192,13 @@ impl Driver {
     async fn redrive_stream(&mut self, number: usize) -> Checked {
         let Some((offset, id)) = self.stream().open_letter(number) else { return Ok(()) };
         let offsets = vec![Offset(offset)];
-        let redrive = ops::DlqRedrive { name: parsed(NAME), partition: 0, offsets, dry_run: false };
+        let redrive = ops::DlqRedrive {
+            name: parsed(NAME),
+            partition: 0,
+            offsets,
+            dry_run: false,
+            force: false,
+        };
         let marked = self.broker.call(redrive).await?;
         let rule = "an open dead letter of a stream module can be redriven";
         ensure!(marked.marked == 1, rule, "{id} at {LETTERS}/0@{offset}: {marked:?}");

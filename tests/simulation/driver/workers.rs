@@ -144,19 +144,40 @@ impl Driver {
         let Some((index, position, letter, may_vanish)) = self.letter(name, number) else {
             return Ok(());
         };
-        let offsets = vec![Offset(position.offset)];
-        let redrive = ops::DlqRedrive {
+        let redrive = |force| ops::DlqRedrive {
             name: parsed(name),
             partition: position.partition,
-            offsets,
+            offsets: vec![Offset(position.offset)],
             dry_run: false,
+            force,
         };
-        let marked = self.broker.call(redrive).await?;
+        let mut marked = self.broker.call(redrive(false)).await?;
+        if marked.skipped.iter().any(|skipped| skipped.why.contains("--force")) {
+            ensure!(
+                self.deployment(name).lane(letter.lane).was_sought,
+                "only a seek makes a dead letter uncertain",
+                "{letter:?}: {marked:?}"
+            );
+            // The model decides, as an operator would.
+            if letter.is_superseded {
+                return Ok(());
+            }
+            marked = self.broker.call(redrive(true)).await?;
+        }
         let is_halted = self.is_lost(name).await?;
         let now_ms = self.model.now_ms;
         let deployment = self.deployment(name);
         let source = deployment.spec.on;
         let is_pending = deployment.lane(letter.lane).pending.contains_key(&letter.offset);
+        if marked.superseded > 0 {
+            ensure!(
+                letter.is_superseded,
+                "a redrive closes only superseded dead letters",
+                "{letter:?}: {marked:?}"
+            );
+            deployment.letters.remove(index);
+            return Ok(());
+        }
         if marked.marked == 0 {
             ensure!(
                 is_pending || is_halted || may_vanish,
@@ -165,6 +186,7 @@ impl Driver {
             );
             return Ok(());
         }
+        ensure!(!letter.is_superseded, "a superseded dead letter is not redriven", "{letter:?}");
         deployment.redrive(index, now_ms);
         self.mark(source, Feature::Redrive);
         self.mark(position.topic, Feature::Redrive);

@@ -47,6 +47,8 @@ pub(crate) struct Letter {
     pub(crate) offset: u64,
     pub(crate) content: Content,
     pub(crate) is_edited: bool,
+    /// Whether its record was handled again after a seek.
+    pub(crate) is_superseded: bool,
 }
 
 impl Deployment {
@@ -121,7 +123,9 @@ impl Deployment {
 
     /// Continues a lane at an offset. Redriven records without an outcome are open dead letters again.
     pub(crate) fn seek(&mut self, source: &Topic, to: Position, now_ms: u64) {
-        let pending = std::mem::take(&mut self.lane(LaneId::Partition(to.partition)).pending);
+        let lane = self.lane(LaneId::Partition(to.partition));
+        lane.was_sought = true;
+        let pending = std::mem::take(&mut lane.pending);
         for entry in pending.into_values() {
             self.letters.extend(entry.home.zip(entry.redriven));
         }

@@ -35,6 +35,8 @@ pub(crate) struct Lane {
     pub(crate) state: BTreeMap<String, u64>,
     /// How often each value has entered the lane as a new record.
     pub(crate) entered: BTreeMap<String, usize>,
+    /// Whether a seek has moved it.
+    pub(crate) was_sought: bool,
 }
 
 /// A record without an outcome.
@@ -365,6 +367,13 @@ impl Model {
             _ if is_expired => false,
             _ => failed.remove(offset),
         };
+        // Only a module drops a record that it has handled.
+        let is_skipped = outcome == Outcome::Dropped && (is_expired || spec.kind != Kind::Consumer);
+        if !is_skipped && entry.redriven.is_none() {
+            for (_, letter) in &mut deployment.letters {
+                letter.is_superseded |= (letter.lane, letter.offset) == (*lane, *offset);
+            }
+        }
         deployment.counts.done += u64::from(expected == TracedVerdict::Done);
         deployment.counts.dead_lettered += u64::from(expected == TracedVerdict::DeadLetter);
         if expected == TracedVerdict::DeadLetter {
@@ -490,7 +499,8 @@ pub(super) fn dead_letter(
     is_expired: bool,
 ) -> Write {
     let mut content = Content { letter: None, ..entry.content.clone() };
-    let letter = Letter { lane, offset, content: content.clone(), is_edited: false };
+    let letter =
+        Letter { lane, offset, content: content.clone(), is_edited: false, is_superseded: false };
     content.letter = Some(Provenance { deployment: name.to_owned(), offset, is_expired });
     if lane == LaneId::Requests {
         content.key.clear();

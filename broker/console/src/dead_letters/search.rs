@@ -144,7 +144,8 @@ pub(super) async fn mark(
             let offsets = entries.iter().map(|entry| entry.offset).collect();
             let marked = match action {
                 "redrive" => {
-                    let redrive = ops::DlqRedrive { name, partition, offsets, dry_run: false };
+                    let redrive =
+                        ops::DlqRedrive { name, partition, offsets, dry_run: false, force: false };
                     broker.call(redrive).await
                 }
                 "purge" => broker.call(ops::DlqPurge { name, partition, offsets }).await,
@@ -155,6 +156,7 @@ pub(super) async fn mark(
             };
             let marked = marked.map_err(|error| with_progress(error, all.marked))?;
             all.marked += marked.marked;
+            all.superseded += marked.superseded;
             all.skipped.extend(marked.skipped);
             all.no_room.extend(marked.no_room);
             all.busy.extend(marked.busy);
@@ -165,6 +167,10 @@ pub(super) async fn mark(
         "purge" => format!("{done} purged."),
         _ => format!("{done} redriven. Records that fail again are dead-lettered again."),
     };
+    if all.superseded > 0 {
+        let count = all.superseded;
+        text.push_str(&format!(" {count} superseded and purged: processed again after a reset."));
+    }
     let left = all.skipped.iter().chain(&all.no_room).chain(&all.busy);
     for left in left.take(3) {
         text.push_str(&format!(" {} left: {}.", left.offsets.len(), left.why));

@@ -2,12 +2,12 @@
 //!
 //! One commit marks a dead letter as redriven and parks its record on the lane that it came from. A running
 //! lane commits that itself, between two runs. For a stopped or halted lane it happens here, under
-//! the lock of its deployment.
+//! the lock of its deployment. The lane's cursor also decides whether a reset has superseded a dead letter.
 
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
+    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId, Timestamp,
 };
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
@@ -19,6 +19,9 @@ use super::purge::NOT_A_DEAD_LETTER;
 use crate::Error;
 use crate::dead_letters::DeadLetters;
 use crate::lanes::redrive::{Redrive, redrive};
+
+/// The reason for skipping a dead letter that may be superseded.
+const UNCERTAIN: &str = "its record or timer may have been processed again after a reset; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
 
 /// The parts of a dead letter that a redrive needs.
 struct RedriveInfo {
@@ -40,6 +43,9 @@ impl DeadLetters {
     /// Redrives these dead letters if they are open and their lanes have capacity. A `dry_run`
     /// returns the same result without changing anything.
     ///
+    /// Without `force`, a dead letter is purged instead if its record was handled again after a reset, and
+    /// skipped if that is unknown.
+    ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::LettersRejected`], [`Error::LettersFull`],
     /// [`Error::UnknownPartition`], [`Error::Quarantined`], [`Error::DiskFull`].
@@ -49,6 +55,7 @@ impl DeadLetters {
         partition: u32,
         offsets: &[Offset],
         dry_run: bool,
+        force: bool,
     ) -> Result<DeadLettersMarked, Error> {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
@@ -56,7 +63,7 @@ impl DeadLetters {
         let mut marked = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {
-            match self.candidate(&dlq, offset, found) {
+            match self.candidate(&dlq, offset, found, force) {
                 Ok((lane, candidate)) => by_lane.entry(lane).or_default().push(candidate),
                 Err(Skip::NotOpen) => marked.not_open += 1,
                 Err(Skip::Reason(why)) => {
@@ -74,7 +81,10 @@ impl DeadLetters {
             let outcomes = match result {
                 // A rejection would claim that nothing has changed, although earlier lanes have
                 // committed. The client retries these, and then gets the error if it persists.
-                Err(error) if marked.marked > 0 && !matches!(error, Error::Unknown) => {
+                Err(error)
+                    if marked.marked + marked.superseded > 0
+                        && !matches!(error, Error::Unknown) =>
+                {
                     tracing::debug!(%error, "a redrive was applied in part");
                     for candidate in &candidates {
                         let why = "its lane could not accept it; try again";
@@ -100,6 +110,7 @@ impl DeadLetters {
         dlq: &Dlq,
         offset: Offset,
         found: Lookup<RedriveInfo>,
+        force: bool,
     ) -> Result<(LaneId, RedriveCandidate), Skip> {
         let position = dlq.position(offset);
         let RedriveInfo { provenance, key, bytes } = match found {
@@ -112,7 +123,13 @@ impl DeadLetters {
         }
         let source = provenance.source.offset;
         let lane = self.lane_of(dlq, &provenance)?;
-        Ok((lane, RedriveCandidate { source, position, key, bytes }))
+        let since = match provenance.reset_ts {
+            _ if force => Timestamp(u64::MAX),
+            // Each reset of a lane has a later time than the one before.
+            Some(reset_ts) => reset_ts.plus_ms(1),
+            None => provenance.last_failed_ts,
+        };
+        Ok((lane, RedriveCandidate { source, position, since, key, bytes }))
     }
 
     /// The lane that a dead letter came from, or why it cannot be redriven there.
@@ -233,6 +250,10 @@ fn count(marked: &mut DeadLettersMarked, offset: Offset, outcome: RedriveOutcome
     match outcome {
         RedriveOutcome::Accepted => marked.marked += 1,
         RedriveOutcome::NotOpen => marked.not_open += 1,
+        RedriveOutcome::Superseded => marked.superseded += 1,
+        RedriveOutcome::Uncertain => {
+            SkippedDeadLetters::add(&mut marked.skipped, UNCERTAIN, offset)
+        }
         RedriveOutcome::NoRoom(why) => SkippedDeadLetters::add(&mut marked.no_room, &why, offset),
         RedriveOutcome::Busy(why) => SkippedDeadLetters::add(&mut marked.busy, why, offset),
     }

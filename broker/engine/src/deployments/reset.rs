@@ -19,7 +19,7 @@ use crate::rules::wait::WaitReason;
 use crate::settings::{MANUAL_PAUSE_REASON, RESET_PAUSE_REASON};
 
 /// The size of a cursor in a commit, at most, in units of a deleted parked record.
-const CURSOR_WEIGHT: usize = 8;
+const CURSOR_WEIGHT: usize = 20;
 
 /// The planned move of a lane's cursor.
 struct Move {
@@ -97,7 +97,7 @@ impl Deployments {
         }
         if repeated > 0 && open > 0 {
             effects.push(format!(
-                "leave its dead letters open ({open}), so redriving those whose records are delivered again would process them twice"
+                "leave its dead letters open ({open}), until a redrive closes those whose records were processed again"
             ));
         }
         let consequence = effects.join(", and ");
@@ -275,7 +275,9 @@ impl Deployments {
                 }
                 // Skipping forward keeps the keys of requests that were in flight.
                 if to < cursor.record.next {
-                    delivery.renew_request_keys(self.db.now());
+                    delivery.begin_pass(to..cursor.record.next, self.db.now());
+                } else if is_home {
+                    delivery.begin_unknown_pass(self.db.now());
                 }
             });
             moves.push(Move { lane, cursor, changes, moved, is_home });

@@ -501,6 +501,7 @@ impl Consumer {
         call: &Call,
         failure: &Failure,
         failed: &FailedAttempts,
+        reset_ts: Option<Timestamp>,
     ) -> RecordWrite {
         let failed_record = FailedRecord {
             offset: call.at.offset,
@@ -509,7 +510,11 @@ impl Consumer {
             record: call.dead_letter.as_deref().unwrap_or(&call.message.record),
             is_redriven: call.dead_letter.is_some(),
         };
-        self.inputs[call.at.input].dead_letter_origin().dead_letter(failed_record, failure, failed)
+        self.inputs[call.at.input].dead_letter_origin(reset_ts).dead_letter(
+            failed_record,
+            failure,
+            failed,
+        )
     }
 }
 

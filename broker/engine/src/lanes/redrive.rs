@@ -3,7 +3,7 @@
 //!
 //! Marking a dead letter and parking its record are one commit, conditional on the lane's cursor
 //! and the end of `_letters`. A dead letter is thus redriven once, and never marked without being
-//! handled.
+//! handled. The same commit purges the dead letters that are superseded.
 
 use logmill_model::{CommitClass, LaneId};
 use logmill_state::Commit;
@@ -90,13 +90,17 @@ pub(crate) async fn redrive(
         let dead_letters = db.views.dead_letters();
         let is_open = |position| dead_letters.status(position) == DeadLetterStatus::Open;
         let outcomes = delivery.redrive(candidates, is_open);
-        let accepted = candidates.iter().zip(&outcomes);
-        let accepted = accepted.filter(|(_, outcome)| **outcome == RedriveOutcome::Accepted);
-        let accepted: Vec<_> = accepted.map(|(candidate, _)| candidate.position).collect();
-        if accepted.is_empty() {
+        let marks =
+            candidates.iter().zip(&outcomes).filter_map(|(candidate, outcome)| match outcome {
+                RedriveOutcome::Accepted => Some((candidate.position, DeadLetterStatus::Redriven)),
+                RedriveOutcome::Superseded => Some((candidate.position, DeadLetterStatus::Purged)),
+                _ => None,
+            });
+        let marks: Vec<_> = marks.collect();
+        if marks.is_empty() {
             return Ok(outcomes);
         }
-        (outcomes, dead_letters.mark(accepted, DeadLetterStatus::Redriven)?)
+        (outcomes, dead_letters.mark_each(marks)?)
     };
     let changes = delivery.commit();
     let commit = Commit {

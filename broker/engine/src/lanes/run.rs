@@ -284,7 +284,8 @@ impl Run {
             (CallOutcome::Expired, _) => (Decision::Expired, Vec::new()),
             (CallOutcome::Failed(failure, _), Settlement::DeadLetter(failed)) => {
                 attempt = failed.attempts.max(1);
-                let dead_letter = self.context.dead_letter(call, &failure, &failed);
+                let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
+                let dead_letter = self.context.dead_letter(call, &failure, &failed, reset_ts);
                 (Decision::DeadLettered(failure.reason), vec![dead_letter])
             }
             (CallOutcome::Failed(failure, _), _) => (Decision::Retried(failure.reason), Vec::new()),

@@ -60,14 +60,14 @@ impl LaneSpec {
         RecordPosition { partition: self.source, offset }
     }
 
-    pub(crate) fn dead_letter_origin(&self) -> DeadLetterOrigin<'_> {
+    pub(crate) fn dead_letter_origin(&self, reset_ts: Option<Timestamp>) -> DeadLetterOrigin<'_> {
         DeadLetterOrigin {
             deployment: &self.deployment,
             version: self.version,
             digest: self.digest,
             topic: &self.topic,
             topic_id: self.topic_id,
-            reset_ts: None,
+            reset_ts,
             partition: self.source.index,
             dlq: &self.dlq,
         }

@@ -181,6 +181,7 @@ impl QueueLane {
         let QueuedRecord { offset, attempt, ref record, .. } = *queued;
         let LaneDriver { id, spec, db, delivery, .. } = &mut self.driver;
         delivery.settle(offset, AttemptResult::Dropped, || record_info(offset, record));
+        delivery.note_skipped(offset);
         let new = || DecisionsRecord::new(id.source, spec.version, db.clock.now());
         self.decisions.get_or_insert_with(new).push(offset, attempt, Decision::Dropped, &[], None);
         if let Some(span) = TracedAttempt::begin(spec, &db.clock, record, offset, attempt) {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::lane::QueueLane;
 use super::records::StoredRecord;
-use super::{LeaseHolder, SettleOutcome, SettledRecord};
+use super::{SettleOutcome, SettledRecord};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES, RUN_BATCHES_MAX};
@@ -305,10 +305,7 @@ impl QueueLane {
     ) -> PartitionId {
         let StoredRecord { ref record, append_ts, hops, is_redriven } = *stored;
         let record = FailedRecord { offset, append_ts, hops, record, is_redriven };
-        let mut origin = self.driver.spec.dead_letter_origin();
-        if let LeaseHolder::Sender = self.leasing.holder {
-            origin.reset_ts = self.driver.delivery.cursor().reset_ts;
-        }
+        let origin = self.driver.spec.dead_letter_origin(self.driver.delivery.cursor().reset_ts);
         let write = origin.dead_letter(record, failure, failed);
         self.write(&write, offset)
     }

@@ -127,7 +127,7 @@ impl Runner {
         let (failed, is_last) =
             policy.fail(call.at.offset, Some(&before), result).expect("the attempt failed");
         if is_last {
-            let dead_letter = Some(self.consumer.dead_letter(call, &failure, &failed));
+            let dead_letter = Some(self.consumer.dead_letter(call, &failure, &failed, None));
             let failures = vec![(failure, None)];
             return Handled {
                 dead_letter,

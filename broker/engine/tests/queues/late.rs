@@ -88,7 +88,12 @@ async fn a_lease_from_before_a_reset_or_a_redrive_settles_nothing() {
             bench.engine.deployments().reset(reset).await.unwrap();
         } else {
             assert_eq!(bench.answer(old[1], retry()).await, Done);
-            bench.engine.dead_letters().redrive(&queue(), 0, &[Offset(0)], false).await.unwrap();
+            bench
+                .engine
+                .dead_letters()
+                .redrive(&queue(), 0, &[Offset(0)], false, false)
+                .await
+                .unwrap();
         }
         let acks = || old.map(|id| (id, Disposition::Ack)).to_vec();
         assert_eq!(bench.poll(0, acks()).await.outcomes, [LeaseLost, LeaseLost], "waiting");

@@ -34,7 +34,7 @@ impl Handler for ops::DlqRedrive {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine()
             .dead_letters()
-            .redrive(&self.name, self.partition, &self.offsets, self.dry_run)
+            .redrive(&self.name, self.partition, &self.offsets, self.dry_run, self.force)
             .await
     }
 }

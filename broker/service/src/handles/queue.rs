@@ -157,6 +157,7 @@ impl Queue {
                 partition,
                 offsets,
                 dry_run: false,
+                force: false,
             }))
             .await
     }

@@ -380,7 +380,7 @@ async fn settle(source: &Handle, leases: &[LeaseId], answer: Disposition) -> Res
 }
 
 /// Sends dead letters back to the deployments that they came from. Those that were already redriven or
-/// purged neither fail nor count as moved.
+/// purged, or are superseded, neither fail nor count as moved.
 async fn redrive(source: &Handle, polled: &Polled, moved: &AtomicU64) -> Failures {
     let mut failures = Failures::new();
     let mut by_deployment = BTreeMap::<DeploymentName, Vec<Offset>>::new();

@@ -62,6 +62,11 @@ impl Leases {
         self.by_id.get(&id).map_or(&[][..], |lease| lease.0.as_slice())
     }
 
+    /// The record at this offset, if it is leased.
+    pub(super) fn record_at(&self, offset: Offset) -> Option<&ParkedRecord> {
+        self.record(*self.by_offset.get(&offset)?, offset).map(|leased| &leased.record)
+    }
+
     fn record(&self, id: u64, offset: Offset) -> Option<&LeasedRecord> {
         self.by_id.get(&id)?.0.iter().find(|leased| leased.offset == offset)
     }
@@ -123,6 +128,7 @@ impl Delivery {
         info: impl FnOnce() -> RecordInfo,
     ) -> u32 {
         let record = self.unpark(offset).unwrap_or_else(|| info().into());
+        self.skip_to(offset);
         self.cursor.next = self.cursor.next.max(offset.next());
         let attempts = record.failed.as_ref().map_or(0, |failed| failed.attempts);
         self.put_leased(id, LeasedRecord { offset, until, record, lessee: None });
@@ -191,6 +197,11 @@ impl Delivery {
     ) -> Option<Settlement> {
         let LeasedRecord { mut record, .. } = self.take_leased(id, offset)?;
         result.count(&mut self.cursor.counts);
+        // Workers cannot drop a record, so a dropped one was not selected.
+        let is_skipped = matches!(result, AttemptResult::Dropped | AttemptResult::Expired);
+        if is_skipped && record.place.is_none() {
+            self.note_skipped(offset);
+        }
         if result.is_final() {
             return Some(Settlement::Final);
         }

@@ -1,8 +1,9 @@
 //! Redrives dead letters by parking their records again at their source offsets.
 
-use logmill_model::Offset;
+use logmill_model::{Offset, Timestamp};
 
 use super::lane::describe_parked;
+use super::passes::Repeated;
 use super::{Delivery, RecordInfo};
 use crate::internal::{ParkedRecord, RecordPosition};
 
@@ -13,6 +14,8 @@ pub struct RedriveCandidate {
     pub source: Offset,
     /// Where the dead letter itself is.
     pub position: RecordPosition,
+    /// Only resets from this time on came after its record failed, and can supersede it.
+    pub since: Timestamp,
     /// As in [`RecordInfo`].
     pub key: u64,
     pub bytes: u32,
@@ -24,6 +27,10 @@ pub enum RedriveOutcome {
     Accepted,
     /// It was redriven or purged already.
     NotOpen,
+    /// Its record was handled again after a reset, so it is to be closed.
+    Superseded,
+    /// Its record may have been handled again after a reset.
+    Uncertain,
     NoRoom(String),
     /// Its record is still to be handled.
     Busy(&'static str),
@@ -39,9 +46,13 @@ impl Delivery {
     ) -> Vec<RedriveOutcome> {
         let mut is_full = false;
         let outcomes = candidates.iter().map(|candidate| {
-            let RedriveCandidate { source, position, key, bytes } = *candidate;
+            let RedriveCandidate { source, position, since, key, bytes } = *candidate;
             if !is_open(position) {
                 return RedriveOutcome::NotOpen;
+            }
+            let repeated = self.repeated(source, since);
+            if repeated == Repeated::Yes {
+                return RedriveOutcome::Superseded;
             }
             if source >= self.cursor.next {
                 return RedriveOutcome::Busy("its lane has not reached its record yet");
@@ -49,8 +60,11 @@ impl Delivery {
             if self.parked.get(source).is_some() {
                 return RedriveOutcome::Busy("its record is already pending in its lane");
             }
-            if self.leases.records().any(|(_, leased)| leased.offset == source) {
+            if self.leases.record_at(source).is_some() {
                 return RedriveOutcome::Busy("its record is leased to a worker");
+            }
+            if repeated == Repeated::Unknown {
+                return RedriveOutcome::Uncertain;
             }
             is_full |= !self.parked.has_room_for(bytes, self.policy.limits);
             if is_full {

@@ -11,8 +11,12 @@ use crate::views::cursors::LaneCursor;
 
 impl Delivery {
     /// Continues at `next` if that is later: compaction removed the records before it.
+    #[inline]
     pub fn skip_to(&mut self, next: Offset) {
-        self.cursor.next = self.cursor.next.max(next);
+        if next > self.cursor.next {
+            self.note_skipped_range(self.cursor.next..next);
+            self.cursor.next = next;
+        }
     }
 
     /// Skips records of the source that are lost, and counts those without an outcome.
@@ -29,9 +33,11 @@ impl Delivery {
         self.skip_to(lost.to);
         for offset in parked {
             self.unpark(offset);
+            self.note_skipped(offset);
         }
         for (id, offset) in leased {
             self.take_leased(id, offset);
+            self.note_skipped(offset);
         }
     }
 
@@ -56,6 +62,7 @@ impl Delivery {
         self.skip_to(start);
         for offset in parked {
             self.unpark(offset);
+            self.note_skipped(offset);
         }
         if removed > 0 {
             self.cursor.counts.lost += removed;
@@ -72,6 +79,14 @@ impl Delivery {
 
     /// Continues at `next`, before or after the cursor, and drops all parked records and leases.
     pub fn reset_to(&mut self, next: Offset) {
+        let leased = self.leases.records().map(|(_, leased)| (leased.offset, &leased.record));
+        let open = self.parked.range(Offset::ZERO..Offset(u64::MAX)).chain(leased);
+        let open = open.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
+        let discarded: Vec<Offset> = open.collect();
+        for offset in discarded {
+            self.note_skipped(offset);
+        }
+        self.skip_to(next);
         let parked = self.parked.range(Offset::ZERO..Offset(u64::MAX));
         self.changed.extend(parked.map(|(offset, _)| Change::Parked(offset)));
         self.changed.extend(self.leases.ids().map(Change::Lease));
@@ -84,17 +99,15 @@ impl Delivery {
         self.cursor.history_start = Some(Box::new(start));
     }
 
-    /// Starts a new generation of idempotency keys for the lane's HTTP requests.
-    pub fn renew_request_keys(&mut self, now: Timestamp) {
-        self.cursor.reset_ts = Some(now).max(self.cursor.reset_ts.map(|last| last.plus_ms(1)));
-    }
-
     /// Removes a parked record that no longer exists. Compaction removes a record for a newer one of its
     /// key, but nothing replaces a dead letter: then the record is lost, and this returns where it was.
     pub fn remove_missing(&mut self, offset: Offset) -> Option<RecordPosition> {
-        let dead_letter = *self.unpark(offset)?.place?;
+        let Some(dead_letter) = self.unpark(offset)?.place else {
+            self.note_skipped(offset);
+            return None;
+        };
         self.cursor.counts.lost += 1;
-        Some(dead_letter)
+        Some(*dead_letter)
     }
 
     /// Moves the cursor of a stopped lane for an operator. It gets a new generation, so that commits which

@@ -45,7 +45,7 @@ fn failed(at: u64) -> AttemptResult {
 }
 
 fn candidate(source: u64, bytes: u32) -> RedriveCandidate {
-    RedriveCandidate { source: Offset(source), position: POSITION, key: 1, bytes }
+    RedriveCandidate { source: Offset(source), position: POSITION, since: LATER, key: 1, bytes }
 }
 
 #[test]
@@ -375,8 +375,13 @@ impl World {
             return;
         }
         let RecordInfo { key, bytes } = self.info(at);
-        let candidate =
-            RedriveCandidate { source: Offset(at as u64), position: POSITION, key, bytes };
+        let candidate = RedriveCandidate {
+            source: Offset(at as u64),
+            position: POSITION,
+            since: LATER,
+            key,
+            bytes,
+        };
         let outcomes = self.delivery.redrive(&[candidate], |_| true);
         let has_room = self.model.open().count() < self.model.max;
         assert_eq!(outcomes == [RedriveOutcome::Accepted], has_room, "{outcomes:?}");

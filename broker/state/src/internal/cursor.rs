@@ -59,7 +59,24 @@ pub struct CursorRecord {
     pub history_start: Option<Box<HistoryStart>>,
     /// The unfetched records that an operator last skipped because retention had removed them.
     pub last_lost: Option<Box<Range<Offset>>>,
+    /// Its passes since backward resets, oldest first. The last one is the current one.
+    pub passes: Option<Box<[Pass]>>,
 }
+
+/// A lane's repeated pass over records, from one backward reset to the next.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pass {
+    /// The [`CursorRecord::reset_ts`] of its reset.
+    pub reset_ts: Timestamp,
+    /// The records that it has passed again, or for the current pass, that it is to pass again.
+    pub offsets: Range<Offset>,
+    /// Contains the records that it has skipped, such as removed, expired or unselected ones.
+    pub skipped_span: Range<Offset>,
+    /// Their number. If it is not the length of the span, any record in the span may have been handled.
+    pub skipped: u64,
+}
+
+serialize_as_array!(Pass [reset_ts, offsets, skipped_span, skipped]);
 
 /// The point at which a lane was last without state: its creation, or a reset that deleted the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -381,6 +398,7 @@ mod tests {
             stream: None,
             history_start: None,
             last_lost: None,
+            passes: None,
             generation: 1,
             revision: 2,
             next,
@@ -508,6 +526,7 @@ mod tests {
             stream: None,
             history_start: None,
             last_lost: None,
+            passes: None,
             generation: 1,
             revision: 2,
             next: Offset(3),

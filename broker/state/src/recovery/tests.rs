@@ -70,6 +70,7 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
         stream: None,
         history_start: None,
         last_lost: None,
+        passes: None,
         generation: 1,
         revision,
         next: Offset(revision),

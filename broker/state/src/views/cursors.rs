@@ -48,6 +48,7 @@ impl LaneCursor {
             stream: None,
             history_start: None,
             last_lost: None,
+            passes: None,
         };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
@@ -68,6 +69,7 @@ impl LaneCursor {
             stream: None,
             history_start: None,
             last_lost: None,
+            passes: None,
         };
         Self { record, parked_records, leases }
     }

@@ -76,8 +76,16 @@ impl ViewCopy<DeadLetterIndex> {
         dead_letters: impl IntoIterator<Item = RecordPosition>,
         status: DeadLetterStatus,
     ) -> Result<Marking, Error> {
+        self.mark_each(dead_letters.into_iter().map(|position| (position, status)))
+    }
+
+    /// Returns the change that gives each of these dead letters its status.
+    pub fn mark_each(
+        &self,
+        marks: impl IntoIterator<Item = (RecordPosition, DeadLetterStatus)>,
+    ) -> Result<Marking, Error> {
         let mut changed = BTreeMap::<(PartitionId, u64), DeadLetterMarks>::new();
-        for position in dead_letters {
+        for (position, status) in marks {
             let key = key_of(position);
             let known =
                 || self.blocks.get(&key).map(|block| block.marks.clone()).unwrap_or_default();

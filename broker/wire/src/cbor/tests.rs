@@ -409,12 +409,14 @@ fn dead_letter_messages_round_trip() {
             partition: 3,
             offsets: vec![Offset(4), Offset(7)],
             dry_run: false,
+            force: false,
         }),
         Request::DlqRedrive(ops::DlqRedrive {
             name: deployment(),
             partition: 3,
             offsets: Vec::new(),
             dry_run: true,
+            force: true,
         }),
         Request::DlqPurge(ops::DlqPurge {
             name: deployment(),
@@ -434,6 +436,7 @@ fn dead_letter_messages_round_trip() {
     let left = crate::SkippedDeadLetters { why: "full".into(), offsets: vec![Offset(3)] };
     let marked = crate::DeadLettersMarked {
         marked: 3,
+        superseded: 2,
         no_room: vec![left],
         ..crate::DeadLettersMarked::default()
     };

@@ -12,7 +12,7 @@ named_enum! {
         Open = "open",
         /// Sent back to its deployment.
         Redriven = "redriven",
-        /// Discarded by an operator, or replaced by an edited one.
+        /// Discarded by an operator, replaced by an edited one, or superseded.
         Purged = "purged",
     }
 }
@@ -48,13 +48,17 @@ pub struct DeadLettersMarked {
     pub marked: u64,
     /// How many were already redriven or purged.
     pub not_open: u64,
+    /// How many a redrive purged instead, because their records were processed again after a reset; in a
+    /// dry run, how many it would. They are not counted in `marked`.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub superseded: u64,
     /// Dead letters that cannot be redriven, by reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedDeadLetters>,
     /// Dead letters whose lanes are full: retry them before any others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub no_room: Vec<SkippedDeadLetters>,
-    /// Dead letters whose record is already pending in its lane. A later redrive delivers it again.
+    /// Dead letters whose record is already pending in its lane. They stay open.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub busy: Vec<SkippedDeadLetters>,
 }

@@ -28,7 +28,8 @@ impl Admin {
     }
 
     /// Sends open dead letters back to their deployment, as far as its lanes have room; at most 256
-    /// per call. A `dry_run` only reports what would change.
+    /// per call. A `dry_run` only reports what would change. Dead letters whose records were processed again
+    /// after a reset are purged instead, and counted in [`DeadLettersMarked::superseded`].
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment, unknown partition, disk full; overloaded if other
@@ -40,7 +41,7 @@ impl Admin {
         offsets: Vec<Offset>,
         dry_run: bool,
     ) -> Result<DeadLettersMarked, Error> {
-        self.call(ops::DlqRedrive { name, partition, offsets, dry_run }).await
+        self.call(ops::DlqRedrive { name, partition, offsets, dry_run, force: false }).await
     }
 
     /// Purges open dead letters, at most 256 per call. The records stay in their topic.

@@ -15,6 +15,7 @@ use logmill_client::{
 };
 use logmill_model::limits::DEAD_LETTERS_MAX;
 use logmill_model::{DeploymentName, TopicName, World};
+use logmill_wire::ops;
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -33,8 +34,9 @@ const ROOM_WAIT: Duration = Duration::from_millis(100);
 /// with the same key. Each dead letter that exists when the command starts is redriven once. A
 /// paused deployment processes them once it is resumed.
 ///
-/// A dead letter is skipped and stays open if its record is already pending in the deployment, for
-/// example after a seek or reset.
+/// A dead letter whose record was processed again after a seek or reset is superseded, and is purged
+/// instead. It is skipped and stays open if its record is still pending in the deployment, or if the
+/// broker cannot tell whether it was processed again.
 ///
 /// The command is not atomic. If it is interrupted, it reports how many were redriven; run it again
 /// for the rest.
@@ -53,6 +55,9 @@ pub(crate) struct Args {
     /// Show what would be redriven, without changing anything
     #[arg(long)]
     dry_run: bool,
+    /// Redrive even if the record was processed again after a seek or reset; requires --offset
+    #[arg(long, requires = "offsets")]
+    force: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -62,6 +67,8 @@ struct Report {
     redriven: u64,
     /// Dead letters that were already redriven or purged.
     not_open: u64,
+    /// Dead letters that were purged instead, because their records were processed again.
+    superseded: u64,
     /// Dead letters that cannot be redriven.
     skipped: u64,
     /// Dead letters left for a later run.
@@ -74,6 +81,7 @@ struct Report {
 struct Work {
     admin: Admin,
     name: DeploymentName,
+    force: bool,
     rate: Rate,
     report: Report,
     progress: ProgressBar,
@@ -85,7 +93,7 @@ struct Work {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { name, filter, rate, dry_run } = self;
+        let Self { name, filter, rate, dry_run, force } = self;
         let admin = session.admin().await?;
         let is_named = filter.has_offsets();
         let mut selection = Selection::open(admin.clone(), &name, filter).await?;
@@ -93,6 +101,7 @@ impl Args {
         let mut work = Work {
             admin,
             name,
+            force,
             rate: Rate::new(rate.filter(|_| !dry_run)),
             report,
             progress: terminal::counter("dead letters redriven"),
@@ -185,10 +194,17 @@ impl Work {
         if chunk.is_empty() {
             return Ok(DeadLettersMarked::default());
         }
-        let Self { admin, name, report, .. } = &*self;
+        let Self { admin, name, force, report, .. } = &*self;
         let offsets: Vec<Offset> = chunk.iter().map(|dead_letter| dead_letter.offset).collect();
         let marked = retry_conflicts(async || {
-            admin.redrive(name.clone(), partition, offsets.clone(), report.dry_run).await
+            let redrive = ops::DlqRedrive {
+                name: name.clone(),
+                partition,
+                offsets: offsets.clone(),
+                dry_run: report.dry_run,
+                force: *force,
+            };
+            admin.call(redrive).await
         })
         .await?;
         self.rate.count(marked.marked);
@@ -227,13 +243,14 @@ impl Report {
     fn add(&mut self, marked: &DeadLettersMarked) {
         self.redriven += marked.marked;
         self.not_open += marked.not_open;
+        self.superseded += marked.superseded;
         for SkippedDeadLetters { why, offsets } in &marked.skipped {
             self.skip(why.clone(), offsets);
         }
-        // Waiting for these could take forever, and would only deliver the same record twice.
+        // Waiting for these could take forever.
         for SkippedDeadLetters { why, offsets } in &marked.busy {
             let why = format!(
-                "{why}, so a redrive would deliver it twice, even after it is settled; purge the dead letter"
+                "{why}; redrive again later, which purges the dead letter if the record was processed"
             );
             self.skip(why, offsets);
         }
@@ -255,11 +272,17 @@ impl Report {
 }
 
 fn show(output: &mut Output, report: &Report, topic: &TopicName) -> Result<()> {
-    let Report { redriven, not_open, deployment, .. } = report;
+    let Report { redriven, not_open, superseded, deployment, .. } = report;
     let what = if report.dry_run { "would be redriven" } else { "redriven" };
     output.show(report, format_args!("{what} to {deployment}: {redriven} of {topic}"))?;
     if *not_open > 0 {
         output.text(format_args!("  {not_open} were already redriven or purged"))?;
+    }
+    if *superseded > 0 {
+        let what = if report.dry_run { "would be purged" } else { "purged" };
+        output.text(format_args!(
+            "  {superseded} superseded and {what}: their records were processed again after a seek or reset"
+        ))?;
     }
     for (why, count) in report.reasons.iter().filter(|(_, count)| **count > 0) {
         output.text(format_args!("  {count} skipped: {why}"))?;

@@ -46,7 +46,7 @@ impl Args {
             true => format!("delete the state and timers of {name}, move its cursors to {to}"),
             false => format!("move cursors of {name} to {to}"),
         };
-        confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys, and their dead letters stay open, so purge those instead of redriving them"))?;
+        confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys, and their dead letters stay open until a redrive closes them as superseded"))?;
         let admin = session.admin().await?;
         let deployment = admin.deployment(name.clone()).await?;
         confirm.require(&format!("{what}; it is a {}, {}", deployment.kind(), deployment.state))?;

@@ -13,7 +13,8 @@ use crate::{Output, Result};
 ///
 /// Records that were appended before the time count as settled. All later ones that their topic still
 /// has are delivered, even if they were acknowledged, starting with attempt 1. Leases are revoked,
-/// and pending retries are discarded. Dead letters stay open, even if their records are delivered again.
+/// and pending retries are discarded. Dead letters stay open; a later redrive closes those whose records
+/// were processed again.
 /// Redriven records that are not settled become open dead letters again. Records past their TTL
 /// expire instead of being delivered, and are dead-lettered again if their topic is configured so.
 #[derive(Debug, clap::Args)]

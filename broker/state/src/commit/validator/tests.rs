@@ -63,6 +63,7 @@ fn cursor(revision: u64, condition: u64) -> Commit {
         stream: None,
         history_start: None,
         last_lost: None,
+        passes: None,
         generation: 1,
         revision,
         next: Offset(revision),

@@ -1,0 +1,239 @@
+//! Tracks which records a lane has handled again after a reset, which supersedes their dead letters.
+//!
+//! Each backward reset begins a [`Pass`]. The cursor holds the passes, so they change in the same commit as
+//! the outcomes, and do not depend on the retention of decisions.
+
+use std::ops::Range;
+
+use logmill_model::{Offset, Timestamp};
+
+use super::Delivery;
+use crate::internal::Pass;
+use crate::limits::PASSES_MAX;
+
+const ALL: Range<Offset> = Offset::ZERO..Offset(u64::MAX);
+
+/// Whether a record was handled again. The maximum over several passes is their combined result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Repeated {
+    No,
+    Unknown,
+    Yes,
+}
+
+impl Pass {
+    /// A pass that may have handled any of these records.
+    fn unknown(reset_ts: Timestamp, offsets: Range<Offset>) -> Self {
+        Self { reset_ts, skipped_span: offsets.clone(), offsets, skipped: 0 }
+    }
+
+    /// Whether it has handled a record that is no longer pending in it.
+    fn repeated(&self, offset: Offset) -> Repeated {
+        let span = &self.skipped_span;
+        if !self.offsets.contains(&offset) {
+            Repeated::No
+        } else if !span.contains(&offset) {
+            Repeated::Yes
+        } else if self.skipped == span.start.distance_to(span.end) {
+            Repeated::No
+        } else {
+            Repeated::Unknown
+        }
+    }
+}
+
+impl Delivery {
+    /// Notes that a reset has moved the cursor from the end of `offsets` back to their start. This also
+    /// starts a new generation of idempotency keys for the lane's HTTP requests.
+    pub fn begin_pass(&mut self, offsets: Range<Offset>, now: Timestamp) {
+        let mut end = offsets.end;
+        if let Some(last) = self.current_pass() {
+            end = end.max(last.offsets.end);
+            last.offsets.end = last.offsets.end.min(offsets.end);
+        }
+        self.push_pass(now, |reset_ts| Pass {
+            offsets: offsets.start..end,
+            ..Pass::unknown(reset_ts, Offset::ZERO..Offset::ZERO)
+        });
+    }
+
+    /// Notes that a reset may repeat the records so far under other offsets, as it does with timers.
+    pub fn begin_unknown_pass(&mut self, now: Timestamp) {
+        let offsets = Offset::ZERO..self.cursor.next;
+        self.push_pass(now, |reset_ts| Pass::unknown(reset_ts, offsets));
+    }
+
+    /// Notes that a record from the source has left the lane without being handled. Call it once per record.
+    pub fn note_skipped(&mut self, offset: Offset) {
+        self.note_skipped_range(offset..offset.next());
+    }
+
+    pub(super) fn note_skipped_range(&mut self, offsets: Range<Offset>) {
+        let Some(pass) = self.current_pass() else { return };
+        let offsets = offsets.start.max(pass.offsets.start)..offsets.end.min(pass.offsets.end);
+        if !offsets.is_empty() {
+            pass.skipped += offsets.start.distance_to(offsets.end);
+            pass.skipped_span = span(&pass.skipped_span, &offsets);
+        }
+    }
+
+    /// Whether a record was handled in a pass that began at `since` or later.
+    pub(super) fn repeated(&self, offset: Offset, since: Timestamp) -> Repeated {
+        let mut passes = self.passes();
+        let leased = || self.leases.record_at(offset);
+        let open = self.parked.get(offset).or_else(leased);
+        if offset >= self.cursor.next || open.is_some_and(|record| record.place.is_none()) {
+            // It has no outcome in the current pass yet.
+            passes.pop();
+        }
+        let later = passes.iter().filter(|pass| pass.reset_ts >= since);
+        later.map(|pass| pass.repeated(offset)).max().unwrap_or(Repeated::No)
+    }
+
+    fn current_pass(&mut self) -> Option<&mut Pass> {
+        self.cursor.passes.as_mut()?.last_mut()
+    }
+
+    fn passes(&self) -> Vec<Pass> {
+        match &self.cursor.passes {
+            Some(passes) => passes.to_vec(),
+            // Old brokers stored only the time of the last reset.
+            None => Vec::from_iter(self.cursor.reset_ts.map(|time| Pass::unknown(time, ALL))),
+        }
+    }
+
+    fn push_pass(&mut self, now: Timestamp, new: impl FnOnce(Timestamp) -> Pass) {
+        let mut passes = self.passes();
+        passes.retain(|pass| !pass.offsets.is_empty());
+        if passes.len() >= PASSES_MAX {
+            let oldest = passes.remove(0);
+            let offsets = span(&oldest.offsets, &passes[0].offsets);
+            passes[0] = Pass::unknown(passes[0].reset_ts, offsets);
+        }
+        let reset_ts = self.cursor.reset_ts.map_or(now, |last| now.max(last.plus_ms(1)));
+        passes.push(new(reset_ts));
+        self.cursor.reset_ts = Some(reset_ts);
+        self.cursor.passes = Some(passes.into_boxed_slice());
+    }
+}
+
+/// The smallest range that contains both. Only `one` may be empty.
+fn span(one: &Range<Offset>, other: &Range<Offset>) -> Range<Offset> {
+    if one.is_empty() { other.clone() } else { one.start.min(other.start)..one.end.max(other.end) }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_wire::LostOffsets;
+
+    use super::Repeated::{No, Unknown, Yes};
+    use super::*;
+    use crate::delivery::{AttemptResult, DeliveryPolicy, RecordInfo};
+    use crate::views::cursors::LaneCursor;
+
+    const DONE: AttemptResult = AttemptResult::Done { outputs: 0 };
+
+    fn info() -> RecordInfo {
+        RecordInfo { key: 1, bytes: 1 }
+    }
+
+    /// A lane that has passed four records.
+    fn lane() -> Delivery {
+        Delivery::load(DeliveryPolicy::default(), &LaneCursor::new(1, Offset(4)), Timestamp::ZERO)
+    }
+
+    fn reset(delivery: &mut Delivery, to: u64) {
+        let offsets = Offset(to)..delivery.cursor().next;
+        delivery.reset_to(offsets.start);
+        if !offsets.is_empty() {
+            delivery.begin_pass(offsets, Timestamp(10));
+        }
+    }
+
+    fn settle(delivery: &mut Delivery, offsets: &[u64], result: AttemptResult) {
+        for offset in offsets {
+            delivery.settle(Offset(*offset), result, info);
+        }
+    }
+
+    fn repeated(delivery: &Delivery, since: u64) -> [Repeated; 4] {
+        [0, 1, 2, 3].map(|offset| delivery.repeated(Offset(offset), Timestamp(since)))
+    }
+
+    #[test]
+    fn only_an_outcome_after_a_later_reset_repeats_a_record() {
+        let mut delivery = lane();
+        reset(&mut delivery, 1);
+        settle(&mut delivery, &[1], DONE);
+        settle(&mut delivery, &[2], AttemptResult::Released);
+        assert_eq!(repeated(&delivery, 10), [No, Yes, No, No]);
+        assert_eq!(repeated(&delivery, 11), [No; 4]);
+
+        // The next reset discards the parked record, and continues the numbering in the same millisecond.
+        reset(&mut delivery, 0);
+        settle(&mut delivery, &[0], DONE);
+        reset(&mut delivery, 3);
+        settle(&mut delivery, &[3], DONE);
+        assert_eq!(repeated(&delivery, 10), [Yes, Yes, No, Yes]);
+        assert_eq!(repeated(&delivery, 11), [Yes, No, No, Yes]);
+    }
+
+    #[test]
+    fn records_that_were_skipped_are_not_repeated() {
+        let skips: [fn(&mut Delivery); 6] = [
+            |delivery| settle(delivery, &[1, 2], AttemptResult::Expired),
+            |delivery| delivery.skip_lost(LostOffsets { from: Offset(1), to: Offset(3) }),
+            |delivery| reset(delivery, 3),
+            // Compaction leaves a gap.
+            |_| {},
+            |delivery| {
+                settle(delivery, &[1], AttemptResult::Released);
+                delivery.skip_removed(Offset(3), 9, Timestamp::ZERO);
+            },
+            |delivery| {
+                delivery.lease(7, Offset(2), Timestamp::ZERO, info);
+                delivery.settle_leased(7, Offset(2), AttemptResult::Dropped);
+            },
+        ];
+        for (index, skip) in skips.into_iter().enumerate() {
+            let mut delivery = lane();
+            reset(&mut delivery, 0);
+            settle(&mut delivery, &[0], DONE);
+            skip(&mut delivery);
+            settle(&mut delivery, &[3], DONE);
+            assert_eq!(repeated(&delivery, 0), [Yes, No, No, Yes], "{index}");
+        }
+    }
+
+    #[test]
+    fn records_between_separate_skips_are_unknown() {
+        let mut delivery = lane();
+        reset(&mut delivery, 0);
+        settle(&mut delivery, &[1, 3], DONE);
+        assert_eq!(repeated(&delivery, 0), [Unknown, Unknown, Unknown, Yes]);
+    }
+
+    #[test]
+    fn the_oldest_passes_are_merged() {
+        let mut delivery = lane();
+        reset(&mut delivery, 1);
+        settle(&mut delivery, &[1, 2, 3], DONE);
+        for _ in 0..PASSES_MAX {
+            reset(&mut delivery, 3);
+            settle(&mut delivery, &[3], DONE);
+        }
+        assert_eq!(delivery.passes().len(), PASSES_MAX);
+        assert_eq!(repeated(&delivery, 0), [No, Unknown, Unknown, Yes]);
+    }
+
+    #[test]
+    fn a_reset_by_an_old_broker_is_unknown() {
+        let mut delivery = lane();
+        delivery.cursor.reset_ts = Some(Timestamp(5));
+        assert_eq!(repeated(&delivery, 5), [Unknown; 4]);
+        reset(&mut delivery, 3);
+        settle(&mut delivery, &[3], DONE);
+        assert_eq!(repeated(&delivery, 5), [Unknown, Unknown, Unknown, Yes]);
+        assert_eq!(repeated(&delivery, 6), [No, No, No, Yes]);
+    }
+}
