@@ -3,6 +3,7 @@
 //! A replay runs on dedicated lowest-priority threads, so live lanes never wait for it. `_replays`
 //! stores its definition, progress and results, so it resumes after a broker restart.
 
+mod clocks;
 mod compare;
 pub(crate) mod control;
 pub(crate) mod history;

@@ -7,7 +7,6 @@
 //! [`timers`] matches the module's timers with the recorded ones, and [`unrecorded`] handles the records
 //! that have no recorded outcome.
 
-mod clocks;
 mod remaining;
 mod timers;
 mod unrecorded;
@@ -31,11 +30,11 @@ use crate::Error;
 use crate::lanes::call::Call;
 use crate::lanes::stream::partitioners::Partitioners;
 use crate::replay::Job;
+use crate::replay::clocks::LaneClocks;
 use crate::replay::history::{History, RecordedCommit, StoredRecord, is_handled, resume};
 use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::{Handled, Keys, Runner, holder, stopped};
 use crate::replay::store::RepeatedClaims;
-use clocks::LaneClocks;
 use unrecorded::Input;
 use window::{Point, Survey, Window};
 

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use logmill_model::{Clocks, Offset, Order, TimeDomain, Timer, Timestamp};
 use logmill_state::internal::{RecordPosition, RecordedAttempt};
 
-use super::clocks::LaneClocks;
 use super::{Attempts, InOrder, Run};
 use crate::Error;
+use crate::replay::clocks::LaneClocks;
 use crate::replay::history::RecordedCommit;
 use crate::replay::lane::differences::{Before, Subject};
 use crate::replay::runner::Keys;

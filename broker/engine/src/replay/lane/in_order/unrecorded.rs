@@ -10,9 +10,9 @@ use logmill_state::internal::{InputPosition, RecordPosition, ReplayInput, Replay
 use logmill_state::store::state_before;
 
 use super::InOrder;
-use super::clocks::LaneClocks;
 use super::remaining::Remaining;
 use crate::Error;
+use crate::replay::clocks::LaneClocks;
 use crate::replay::history::{History, StoredRecord};
 use crate::replay::lane::LaneReplay;
 use crate::replay::lane::differences::{Before, Subject};
