@@ -1,11 +1,11 @@
-//! The clocks of a stream module's lane where none are recorded. Pure.
+//! The clocks of a stream module's lane where none are recorded: in a replay or a module test. Pure.
 
 use logmill_model::{Clocks, EventTime, Offset, Timestamp, TopicId};
 use logmill_state::delivery::Delivery;
 use logmill_state::views::cursors::LaneCursor;
 
 use crate::lanes::call::{Call, Consumer};
-use crate::lanes::stream::watermarks::{LaneActivities, Watermarks};
+use crate::lanes::stream::watermarks::{Followed, LaneActivities, Watermarks};
 use crate::lanes::stream::{StreamContext, TIMERS};
 use crate::limits::EVENT_TIME_AHEAD_MS;
 
@@ -48,7 +48,15 @@ impl LaneClocks {
         self.context.spec.event_time != EventTime::None
     }
 
-    /// Follows recorded clocks.
+    /// The time that the watermark follows, if that advances with the processing time.
+    pub(super) fn moving_watermark(&self) -> Option<Timestamp> {
+        match self.watermarks.as_ref().and_then(|watermarks| watermarks.followed) {
+            Some(Followed::Clock(watermark)) => Some(watermark),
+            _ => (!self.has_event_time()).then_some(self.clocks.processing),
+        }
+    }
+
+    /// Follows clocks that were recorded, or that a test sets.
     pub(super) fn raise(&mut self, recorded: Clocks) {
         self.clocks.processing = self.clocks.processing.max(recorded.processing);
         self.clocks.watermark = self.clocks.watermark.max(recorded.watermark);
@@ -74,7 +82,7 @@ impl LaneClocks {
         }
         let activity = watermarks.activity(&self.inputs, watermark);
         watermarks.followed = self.activities.report(0, activity, now);
-        self.clocks.watermark = watermark.max(watermarks.target(&self.inputs));
+        self.clocks = watermarks.advance(&self.inputs, self.clocks);
         self.clocks
     }
 

@@ -5,8 +5,8 @@ mod lane;
 mod requests;
 
 use logmill_model::{
-    Csn, DeploymentSpec, Envelope, EventTime, FailureReason, Message, ModuleLimits, Offset, Output,
-    Record, RecordBatch, Timer, Timestamp, TopicName, World,
+    Clocks, Csn, DeploymentSpec, Envelope, EventTime, FailureReason, Message, ModuleLimits, Offset,
+    Output, Record, RecordBatch, Timer, Timestamp, TopicName, World,
 };
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::VersionRecord;
@@ -15,6 +15,7 @@ use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
 use logmill_wire::{Decision, DeployRequest, StateValue, TracedVerdict};
 
+use super::clocks::LaneClocks;
 use super::runner::Handled;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::Guest;
@@ -22,7 +23,6 @@ use crate::modules::outputs::Grants;
 use crate::modules::seed::SeedKey;
 use crate::settings::{ResolvedSettings, rejected};
 use crate::{Error, Principal};
-use clocks::TestClocks;
 use lane::TestLane;
 
 pub use requests::TestResponse;
@@ -163,8 +163,8 @@ impl ModuleTest {
         if let Kind::Consumer(lane) = &mut self.kind { Some(lane) } else { None }
     }
 
-    fn clocks_mut(&mut self) -> Option<&mut TestClocks> {
-        self.lane_mut()?.clocks.as_mut()
+    fn clocks_mut(&mut self) -> Option<&mut LaneClocks> {
+        Some(&mut self.lane_mut()?.clocks.as_mut()?.lane)
     }
 
     /// Advances the processing time. To let each timer see its own time, stop at each
@@ -173,7 +173,7 @@ impl ModuleTest {
         let now = self.now.max(to);
         self.now = now;
         if let Some(clocks) = self.clocks_mut() {
-            clocks.advance_time(now);
+            clocks.advance(now);
         }
     }
 
@@ -188,8 +188,8 @@ impl ModuleTest {
     /// The watermark; `None` unless it is a stream module with event time.
     #[must_use]
     pub fn watermark(&self) -> Option<Timestamp> {
-        let clocks = self.lane()?.clocks.as_ref()?;
-        (!clocks.spec.event_time.is_none()).then_some(clocks.current.watermark)
+        let clocks = &self.lane()?.clocks.as_ref()?.lane;
+        clocks.has_event_time().then_some(clocks.current().watermark)
     }
 
     /// With the event time `upstream`, the lowest watermark of the modules that write its sources. `None` if a
@@ -209,7 +209,7 @@ impl ModuleTest {
     pub fn advance_watermark(&mut self, to: Timestamp) -> bool {
         let is_later = self.watermark().is_some_and(|watermark| watermark < to);
         if let Some(clocks) = self.clocks_mut().filter(|_| is_later) {
-            clocks.advance_watermark(to);
+            clocks.raise(Clocks { watermark: to, ..Clocks::default() });
         }
         is_later
     }

@@ -118,7 +118,7 @@ impl Watermarks {
     }
 
     /// The watermark that the lane may advance to.
-    pub(crate) fn target(&self, inputs: &[impl AsRef<Delivery>]) -> Timestamp {
+    fn target(&self, inputs: &[impl AsRef<Delivery>]) -> Timestamp {
         match (self.lowest(inputs), self.followed) {
             (Some((watermark, _)), _) => watermark,
             (None, Some(Followed::Busy(watermark) | Followed::Clock(watermark))) => watermark,

@@ -64,12 +64,11 @@ impl TestLane {
             tables: stream.tables.iter().cloned().zip(ids).collect(),
             partitioners: None,
         });
-        let clocks =
-            context.as_ref().map(|context| TestClocks::new(context, &inputs, version.created_ts));
         let states: Vec<_> = inputs.iter().map(|_| LaneState::in_memory()).collect();
         let store =
             ReplayStore::new(Arc::clone(&states[0]), sources, None, spec.idempotency_window_ms);
         let runner = Runner::new(Consumer::new(inputs, context, version, spec, guest), store);
+        let clocks = TestClocks::new(&runner.consumer, version.created_ts);
         let requests = Requests::default();
         Self { runner, requests, clocks, states, state: 0, next_timer: Offset::ZERO }
     }
@@ -105,7 +104,7 @@ impl TestLane {
         let consumer = &mut self.runner.consumer;
         consumer.inputs[input].topic.clone_from(topic);
         let call = consumer.first_attempt(at, envelope, record, envelope.append_ts);
-        let clocks = self.clocks.as_ref().map(|clocks| clocks.current);
+        let clocks = self.clocks.as_ref().map(|clocks| clocks.lane.current());
         let mut call = consumer.with_clocks(call, clocks.unwrap_or_default());
         let result = self.finish(&mut call)?;
         if let Some(clocks) = &mut self.clocks {
@@ -115,7 +114,7 @@ impl TestLane {
     }
 
     pub(super) fn fire_timer(&mut self) -> Result<Option<TestedTimer>, Error> {
-        let Some(clocks) = self.clocks.as_ref().map(|clocks| clocks.current) else {
+        let Some(clocks) = self.clocks.as_ref().map(|clocks| clocks.lane.current()) else {
             return Ok(None);
         };
         let Some(timer) = self.runner.next_timer(clocks).map_err(rejected)? else {
