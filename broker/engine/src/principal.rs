@@ -224,13 +224,7 @@ impl Principal {
         catalog: &Catalog,
         name: &DeploymentName,
     ) -> Result<(), Error> {
-        let Some(record) = catalog.deployment(name) else { return Ok(()) };
-        let mut inputs = record.former_inputs.clone();
-        for number in catalog.version_numbers(name) {
-            if let Some(version) = catalog.version(name, number) {
-                inputs.add(&version.settings);
-            }
-        }
+        let inputs = catalog.inputs_of_all_versions(name);
         // A principal that may deploy on a topic can read it through a module.
         let rights = [Right::Consume, Right::Deploy];
         let may_read = |topic: &TopicName| rights.iter().any(|right| self.allows(*right, topic));

@@ -1,6 +1,5 @@
 //! Plans a replay in recorded order: its lanes, and the end of their history.
 
-use itertools::Itertools as _;
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, PartitionId, Right,
     StartPosition, TopicName,
@@ -52,16 +51,18 @@ pub(super) fn former_sources(
 ) -> Vec<TopicName> {
     let active = catalog.active_version(name).filter(|_| settings.stream().is_some());
     let Some(active) = active else { return Vec::new() };
-    let numbers = catalog.version_numbers(name);
-    let versions = numbers.iter().filter_map(|number| catalog.version(name, *number));
-    versions
-        .flat_map(|version| &version.settings.on)
+    let stored = catalog.stored_versions(name);
+    // The inputs of removed versions may be tables too. Those have no recorded attempts, so none is replayed.
+    let is_only_table = |topic: &TopicName| {
+        stored.iter().any(|version| version.settings.tables().contains(topic))
+            && !stored.iter().any(|version| version.settings.on.contains(topic))
+    };
+    let inputs = catalog.inputs_of_all_versions(name).topics.into_iter();
+    inputs
         .filter(|topic| !active.settings.on.contains(topic) && !settings.on.contains(topic))
+        .filter(|topic| !is_only_table(topic))
         .filter(|topic| catalog.topic(topic).is_some() && principal.allows(Right::Deploy, topic))
-        .filter(|topic| principal.authorize_timers(catalog, [*topic]).is_ok())
-        .cloned()
-        .sorted()
-        .dedup()
+        .filter(|topic| principal.authorize_timers(catalog, [topic]).is_ok())
         .collect()
 }
 

@@ -12,8 +12,8 @@ use logmill_model::{
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
 use crate::internal::{
-    CatalogRecord, DeploymentRecord, Moving, PlacedName, PlacementRecord, TopicRecord,
-    VersionRecord,
+    CatalogRecord, DeploymentRecord, FormerInputs, Moving, PlacedName, PlacementRecord,
+    TopicRecord, VersionRecord,
 };
 use crate::{CorruptRange, Error};
 
@@ -240,6 +240,23 @@ impl Catalog {
     pub fn version_numbers(&self, name: &DeploymentName) -> Vec<u32> {
         let range = (name.clone(), 0)..=(name.clone(), u32::MAX);
         self.versions.range(range).map(|((_, number), _)| *number).collect()
+    }
+
+    /// The stored versions of a deployment, in ascending order.
+    pub fn stored_versions(&self, name: &DeploymentName) -> Vec<&VersionRecord> {
+        let range = (name.clone(), 0)..=(name.clone(), u32::MAX);
+        self.versions.range(range).map(|(_, version)| &**version).collect()
+    }
+
+    /// The sources and tables of all versions of a stream module, including those that are no longer stored.
+    /// Empty for other deployments.
+    pub fn inputs_of_all_versions(&self, name: &DeploymentName) -> FormerInputs {
+        let removed = self.deployment(name).map(|record| record.former_inputs.clone());
+        let mut inputs = removed.unwrap_or_default();
+        for version in self.stored_versions(name) {
+            inputs.add(&version.settings);
+        }
+        inputs
     }
 
     /// The modules that versions use.
