@@ -251,6 +251,16 @@ async fn a_table_whose_topic_was_recreated_aborts_a_rebuild() {
     assert!(replay.code == Some(1) && replay.to_string().contains("created again"), "{replay}");
 }
 
+#[tokio::test]
+async fn a_timer_is_repeated_with_the_attempt_that_succeeded() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script("--on in --max-attempts 3 --backoff fixed:1ms").await;
+    let timer = record("k", "timer t processing +1 fail 2; count n");
+    assert_eq!(fixture.ask("in", timer).await, "k n=1");
+    fixture.deploy_script("--max-attempts 1").await;
+    assert_unchanged(&fixture).await;
+}
+
 /// Adds a second event time to a record.
 fn shifted(mut record: Record, time_ms: u64) -> Record {
     record.headers.push(Header::new("shifted", time_ms.to_string()));

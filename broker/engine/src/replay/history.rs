@@ -314,7 +314,7 @@ pub(crate) fn is_handled(attempt: &RecordedAttempt<'_>) -> bool {
 }
 
 /// Turns the call of a first attempt into the one that follows this many failed `attempts`.
-pub(super) fn resume(call: &mut Call, attempts: u32, first_failed_ts: Option<Timestamp>) {
+pub(crate) fn resume(call: &mut Call, attempts: u32, first_failed_ts: Option<Timestamp>) {
     let now = call.now;
     let first_failed_ts = first_failed_ts.unwrap_or(now);
     let failed = FailedAttempts { attempts, first_failed_ts, last_failed_ts: now, retry_at: now };

@@ -17,7 +17,7 @@ use crate::lanes::run::Blocker;
 use crate::lanes::store::ClaimCheck;
 use crate::lanes::stream::TIMERS;
 use crate::rebuild::{Rebuild, rejected};
-use crate::replay::history::{RecordedCommit, StoredRecord, incomplete, is_handled};
+use crate::replay::history::{RecordedCommit, StoredRecord, incomplete, is_handled, resume};
 use crate::replay::runner::{Keys, Runner, holder};
 use crate::replay::store::RepeatedClaims;
 
@@ -231,6 +231,8 @@ impl RepeatedCommit<'_> {
         if let Some(stream) = &mut call.stream {
             stream.is_firing = recorded.is_none();
         }
+        // The number of the attempt selects the random numbers.
+        resume(&mut call, recorded.map_or(0, |attempt| attempt.attempt.saturating_sub(1)), None);
         self.finish(call, recorded)
     }
 
