@@ -1,9 +1,9 @@
 //! A rebuild of a stream module repeats its timers, tables and claims.
 
 use logmill_client::{Header, Record};
-use logmill_tests::record;
+use logmill_tests::{record, until};
 
-use super::fixture::{Fixture, GATED, TIMED, parked, timed, tombstone};
+use super::fixture::{Fixture, GATED, MINUTE_MS, TIMED, parked, timed, tombstone};
 
 async fn assert_unchanged(fixture: &Fixture) {
     let result = fixture.run("module rebuild s --dry-run").await.ok();
@@ -259,6 +259,26 @@ async fn a_timer_is_repeated_with_the_attempt_that_succeeded() {
     assert_eq!(fixture.ask("in", timer).await, "k n=1");
     fixture.deploy_script("--max-attempts 1").await;
     assert_unchanged(&fixture).await;
+}
+
+#[tokio::test]
+async fn a_history_that_retention_has_removed_entirely_aborts_a_rebuild() {
+    let fixture = Fixture::start(&[("in", 1), ("other", 1)]).await;
+    fixture.deploy_script("--on in --state-history 1s").await;
+    let appended = fixture.send("in", record("k", "count n")).await.append_ts;
+    fixture.outputs(1).await;
+    // No cursor counts that record any longer.
+    fixture.deploy_script("--on other --yes").await;
+    // A running lane would commit again after the restart.
+    fixture.run("module pause s").await.ok();
+    let fixture = fixture.restart_at(appended.plus_ms(10 * MINUTE_MS)).await;
+    until("retention removes the outcomes", async || {
+        let result = fixture.run("module rebuild s --yes").await;
+        assert_eq!(result.code, Some(1), "{result}");
+        result.stderr.contains("retention has removed outcomes").then_some(())
+    })
+    .await;
+    assert_eq!(fixture.entries("k").await, ["n=1"]);
 }
 
 /// Adds a second event time to a record.

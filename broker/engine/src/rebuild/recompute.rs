@@ -52,8 +52,6 @@ pub(super) struct RebuiltLane {
     handled: Vec<(HistoryStart, u64)>,
     /// The repeated records that no cursor counts: their source was removed and added again.
     uncounted: u64,
-    /// Whether a commit with clocks was repeated.
-    has_clocks: bool,
     due: DueEntries,
     parked: ParkedKeys,
 }
@@ -183,8 +181,10 @@ impl RebuiltLane {
             let start = db.views.cursor(id(source)).and_then(|cursor| cursor.record.history_start);
             start.as_deref().copied().unwrap_or_default()
         };
-        let decisions = PartitionId::decisions_of(record.id);
-        // The counts of the cursors tell whether retention has removed a part of the history.
+        // The counts of the cursors tell whether retention has removed a part of the history. A stream module
+        // needs all of it, since no cursor counts its rows, timers or former sources.
+        let decisions =
+            PartitionId::decisions_of(record.id).filter(|_| version.settings.stream().is_none());
         let retained = decisions.map_or(Offset::ZERO, |partition| db.log.start_offset(partition));
         let lane = |home: PartitionId| {
             let sources = Source::from_home(&catalog, &version.settings, home)?;
@@ -200,7 +200,6 @@ impl RebuiltLane {
                 history: History::new(db, runtime, id(home), from, start.state),
                 handled: sources.iter().map(|source| (start_of(source.partition), 0)).collect(),
                 uncounted: 0,
-                has_clocks: false,
                 due: DueEntries::default(),
                 parked: ParkedKeys::default(),
                 sources,

@@ -65,13 +65,6 @@ impl RepeatedCommit<'_> {
     pub(super) fn run(mut self, lane: &mut RebuiltLane) -> Result<(), Error> {
         let commit = self.commit;
         let stream = commit.decisions.stream.as_ref();
-        if let Some(stream) = stream {
-            let is_first = !std::mem::replace(&mut lane.has_clocks, true);
-            if is_first && stream.start != Clocks::default() {
-                let lane = lane.home().index;
-                return Err(incomplete(&format!("retention has removed outcomes of lane {lane}")));
-            }
-        }
         let upgrade = self.rebuild.record.upgrade;
         self.runner.use_legacy_seeds(upgrade.is_some_and(|upgrade| commit.csn <= upgrade.csn));
         self.runner.store.set_commit(Some(commit.csn));
