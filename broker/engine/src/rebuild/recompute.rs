@@ -118,8 +118,21 @@ impl Recomputation {
         Ok(covered)
     }
 
-    /// Fails unless exactly those records were repeated that the cursors of the stopped lanes have counted.
+    /// Fails unless the history explains the cursors of the stopped lanes: exactly the records that they have
+    /// counted were repeated, and each timer that has left the state has a recorded attempt.
     pub(super) fn require_exact(&self) -> Result<(), Error> {
+        let Rebuild { db, name, record, version, .. } = &*self.rebuild;
+        let homes = self.lanes.iter().filter(|_| version.settings.stream().is_some());
+        let homes = homes.map(|lane| LaneId { deployment: record.id, source: lane.home() });
+        for cursor in homes.filter_map(|home| db.views.cursor(home)) {
+            // The rebuilt state still has such a timer, so it would fire twice.
+            let mut timers = cursor.parked_records.values();
+            if timers.any(|timer| timer.failed.is_none() && timer.place.is_none()) {
+                return Err(rejected(format!(
+                    "a timer that was in flight at a crash awaits its first attempt; let {name} run, and start the rebuild again"
+                )));
+            }
+        }
         self.check_counts(&self.expected(), |found, expected| found == expected)
     }
 
