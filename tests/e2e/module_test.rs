@@ -151,6 +151,20 @@ async fn a_record_of_a_table_sets_a_row_without_a_call() {
 }
 
 #[tokio::test]
+async fn records_of_several_sources_are_handled_in_the_order_of_their_lines() {
+    let steps = [
+        event("b", "k", "count n", 9000),
+        event("b", "k", "count n", 9001),
+        event("a", "k", "count n", 1000),
+    ];
+    let deploy = "on = ['a', 'b'], out = ['out'], event_time = 'create-time'";
+    let dir = with_steps("stream", &[deploy], &steps).await;
+    let results = results(dir.path(), "m0").await;
+    let counts = ["1", "2", "3"].map(|line| results[line]["outputs"][0]["value"].as_str());
+    assert_eq!(counts, ["k n=1", "k n=2", "k n=3"].map(Some));
+}
+
+#[tokio::test]
 async fn a_consumer_has_a_state_for_each_topic_of_a_test_file() {
     let mut steps = ["a", "b", "a"].map(|topic| record(topic, "k", "0 count x")).to_vec();
     steps.push(json!({"read_state": {"key": "x"}}));
