@@ -75,6 +75,7 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
     let unconfirmed = broker.run("module rebuild r").await;
     let unconfirmed = unconfirmed.rejected(2, "add --yes to do it, or --dry-run");
     assert!(unconfirmed.stdout.contains("in/0  a  20 -> 2"), "{unconfirmed}");
+    assert!(unconfirmed.stderr.contains("number of keys that differ (2)"), "{unconfirmed}");
     let preview = broker.run("module rebuild r --dry-run -o json").await;
     assert_eq!(preview.code, Some(3), "{preview}");
     let lines: Vec<Value> = preview.json();

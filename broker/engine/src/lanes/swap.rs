@@ -4,6 +4,9 @@
 //! *mark*, commits them. [Settling](Swaps::settle) moves staged keys to their places if there is a mark,
 //! deletes them otherwise, and deletes the mark last. It is part of every recovery, so a swap continues
 //! after a crash.
+//!
+//! Settling writes every changed key while the lanes are stopped. Staging while they run would therefore only
+//! shorten the pause, and not make it independent of the number of changes.
 
 use std::ops::Bound;
 use std::sync::Arc;

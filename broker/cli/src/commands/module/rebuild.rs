@@ -21,7 +21,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// Runs the active version on the records that the deployment has handled, in the recorded order,
 /// and discards its outputs and HTTP requests. Then shows how the result differs from the current
-/// state, and replaces the state after confirmation. The lanes stop only for that last step.
+/// state, and replaces the state after confirmation. Processing pauses only for that last step,
+/// for a time proportional to the number of keys that differ.
 ///
 /// Ctrl-C stops only this command. Run it again to continue with the same rebuild.
 #[derive(Debug, clap::Args)]
@@ -78,7 +79,10 @@ impl Args {
                 return Err(Failure::NegativeShown.into());
             }
             output.flush()?;
-            let what = format!("replace the module state of {name}");
+            let what = format!(
+                "replace the module state of {name}, and pause its processing for a time proportional to the number of keys that differ ({})",
+                added + changed + removed
+            );
             // The rebuild stays ready, so that the next command continues with it.
             confirm
                 .check(&what)
