@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""Measures large module state, restarts, timers, and a pass-through module next to the native handler.
+"""Measures large module state, restarts, timers, a rebuild, and a pass-through module next to the native handler.
 
-    python3 tests/benches/streams.py target/release/logmill [state|history|timers|pass-through]...
+    python3 tests/benches/streams.py target/release/logmill [state|history|timers|rebuild|pass-through]...
 
 Needs Linux and a Rust toolchain. Runs the guest `tests/guests/stream` in one lane, and prints a table.
 
 LOGMILL_BENCH_KEYS sets the keys (10,000,000) and LOGMILL_BENCH_UPDATES the random updates (2,000,000).
 LOGMILL_BENCH_TIMERS sets the timers that stay pending (1,000,000), while LOGMILL_BENCH_RATE more (10,000) are due in
 each of LOGMILL_BENCH_SECONDS (20); LOGMILL_BENCH_LEAD is the seconds allowed for setting them (1 for each 40,000, and 5).
+LOGMILL_BENCH_DIFFERING sets the keys that a rebuild changes (1,000,000).
 LOGMILL_BENCH_RECORDS sets the records that pass through (1,000,000), and LOGMILL_BENCH_DIR the place for data (5 GB).
 """
 
@@ -35,8 +36,10 @@ TIMERS = setting("TIMERS", 1_000_000)
 RATE = setting("RATE", 10_000)
 SECONDS = setting("SECONDS", 20)
 LEAD_S = setting("LEAD", (TIMERS + RATE * SECONDS) // 40_000 + 5)
+DIFFERING = setting("DIFFERING", 1_000_000)
 RECORDS = setting("RECORDS", 1_000_000)
 DEADLINE_S = 600
+TRICKLE_S = 0.01
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("LOGMILL_")}
 
 
@@ -62,8 +65,8 @@ def run(program, *arguments, environment=ENVIRONMENT):
 class Broker:
     """A broker with the guest as `s`, from the topic `in` to `out`."""
 
-    def __init__(self, program, data):
-        self.program, self.data = program, data
+    def __init__(self, program, data, component):
+        self.program, self.data, self.component = program, data, component
         self.environment = {**ENVIRONMENT, "LOGMILL_FREE_PORTS": "true", "LOGMILL_CONNECT": data / "connection.json"}
         self.process = None
         self.produced = 0
@@ -88,11 +91,15 @@ class Broker:
         status = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
         return f"{int(status.partition('VmHWM:')[2].split()[0]) * 1024 / 1e6:,.0f} MB"
 
-    def produce(self, scripts):
-        """Produces a record for each index of a key and its script."""
+    def produce(self, scripts, create_ts=None, is_live=False):
+        """Produces a record for each index of a key and its script. If `is_live`, each is passed on at once."""
+        time_field = f',"create_ts":{create_ts}' if create_ts else ""
         arguments = ("produce", "in", "--format", "record", "--file", "-", "-o", "json")
         with self.spawn(*arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as producer:
-            producer.stdin.writelines(f'{{"key":"{key(index)}","value":"{script}"}}\n' for index, script in scripts)
+            if is_live:
+                producer.stdin.reconfigure(line_buffering=True)
+            lines = (f'{{"key":"{key(index)}","value":"{script}"{time_field}}}\n' for index, script in scripts)
+            producer.stdin.writelines(lines)
             summary, _ = producer.communicate()
         if producer.returncode:
             sys.exit("producing failed")
@@ -132,7 +139,7 @@ class Broker:
 def serve(program):
     component = run(program, "module", "build", GUEST)[0]["path"]
     with tempfile.TemporaryDirectory(dir=os.environ.get("LOGMILL_BENCH_DIR")) as directory:
-        broker = Broker(program, pathlib.Path(directory).resolve())
+        broker = Broker(program, pathlib.Path(directory).resolve(), component)
         try:
             broker.start()
             broker.run("topic", "create", "in", "--partitions", "1")
@@ -204,6 +211,36 @@ def timers(program):
         report(f"{name}: latest at a consumer", f"{max(received):+,} ms")
 
 
+def rebuild(program):
+    with serve(program) as broker:
+        # The due time of each entry follows the event time, which the second version takes from the create time.
+        broker.produce(((index, "set n 0 event +86400000") for index in range(DIFFERING)), create_ts=now_ms() - 60_000)
+        broker.finish()
+        broker.run("module", "deploy", "s", broker.component, "--event-time", "create-time", "--yes")
+        broker.produce([(0, "say before")])
+        broker.finish()
+        with broker.spawn("module", "rebuild", "s", "--yes", "-o", "json", stdout=subprocess.PIPE) as command:
+            deadline = threading.Timer(DEADLINE_S, command.kill)
+            deadline.daemon = True
+            deadline.start()
+
+            def trickle():
+                while command.poll() is None:
+                    yield 0, "say during"
+                    time.sleep(TRICKLE_S)
+                yield 0, "say after"
+
+            broker.produce(trickle(), is_live=True)
+            deadline.cancel()
+            lines = command.stdout.readlines()
+        if command.returncode or json.loads(lines[-1])["counts"]["changed"] != DIFFERING:
+            sys.exit(f"the rebuild did not change {DIFFERING} keys: {lines[-1:]}")
+        broker.finish()
+        times = [output["append_ts"] for output in broker.run("consume", "out", "--from", "earliest")]
+        gap_ms = max(later - earlier for earlier, later in zip(times, times[1:]))
+        report(f"rebuild, {DIFFERING:,} keys differ: longest gap in processing", f"{gap_ms:,} ms")
+
+
 def pass_through(program):
     with tempfile.TemporaryDirectory(dir=os.environ.get("LOGMILL_BENCH_DIR")) as data:
         lines = run(program, "bench", "module", "--size", "100", "--records", str(RECORDS), "--data", data)
@@ -213,7 +250,7 @@ def pass_through(program):
 
 
 def main():
-    benches = {"state": state, "history": history, "timers": timers, "pass-through": pass_through}
+    benches = {"state": state, "history": history, "timers": timers, "rebuild": rebuild, "pass-through": pass_through}
     if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(benches):
         sys.exit(__doc__)
     print("| | measured |\n|---|---:|")
