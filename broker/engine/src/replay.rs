@@ -410,7 +410,7 @@ impl Job {
 
     /// Returns the deployment's claims, and a function that finds their records.
     fn claims(&self, window_ms: u64) -> Result<(Arc<Claims>, FindClaim), Error> {
-        // Use the active window; any other would replace the lanes' claims.
+        // The deployment may not be activated yet.
         let catalog = self.db.views.catalog();
         let active = catalog.active_version(&self.record.name);
         let active = active.and_then(|version| version.settings.consumer());

@@ -204,6 +204,10 @@ impl Supervisor {
                 .set_module_status(ModuleStatus::Failed("its settings are missing".to_owned()));
             return;
         };
+        // Also if no lane starts: replays and rebuilds of a paused deployment use its claims.
+        if let Some(consumer) = version.settings.consumer() {
+            deployment.deployment_store(record.id).set_window(consumer.idempotency_window_ms);
+        }
         let launcher = Launcher::new(self, &deployment, &record, &version);
         let Some(digest) = version.digest else {
             deployment.expression_failures.follow(version.settings.selection().expression);

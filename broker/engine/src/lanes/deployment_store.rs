@@ -72,17 +72,21 @@ impl DeploymentStore {
         self.state.write(db, lane, changes).await
     }
 
-    /// The keys that its lanes have claimed within this window. If the window has changed, they must be
-    /// recovered again.
-    pub(crate) fn claims(&self, window_ms: u64) -> Arc<Claims> {
+    /// The keys that its lanes have claimed. `initial_window_ms` applies only if there is no table yet, so a caller
+    /// with an outdated window cannot replace the table of running lanes.
+    pub(crate) fn claims(&self, initial_window_ms: u64) -> Arc<Claims> {
+        let new = || Arc::new(Claims::new(self.deployment, initial_window_ms));
+        Arc::clone(self.claims.lock().get_or_insert_with(new))
+    }
+
+    /// Sets the idempotency window. If it has changed, the claims are recovered again at their next use. The
+    /// caller holds the deployment's lock, and has stopped its lanes.
+    pub(crate) fn set_window(&self, window_ms: u64) {
         let mut claims = self.claims.lock();
-        match &*claims {
-            Some(current) if current.window_ms() == window_ms => Arc::clone(current),
-            Some(current) => {
-                let successor = Arc::new(current.successor(window_ms));
-                Arc::clone(claims.insert(successor))
-            }
-            None => Arc::clone(claims.insert(Arc::new(Claims::new(self.deployment, window_ms)))),
+        let claims =
+            claims.get_or_insert_with(|| Arc::new(Claims::new(self.deployment, window_ms)));
+        if claims.window_ms() != window_ms {
+            *claims = Arc::new(claims.successor(window_ms));
         }
     }
 

@@ -65,8 +65,6 @@ impl Recomputation {
         let Rebuild { db, record, version, .. } = &**rebuild;
         let runtime = Handle::current();
         let window_ms = version.settings.consumer().map_or(0, |spec| spec.idempotency_window_ms);
-        // After a deploy, this window could replace the claims of the lanes.
-        rebuild.require_basis()?;
         let claims = store.claims(window_ms);
         claims.recover(db).await?;
         let lanes = RebuiltLane::all(rebuild, &runtime);

@@ -140,3 +140,17 @@ async fn forgotten_claims_cannot_be_pinned_and_their_successor_waits_for_earlier
     assert!(new.pin().await.is_some());
     db.sequencer.close().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_reader_with_an_outdated_window_does_not_replace_the_claims_of_the_lanes() {
+    let store = DeploymentStore::new(DeploymentId(3));
+    let before_deploy = store.claims(WINDOW_MS);
+    store.set_window(2 * WINDOW_MS);
+    let of_lanes = store.claims(2 * WINDOW_MS);
+    assert_eq!(of_lanes.window_ms(), 2 * WINDOW_MS);
+    assert!(before_deploy.pin().await.is_none());
+    assert!(Arc::ptr_eq(&store.claims(WINDOW_MS), &of_lanes));
+    // A restart with the same window keeps them loaded.
+    store.set_window(2 * WINDOW_MS);
+    assert!(of_lanes.pin().await.is_some());
+}
