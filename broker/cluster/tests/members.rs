@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_cluster::{Bucket, Members};
-use logmill_log::{BrokerAddress, Cluster};
+use logmill_log::{BrokerAddress, Cluster, EssentialTasks};
 use logmill_model::ShardId;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -23,7 +23,7 @@ async fn start(store: &Arc<InMemory>, id: u32) -> Arc<dyn Cluster> {
     let bucket = Bucket::in_store(Arc::clone(store) as _, Path::default(), "memory:", false);
     let members: Arc<dyn Cluster> =
         Members::new(Arc::new(bucket.await.unwrap()), id, None).await.unwrap();
-    Arc::clone(&members).join(BrokerAddress::default()).await;
+    Arc::clone(&members).join(BrokerAddress::default(), &EssentialTasks::default()).await;
     members
 }
 

@@ -37,7 +37,7 @@ mod topics;
 mod trace;
 mod usage;
 
-pub use logmill_log::{BrokerAddress, BrokerView, Cluster, Contents};
+pub use logmill_log::{BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, spawn_logged};
 pub use logmill_state::corrupt::CorruptRange;
 pub use logmill_state::internal::AuditRecord;
 pub use logmill_state::recovery::expected::expected_state;

@@ -53,7 +53,7 @@ use std::sync::{Arc, OnceLock};
 use axum::Router;
 use axum::middleware::from_fn_with_state;
 use logmill_console::{History, SAMPLE_INTERVAL};
-use logmill_service::{Phase, SecretsKey, Service, clock, metrics};
+use logmill_service::{EssentialTasks, Phase, SecretsKey, Service, clock, metrics, spawn_logged};
 use logmill_wire::Fault;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -78,7 +78,7 @@ pub struct HttpServer {
     pub address: SocketAddr,
     endpoint: Arc<Endpoint>,
     serving: JoinHandle<()>,
-    maintenance: AbortOnDropHandle<((), ())>,
+    maintenance: AbortOnDropHandle<()>,
     stop: DropGuard,
 }
 
@@ -135,7 +135,11 @@ pub struct Started {
 
 impl HttpServer {
     /// Binds the listener and serves the public routes, even before the log is open.
-    pub async fn open(address: SocketAddr, phase: watch::Receiver<Phase>) -> std::io::Result<Self> {
+    pub async fn open(
+        address: SocketAddr,
+        phase: watch::Receiver<Phase>,
+        tasks: &EssentialTasks,
+    ) -> std::io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let address = listener.local_addr()?;
         metrics::registry();
@@ -148,14 +152,12 @@ impl HttpServer {
         let stop = CancellationToken::new();
         let routes = public(&endpoint).merge(guarded(&endpoint));
         let routes = routes.fallback(|| async { no_such_path() });
-        let serving = tokio::spawn(connections::accept(
-            listener,
-            Arc::clone(&endpoint),
-            routes,
-            stop.clone(),
-        ));
+        let accepting = connections::accept(listener, Arc::clone(&endpoint), routes, stop.clone());
+        let serving = tasks.spawn("HTTP listener", accepting);
         let history = Arc::clone(&endpoint).sample_metrics();
-        let maintenance = tokio::spawn(async { tokio::join!(metrics::run_maintenance(), history) });
+        let maintenance = spawn_logged("metrics maintenance", async {
+            tokio::join!(metrics::run_maintenance(), history);
+        });
         let maintenance = AbortOnDropHandle::new(maintenance);
         Ok(Self { address, endpoint, serving, maintenance, stop: stop.drop_guard() })
     }

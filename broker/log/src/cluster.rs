@@ -9,7 +9,7 @@ use logmill_model::{ClusterId, Epoch, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{LogStore, TaskFuture};
+use crate::{EssentialTasks, LogStore, TaskFuture};
 
 /// One broker's view of a cluster of brokers that share logs. Each log has one owner at a time.
 pub trait Cluster: fmt::Debug + Send + Sync {
@@ -17,8 +17,13 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     fn id(&self) -> ClusterId;
 
     /// Advertises this broker's address and starts its heartbeat, which makes it eligible for
-    /// shards. Returns once the registration is visible to the other brokers.
-    fn join(self: Arc<Self>, broker: BrokerAddress) -> TaskFuture<'static, ()>;
+    /// shards. Returns once the registration is visible to the other brokers, which is never if one of
+    /// the `tasks` that it spawns panics first.
+    fn join(
+        self: Arc<Self>,
+        broker: BrokerAddress,
+        tasks: &EssentialTasks,
+    ) -> TaskFuture<'static, ()>;
 
     /// The live brokers, including this one.
     fn brokers(&self) -> watch::Receiver<Vec<BrokerView>>;

@@ -54,7 +54,7 @@ pub use format::entry_bytes;
 pub use format::fuzzing;
 pub use journal::preallocate::OnDiskLevel;
 pub use objects::{MemoryObjects, ObjectFiles, Objects};
-pub use on_panic::OnPanic;
+pub use on_panic::{EssentialTasks, OnPanic, spawn_logged};
 pub use read::{ByteLimit, JournalLog, TimeCorrections};
 pub use recover::expected::{ExpectedEntry, ExpectedState};
 pub use recover::{Opened, Repairs, has_journal, open, open_expecting, require_journal};

@@ -1,4 +1,7 @@
-//! A guard for work that must not end unnoticed.
+//! Guards for work that must not end unnoticed.
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 /// Calls a function if it is dropped by a panic. The function must not panic.
 pub struct OnPanic<F: Fn()>(pub F);
@@ -9,4 +12,52 @@ impl<F: Fn()> Drop for OnPanic<F> {
             (self.0)();
         }
     }
+}
+
+/// Spawns the tasks without which a broker cannot run, and reports their panics. Clones share the report.
+#[derive(Debug, Clone, Default)]
+pub struct EssentialTasks(watch::Sender<Option<&'static str>>);
+
+impl EssentialTasks {
+    /// Like [`spawn_logged`], but a panic also resolves [`panicked`](Self::panicked).
+    pub fn spawn(
+        &self,
+        task: &'static str,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
+        let first = self.0.clone();
+        spawn_guarded(task, future, move || {
+            first.send_modify(|first| *first = first.or(Some(task)))
+        })
+    }
+
+    /// Waits until a task has panicked, and returns the name of the first that did.
+    pub async fn panicked(&self) -> &'static str {
+        let mut first = self.0.subscribe();
+        // Cannot fail: `self` owns a sender.
+        let task = first.wait_for(Option::is_some).await.ok().and_then(|task| *task);
+        task.unwrap_or_default()
+    }
+}
+
+/// Spawns a task, and logs an error if it panics. `task` is its name, such as `trace exporter`.
+pub fn spawn_logged(
+    task: &'static str,
+    future: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<()> {
+    spawn_guarded(task, future, || ())
+}
+
+fn spawn_guarded(
+    task: &'static str,
+    future: impl Future<Output = ()> + Send + 'static,
+    on_panic: impl Fn() + Send + 'static,
+) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        let _guard = OnPanic(move || {
+            tracing::error!(task, "a task panicked; this is a bug in Logmill");
+            on_panic();
+        });
+        future.await;
+    })
 }

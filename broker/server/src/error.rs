@@ -31,6 +31,9 @@ pub enum Error {
     /// The journal could not be written or synced. No further writes are acknowledged.
     #[error("the journal failed: {0}; check the disk, then restart the broker")]
     Journal(String),
+    /// A task without which the broker cannot run has panicked.
+    #[error("the {task} panicked; this is a bug in Logmill; restart the broker")]
+    Panicked { task: &'static str },
     /// The engine did not stop in time.
     #[error("shutdown timed out after {seconds} s; the next start will recover")]
     Unsettled { seconds: u64 },

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_engine::{Cluster, Engine, HttpClient, Options, SecretsKey, Tracer};
+use logmill_engine::{Cluster, Engine, EssentialTasks, HttpClient, Options, SecretsKey, Tracer};
 use logmill_http::{Exposure, HttpServer, Started};
 use logmill_kafka::split_host;
 use logmill_model::ClusterId;
@@ -49,6 +49,7 @@ pub struct Server {
     kafka: Option<JoinHandle<()>>,
     phase: watch::Sender<Phase>,
     http_server: HttpServer,
+    pub(crate) tasks: EssentialTasks,
 }
 
 /// The task that serves the shards of a cluster.
@@ -128,9 +129,14 @@ async fn serve_shards(
     let mut server = bound.start(settings, cluster.id(), Some(Arc::clone(&cluster))).await?;
     let service = Arc::clone(&server.reloader.service);
     let address = server.connection().advertised(advertised.as_deref());
-    Arc::clone(&cluster).join(address).await;
+    let tasks = server.tasks.clone();
+    tokio::select! {
+        () = Arc::clone(&cluster).join(address, &tasks) => {}
+        task = tasks.panicked() => return Err(server.stop_after_panic(task).await),
+    }
     let stop = CancellationToken::new();
-    let serving = tokio::spawn(Shards { service, cluster, options }.run(stop.clone()));
+    let shards = Shards { service, cluster, options };
+    let serving = tasks.spawn("shard manager", shards.run(stop.clone()));
     server.shards = Some(ClusterShards { serving, stop: stop.drop_guard() });
     info!(address = %server.address, http = %server.http_address(), "ready");
     Ok(server)
@@ -145,6 +151,7 @@ struct Bound {
     session_key: Arc<SecretsKey>,
     proxy: Option<Proxy>,
     phase: watch::Sender<Phase>,
+    tasks: EssentialTasks,
 }
 
 impl Bound {
@@ -161,10 +168,11 @@ impl Bound {
             Some(address) => Some(listen_for_kafka(address).await?),
             None => None,
         };
-        let http_server = HttpServer::open(settings.http, watched)
+        let tasks = EssentialTasks::default();
+        let http_server = HttpServer::open(settings.http, watched, &tasks)
             .await
             .map_err(|cause| Error::Listen { address: settings.http, cause })?;
-        Ok(Self { socket, kafka, http_server, secrets, session_key, proxy, phase })
+        Ok(Self { socket, kafka, http_server, secrets, session_key, proxy, phase, tasks })
     }
 
     /// Applies the server's settings to the engine options.
@@ -184,7 +192,7 @@ impl Bound {
         id: ClusterId,
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<Server, Error> {
-        let Self { socket, kafka, http_server, secrets, session_key, phase, .. } = self;
+        let Self { socket, kafka, http_server, secrets, session_key, phase, tasks, .. } = self;
         let http = http_server.address;
         let kafka_address = kafka.as_ref().map(|(_, address)| *address);
         let listening = secrets.store().and_then(|()| {
@@ -210,12 +218,13 @@ impl Bound {
         });
         let windows =
             transport::WindowBudget::new(settings.half_memory(), settings.connections_max as usize);
-        let accepting =
-            tokio::spawn(logmill_quic::accept(Arc::clone(service), endpoint.clone(), windows));
+        let accepting = logmill_quic::accept(Arc::clone(service), endpoint.clone(), windows);
+        let accepting = tasks.spawn("QUIC listener", accepting);
         let kafka = kafka.map(|(listener, _)| {
             let advertised = settings.kafka_advertise.as_deref().and_then(split_host);
             let service = Arc::clone(service);
-            tokio::spawn(logmill_kafka::serve(service, listener, tls.subscribe(), advertised))
+            let serving = logmill_kafka::serve(service, listener, tls.subscribe(), advertised);
+            tasks.spawn("Kafka listener", serving)
         });
         let reloader = Arc::new(reloader);
         Ok(Server {
@@ -227,6 +236,7 @@ impl Bound {
             kafka,
             phase,
             http_server,
+            tasks,
         })
     }
 }
@@ -314,12 +324,12 @@ impl Server {
         self.engine.as_ref().expect("a standalone broker has one engine")
     }
 
-    /// Serves until `stop` resolves and then shuts down, or until the journal fails, which is
-    /// fatal.
+    /// Serves until `stop` resolves or an essential task panics, and then shuts down; or until the
+    /// journal fails, which is fatal.
     ///
     /// # Errors
-    /// [`Error::Journal`] when the journal has failed: the process must exit; else as
-    /// [`shutdown`](Self::shutdown).
+    /// [`Error::Journal`] when the journal has failed: the process must exit;
+    /// [`Error::Panicked`]; else as [`shutdown`](Self::shutdown).
     pub async fn run_until(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
         let failed = async {
             match &self.engine {
@@ -327,9 +337,11 @@ impl Server {
                 None => std::future::pending().await,
             }
         };
+        let tasks = self.tasks.clone();
         let failure = tokio::select! {
             biased;
             failure = failed => failure,
+            task = tasks.panicked() => return Err(self.stop_after_panic(task).await),
             () = stop => return self.shutdown().await,
         };
         error!(failure, "the journal failed; stopping the broker");
@@ -345,6 +357,14 @@ impl Server {
     /// journal was not sealed. Acknowledged records are safe in both cases.
     pub fn shutdown(self) -> ServerFuture<()> {
         Box::pin(self.stop())
+    }
+
+    /// Shuts down, and returns the error that names the task.
+    async fn stop_after_panic(self, task: &'static str) -> Error {
+        if let Err(error) = self.shutdown().await {
+            warn!(%error, "the broker failed to stop cleanly");
+        }
+        Error::Panicked { task }
     }
 
     async fn stop(mut self) -> Result<(), Error> {

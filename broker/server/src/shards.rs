@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_engine::{Cluster, Engine, Options};
+use logmill_engine::{Cluster, Engine, Options, spawn_logged};
 use logmill_model::ShardId;
 use logmill_model::limits::SHARDS_MAX;
 use logmill_service::{Phase, Service, Shard};
@@ -32,7 +32,7 @@ impl Shards {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let shards = Arc::new(self);
         shards.report_crashes().await;
-        let ahead = tokio::spawn(Arc::clone(&shards).compile_ahead());
+        let ahead = spawn_logged("precompilation", Arc::clone(&shards).compile_ahead());
         let mut assigned = shards.cluster.assigned();
         let mut tasks = JoinSet::new();
         let mut open: BTreeMap<ShardId, CancellationToken> = BTreeMap::new();
@@ -94,7 +94,7 @@ impl Shards {
             for shard in others {
                 compiling.entry(shard).or_insert_with(|| {
                     let options = self.shard_options(shard);
-                    AbortOnDropHandle::new(tokio::spawn(async move {
+                    AbortOnDropHandle::new(spawn_logged("precompilation", async move {
                         if let Err(error) = logmill_engine::compile_ahead(&options).await {
                             warn!(%error, "failed to precompile modules");
                         }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use logmill_engine::{Span, Tracer, Work};
+use logmill_engine::{Span, Tracer, Work, spawn_logged};
 use metrics::counter;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -38,7 +38,7 @@ impl SpanExporter {
     pub(crate) fn new(collector: &str) -> Self {
         let (spans, receiver) = mpsc::channel(SPANS_MAX);
         let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
-        tokio::spawn(send_all(receiver, url));
+        spawn_logged("trace exporter", send_all(receiver, url));
         Self(spans)
     }
 }

@@ -33,8 +33,9 @@ pub use handles::reader::{Subscription, TopicReader};
 pub use handles::scan::Scan;
 pub use handles::writer::{Batches, Published, TopicWriter};
 pub use logmill_engine::{
-    Ack, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, Join, Joined, MemberError,
-    PartitionChunk, Polled, Produce, QueuedRecord, SecretsKey, Unavailable, clock,
+    Ack, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, EssentialTasks, Join, Joined,
+    MemberError, PartitionChunk, Polled, Produce, QueuedRecord, SecretsKey, Unavailable, clock,
+    spawn_logged,
 };
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};

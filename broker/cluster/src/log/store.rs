@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use logmill_log::{
     Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OnPanic, OpenLog, Recovered,
-    Stats, TimeCorrections,
+    Stats, TimeCorrections, spawn_logged,
 };
 use logmill_model::{Csn, DiskUsage, Epoch, ShardId, Timestamp};
 use object_store::path::Path;
@@ -205,7 +205,7 @@ impl SlateStore {
             }
         };
         tokio::spawn(watch_ownership(Arc::downgrade(&shared), Arc::clone(&on_fatal)));
-        tokio::spawn(flush_before_handoff(Arc::downgrade(&shared)));
+        spawn_logged("flush before a handoff", flush_before_handoff(Arc::downgrade(&shared)));
         let log = SlateLog(Arc::clone(&shared));
         let stats = watch::Sender::default();
         let maintenance = Box::new(SlateMaintenance { log: log.clone(), compactions, stats });

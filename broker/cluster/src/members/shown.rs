@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_log::{BrokerAddress, BrokerView, Cluster, Contents, LogStore, TaskFuture};
+use logmill_log::{
+    BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, LogStore, TaskFuture,
+};
 use logmill_model::internal::ShardContents;
 use logmill_model::{ClusterId, Epoch, ModuleDigest, ShardId};
 use tokio::sync::watch;
@@ -19,9 +21,13 @@ impl Cluster for Members {
         self.bucket.cluster()
     }
 
-    fn join(self: Arc<Self>, broker: BrokerAddress) -> TaskFuture<'static, ()> {
-        tokio::spawn(Self::run(Arc::downgrade(&self)));
-        tokio::spawn(Self::follow_contents(Arc::downgrade(&self)));
+    fn join(
+        self: Arc<Self>,
+        broker: BrokerAddress,
+        tasks: &EssentialTasks,
+    ) -> TaskFuture<'static, ()> {
+        tasks.spawn("cluster heartbeat", Self::run(Arc::downgrade(&self)));
+        tasks.spawn("exchange of shard contents", Self::follow_contents(Arc::downgrade(&self)));
         Box::pin(async move {
             self.announce(|state| state.me.address = broker).await;
             self.wait_for_others().await;

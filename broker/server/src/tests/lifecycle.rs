@@ -103,6 +103,22 @@ async fn a_stop_that_comes_first_ends_a_run() {
 }
 
 #[tokio::test]
+async fn a_panic_of_an_essential_task_ends_a_run_with_its_name() {
+    let site = Site::new();
+    let server = site.start().await;
+    let address = server.http_address();
+    soon(server.tasks.spawn("finished task", async {})).await.unwrap();
+    let aborted = server.tasks.spawn("aborted task", std::future::pending());
+    tokio::task::yield_now().await;
+    aborted.abort();
+    soon(aborted).await.unwrap_err();
+    server.tasks.spawn("QUIC listener", async { unreachable!("scripted") });
+    let error = soon(server.run_until(std::future::pending())).await.unwrap_err();
+    assert!(error.to_string().starts_with("the QUIC listener panicked"), "{error}");
+    assert!(tokio::net::TcpStream::connect(address).await.is_err());
+}
+
+#[tokio::test]
 async fn a_second_server_on_the_same_directory_or_address_is_rejected_and_changes_nothing() {
     let site = Site::new();
     let server = site.start().await;
