@@ -57,8 +57,8 @@ impl Driver {
                     &Content::from(&queued.record).value,
                 )?;
             }
-            if key_runs && polled.records.len() < max as usize {
-                self.model.check_runs_complete(name, first);
+            if key_runs {
+                self.model.check_runs_complete(name, first, max as usize);
             }
             if !polled.records.is_empty() {
                 return Ok(());

@@ -131,10 +131,18 @@ impl Model {
     }
 
     /// Checks that a poll with room for more has leased the available records of its keys.
-    pub(crate) fn check_runs_complete(&mut self, name: &str, first_ticket: usize) {
+    pub(crate) fn check_runs_complete(&mut self, name: &str, first_ticket: usize, max: usize) {
         let queue = &self.deployments[name];
+        let tickets = &queue.tickets[first_ticket..];
+        let Some(first) = tickets.first() else { return };
+        // A parked record that has expired or is no longer selected counts toward the maximum.
+        let pending = queue.lanes[&first.lane].pending.values();
+        let withheld = pending.filter(|entry| !self.is_deliverable(queue, entry)).count();
+        if tickets.len() + withheld >= max {
+            return;
+        }
         let mut missed = BTreeSet::new();
-        for Ticket { lane, offset, .. } in &queue.tickets[first_ticket..] {
+        for Ticket { lane, offset, .. } in tickets {
             let next = queue.rivals(*lane, *offset).find(|(at, _)| at > offset);
             let next = next.filter(|(_, next)| {
                 next.leased_until_ms.is_none()
