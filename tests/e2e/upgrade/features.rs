@@ -164,6 +164,10 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         assert!(trace.contains("late ack"), "{trace}");
         let dead_letter = broker.run("consume resent.dlq -o json").await.ok().stdout;
         assert!(dead_letter.contains("dlq-reset-ts"), "{dead_letter}");
+        // Only from version 10 does the cursor tell that the reset has repeated the record.
+        let earlier = if version >= 10 { "superseded" } else { "skipped" };
+        let redrive = broker.run("dlq redrive resent --dry-run -o json").await.json_line();
+        assert_includes(&redrive, &json!({"redriven": 1, earlier: 1}), "dlq redrive");
         a_recreated_sqs_queue_starts_at_the_deletion(&broker, &manifest).await;
         a_chain_of_dead_letters_has_one_message_id(&broker, &manifest).await;
     }
