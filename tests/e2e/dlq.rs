@@ -384,6 +384,19 @@ async fn a_record_that_failed_again_after_a_reset_is_redriven_once() {
 }
 
 #[tokio::test]
+async fn a_forced_redrive_that_fails_again_is_not_superseded_by_an_earlier_reset() {
+    let broker = with_dead_letters(&["reject"], 1, "").await;
+    broker.run("module reset c --to earliest --yes").await.ok();
+    broker.described("c", |status| status.counts.dead_lettered == 2).await;
+    broker.run("dlq purge c --offset 1 --yes").await.ok();
+    assert_eq!(redrive_counts(&broker, "--offset 0 --force").await, [1, 0, 0]);
+    broker.described("c", |status| status.counts.dead_lettered == 3).await;
+    deploy(&broker, "--config fixed=yes").await;
+    assert_eq!(redrive_counts(&broker, "").await, [1, 0, 0]);
+    broker.described("c", |status| status.counts.done == 1).await;
+}
+
+#[tokio::test]
 async fn a_dead_letter_is_superseded_only_once_its_record_is_processed_again() {
     let broker = with_dead_letters(&["reject"], 3, "").await;
     deploy(&broker, "--config fixed=yes --paused").await;

@@ -129,6 +129,11 @@ impl DeadLetters {
             Some(reset_ts) => reset_ts.plus_ms(1),
             None => provenance.last_failed_ts,
         };
+        // Those fields are of its first failure. No reset before its last one can supersede it.
+        let since = match provenance.history.is_empty() {
+            true => since,
+            false => since.max(provenance.latest().last_failed_ts),
+        };
         Ok((lane, RedriveCandidate { source, position, since, key, bytes }))
     }
 
