@@ -64,6 +64,12 @@ async fn a_batch_must_be_earlier_than_every_input_that_it_overtakes() {
 }
 
 #[tokio::test]
+async fn a_time_in_the_future_does_not_hold_its_batch_back() {
+    let order = order_of_backlog(&[("a", &[20]), ("a", &[30]), ("b", &[10, YEAR_2100_MS])]);
+    assert_eq!(order.await, [20, 10, YEAR_2100_MS, 30]);
+}
+
+#[tokio::test]
 async fn the_slowest_partition_closes_windows_after_the_grace() {
     let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
     let flags = format!("--on a b {TIMED} --grace 500ms --max-attempts 2 --backoff fixed:1ms");

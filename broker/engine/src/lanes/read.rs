@@ -14,7 +14,7 @@ use logmill_wire::LostOffsets;
 use super::source::{corruption, covers};
 use super::{Flow, Interrupt, Lane};
 use crate::Error;
-use crate::limits::{DUE_BATCHES_MAX, READ_BYTES_MAX};
+use crate::limits::{DUE_BATCHES_MAX, EVENT_TIME_AHEAD_MS, READ_BYTES_MAX};
 
 /// The records of a run.
 #[derive(Default)]
@@ -63,12 +63,14 @@ impl NewBatch {
     }
 
     /// The highest event time of its records. Only the first call decompresses them. An invalid batch or
-    /// time is left out here, and reported when it is handled.
+    /// time, or one in the future, is left out here, and reported when it is handled.
     pub(super) fn latest_event_ts(&self, event_time: &EventTime) -> Option<Timestamp> {
         *self.latest_event_ts.get_or_init(|| {
             let records = self.stored.batch.decompressed(BATCH_BYTES_MAX).ok()?;
             let records = records.iter().map(|record| record.to_record(records.bytes()));
-            records.filter_map(|record| event_time.extract(&record).ok().flatten()).max()
+            let times = records.filter_map(|record| event_time.extract(&record).ok().flatten());
+            let limit = self.stored.envelope.append_ts.plus_ms(EVENT_TIME_AHEAD_MS);
+            times.filter(|time| *time <= limit).max()
         })
     }
 }
