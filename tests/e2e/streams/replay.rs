@@ -108,6 +108,28 @@ async fn a_removed_source_is_replayed_after_its_last_version_is_gone() {
 }
 
 #[tokio::test]
+async fn a_source_that_became_a_table_is_replayed_after_its_last_version_is_gone() {
+    let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
+    fixture.deploy_script("--on a b --table rows").await;
+    for topic in ["a", "b", "a"] {
+        fixture.ask(topic, record("k", "count n")).await;
+    }
+    fixture.deploy_script("--on a --table b --table rows --yes").await;
+    // The broker keeps only 20 versions.
+    for tag in 0..20 {
+        fixture.deploy_script(&format!("--config tag={tag}")).await;
+    }
+    let result = fixture.run("replay s --from earliest -o json").await;
+    let summary = result.json::<Value>().pop().unwrap_or_else(|| panic!("{result}"));
+    let counts = json!([summary["records"], summary["omitted"], summary["differences"]]);
+    assert_eq!(counts, json!([3, 0, 0]), "{result}");
+
+    // A topic that was only ever a table does not become a source.
+    let result = fixture.run("replay s --from earliest --topic rows").await;
+    result.rejected(1, "s does not read topic rows");
+}
+
+#[tokio::test]
 async fn past_state_requires_the_right_to_consume_former_sources_and_tables() {
     async fn assert_denied(token: &Connector) {
         for command in ["replay shop.s --from earliest", "module rebuild shop.s --dry-run"] {

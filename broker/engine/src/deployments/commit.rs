@@ -84,7 +84,8 @@ impl Deployments {
         let mut former_inputs =
             existing.map(|record| record.former_inputs.clone()).unwrap_or_default();
         for removed in versions[..old].iter().filter_map(|number| catalog.version(name, *number)) {
-            former_inputs.add(&removed.settings);
+            // A replay takes each of these for a former source, so omit the tables that remain.
+            former_inputs.add(&removed.settings, plan.settings.tables());
         }
         let records_before = existing.map_or(0, |record| {
             self.end_version(name, record, catalog, &plan.settings, &mut change)

@@ -1,5 +1,7 @@
 //! Plans a replay in recorded order: its lanes, and the end of their history.
 
+use std::collections::BTreeSet;
+
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, PartitionId, Right,
     StartPosition, TopicName,
@@ -51,16 +53,14 @@ pub(super) fn former_sources(
 ) -> Vec<TopicName> {
     let active = catalog.active_version(name).filter(|_| settings.stream().is_some());
     let Some(active) = active else { return Vec::new() };
-    let stored = catalog.stored_versions(name);
     // The inputs of removed versions may be tables too. Those have no recorded attempts, so none is replayed.
-    let is_only_table = |topic: &TopicName| {
-        stored.iter().any(|version| version.settings.tables().contains(topic))
-            && !stored.iter().any(|version| version.settings.on.contains(topic))
-    };
-    let inputs = catalog.inputs_of_all_versions(name).topics.into_iter();
+    let removed =
+        catalog.deployment(name).into_iter().flat_map(|record| &record.former_inputs.topics);
+    let stored = catalog.stored_versions(name).flat_map(|(_, version)| &version.settings.on);
+    let inputs: BTreeSet<TopicName> = removed.chain(stored).cloned().collect();
     inputs
+        .into_iter()
         .filter(|topic| !active.settings.on.contains(topic) && !settings.on.contains(topic))
-        .filter(|topic| !is_only_table(topic))
         .filter(|topic| catalog.topic(topic).is_some() && principal.allows(Right::Deploy, topic))
         .filter(|topic| principal.authorize_timers(catalog, [topic]).is_ok())
         .collect()

@@ -112,7 +112,8 @@ pub struct DeploymentRecord {
     pub declared: BTreeSet<String>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
-    /// The sources and tables of a stream module's versions that are no longer stored.
+    /// The sources and tables of a stream module's versions that are no longer stored. A table may be absent
+    /// while a stored version has it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub former_inputs: FormerInputs,
 }
@@ -129,10 +130,11 @@ pub struct FormerInputs {
 impl FormerInputs {
     const TOPICS_MAX: usize = 256;
 
-    /// Adds the sources and tables of a version, if it is a stream module.
-    pub fn add(&mut self, settings: &DeploymentSpec) {
+    /// Adds the sources and tables of a version, if it is a stream module. Omits the tables in `kept_tables`.
+    pub fn add(&mut self, settings: &DeploymentSpec, kept_tables: &[TopicName]) {
         let Some(stream) = settings.stream() else { return };
-        for topic in settings.on.iter().chain(&stream.tables) {
+        let tables = stream.tables.iter().filter(|table| !kept_tables.contains(table));
+        for topic in settings.on.iter().chain(tables) {
             if self.topics.len() < Self::TOPICS_MAX {
                 self.topics.insert(topic.clone());
             }

@@ -238,14 +238,16 @@ impl Catalog {
 
     /// The numbers of a deployment's versions, in ascending order.
     pub fn version_numbers(&self, name: &DeploymentName) -> Vec<u32> {
-        let range = (name.clone(), 0)..=(name.clone(), u32::MAX);
-        self.versions.range(range).map(|((_, number), _)| *number).collect()
+        self.stored_versions(name).map(|(number, _)| number).collect()
     }
 
-    /// The stored versions of a deployment, in ascending order.
-    pub fn stored_versions(&self, name: &DeploymentName) -> Vec<&VersionRecord> {
+    /// The stored versions of a deployment with their numbers, in ascending order.
+    pub fn stored_versions(
+        &self,
+        name: &DeploymentName,
+    ) -> impl Iterator<Item = (u32, &VersionRecord)> {
         let range = (name.clone(), 0)..=(name.clone(), u32::MAX);
-        self.versions.range(range).map(|(_, version)| &**version).collect()
+        self.versions.range(range).map(|((_, number), version)| (*number, &**version))
     }
 
     /// The sources and tables of all versions of a stream module, including those that are no longer stored.
@@ -253,8 +255,8 @@ impl Catalog {
     pub fn inputs_of_all_versions(&self, name: &DeploymentName) -> FormerInputs {
         let removed = self.deployment(name).map(|record| record.former_inputs.clone());
         let mut inputs = removed.unwrap_or_default();
-        for version in self.stored_versions(name) {
-            inputs.add(&version.settings);
+        for (_, version) in self.stored_versions(name) {
+            inputs.add(&version.settings, &[]);
         }
         inputs
     }
