@@ -170,6 +170,30 @@ async fn the_history_follows_changes_of_partitions_sources_and_tables_and_a_rese
 }
 
 #[tokio::test]
+async fn a_rebuild_fails_at_a_record_of_a_former_source_and_names_it() {
+    let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
+    let assert_fails_at = async |record: &str| {
+        let result = fixture.run("module rebuild s --yes").await;
+        let expected = format!("the record at {record} is no longer in a source");
+        assert!(result.code == Some(1) && result.stderr.contains(&expected), "{result}");
+    };
+    fixture.deploy_script("--on a b").await;
+    fixture.ask("b", record("k", "count n")).await;
+    fixture.deploy_script("--on a --table b --yes").await;
+    assert_fails_at("b/0 offset 0").await;
+
+    // The broker keeps only 20 versions.
+    for tag in 0..20 {
+        fixture.deploy_script(&format!("--config tag={tag}")).await;
+    }
+    assert_fails_at("b/0 offset 0").await;
+
+    fixture.deploy_script("--table other --yes").await;
+    fixture.run("topic delete b --yes").await.ok();
+    assert_fails_at("offset 0 of a deleted topic's partition 0").await;
+}
+
+#[tokio::test]
 async fn the_swap_includes_keys_that_only_one_side_changed_after_the_comparison() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED}")).await;

@@ -266,13 +266,13 @@ impl RepeatedCommit<'_> {
         incomplete(&format!("retention or compaction has removed {part}{record}"))
     }
 
+    /// Names a record. A principal that may see a rebuild may read all current and former sources.
     fn describe(&self, RecordPosition { partition, offset }: RecordPosition) -> String {
-        let mut inputs = self.runner.consumer.inputs.iter();
-        // Another topic may not be visible to the caller.
-        let topic = match inputs.find(|input| input.source.topic == partition.topic) {
-            Some(input) => input.topic.to_string(),
-            None => partition.topic.to_string(),
-        };
-        format!("the record at {topic}/{} offset {offset}", partition.index)
+        let index = partition.index;
+        let catalog = self.rebuild.db.views.catalog();
+        match catalog.topic_name(partition.topic) {
+            Some(topic) => format!("the record at {topic}/{index} offset {offset}"),
+            None => format!("the record at offset {offset} of a deleted topic's partition {index}"),
+        }
     }
 }
