@@ -60,6 +60,18 @@ async fn a_stateful_module_replays_identically_from_any_offset() {
 }
 
 #[tokio::test]
+async fn a_claim_of_another_source_has_the_name_of_its_topic() {
+    let broker = handled("stateful", &["0 claimant k"]).await;
+    broker.create_topic("more", 1).await;
+    broker.deploy("m", World::Consumer, &guest("stateful").await, "--on in more").await;
+    broker.produce("more", &["1 claimant k"]).await;
+    broker.settled("m").await;
+    assert_eq!(broker.values("out").await, ["in"]);
+    let (differences, summary) = replay(&broker, "--from earliest").await;
+    assert_eq!((differences.len(), &summary["records"]), (0, &json!(2)), "{summary}");
+}
+
+#[tokio::test]
 async fn a_record_that_overtook_a_retry_also_does_so_in_a_replay() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;

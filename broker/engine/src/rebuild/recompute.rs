@@ -81,7 +81,7 @@ impl Recomputation {
         let sources = lanes.iter().flat_map(|lane| lane.sources.clone()).collect();
         let claims = Some((claims, find_claim(db, &runtime, record.id)));
         let store = ReplayStore::new(Arc::clone(&first.state), sources, claims, window_ms);
-        let runner = Runner::new(first.consumer(rebuild, &guest)?, store);
+        let runner = Runner::new(first.consumer(rebuild, &guest)?, store.with_topics_of(db));
         Ok(Self { rebuild: Arc::clone(rebuild), runtime, lanes, guest, runner, current: 0 })
     }
 

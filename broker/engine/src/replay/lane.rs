@@ -202,7 +202,7 @@ fn runners(
             true => ReplayStore::live(state()?, sources, claims, find),
             false => ReplayStore::new(state()?, sources, Some((claims, find)), consumer.window_ms),
         };
-        Ok::<_, Error>(Runner::new(consumer, store))
+        Ok::<_, Error>(Runner::new(consumer, store.with_topics_of(&job.db)))
     };
     let baseline =
         job.record.baseline.as_ref().map(|version| runner(version, false)).transpose()?;

@@ -52,10 +52,17 @@ pub(crate) struct Source {
     pub(crate) partition: PartitionId,
 }
 
-/// The claims visible to a replay.
-pub(crate) struct ReplayClaims {
+/// The topics of the records that have claimed keys.
+struct Topics {
     /// The inputs of the lane; at least one.
     sources: Vec<Source>,
+    /// Has the sources of other lanes and versions. `None` in a module test.
+    db: Option<Arc<Database>>,
+}
+
+/// The claims visible to a replay.
+pub(crate) struct ReplayClaims {
+    topics: Topics,
     /// The copy of the state, and the size of the changes that are not applied to it yet.
     state: Arc<LaneState>,
     unapplied_bytes: usize,
@@ -172,7 +179,7 @@ impl ReplayStore {
             StateBuffer::new(Arc::clone(&state), StateAhead::default(), DueEntries::default());
         let claims = ReplayClaims {
             record: RecordPosition { partition: sources[0].partition, offset: Offset::ZERO },
-            sources,
+            topics: Topics { sources, db: None },
             state,
             unapplied_bytes: 0,
             changed_keys: None,
@@ -189,6 +196,12 @@ impl ReplayStore {
             has_changed: false,
         };
         Self::from_parts(buffer, claims)
+    }
+
+    /// Names the records of topics that the lane does not read, with the catalog of `db`.
+    pub(crate) fn with_topics_of(self, db: &Arc<Database>) -> Self {
+        self.lock().claims.topics.db = Some(Arc::clone(db));
+        self
     }
 
     /// Sets the claim result that the next record's declared key had when it was first handled.
@@ -296,7 +309,7 @@ impl ReplayStore {
     /// Takes the keys that a live replay has to commit.
     pub(super) fn take_claims(&self) -> Option<HeldKeys> {
         let mut buffered = self.lock();
-        let source = buffered.claims.sources[0].partition;
+        let source = buffered.claims.topics.sources[0].partition;
         let (claims, _) = buffered.claims.deployment.as_ref()?;
         let none = HeldKeys::for_replay(Arc::clone(claims), source);
         let OwnClaims::Live(held) = &mut buffered.claims.own else { return None };
@@ -372,7 +385,7 @@ impl ReplayClaims {
                 let private = private.filter(|_| recorded.is_none() || !is_binding);
                 if let Some(record) = private.or_else(|| recorded.and_then(RecordedClaim::claimant))
                 {
-                    return Claim::Seen(name(&self.sources, record));
+                    return Claim::Seen(self.topics.name(record));
                 }
                 let now = self.now;
                 let deployment = self.deployment.as_mut().filter(|_| recorded.is_none());
@@ -391,7 +404,7 @@ impl ReplayClaims {
                     None => claim.append_ts <= now,
                 };
                 match owner.filter(is_earlier) {
-                    Some(owner) => Claim::Seen(name(&self.sources, owner.record)),
+                    Some(owner) => Claim::Seen(self.topics.name(owner.record)),
                     None => {
                         own.call.push(fingerprint);
                         own.call_bytes += HELD_OVERHEAD_BYTES + key.len();
@@ -401,11 +414,11 @@ impl ReplayClaims {
             }
             OwnClaims::Live(held) => match held.try_claim(key, self.record, self.now).1 {
                 ClaimLookup::First | ClaimLookup::Own => Claim::First,
-                ClaimLookup::Earlier(record) => Claim::Seen(name(&self.sources, record)),
+                ClaimLookup::Earlier(record) => Claim::Seen(self.topics.name(record)),
                 ClaimLookup::Seen(position) => match self.find(position) {
                     Some(owner) if owner.record == self.record => Claim::First,
-                    Some(owner) => Claim::Seen(name(&self.sources, owner.record)),
-                    None => Claim::Seen(name(&self.sources, self.record)),
+                    Some(owner) => Claim::Seen(self.topics.name(owner.record)),
+                    None => Claim::Seen(self.topics.name(self.record)),
                 },
                 ClaimLookup::Held => {
                     self.wait = Some(ClaimWait::Key(fingerprint));
@@ -468,11 +481,17 @@ pub(crate) fn add_keys(keys: &LaneState, changes: &[Change]) -> Result<(), State
     keys.restore(changes.iter().map(|(key, _)| (Bytes::copy_from_slice(key), Some(Bytes::new()))))
 }
 
-/// Names a record. A topic that the lane does not read is named by its ID.
-fn name(sources: &[Source], RecordPosition { partition, offset }: RecordPosition) -> RecordSource {
-    let source = sources.iter().find(|source| source.partition.topic == partition.topic);
-    let topic = source.map_or_else(|| partition.topic.to_string(), |one| one.topic.to_string());
-    RecordSource { topic, partition: partition.index, offset }
+impl Topics {
+    /// Names a record for the module, as a lane does.
+    fn name(&self, RecordPosition { partition, offset }: RecordPosition) -> RecordSource {
+        let source = self.sources.iter().find(|source| source.partition.topic == partition.topic);
+        let topic = match (source, &self.db) {
+            (Some(source), _) => source.topic.to_string(),
+            (None, Some(db)) => db.views.catalog().display_topic(partition.topic),
+            (None, None) => partition.topic.to_string(),
+        };
+        RecordSource { topic, partition: partition.index, offset }
+    }
 }
 
 /// Returns a function that reads the claims of a deployment. It blocks.
@@ -553,7 +572,7 @@ mod tests {
     }
 
     fn seen(offset: u64) -> Claim {
-        Claim::Seen(name(&[source()], at(offset)))
+        Claim::Seen(RecordSource { topic: "in".into(), partition: 0, offset: Offset(offset) })
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! | words | effect |
 //! |---|---|
 //! | `ID once KEY [VERDICT]` | claims `KEY`; if seen: logs the position and drops the record; if new: an output, or the `VERDICT` |
+//! | `ID claimant KEY` | claims `KEY`; if seen: outputs the topic of the record that claimed it |
 //! | `ID count KEY [VERDICT]` | adds the config `step`, or 1, to the number of `KEY` and outputs `KEY NUMBER`, or the `VERDICT` |
 //! | `ID get KEY` | outputs `KEY VALUE`; `KEY -` if it is not set |
 //! | `ID delete KEY` | deletes `KEY` |
@@ -46,6 +47,12 @@ impl Consumer for Stateful {
                 Claim::Seen(Position { topic, partition, offset }) => {
                     info!("{} was seen at {topic}/{partition}@{offset}", word(2)?);
                     Ok(Verdict::drop("seen"))
+                }
+            },
+            "claimant" => match idempotency::claim_key(word(2)?) {
+                Claim::First => Ok(Verdict::done([])),
+                Claim::Seen(Position { topic, .. }) => {
+                    Ok(Verdict::done([Output::new().value(topic)]))
                 }
             },
             "count" => {
