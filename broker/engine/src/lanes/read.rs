@@ -62,11 +62,14 @@ impl NewBatch {
         Arc::new(Self { stored, latest_event_ts: OnceLock::new() })
     }
 
-    /// The highest event time of its records. Only the first call decompresses them. An invalid batch or
-    /// time, or one in the future, is left out here, and reported when it is handled.
+    /// The highest event time of its records. Only the first call decompresses them. A time that is
+    /// invalid or in the future is left out here, and reported when it is handled. An invalid batch has the
+    /// maximum time, so that it stops the lane only after the earlier commits of other inputs.
     pub(super) fn latest_event_ts(&self, event_time: &EventTime) -> Option<Timestamp> {
         *self.latest_event_ts.get_or_init(|| {
-            let records = self.stored.batch.decompressed(BATCH_BYTES_MAX).ok()?;
+            let Ok(records) = self.stored.batch.decompressed(BATCH_BYTES_MAX) else {
+                return Some(Timestamp(u64::MAX));
+            };
             let records = records.iter().map(|record| record.to_record(records.bytes()));
             let times = records.filter_map(|record| event_time.extract(&record).ok().flatten());
             let limit = self.stored.envelope.append_ts.plus_ms(EVENT_TIME_AHEAD_MS);
@@ -264,7 +267,7 @@ fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{Record, RecordBatch};
+    use logmill_model::{Compression, Record, RecordBatch};
     use logmill_state::testing::stored_batch;
 
     use super::*;
@@ -272,6 +275,18 @@ mod tests {
     fn batch(base: u64) -> StoredBatch {
         let batch = RecordBatch::from_records(&vec![Record::default(); 10]).unwrap();
         stored_batch(Offset(base), batch)
+    }
+
+    #[test]
+    fn an_invalid_batch_is_earlier_than_no_other() {
+        let latest = |batch: RecordBatch| {
+            NewBatch::new(stored_batch(Offset::ZERO, batch)).latest_event_ts(&EventTime::CreateTime)
+        };
+        let valid = batch(0).batch.compress(Compression::Lz4);
+        let truncated = valid.bytes().slice(..valid.bytes().len() - 1);
+        let invalid = RecordBatch::check(truncated.clone(), crc32c::crc32c(&truncated)).unwrap();
+        assert_eq!(latest(valid), Some(Timestamp::ZERO));
+        assert_eq!(latest(invalid), Some(Timestamp(u64::MAX)));
     }
 
     #[test]
