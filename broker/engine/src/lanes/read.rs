@@ -12,9 +12,10 @@ use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
 
 use super::source::{corruption, covers};
+use super::stream::watermarks::is_in_future;
 use super::{Flow, Interrupt, Lane};
 use crate::Error;
-use crate::limits::{DUE_BATCHES_MAX, EVENT_TIME_AHEAD_MS, READ_BYTES_MAX};
+use crate::limits::{DUE_BATCHES_MAX, READ_BYTES_MAX};
 
 /// The records of a run.
 #[derive(Default)]
@@ -72,8 +73,7 @@ impl NewBatch {
             };
             let records = records.iter().map(|record| record.to_record(records.bytes()));
             let times = records.filter_map(|record| event_time.extract(&record).ok().flatten());
-            let limit = self.stored.envelope.append_ts.plus_ms(EVENT_TIME_AHEAD_MS);
-            times.filter(|time| *time <= limit).max()
+            times.filter(|time| !is_in_future(*time, self.stored.envelope.append_ts)).max()
         })
     }
 }
@@ -275,6 +275,15 @@ mod tests {
     fn batch(base: u64) -> StoredBatch {
         let batch = RecordBatch::from_records(&vec![Record::default(); 10]).unwrap();
         stored_batch(Offset(base), batch)
+    }
+
+    #[test]
+    fn a_time_more_than_a_minute_after_the_append_is_left_out() {
+        let record = |time| Record { create_ts: Timestamp(time), ..Record::default() };
+        let batch = RecordBatch::from_records(&[5, 60_001, 60_002].map(record)).unwrap();
+        let batch = NewBatch::new(stored_batch(Offset::ZERO, batch));
+        assert_eq!(batch.stored.envelope.append_ts, Timestamp(1));
+        assert_eq!(batch.latest_event_ts(&EventTime::CreateTime), Some(Timestamp(60_001)));
     }
 
     #[test]

@@ -5,9 +5,8 @@ use logmill_state::delivery::Delivery;
 use logmill_state::views::cursors::LaneCursor;
 
 use crate::lanes::call::{Call, Consumer};
-use crate::lanes::stream::watermarks::{Followed, LaneActivities, Watermarks};
+use crate::lanes::stream::watermarks::{Followed, LaneActivities, Watermarks, is_in_future};
 use crate::lanes::stream::{StreamContext, TIMERS};
-use crate::limits::EVENT_TIME_AHEAD_MS;
 
 /// The clocks of a lane that handles each record when it is appended, and has no other lanes to follow.
 /// Past upstream watermarks are unknown, so with `upstream` the watermark does not move.
@@ -88,11 +87,10 @@ impl LaneClocks {
 
     /// Accounts for the event time of a record.
     pub(super) fn note_event_time(&mut self, call: &Call) {
-        let latest = call.message.append_ts.unwrap_or_default().plus_ms(EVENT_TIME_AHEAD_MS);
         if let Some(times) = &call.stream
             && call.at.input != TIMERS
             && times.invalid.is_none()
-            && times.event_ts <= latest
+            && !is_in_future(times.event_ts, call.message.append_ts.unwrap_or_default())
             && let Some(input) = self.inputs.get_mut(call.at.input)
         {
             input.raise_event_time(times.event_ts);

@@ -13,9 +13,8 @@ use super::{Blocker, Run};
 use crate::lanes::call::Call;
 use crate::lanes::read::TableBatches;
 use crate::lanes::store::DueEntry;
-use crate::lanes::stream::watermarks::Watermarks;
+use crate::lanes::stream::watermarks::{Watermarks, is_in_future};
 use crate::lanes::stream::{StreamContext, TIMERS, holder_of};
-use crate::limits::EVENT_TIME_AHEAD_MS;
 
 /// The rows of a removed table that are deleted between two checks of the run's budget.
 const ROWS_DELETED_MAX: usize = 256;
@@ -269,8 +268,7 @@ impl Run {
         if !stream.context.reads_event_time() || times.invalid.is_some() {
             return;
         }
-        let latest = call.message.append_ts.unwrap_or_default().plus_ms(EVENT_TIME_AHEAD_MS);
-        if times.event_ts > latest {
+        if is_in_future(times.event_ts, call.message.append_ts.unwrap_or_default()) {
             stream.progress.future_records += 1;
             let text = format!(
                 "its event time, {}, is more than a minute after its append time, so it does not move the watermark",

@@ -11,7 +11,12 @@ use logmill_state::delivery::Delivery;
 use parking_lot::Mutex;
 
 use super::TIMERS;
-use crate::limits::UPSTREAM_MARKS_MAX;
+use crate::limits::{EVENT_TIME_AHEAD_MS, UPSTREAM_MARKS_MAX};
+
+/// Whether a record's event time is so far ahead of its append time that it moves no watermark.
+pub(crate) fn is_in_future(event_ts: Timestamp, append_ts: Timestamp) -> bool {
+    event_ts > append_ts.plus_ms(EVENT_TIME_AHEAD_MS)
+}
 
 /// What a lane has observed about the times of its inputs.
 #[derive(Debug, Clone)]
