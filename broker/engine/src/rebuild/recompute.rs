@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use logmill_model::{Csn, LaneId, Offset, PartitionId, World};
-use logmill_state::internal::HistoryStart;
+use logmill_model::{Csn, DeploymentName, LaneId, Offset, PartitionId, World};
+use logmill_state::internal::{HistoryStart, ParkedRecord};
 use logmill_state::store::{LaneState, scratch_state};
 use logmill_wasm::Module;
 use tokio::runtime::Handle;
@@ -123,13 +123,7 @@ impl Recomputation {
         let homes = self.lanes.iter().filter(|_| version.settings.stream().is_some());
         let homes = homes.map(|lane| LaneId { deployment: record.id, source: lane.home() });
         for cursor in homes.filter_map(|home| db.views.cursor(home)) {
-            // The rebuilt state still has such a timer, so it would fire twice.
-            let mut timers = cursor.parked_records.values();
-            if timers.any(|timer| timer.failed.is_none() && timer.place.is_none()) {
-                return Err(rejected(format!(
-                    "a timer that was in flight at a crash awaits its first attempt; let {name} run, and start the rebuild again"
-                )));
-            }
+            require_tried_timers(name, cursor.parked_records.values())?;
         }
         self.check_counts(&self.expected(), |found, expected| found == expected)
     }
@@ -227,5 +221,45 @@ impl RebuiltLane {
     fn consumer(&self, rebuild: &Rebuild, guest: &Guest) -> Result<Consumer, Error> {
         let Rebuild { db, name, record, version, .. } = rebuild;
         lane_consumer(db, name, record.active_version, version, guest, &self.sources)
+    }
+}
+
+/// Fails if a crash has parked a timer without an attempt. The rebuilt state still has it, so it would fire
+/// twice.
+fn require_tried_timers<'a>(
+    name: &DeploymentName,
+    mut parked: impl Iterator<Item = &'a ParkedRecord>,
+) -> Result<(), Error> {
+    if parked.any(|timer| timer.failed.is_none() && timer.place.is_none()) {
+        return Err(rejected(format!(
+            "a timer that was in flight at a crash awaits its first attempt; let {name} run, and start the rebuild again"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Timestamp, TopicId};
+    use logmill_state::internal::{FailedAttempts, RecordPosition};
+
+    use super::*;
+
+    #[test]
+    fn only_a_timer_that_was_parked_without_an_attempt_prevents_the_swap() {
+        let name: DeploymentName = "s".parse().unwrap();
+        let at = Timestamp(1);
+        let failed =
+            FailedAttempts { attempts: 1, first_failed_ts: at, last_failed_ts: at, retry_at: at };
+        let dead_letter =
+            RecordPosition { partition: PartitionId::new(TopicId(16), 0), offset: Offset(3) };
+        let untried = ParkedRecord::new(1, 10);
+        let retried = ParkedRecord { failed: Some(Box::new(failed)), ..ParkedRecord::new(2, 10) };
+        let redriven =
+            ParkedRecord { place: Some(Box::new(dead_letter)), ..ParkedRecord::new(3, 10) };
+        require_tried_timers(&name, [&retried, &redriven].into_iter()).unwrap();
+        let result = require_tried_timers(&name, [&retried, &untried, &redriven].into_iter());
+        let why = result.unwrap_err().to_string();
+        assert!(why.contains("awaits its first attempt; let s run"), "{why}");
     }
 }
