@@ -225,6 +225,15 @@ impl DeadLetter {
         self.last_failed_ts != Timestamp::ZERO && self.last_failed_ts < time
     }
 
+    /// The time of the earliest reset that can supersede it, which is one after its last failure. `None`
+    /// with `force`: no reset supersedes a dead letter whose redrive is forced.
+    pub fn superseded_since(&self, force: bool) -> Option<Timestamp> {
+        // Each reset of a lane has a later time than the one before.
+        let first = self.reset_ts.map_or(self.last_failed_ts, |reset_ts| reset_ts.plus_ms(1));
+        let last = self.history.last().and_then(|entry| LaterFailure::parse(entry));
+        (!force).then(|| last.map_or(first, |last| first.max(last.failed_ts)))
+    }
+
     /// Restores the original record.
     pub fn original(dead_letter: &Record) -> Record {
         let mut record = dead_letter.clone();
@@ -432,6 +441,19 @@ mod tests {
         };
         assert_eq!(since(again(FailureReason::Trap, 3, 20)), ("trap".to_owned(), 2, 5, 20));
         assert_eq!(since(again(FailureReason::Error, 3, 20)), ("error".to_owned(), 3, 20, 20));
+    }
+
+    #[test]
+    fn only_a_reset_after_the_last_failure_supersedes_a_dead_letter() {
+        let first = dead_letter(FailureReason::Trap);
+        assert_eq!(first.superseded_since(false), Some(Timestamp(9)));
+        assert_eq!(first.superseded_since(true), None);
+        let after_reset = DeadLetter { reset_ts: Some(Timestamp(9)), ..first.clone() };
+        assert_eq!(after_reset.superseded_since(false), Some(Timestamp(10)));
+        let later = DeadLetter { last_failed_ts: Timestamp(20), ..first };
+        let encoded = later.attach_to(&after_reset.attach_to(&Record::default()));
+        let failed_again = DeadLetter::from_record(&encoded).unwrap();
+        assert_eq!(failed_again.superseded_since(false), Some(Timestamp(20)));
     }
 
     #[test]

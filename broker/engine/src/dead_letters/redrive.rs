@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId, Timestamp,
+    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
 };
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
@@ -123,17 +123,7 @@ impl DeadLetters {
         }
         let source = provenance.source.offset;
         let lane = self.lane_of(dlq, &provenance)?;
-        let since = match provenance.reset_ts {
-            _ if force => Timestamp(u64::MAX),
-            // Each reset of a lane has a later time than the one before.
-            Some(reset_ts) => reset_ts.plus_ms(1),
-            None => provenance.last_failed_ts,
-        };
-        // Those fields are of its first failure. No reset before its last one can supersede it.
-        let since = match provenance.history.is_empty() {
-            true => since,
-            false => since.max(provenance.latest().last_failed_ts),
-        };
+        let since = provenance.superseded_since(force);
         Ok((lane, RedriveCandidate { source, position, since, key, bytes }))
     }
 

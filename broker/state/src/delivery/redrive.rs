@@ -14,8 +14,8 @@ pub struct RedriveCandidate {
     pub source: Offset,
     /// Where the dead letter itself is.
     pub position: RecordPosition,
-    /// Only resets from this time on came after its record failed, and can supersede it.
-    pub since: Timestamp,
+    /// As [`DeadLetter::superseded_since`](logmill_model::DeadLetter::superseded_since).
+    pub since: Option<Timestamp>,
     /// As in [`RecordInfo`].
     pub key: u64,
     pub bytes: u32,
@@ -50,7 +50,7 @@ impl Delivery {
             if !is_open(position) {
                 return RedriveOutcome::NotOpen;
             }
-            let repeated = self.repeated(source, since);
+            let repeated = since.map_or(Repeated::No, |since| self.repeated(source, since));
             if repeated == Repeated::Yes {
                 return RedriveOutcome::Superseded;
             }

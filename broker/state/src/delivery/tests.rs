@@ -45,7 +45,7 @@ fn failed(at: u64) -> AttemptResult {
 }
 
 fn candidate(source: u64, bytes: u32) -> RedriveCandidate {
-    RedriveCandidate { source: Offset(source), position: POSITION, since: LATER, key: 1, bytes }
+    RedriveCandidate { source: Offset(source), position: POSITION, since: None, key: 1, bytes }
 }
 
 #[test]
@@ -378,7 +378,7 @@ impl World {
         let candidate = RedriveCandidate {
             source: Offset(at as u64),
             position: POSITION,
-            since: LATER,
+            since: None,
             key,
             bytes,
         };

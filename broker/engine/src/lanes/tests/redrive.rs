@@ -90,7 +90,7 @@ fn candidate((dead_letter, at): (&Record, u64)) -> RedriveCandidate {
     RedriveCandidate {
         source,
         position,
-        since: Timestamp::ZERO,
+        since: Some(Timestamp::ZERO),
         key: key_hash(dead_letter.key.as_deref(), source),
         bytes: 100,
     }
