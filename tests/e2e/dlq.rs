@@ -314,10 +314,11 @@ async fn dead_letters_that_cannot_be_redriven_are_skipped_with_the_reason() {
     assert_eq!(open(&broker).await, 3);
 
     // Once the topic is a source again from its beginning, they are the deployment's own dead
-    // letters.
+    // letters. Their records were processed again, so only a forced redrive repeats them.
     deploy(&broker, "--config fixed=yes").await;
     broker.described("c", |status| status.counts.done == 3).await;
-    assert_eq!(redrive(&broker, "").await["redriven"], 3);
+    assert_eq!(redrive_counts(&broker, "").await, [0, 0, 3]);
+    assert_eq!(redrive(&broker, "--offset 0 --offset 1 --offset 2 --force").await["redriven"], 3);
     broker.described("c", |status| status.counts.done == 6).await;
 
     let component = guest("scripted").await;
@@ -425,4 +426,28 @@ async fn purging_the_newer_dead_letter_discards_the_record_unless_a_redrive_is_f
     assert_eq!(redrive_counts(&broker, "").await, [0, 1, 0]);
     broker.described("c", |status| status.counts.done == 1 && lag(status) == 0).await;
     assert_eq!(broker.values("out").await, ["1 reject"]);
+}
+
+/// A broker with two open dead letters, of which a reset has superseded the second.
+async fn with_superseded_dead_letter() -> Broker {
+    let broker = with_dead_letters(&["reject"], 2, "").await;
+    deploy(&broker, "--config fixed=yes").await;
+    broker.run("module reset c --to 1 --yes").await.ok();
+    broker.described("c", |status| status.counts.done == 1).await;
+    broker
+}
+
+#[tokio::test]
+async fn a_source_that_is_added_again_leaves_only_its_earlier_dead_letters_open() {
+    let broker = with_superseded_dead_letter().await;
+    broker.create_topic("other", 1).await;
+    broker.deploy("c", World::Consumer, &guest("scripted").await, "--on other").await;
+    broker.run("module rollback c --to 1 --yes").await.ok();
+    broker.produce("in", &["2 reject"]).await;
+    broker.described("c", |status| status.open_dead_letters == 3).await;
+    deploy(&broker, "--config fixed=yes").await;
+    broker.run("dlq redrive c --offset 1").await.rejected(1, "may have been processed again");
+    assert_eq!(redrive_counts(&broker, "").await, [1, 0, 2]);
+    broker.settled("c").await;
+    assert_eq!(broker.values("out").await, ["1 reject", "2 reject"]);
 }

@@ -21,7 +21,7 @@ use crate::dead_letters::DeadLetters;
 use crate::lanes::redrive::{Redrive, redrive};
 
 /// The reason for skipping a dead letter that may be superseded.
-const UNCERTAIN: &str = "its record or timer may have been processed again after a reset; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
+const UNCERTAIN: &str = "its record or timer may have been processed again after a reset or a change of sources; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
 
 /// The parts of a dead letter that a redrive needs.
 struct RedriveInfo {

@@ -9,7 +9,7 @@ use logmill_wire::{LostOffsets, StartOffset};
 
 use super::{CatalogChange, Database};
 use crate::Error;
-use crate::internal::{CursorRecord, CursorsRecord, HistoryStart};
+use crate::internal::{CursorRecord, CursorsRecord, HistoryStart, Pass};
 use crate::views::catalog::Catalog;
 use crate::views::cursors::{LaneCursor, revision_precondition};
 
@@ -43,8 +43,15 @@ impl Database {
         let wanted: BTreeSet<LaneId> =
             with_new_topics.lanes(id, &settings.on).into_iter().collect();
         let homes = BTreeSet::from_iter(with_new_topics.lanes(id, settings.timers()));
+        // An existing deployment may have read a partition before, and may still have dead letters from it.
+        let exists = catalog.deployments().any(|(_, record)| record.id == id);
+        let new_cursor = |source: PartitionId, next: Offset| {
+            let end = self.log.end_offset(source);
+            let passes = (exists && end > Offset::ZERO).then(|| Pass::forgotten(end, self.now()));
+            CursorRecord { passes, ..LaneCursor::new(1, next).record }
+        };
         for home in homes.iter().filter(|home| self.views.cursor(**home).is_none()) {
-            change.start_lane(*home, self.log.end_offset(home.source));
+            change.create_cursor(*home, new_cursor(home.source, self.log.end_offset(home.source)));
         }
         // A source that is added again has decisions from before its removal.
         let history = Some(self.history_start(id, 0))
@@ -57,7 +64,7 @@ impl Database {
                     let source = lane.source;
                     let next = start_offset(lane.source)?;
                     let history_start = history.map(Box::new);
-                    let cursor = CursorRecord { history_start, ..LaneCursor::new(1, next).record };
+                    let cursor = CursorRecord { history_start, ..new_cursor(source, next) };
                     change.create_cursor(*lane, cursor);
                     let log = &self.log;
                     let skipped = log.count_outside_losses(source, log.start_offset(source)..next);

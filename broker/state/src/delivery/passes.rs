@@ -22,6 +22,15 @@ pub(super) enum Repeated {
 }
 
 impl Pass {
+    /// The passes of a new cursor that may replace a deleted one. Any record before `end` may have been
+    /// handled again since an existing dead letter was written.
+    pub(crate) fn forgotten(end: Offset, now: Timestamp) -> Box<[Self]> {
+        // The new cursor's own dead letters are later. The second pass is the current one, so that
+        // skips and resets do not change the first.
+        let time = now.minus_ms(1);
+        Box::new([Self::unknown(time, Offset::ZERO..end), Self::unknown(time, end..end)])
+    }
+
     /// A pass that may have handled any of these records.
     fn unknown(reset_ts: Timestamp, offsets: Range<Offset>) -> Self {
         Self { reset_ts, skipped_span: offsets.clone(), offsets, skipped: 0 }
@@ -224,6 +233,19 @@ mod tests {
         }
         assert_eq!(delivery.passes().len(), PASSES_MAX);
         assert_eq!(repeated(&delivery, 0), [No, Unknown, Unknown, Yes]);
+    }
+
+    #[test]
+    fn the_passes_of_a_deleted_cursor_stay_unknown() {
+        let mut delivery = lane();
+        delivery.cursor.next = Offset::ZERO;
+        delivery.cursor.passes = Some(Pass::forgotten(Offset(4), Timestamp(5)));
+        settle(&mut delivery, &[0, 1, 2, 3], AttemptResult::Expired);
+        assert_eq!(repeated(&delivery, 4), [Unknown; 4]);
+        assert_eq!(repeated(&delivery, 5), [No; 4]);
+        reset(&mut delivery, 3);
+        settle(&mut delivery, &[3], DONE);
+        assert_eq!(repeated(&delivery, 4), [Unknown, Unknown, Unknown, Yes]);
     }
 
     #[test]

@@ -66,7 +66,7 @@ pub struct CursorRecord {
 /// A lane's repeated pass over records, from one backward reset to the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pass {
-    /// The [`CursorRecord::reset_ts`] of its reset.
+    /// The [`CursorRecord::reset_ts`] of its reset, or a time just before the cursor was created.
     pub reset_ts: Timestamp,
     /// The records that it has passed again, or for the current pass, that it is to pass again.
     pub offsets: Range<Offset>,
