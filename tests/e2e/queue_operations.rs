@@ -206,6 +206,26 @@ async fn a_new_expression_needs_confirmation_and_applies_to_retries() {
 }
 
 #[tokio::test]
+async fn a_redriven_record_that_is_not_selected_becomes_a_dead_letter_again() {
+    let broker = start(&[r#"{"n":1}"#, r#"{"n":2}"#]).await;
+    let received = lines(&broker, "queue receive mails").await;
+    let lease = received[0]["lease"]["id"].as_str().unwrap();
+    broker.run(&format!("queue reject mails {lease} invalid")).await.ok();
+    broker.run("queue create mails --where value.n>1 --yes").await.ok();
+    broker.run("dlq redrive mails").await.ok();
+    let received = lines(&broker, "queue receive mails --max 10 --wait 10s").await;
+    assert_eq!(column(&received, "/offset"), json!([1]));
+    broker.described("mails", |queue| queue.open_dead_letters == 1).await;
+    let shown = broker.run("dlq show mails").await.ok();
+    assert!(shown.stdout.contains("does not match the current expression"), "{shown}");
+
+    broker.run("queue create mails --all-records").await.ok();
+    broker.run("dlq redrive mails").await.ok();
+    let received = lines(&broker, "queue receive mails --wait 10s").await;
+    assert_eq!(column(&received, "/offset"), json!([0]));
+}
+
+#[tokio::test]
 async fn a_filter_module_selects_the_records_of_a_queue_and_cannot_be_deleted() {
     let broker = Broker::start(PROGRAM).await;
     broker

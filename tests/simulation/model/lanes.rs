@@ -301,13 +301,17 @@ impl Model {
             return self.observe_replayed(name, lane, decision);
         };
         let is_selected = deployment.selects(decision.version, &entry.content);
+        let is_unleased_redrive =
+            entry.redriven.is_some() && entry.leased_until_ms.is_none() && entry.answer.is_none();
         let attempt = Attempt { name, spec, lane, offset, entry, decision };
         let is_dropped = decision.verdict == TracedVerdict::Drop;
         let outcome = match spec.kind {
             _ if decision.reason == Some(FailureReason::Expired) => self.expire(&attempt)?,
             Kind::Consumer => self.call_module(&attempt)?,
             _ if is_dropped && attempt.entry.removed.is_some() => Outcome::Dropped,
-            Kind::Queue if is_dropped && !is_selected => self.drop_unselected(&attempt)?,
+            Kind::Queue if !is_selected && (is_dropped || is_unleased_redrive) => {
+                self.drop_unselected(&attempt)?
+            }
             Kind::Queue => self.end_lease(&attempt)?,
             _ => self.send(&attempt)?,
         };

@@ -309,7 +309,8 @@ impl Model {
         let is_leased = attempt.entry.leased_until_ms.is_some();
         ensure!(!is_leased, "a lease lasts its time", "{}", attempt.describe());
         self.exercised.mark(attempt.spec.on, Feature::Selection);
-        Ok(Outcome::Dropped)
+        // A redriven record becomes a dead letter again.
+        Ok(if attempt.entry.redriven.is_some() { Outcome::Rejected } else { Outcome::Dropped })
     }
 
     pub(super) fn end_lease(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {

@@ -2,11 +2,12 @@
 //!
 //! A new record is dropped as the cursor reaches it, without a lease and whether or not a worker
 //! waits. A parked record is evaluated again each time it is leased, since the selection may have changed.
+//! A redriven record becomes a dead letter again instead, because its redrive has closed the earlier one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use logmill_model::{Offset, Order};
+use logmill_model::{FailureReason, Offset, Order};
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::DecisionsRecord;
 use logmill_wire::Decision;
@@ -22,6 +23,9 @@ use crate::limits::QUEUE_SCAN_MAX;
 
 /// The time after which a step evaluates no more new records, so that acks are not delayed.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);
+
+/// The detail of the dead letter of a redriven record that is not selected.
+const NOT_SELECTED: &str = "it does not match the current expression or filter";
 
 /// A lane's selection, and its progress.
 pub(super) struct Selector {
@@ -136,16 +140,24 @@ impl QueueLane {
                 true => Some((AttemptResult::Released, String::new())),
                 false => self.skip_reason(&record, &rest).await,
             };
-            let Some((result, detail)) = skipped else {
+            let Some((mut result, mut detail)) = skipped else {
                 leased.records.push(record);
                 continue;
             };
+            let mut stays = result != AttemptResult::Dropped;
+            if !stays && record.redriven_from.is_some() {
+                let at = self.driver.db.clock.now();
+                result =
+                    AttemptResult::Failed { reason: FailureReason::Rejected, at, after_ms: None };
+                NOT_SELECTED.clone_into(&mut detail);
+            }
             let outcome = self.settle(leased.id, record.offset, result, detail).await;
             if let SettleOutcome::Failed(why) = outcome {
                 let (result, detail) = postponed(self.driver.db.clock.now(), why.to_string());
                 self.settle(leased.id, record.offset, result, detail).await;
+                stays = true;
             }
-            if is_ordered && result != AttemptResult::Dropped {
+            if is_ordered && stays {
                 held.extend(record.record.key);
             }
         }
