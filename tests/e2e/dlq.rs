@@ -451,3 +451,21 @@ async fn a_source_that_is_added_again_leaves_only_its_earlier_dead_letters_open(
     broker.settled("c").await;
     assert_eq!(broker.values("out").await, ["1 reject", "2 reject"]);
 }
+
+#[tokio::test]
+async fn a_redrive_never_purges_a_correction() {
+    let broker = with_superseded_dead_letter().await;
+    let value = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(value.path(), "9 reject").unwrap();
+    let edit = |offset: u64| format!("dlq edit c {offset} --value-file {}", value.path().display());
+    broker.run(&edit(1)).await.rejected(1, "it is superseded");
+
+    // This record is processed again only after the edit.
+    broker.run(&edit(0)).await.ok();
+    broker.run("module reset c --to earliest --yes").await.ok();
+    broker.described("c", |status| status.counts.done == 3).await;
+    assert_eq!(redrive_counts(&broker, "").await, [0, 1, 1]);
+    assert_eq!(redrive_counts(&broker, "--offset 2 --force").await, [1, 0, 0]);
+    broker.described("c", |status| status.counts.done == 4).await;
+    assert_eq!(broker.values("out").await, ["1 reject", "0 reject", "1 reject", "9 reject"]);
+}

@@ -121,7 +121,7 @@ async fn two_redriven_dead_letters_of_a_record_each_count_with_their_own_value()
 
     fixture.send("gates", record("g", "")).await;
     let preview = fixture.run("dlq redrive s --dry-run").await.ok();
-    assert!(preview.stdout.contains("1 superseded"), "{preview}");
+    assert!(preview.stdout.contains("1 skipped"), "{preview}");
     fixture.run("dlq redrive s --offset 1 --force").await.ok();
     fixture.outputs(1).await;
     fixture.run("dlq redrive s --offset 2").await.ok();

@@ -210,6 +210,9 @@ impl Driver {
                 {
                     return Ok(());
                 }
+                Err(fault) if letter.is_superseded && fault.text.contains("is superseded") => {
+                    return Ok(());
+                }
                 offset => offset?,
             };
         let stored = &self.model.topics[position.topic].partitions[position.partition as usize]

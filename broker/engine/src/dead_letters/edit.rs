@@ -8,11 +8,14 @@ use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::{Append, Commit};
 use logmill_wire::{DeadLetterEdit, DeadLetterStatus};
 
-use super::find::{DeadLetterEntry, Dlq, Lookup};
+use super::find::{Dlq, Lookup};
 use super::purge::NOT_A_DEAD_LETTER;
 use crate::Error;
 use crate::dead_letters::DeadLetters;
 use crate::rules::OnFailure;
+
+/// The reason not to edit a dead letter that a redrive would purge.
+const SUPERSEDED: &str = "it is superseded, because its record was processed again after a seek or reset; if the record failed again, edit its newest dead letter";
 
 impl DeadLetters {
     /// Appends a copy of an open dead letter with another value, and marks the original as purged, in one
@@ -20,7 +23,8 @@ impl DeadLetters {
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::UnknownPartition`], [`Error::LettersRejected`] if the offset has
-    /// no open dead letter, [`Error::Invalid`] if the value is too large, [`Error::Quarantined`].
+    /// no open dead letter or a superseded one, [`Error::Invalid`] if the value is too large,
+    /// [`Error::Quarantined`].
     pub async fn edit(&self, edit: &DeadLetterEdit, value: Bytes) -> Result<Offset, Error> {
         let dlq = self.dlq_to_change(&edit.name, edit.partition)?;
         let mut found = dlq.find(&self.db, [edit.offset].into(), |dead_letter| dead_letter).await?;
@@ -33,20 +37,24 @@ impl DeadLetters {
         };
         let record = DeadLetter::edited(&dead_letter.record, value, edit.offset, self.db.now());
         check_size(&record)?;
-        self.replace(&dlq, edit.offset, &dead_letter, &record).await
+        let hops = dead_letter.hops;
+        if self.is_superseded(&dlq, edit.offset, dead_letter) {
+            return Err(dlq.not_editable(edit.offset, SUPERSEDED));
+        }
+        self.replace(&dlq, edit.offset, hops, &record).await
     }
 
     async fn replace(
         &self,
         dlq: &Dlq,
         offset: Offset,
-        before: &DeadLetterEntry,
+        hops: u8,
         record: &Record,
     ) -> Result<Offset, Error> {
         let position = dlq.position(offset);
         let mut conflict = Error::ShuttingDown;
         let batch = RecordBatch::from_records([record])?;
-        let mut written = vec![Append { hops: before.hops, ..Append::new(dlq.partition, batch) }];
+        let mut written = vec![Append { hops, ..Append::new(dlq.partition, batch) }];
         let rules = &self.supervisor.rules;
         let _copying = rules.apply(&rules.table(), &mut written, OnFailure::Store).await?;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {

@@ -44,7 +44,7 @@ impl DeadLetters {
     /// returns the same result without changing anything.
     ///
     /// Without `force`, a dead letter is purged instead if its record was handled again after a reset, and
-    /// skipped if that is unknown.
+    /// skipped if that is unknown or if it was edited.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::LettersRejected`], [`Error::LettersFull`],
@@ -124,7 +124,16 @@ impl DeadLetters {
         let source = provenance.source.offset;
         let lane = self.lane_of(dlq, &provenance)?;
         let since = provenance.superseded_since(force);
-        Ok((lane, RedriveCandidate { source, position, since, key, bytes }))
+        let is_edited = provenance.edited_from.is_some();
+        Ok((lane, RedriveCandidate { source, position, since, is_edited, key, bytes }))
+    }
+
+    /// Whether a redrive would purge a dead letter as superseded.
+    pub(super) fn is_superseded(&self, dlq: &Dlq, offset: Offset, entry: DeadLetterEntry) -> bool {
+        let found = Lookup::Letter(RedriveInfo::from(entry));
+        self.candidate(dlq, offset, found, false).is_ok_and(|(lane, candidate)| {
+            self.preview_lane(dlq, lane, &[candidate]) == [RedriveOutcome::Superseded]
+        })
     }
 
     /// The lane that a dead letter came from, or why it cannot be redriven there.

@@ -16,6 +16,8 @@ pub struct RedriveCandidate {
     pub position: RecordPosition,
     /// As [`DeadLetter::superseded_since`](logmill_model::DeadLetter::superseded_since).
     pub since: Option<Timestamp>,
+    /// Whether an operator has replaced its value. Such a dead letter is never closed as superseded.
+    pub is_edited: bool,
     /// As in [`RecordInfo`].
     pub key: u64,
     pub bytes: u32,
@@ -29,7 +31,7 @@ pub enum RedriveOutcome {
     NotOpen,
     /// Its record was handled again after a reset, so it is to be closed.
     Superseded,
-    /// Its record may have been handled again after a reset.
+    /// Its record may have been handled again after a reset, or was, but without its edited value.
     Uncertain,
     NoRoom(String),
     /// Its record is still to be handled.
@@ -46,12 +48,12 @@ impl Delivery {
     ) -> Vec<RedriveOutcome> {
         let mut is_full = false;
         let outcomes = candidates.iter().map(|candidate| {
-            let RedriveCandidate { source, position, since, key, bytes } = *candidate;
+            let RedriveCandidate { source, position, since, is_edited, key, bytes } = *candidate;
             if !is_open(position) {
                 return RedriveOutcome::NotOpen;
             }
             let repeated = since.map_or(Repeated::No, |since| self.repeated(source, since));
-            if repeated == Repeated::Yes {
+            if repeated == Repeated::Yes && !is_edited {
                 return RedriveOutcome::Superseded;
             }
             if source >= self.cursor.next {
@@ -63,7 +65,7 @@ impl Delivery {
             if self.leases.record_at(source).is_some() {
                 return RedriveOutcome::Busy("its record is leased to a worker");
             }
-            if repeated == Repeated::Unknown {
+            if repeated != Repeated::No {
                 return RedriveOutcome::Uncertain;
             }
             is_full |= !self.parked.has_room_for(bytes, self.policy.limits);

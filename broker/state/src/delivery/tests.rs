@@ -45,7 +45,14 @@ fn failed(at: u64) -> AttemptResult {
 }
 
 fn candidate(source: u64, bytes: u32) -> RedriveCandidate {
-    RedriveCandidate { source: Offset(source), position: POSITION, since: None, key: 1, bytes }
+    RedriveCandidate {
+        source: Offset(source),
+        position: POSITION,
+        since: None,
+        is_edited: false,
+        key: 1,
+        bytes,
+    }
 }
 
 #[test]
@@ -379,6 +386,7 @@ impl World {
             source: Offset(at as u64),
             position: POSITION,
             since: None,
+            is_edited: false,
             key,
             bytes,
         };

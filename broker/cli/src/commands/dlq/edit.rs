@@ -15,7 +15,8 @@ use crate::{Result, Session, usage};
 /// Replace the value of a dead letter
 ///
 /// Key, headers, times and reason stay the same. The edited dead letter is appended to its
-/// partition, and the original is purged: a redrive sends the edited one.
+/// partition, and the original is purged: a redrive sends the edited one. A dead letter whose
+/// record was processed again after a seek or reset is superseded, and cannot be edited.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dlq edit triage 7 --value-file fixed.json")]
 pub(crate) struct Args {

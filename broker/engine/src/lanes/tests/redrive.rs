@@ -91,6 +91,7 @@ fn candidate((dead_letter, at): (&Record, u64)) -> RedriveCandidate {
         source,
         position,
         since: Some(Timestamp::ZERO),
+        is_edited: false,
         key: key_hash(dead_letter.key.as_deref(), source),
         bytes: 100,
     }
