@@ -358,6 +358,23 @@ async fn a_move_task_does_not_count_dead_letters_that_were_already_redriven() {
     let task = ended_task(&broker, "dead").await;
     assert_eq!(task["Status"], "COMPLETED", "{task}");
     assert_eq!(task["ApproximateNumberOfMessagesMoved"], 1);
+    assert_eq!(task["ApproximateNumberOfMessagesToMove"], 1);
+}
+
+#[tokio::test]
+async fn a_move_task_does_not_count_superseded_dead_letters() {
+    let broker = Broker::start(PROGRAM).await;
+    create_with_dead_letter_queue(&broker, "jobs", "dead").await;
+    dead_letter(&broker, "jobs", "twice", 1).await;
+    broker.run("queue seek jobs --to earliest --yes").await.ok();
+    assert_eq!(receive_and_fail(&broker, "jobs").await["Body"], "twice");
+    broker.described("dead", |queue| queue.lanes[0].lag == 2).await;
+    call(&broker, "StartMessageMoveTask", json!({"SourceArn": "dead"})).await;
+    let task = ended_task(&broker, "dead").await;
+    assert_eq!(task["Status"], "COMPLETED", "{task}");
+    assert_eq!(task["ApproximateNumberOfMessagesMoved"], 1);
+    assert_eq!(task["ApproximateNumberOfMessagesToMove"], 1);
+    assert_eq!(receive_ten(&broker, "jobs", 10).await.0, ["twice"]);
 }
 
 /// Sends a message and fails its only receive. Returns its ID once `dead` has `lag` messages.

@@ -54,6 +54,8 @@ struct Task {
     /// The number of messages at the start.
     total: u64,
     moved: AtomicU64,
+    /// The number of messages that needed no move, and are deducted from `total`.
+    discarded: AtomicU64,
     is_canceled: AtomicBool,
     /// `None` while the task runs.
     end: Mutex<Option<Result<(), Error>>>,
@@ -148,6 +150,7 @@ pub(crate) async fn start(
         started,
         total: handle.stats().await?.available,
         moved: AtomicU64::new(0),
+        discarded: AtomicU64::new(0),
         is_canceled: AtomicBool::new(false),
         end: Mutex::default(),
     });
@@ -242,6 +245,7 @@ impl Task {
             (Some(Ok(())), true) => "CANCELLED",
             (Some(Ok(())), false) => "COMPLETED",
         };
+        let discarded = self.discarded.load(Ordering::Relaxed);
         TaskStatus {
             task_handle: end.is_none().then(|| self.handle.clone()),
             status,
@@ -249,7 +253,7 @@ impl Task {
             destination_arn: self.target_arn.clone().filter(|_| is_shown),
             max_number_of_messages_per_second: self.per_second,
             approximate_number_of_messages_moved: self.moved.load(Ordering::Relaxed),
-            approximate_number_of_messages_to_move: self.total,
+            approximate_number_of_messages_to_move: self.total.saturating_sub(discarded),
             failure_reason: end.and_then(Result::err).filter(|_| is_shown).map(|error| error.text),
             started_timestamp: self.started.0,
         }
@@ -297,7 +301,7 @@ impl Task {
                     }
                     Failures::new()
                 }
-                None => redrive(source, &polled, &self.moved).await,
+                None => redrive(source, &polled, self).await,
             };
             let done = unmoved.update(&polled, failures);
             settle(source, &done, Disposition::Ack).await?;
@@ -380,8 +384,8 @@ async fn settle(source: &Handle, leases: &[LeaseId], answer: Disposition) -> Res
 }
 
 /// Sends dead letters back to the deployments that they came from. Those that were already redriven or
-/// purged, or are superseded, neither fail nor count as moved.
-async fn redrive(source: &Handle, polled: &Polled, moved: &AtomicU64) -> Failures {
+/// purged, or are superseded, count as discarded.
+async fn redrive(source: &Handle, polled: &Polled, task: &Task) -> Failures {
     let mut failures = Failures::new();
     let mut by_deployment = BTreeMap::<DeploymentName, Vec<Offset>>::new();
     for (_, queued) in &polled.records {
@@ -394,8 +398,9 @@ async fn redrive(source: &Handle, polled: &Polled, moved: &AtomicU64) -> Failure
     }
     for (name, offsets) in by_deployment {
         let groups: Vec<_> = match source.redrive(name, polled.partition, offsets.clone()).await {
-            Ok(DeadLettersMarked { marked, skipped, no_room, busy, .. }) => {
-                moved.fetch_add(marked, Ordering::Relaxed);
+            Ok(DeadLettersMarked { marked, not_open, superseded, skipped, no_room, busy }) => {
+                task.moved.fetch_add(marked, Ordering::Relaxed);
+                task.discarded.fetch_add(not_open + superseded, Ordering::Relaxed);
                 skipped.into_iter().chain(no_room).chain(busy).collect()
             }
             Err(fault) => vec![SkippedDeadLetters { why: Error::from(fault).text, offsets }],
