@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logmill_client::{ConsumedRecord, DeadLetter, DeploymentDescription, Record, World};
-use logmill_tests::{Broker, guest, read_all, text};
+use logmill_tests::{Broker, Cluster, DataDir, ObjectStore, guest, read_all, text, until};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -468,4 +468,44 @@ async fn a_redrive_never_purges_a_correction() {
     assert_eq!(redrive_counts(&broker, "--offset 2 --force").await, [1, 0, 0]);
     broker.described("c", |status| status.counts.done == 4).await;
     assert_eq!(broker.values("out").await, ["1 reject", "0 reject", "1 reject", "9 reject"]);
+}
+
+#[tokio::test]
+async fn a_backup_has_the_superseded_dead_letters_of_its_time() {
+    let broker = with_superseded_dead_letter().await;
+    let backup = DataDir::new();
+    broker.logmill(&["backup", backup.path().to_str().unwrap()]).await.ok();
+    broker.run("module reset c --to earliest --yes").await.ok();
+    broker.described("c", |status| status.counts.done == 3).await;
+    assert_eq!(redrive_counts(&broker, "").await, [0, 2, 0]);
+
+    let restored = Broker::start_on(PROGRAM, &backup).await;
+    assert_eq!(redrive_counts(&restored, "").await, [1, 1, 0]);
+    restored.described("c", |status| status.counts.done == 2).await;
+    assert_eq!(restored.values("out").await, ["1 reject", "0 reject"]);
+    assert_eq!(open(&restored).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_letter_in_another_shard_stays_superseded_after_its_owner_is_killed() {
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
+    let broker = &cluster.brokers[&0];
+    broker.run("topic create in --partitions 1 --shard 1").await.ok();
+    produce(broker, &lines(&["reject"], 2)).await;
+    deploy(broker, "--from earliest").await;
+    broker.described("c", |status| status.counts.dead_lettered == 2).await;
+    deploy(broker, "--config fixed=yes").await;
+    broker.run("module reset c --to 1 --yes").await.ok();
+    broker.described("c", |status| status.counts.done == 1).await;
+
+    let owner = cluster.owner_of(1).await;
+    cluster.kill_and_restart(owner).await;
+    let broker = cluster.other(owner);
+    until("the shard has an owner", async || {
+        (broker.run("dlq redrive c --dry-run").await.code == Some(0)).then_some(())
+    })
+    .await;
+    assert_eq!(redrive_counts(broker, "").await, [1, 1, 0]);
+    broker.described("c", |status| status.counts.done == 2).await;
+    assert_eq!(broker.values("out").await, ["1 reject", "0 reject"]);
 }
