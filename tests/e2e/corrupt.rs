@@ -219,6 +219,35 @@ async fn a_lane_halts_at_a_corrupt_batch_until_the_loss_is_accepted() {
 }
 
 #[tokio::test]
+async fn only_an_administrator_sees_which_file_is_corrupt() {
+    let component = guest("scripted").await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    let flags = "--on in --out out --from earliest --paused";
+    broker.deploy("m", World::Consumer, &component, flags).await;
+    for value in ["0 done 1 rots", "1 done"] {
+        broker.logmill(&["produce", "in", value]).await.ok();
+    }
+    let (_, _, data) = broker.terminate().await;
+    let file = file_name(&damage(data.path(), b"0 done 1 rots"));
+
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    broker.run("module resume m").await.ok();
+    halted(&broker, "m", "in").await;
+    let tenant = broker.with_token("tenant", "--allow consume --allow deploy").await;
+    for line in ["consume in --from 0", "module describe m", "status"] {
+        for (result, is_named) in [(broker.run(line).await, true), (tenant.run(line).await, false)]
+        {
+            let shown = format!("{}{}", result.stdout, result.stderr);
+            assert!(shown.contains("in/0 is corrupt from offset 0 to 1"), "{line}: {shown}");
+            assert_eq!(shown.contains(&file), is_named, "{line}: {shown}");
+        }
+    }
+    let stderr = broker.stderr();
+    assert!(stderr.contains(&file), "{stderr}");
+}
+
+#[tokio::test]
 async fn a_corrupt_dead_letter_is_skipped_but_halts_its_lane_if_already_redriven() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;

@@ -33,7 +33,7 @@ use crate::modules::in_flight::{InFlightFile, RUN_SLOTS};
 use crate::modules::workers::Workers;
 use crate::modules::{Modules, crash_reports};
 use crate::options::runtime_of;
-use crate::rules::wait::WaitReason;
+use crate::rules::wait::{FormatReason, WaitReason};
 use crate::supervisor::{LaneServices, Supervisor};
 use crate::{
     AuditLog, Backups, DeadLetters, Deployments, Error, Groups, Options, Principal, Queues,
@@ -426,7 +426,12 @@ impl Engine {
 
     /// The broker's status. Computes disk usage, which may be slow.
     pub async fn status(&self) -> BrokerStatus {
-        let deployments = self.deployments().report_all(&WaitReason::to_string).await;
+        self.status_with(&WaitReason::to_string).await
+    }
+
+    /// Like [`status`](Self::status), with wait reasons formatted for a caller.
+    pub async fn status_with(&self, format: FormatReason<'_>) -> BrokerStatus {
+        let deployments = self.deployments().report_all(format).await;
         let stats = self.log_stats();
         let disk = self.options().log.disk_usage(stats.journal_bytes).await;
         BrokerStatus {
@@ -447,7 +452,7 @@ impl Engine {
             corrupt: self.corrupt(),
             unreadable_webhook_secrets: self.topics().unreadable_webhook_secrets(),
             unreadable_access_keys: self.tokens().unreadable_access_keys(),
-            waiting_replays: self.replays().waiting(),
+            waiting_replays: self.replays().waiting(format),
             panics: self.0.db.recent_panics(),
             backup: self.backups().progress(),
             open_dead_letters: self.dead_letters().count_open(),

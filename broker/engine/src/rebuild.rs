@@ -310,6 +310,6 @@ impl Basis {
 fn reason_of(error: Error) -> String {
     match error {
         Error::RebuildRejected(why) | Error::ReplayRejected(why) => why,
-        error => error.to_string(),
+        error => error.log_and_redact(),
     }
 }

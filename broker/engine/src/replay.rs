@@ -47,7 +47,7 @@ use crate::limits::{LANE_RETRY_WAIT, REPLAYS_KEPT};
 use crate::modules::Modules;
 use crate::modules::handler::Guest;
 use crate::rules::Rules;
-use crate::rules::wait::WaitReason;
+use crate::rules::wait::{FormatReason, WaitReason};
 use crate::supervisor::Supervisor;
 use lane::End;
 use store::{FindClaim, Source, find_claim};
@@ -183,13 +183,13 @@ impl Replays {
     }
 
     /// The running replays that wait, by id.
-    pub(crate) fn waiting(&self) -> Vec<WaitingReplay> {
+    pub(crate) fn waiting(&self, format: FormatReason<'_>) -> Vec<WaitingReplay> {
         let replays = self.db.views.replays();
         replays
             .all()
             .filter(|(_, record, _)| record.state == ReplayState::Running)
             .filter_map(|(replay, record, _)| {
-                let reason = self.wait_reason(replay)?.to_string();
+                let reason = format(&self.wait_reason(replay)?);
                 Some(WaitingReplay { replay, name: record.name.clone(), reason })
             })
             .collect()

@@ -244,7 +244,7 @@ impl Supervisor {
             }
             Err(error) => {
                 tracing::error!(deployment = %name, %error, "deployment failed");
-                deployment.set_module_status(ModuleStatus::Failed(error.to_string()));
+                deployment.set_module_status(ModuleStatus::Failed(error.redacted()));
             }
         }
     }

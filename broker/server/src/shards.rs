@@ -125,7 +125,7 @@ impl Shards {
     /// Opens a shard and serves it until it is closed or its log fails, then releases it.
     async fn serve(&self, shard: ShardId, close: CancellationToken) {
         let opened = Engine::open(self.shard_options(shard)).await;
-        self.service.set_failure(shard, opened.as_ref().err().map(ToString::to_string));
+        self.service.set_failure(shard, opened.as_ref().err().map(logmill_engine::Error::redacted));
         let engine = match opened {
             Ok(engine) => engine,
             Err(error) => {

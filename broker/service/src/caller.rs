@@ -282,10 +282,13 @@ impl Context {
     }
 
     /// Converts an error. A missing name may be in another shard, and other tenants' names are removed.
+    /// An administrator gets the whole message.
     pub(crate) fn fault(&self, error: Error) -> Fault {
-        let redacted = self.redacted_text(&error);
-        let fault = Fault::from(self.engine().redirect(error));
-        match redacted {
+        let error = self.engine().redirect(error);
+        let whole = || self.principal().is_administrator().then(|| error.to_string());
+        let text = self.redacted_text(&error).or_else(whole);
+        let fault = Fault::from(error);
+        match text {
             Some(text) => Fault { text: Fault::new(fault.code, text).text, ..fault },
             None => fault,
         }

@@ -1,5 +1,7 @@
 //! Removes the topics and deployments that a caller may not see from errors. A request reaches them
 //! without naming them: its records are routed to other topics, and other tenants use its topics.
+//!
+//! Only administrators see the paths of files and the URLs of buckets; see [`Error::redacted`].
 
 use logmill_engine::{BlockedBy, Error, WaitReason};
 use logmill_model::{DeploymentName, FailureReason};
@@ -32,11 +34,16 @@ impl Context {
         };
         match is_hidden {
             true => "its records are routed to a binding or topic that accepts none now, and that this token cannot access; ask an administrator".to_owned(),
-            false => reason.to_string(),
+            false => self.format_locations(reason),
         }
     }
 
-    /// The message that replaces that of an error; None if the caller may read the original.
+    /// The text of a wait reason, with paths and URLs only for an administrator.
+    pub(crate) fn format_locations(&self, reason: &WaitReason) -> String {
+        if self.principal().is_administrator() { reason.to_string() } else { reason.redacted() }
+    }
+
+    /// The message that replaces that of an error; None if it names no hidden topic or deployment.
     pub(crate) fn redacted_text(&self, error: &Error) -> Option<String> {
         match error {
             Error::TopicFull { topic, .. } => (!self.principal().sees(topic)).then(|| {

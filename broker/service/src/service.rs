@@ -256,7 +256,7 @@ impl Service {
         });
     }
 
-    /// Records why a shard failed to open, or clears the failure for `None`.
+    /// Records why a shard failed to open, or clears the failure for `None`. Any client can read the reason.
     pub fn set_failure(&self, shard: ShardId, reason: Option<String>) {
         let mut failures = self.failures.lock();
         match reason {

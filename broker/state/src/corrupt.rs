@@ -26,6 +26,16 @@ pub struct CorruptRange {
     pub position: u64,
 }
 
+/// Removes the file and the byte position from a message that may include a [`CorruptRange`].
+#[must_use]
+pub fn without_location(text: &str) -> String {
+    let Some((before, location)) = text.split_once("(exclusive), at byte ") else {
+        return text.to_owned();
+    };
+    let after = location.find([';', ':']).map_or("", |end| &location[end..]);
+    format!("{before}(exclusive){after}")
+}
+
 impl CorruptRange {
     /// Extracts the lost range from a log error; returns any other error unchanged.
     pub(crate) fn from_log_error(

@@ -7,10 +7,12 @@ use logmill_model::{
 };
 use logmill_wire::{ErrorCode, Fault};
 
+use crate::corrupt::without_location;
 use crate::internal::PlacedName;
 use crate::{CorruptRange, Rejection};
 
-/// An error returned by an engine request.
+/// An error returned by an engine request. Its message is for operators, and may name files and buckets;
+/// [`redacted`](Self::redacted) is for all others.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The cluster's store is not responding.
@@ -467,6 +469,35 @@ impl Error {
         Self::ModuleRejected(format!("{path} is damaged; upload the module again"))
     }
 
+    /// The message without the paths of files and the URLs of buckets.
+    #[must_use]
+    pub fn redacted(&self) -> String {
+        use logmill_log::Error::{Io, StoreLost, Sync};
+        let what = match self {
+            Self::Log(Io { source, .. } | Sync { source, .. }) => {
+                format!("the broker's storage has failed: I/O error ({})", source.kind())
+            }
+            Self::Log(StoreLost { .. }) => "the cluster's store has lost entries".to_owned(),
+            Self::Log(_) => "the broker's storage is unavailable".to_owned(),
+            Self::Corrupt(_) => "the broker's storage is corrupt".to_owned(),
+            Self::Io { source, .. } => format!("internal error: I/O error ({})", source.kind()),
+            Self::Wasm(_) => "internal error: the Wasm runtime has failed".to_owned(),
+            _ => return without_location(&self.to_string()),
+        };
+        format!("{what}; see the broker's log")
+    }
+
+    /// Returns the [redacted](Self::redacted) message, and logs the whole one if it differs. For a text
+    /// that is shown to every caller alike, such as the reason why a replay has failed.
+    #[must_use]
+    pub fn log_and_redact(&self) -> String {
+        let redacted = self.redacted();
+        if redacted != self.to_string() {
+            tracing::warn!(error = %self, "an operation has failed");
+        }
+        redacted
+    }
+
     /// The corruption that caused this error, if any.
     pub fn corrupt(&self) -> Option<&dyn fmt::Display> {
         match self {
@@ -530,7 +561,8 @@ impl From<Rejection> for Error {
     }
 }
 
-/// The only mapping to error codes. Each protocol maps the codes to its own.
+/// The only mapping to error codes. Each protocol maps the codes to its own. The text is
+/// [redacted](Error::redacted).
 impl From<Error> for Fault {
     fn from(error: Error) -> Self {
         let code = match &error {
@@ -613,7 +645,7 @@ impl From<Error> for Fault {
         Self {
             retryable: error.is_retryable(),
             no_side_effects: error.has_no_side_effects(),
-            ..Self::new(code, error.to_string()).at_record(index)
+            ..Self::new(code, error.redacted()).at_record(index)
         }
     }
 }
@@ -644,6 +676,9 @@ fn rejection_code(rejection: &Rejection) -> ErrorCode {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+    use std::sync::Arc;
+
     use logmill_model::limits;
 
     use super::*;
@@ -672,6 +707,32 @@ mod tests {
             assert_eq!((fault.code.number(), fault.index), (code, index), "{error}");
             assert!(fault.no_side_effects);
             assert_eq!(fault.text, error.to_string());
+        }
+    }
+
+    #[test]
+    fn a_fault_names_no_file_or_bucket() {
+        use logmill_log::Error as LogError;
+        let path = || "hidden/a.journal".to_owned();
+        let denied = || io::Error::new(io::ErrorKind::PermissionDenied, "at s3://hidden");
+        let io = LogError::Io { action: "read", path: path(), source: Arc::new(denied()) };
+        let (from, to) = (Offset(1), Offset(2));
+        let topic = "t".to_owned();
+        let range = CorruptRange { topic, partition: 0, from, to, path: path(), position: 9 };
+        let errors: [(Error, &str); 8] = [
+            (io.into(), "I/O error (permission denied); see the broker's log"),
+            (LogError::Fenced { place: path() }.into(), "is unavailable"),
+            (LogError::Corrupt { path: path(), position: 9, what: path() }.into(), "is corrupt"),
+            (Error::Io { what: path(), source: denied() }, "permission denied"),
+            (Error::Wasm(path().into()), "Wasm runtime"),
+            (Error::Quarantined(format!("corrupt: {range}: more")), "to 2 (exclusive): more"),
+            (Error::LettersRejected(range.to_string()), "t/0 is corrupt from offset 1 to 2"),
+            (Error::CorruptRange(range), "(exclusive); resume from offset 2"),
+        ];
+        for (error, kept) in errors {
+            assert!(error.to_string().contains("hidden"), "{error}");
+            let text = Fault::from(error).text;
+            assert!(text.contains(kept) && !text.contains("hidden"), "{text}");
         }
     }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use logmill_model::{
     BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
 };
+use logmill_state::corrupt::without_location;
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::seed::key_hash;
@@ -115,7 +116,7 @@ impl DeadLetters {
         let position = dlq.position(offset);
         let RedriveInfo { provenance, key, bytes } = match found {
             Lookup::Letter(dead_letter) => dead_letter,
-            Lookup::Unreadable(why) => return Err(Skip::Reason(why)),
+            Lookup::Unreadable(why) => return Err(Skip::Reason(without_location(&why))),
             Lookup::Other => return Err(Skip::Reason(NOT_A_DEAD_LETTER.to_owned())),
         };
         if self.db.views.dead_letters().status(position) != DeadLetterStatus::Open {
@@ -164,7 +165,7 @@ impl DeadLetters {
             return Err(Skip::Reason(format!("topic {topic} is no longer a source of {name}")));
         };
         if let Some(why) = db.quarantine.lane(lane) {
-            return Err(Skip::Reason(why.to_owned()));
+            return Err(Skip::Reason(without_location(why)));
         }
         if db.lost(dlq.deployment.world, lane, &cursor).is_some() {
             let topic = &source.topic;

@@ -137,7 +137,7 @@ impl Deployments {
             name: name.clone(),
             world: record.world,
             state,
-            reason,
+            reason: reason.map(|reason| format(&WaitReason::from(reason))),
             active_version: record.active_version,
             digest: version.digest,
             settings: version.settings.without_secrets(),

@@ -9,6 +9,7 @@ use super::Lane;
 use super::store::ClaimWait;
 use crate::lanes::claims::{Claims, Fingerprint};
 use crate::limits::{CLAIMS_MAX, EXPIRE_EVERY};
+use crate::rules::wait::WaitReason;
 
 /// Caps the random backoff at 2^n milliseconds.
 const BACKOFF_BITS_MAX: u32 = 6;
@@ -23,13 +24,13 @@ impl Lane {
                 let Some(Err(error)) = self.drivers[0].stop.run_until_cancelled(read).await else {
                     return;
                 };
-                format!("failed to read the claim of a key: {error}")
+                WaitReason::from(error).context("failed to read the claim of a key")
             }
-            ClaimWait::Room => format!(
+            ClaimWait::Room => WaitReason::from(format!(
                 "claim limit reached: {CLAIMS_MAX} keys within the idempotency-window; wait for claims to expire, or shorten the window"
-            ),
+            )),
         };
-        self.home().status.report(Some(why.into()));
+        self.home().status.report(Some(why));
         self.home().wait_to_retry().await;
     }
 

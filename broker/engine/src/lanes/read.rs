@@ -261,7 +261,7 @@ impl Lane {
 fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
     match corruption(error, from.offset, is_redriven) {
         Some((why, lost)) => Interrupt::Corrupt(from.input, why, lost),
-        None => Interrupt::Wait(error.to_string().into()),
+        None => Interrupt::Wait(error.into()),
     }
 }
 

@@ -335,7 +335,7 @@ impl QueueLane {
     pub(super) fn read_failed(&mut self, offset: Offset, error: &Error) {
         let is_redriven = self.driver.dead_letter_of(offset).is_some();
         let Some((why, lost)) = corruption(error, offset, is_redriven) else {
-            return self.pause_for(error.to_string().into());
+            return self.pause_for(error.into());
         };
         self.paused_until = Some(Instant::now() + LANE_RETRY_WAIT);
         self.is_corrupt = true;

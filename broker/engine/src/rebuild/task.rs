@@ -99,6 +99,7 @@ async fn swap(
     let settled = store.recover(&rebuild.db).await;
     committed??;
     settled.map_err(|error| {
+        let error = error.log_and_redact();
         rejected(format!("the swap is committed, and the lanes complete it when they can: {error}"))
     })
 }

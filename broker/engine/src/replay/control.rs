@@ -66,6 +66,7 @@ impl Replays {
             order::check_stream(&request, &used.version.settings, &catalog)?;
             let (digest, _) = super::consumer_of(&used.version)?;
             self.supervisor.modules.get(digest).await.map_err(|error| {
+                let error = error.log_and_redact();
                 rejected(format!("the module of version {} cannot be used: {error}", used.number))
             })?;
         }

@@ -44,7 +44,7 @@ impl From<Error> for End {
         match error {
             Error::ShuttingDown => Self::Stopped,
             Error::UnknownDeployment(_) => Self::Failed(super::DEPLOYMENT_DELETED.to_owned()),
-            error => Self::Failed(error.to_string()),
+            error => Self::Failed(error.log_and_redact()),
         }
     }
 }

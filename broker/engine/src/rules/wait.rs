@@ -3,6 +3,7 @@
 
 use logmill_model::{DeploymentName, TopicName};
 use logmill_state::Rejection;
+use logmill_state::corrupt::without_location;
 
 use crate::Error;
 
@@ -11,6 +12,8 @@ use crate::Error;
 #[error("{text}")]
 pub struct WaitReason {
     text: String,
+    /// The text without paths and URLs.
+    redacted: String,
     blocked_by: Option<BlockedBy>,
 }
 
@@ -40,17 +43,24 @@ pub type FormatReason<'a> = &'a (dyn Fn(&WaitReason) -> String + Sync);
 impl WaitReason {
     /// A reason that names a topic.
     pub(crate) fn for_topic(topic: &TopicName, text: String) -> Self {
-        Self { text, blocked_by: Some(BlockedBy::Topic(topic.clone())) }
+        Self { blocked_by: Some(BlockedBy::Topic(topic.clone())), ..Self::from(text) }
     }
 
     /// A reason that names a deployment that writes a source.
     pub(crate) fn for_writer(writer: DeploymentName, text: String) -> Self {
-        Self { text, blocked_by: Some(BlockedBy::Writer(writer)) }
+        Self { blocked_by: Some(BlockedBy::Writer(writer)), ..Self::from(text) }
     }
 
     /// Prefixes the text with the action that failed.
     pub(crate) fn context(self, action: &str) -> Self {
-        Self { text: format!("{action}: {}", self.text), ..self }
+        let redacted = format!("{action}: {}", self.redacted);
+        Self { text: format!("{action}: {}", self.text), redacted, ..self }
+    }
+
+    /// The text without the paths of files and the URLs of buckets.
+    #[must_use]
+    pub fn redacted(&self) -> String {
+        self.redacted.clone()
     }
 
     /// The binding or topic that it names. `None` if it names only the deployment's own settings.
@@ -60,24 +70,45 @@ impl WaitReason {
     }
 }
 
-/// For a text that names only the deployment's own settings.
+/// For a text that names only the deployment's own settings. Convert an [`Error`] itself, not its message.
 impl From<String> for WaitReason {
     fn from(text: String) -> Self {
-        Self { text, blocked_by: None }
+        Self { redacted: without_location(&text), text, blocked_by: None }
     }
 }
 
 impl From<Error> for WaitReason {
     fn from(error: Error) -> Self {
-        let text = error.to_string();
+        Self::from(&error)
+    }
+}
+
+impl From<&Error> for WaitReason {
+    fn from(error: &Error) -> Self {
         let blocked_by = match error {
             Error::Rejected(Rejection::BindingNotReady { binding, .. }) => {
-                Some(BlockedBy::Binding(binding))
+                Some(BlockedBy::Binding(binding.clone()))
             }
-            Error::RouterNotReady { deployment, .. } => Some(BlockedBy::Binding(deployment)),
-            Error::TopicFull { topic, .. } => Some(BlockedBy::Topic(topic)),
+            Error::RouterNotReady { deployment, .. } => {
+                Some(BlockedBy::Binding(deployment.clone()))
+            }
+            Error::TopicFull { topic, .. } => Some(BlockedBy::Topic(topic.clone())),
             _ => None,
         };
-        Self { text, blocked_by }
+        Self { text: error.to_string(), redacted: error.redacted(), blocked_by }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_whole_text_names_the_bucket() {
+        let error = Error::from(logmill_log::Error::Fenced { place: "s3://bucket".to_owned() });
+        let reason = WaitReason::from(error).context("cannot read");
+        assert!(reason.to_string().contains("s3://bucket"), "{reason}");
+        let expected = "cannot read: the broker's storage is unavailable; see the broker's log";
+        assert_eq!(reason.redacted(), expected);
     }
 }

@@ -1,6 +1,6 @@
 //! The broker itself: status, backups, tokens and the audit log.
 
-use logmill_engine::{Error, NewToken, Principal};
+use logmill_engine::{Error, NewToken, Principal, WaitReason};
 use logmill_model::{Right, Rights, Secret, TokenName};
 use logmill_wire::ops;
 use serde_json::{Value, json};
@@ -23,10 +23,17 @@ impl Handler for ops::Status {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let mut status = list(cx, |cx| Handle::current().block_on(cx.engine().status())).await?;
-        // Only administrators may list tokens.
+        let mut status = list(cx, |cx| {
+            let format = |reason: &WaitReason| cx.format_locations(reason);
+            Handle::current().block_on(cx.engine().status_with(&format))
+        })
+        .await?;
+        // Only administrators may list tokens, and see paths.
         if !cx.allows(Permission::Administrator) {
             status.unreadable_access_keys.clear();
+            for corruption in &mut status.corrupt {
+                "a file of the log".clone_into(&mut corruption.file);
+            }
         }
         Ok(status)
     }
