@@ -9,5 +9,6 @@ mod plans;
 mod producers;
 mod queues;
 mod rules;
+mod startup;
 mod visible;
 mod webhooks;

@@ -328,3 +328,36 @@ impl LogStore for SlateStore {
         Box::pin(std::future::ready(Ok(usage)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use object_store::memory::InMemory;
+    use tokio::sync::mpsc;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    async fn open(bucket: &Arc<Bucket>, on_fatal: OnFatal) -> (Arc<Ownership>, OpenLog) {
+        let ownership = Arc::new(Ownership::alone("memory:"));
+        let store = SlateStore::new(Arc::clone(bucket), ShardId(0), Arc::clone(&ownership));
+        let opened = LogStore::open(&store, ExpectedState::default(), on_fatal).await.unwrap();
+        (ownership, opened)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_panic_of_the_ownership_check_is_fatal() {
+        let bucket = Bucket::in_store(Arc::new(InMemory::new()), Path::default(), "memory:", false);
+        let bucket = Arc::new(bucket.await.unwrap());
+        let (report, mut reported) = mpsc::channel(1);
+        // The check calls this when it finds the next owner.
+        let on_fatal = Arc::new(move |error: &Error| {
+            assert!(!matches!(error, Error::Fenced { .. }), "scripted");
+            drop(report.try_send(error.clone()));
+        });
+        let (ownership, _former) = open(&bucket, on_fatal).await;
+        let _next = open(&bucket, Arc::new(|_: &Error| ())).await;
+        ownership.dispute();
+        let error = timeout(Duration::from_secs(30), reported.recv()).await.unwrap().unwrap();
+        assert!(matches!(error, Error::Panicked { task: "ownership check" }), "{error}");
+    }
+}

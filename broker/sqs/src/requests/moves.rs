@@ -20,6 +20,7 @@ use logmill_wire::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::api::Client;
@@ -156,12 +157,8 @@ pub(crate) async fn start(
     });
     moves.add(Arc::clone(&task))?;
     let task_handle = task.handle.clone();
-    tokio::spawn(async move {
-        let running = Arc::clone(&task);
-        let end = tokio::spawn(async move { running.run(&handle, target).await }).await;
-        let end = end.unwrap_or_else(|_| Err(Error::new(Kind::Internal, "the task panicked")));
-        *task.end.lock() = Some(end);
-    });
+    let running = Arc::clone(&task);
+    tokio::spawn(task.finish(tokio::spawn(async move { running.run(&handle, target).await })));
     Ok(Started { task_handle })
 }
 
@@ -231,6 +228,13 @@ impl Moves {
 impl Task {
     fn end(&self) -> Option<Result<(), Error>> {
         self.end.lock().clone()
+    }
+
+    /// Records how the work ends, also if it panics.
+    async fn finish(self: Arc<Self>, work: JoinHandle<Result<(), Error>>) {
+        let end = work.await;
+        let end = end.unwrap_or_else(|_| Err(Error::new(Kind::Internal, "the task panicked")));
+        *self.end.lock() = Some(end);
     }
 
     /// Omits a destination that the client may not see, and the failure reason, which may name it.
@@ -435,6 +439,35 @@ async fn send(writer: &TopicWriter, polled: &Polled, moved: &AtomicU64) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn task() -> Arc<Task> {
+        Arc::new(Task {
+            handle: String::new(),
+            source: "q".parse().unwrap(),
+            topics: Vec::new(),
+            source_arn: String::new(),
+            target_arn: None,
+            per_second: None,
+            started: Timestamp::ZERO,
+            total: 0,
+            moved: AtomicU64::new(0),
+            discarded: AtomicU64::new(0),
+            is_canceled: AtomicBool::new(false),
+            end: Mutex::default(),
+        })
+    }
+
+    #[tokio::test]
+    async fn a_task_that_panics_fails_and_lets_another_start() {
+        let (moves, first) = (Moves::default(), task());
+        moves.add(Arc::clone(&first)).unwrap();
+        moves.add(task()).unwrap_err();
+        Arc::clone(&first).finish(tokio::spawn(async { panic!("scripted") })).await;
+        let status = first.status(|_| true);
+        assert_eq!(status.status, "FAILED");
+        assert_eq!(status.failure_reason.unwrap(), "the task panicked");
+        moves.add(task()).unwrap();
+    }
 
     #[test]
     fn a_failure_reason_counts_every_message_and_lists_the_most_frequent_reasons() {
