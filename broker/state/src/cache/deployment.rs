@@ -514,6 +514,11 @@ impl DeploymentState {
         contents.flushed_time = Some(stamp.time);
     }
 
+    /// The size of what is loaded so far.
+    pub(crate) fn loaded_bytes(&self) -> u64 {
+        self.inner.lock().lanes.values().map(|lane| lane.layers.read().bytes).sum()
+    }
+
     /// Declares that the state is a checkpoint with this stamp. If loading it has created files, they
     /// are useless after a restart until the next flush, which is therefore due.
     pub(crate) fn start_at(&self, stamp: Stamp) {

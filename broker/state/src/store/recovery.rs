@@ -17,7 +17,7 @@ use crate::cache::deployment::DeploymentState;
 use crate::cache::disk::Disk;
 use crate::cache::lane::LaneState;
 use crate::cache::position::unseal;
-use crate::cache::{Cache, Change, StateUnavailable, blocking, cost};
+use crate::cache::{Cache, Change, KEY_OVERHEAD_BYTES, StateUnavailable, blocking, cost};
 use crate::corrupt::ADVICE;
 use crate::database::Database;
 use crate::internal::StateRecord;
@@ -131,10 +131,22 @@ impl Loader {
         if !cache.matches(self.partition, stamp).await? {
             return unusable("its cache does not match the log");
         }
+        if self.is_outdated(cache, stamp.high).await {
+            return unusable("its cache is far behind a checkpoint");
+        }
         if !self.fold_log(true).await? {
             return unusable("the log was compacted after its cache");
         }
         Ok(true)
+    }
+
+    /// Whether a checkpoint is cheaper to load than the changes between an adopted cache and it, as after
+    /// another broker has owned the shard.
+    async fn is_outdated(&self, cache: &Cache, position: Offset) -> bool {
+        let bytes = self.state.loaded_bytes().saturating_add(cache.budget.checkpoint_bytes);
+        let is_far = |offset| position.distance_to(offset) > bytes / KEY_OVERHEAD_BYTES as u64;
+        is_far(self.log.end_offset(self.partition))
+            && self.checkpoints().await.first().is_some_and(|newest| is_far(newest.stamp.low))
     }
 
     /// The checkpoints to try, newest first. Failures are logged, since the log is a substitute.

@@ -571,6 +571,33 @@ async fn the_cache_and_checkpoints_of_a_diverged_or_longer_log_are_not_used() {
 }
 
 #[tokio::test]
+async fn a_cache_that_is_far_behind_a_checkpoint_is_replaced_by_it() {
+    for (fills, is_kept) in [(1, true), (4, false)] {
+        let mut site = Site::new();
+        let broker = site.start().await;
+        site.fill(&broker, 1).await;
+        broker.crash().await;
+        let database = fs::read_dir(site.cache()).unwrap().next().unwrap().unwrap().path();
+        let aside = site.dir.path().join("aside");
+        fs::rename(site.cache(), &aside).unwrap();
+
+        // Another broker owns the shard.
+        let broker = site.start().await;
+        for at in 0..fills {
+            site.fill(&broker, 2 + at).await;
+        }
+        assert!(broker.task.write_checkpoints().await);
+        broker.crash().await;
+        fs::remove_dir_all(site.cache()).unwrap();
+
+        fs::rename(aside, site.cache()).unwrap();
+        let broker = site.start().await;
+        site.check(&broker);
+        assert_eq!(database.exists(), is_kept);
+    }
+}
+
+#[tokio::test]
 async fn a_checkpoint_replaces_the_log_before_it() {
     let mut site = Site::new();
     let broker = site.start().await;
