@@ -112,6 +112,10 @@ impl StateTask {
                     sweep_at = Instant::now();
                 }
             }
+            // A deployment may have been created and deleted since the last round.
+            if self.db.states.lock().keys().any(|partition| !consumers.contains_key(partition)) {
+                sweep_at = Instant::now();
+            }
             known = consumers;
             self.record_metrics(&known);
             if Instant::now() >= checkpoint_at && !self.write_checkpoints().await {

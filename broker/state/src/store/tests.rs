@@ -15,6 +15,7 @@ use logmill_model::{
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
+use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::DIRECTORY;
 use super::*;
@@ -634,6 +635,32 @@ async fn written_deletions_take_the_index_along_and_a_deleted_deployment_leaves_
     broker.append(PartitionId::CATALOG, &deployment(None)).await;
     broker.task.sweep().await.unwrap();
     assert!(files(&site.cache()).is_empty() && site.checkpoints().await.is_empty());
+}
+
+#[tokio::test]
+async fn the_state_of_a_deployment_that_was_deleted_between_two_rounds_is_released() {
+    async fn until(has_happened: impl Fn() -> bool) {
+        let wait = async {
+            while !has_happened() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), wait).await.unwrap();
+    }
+    let site = Site::new();
+    let broker = site.start().await;
+    let scratch = site.cache().join("scratch-1-2");
+    fs::create_dir_all(&scratch).unwrap();
+    let stop = CancellationToken::new();
+    let running = tokio::spawn(broker.task.clone().run(stop.clone()));
+    // The first round sweeps in any case.
+    until(|| !scratch.exists()).await;
+    let deleted = DeploymentState::new(DeploymentId(1));
+    deleted.recover(&broker.db).await.unwrap();
+    until(|| deleted.is_retired()).await;
+    assert!(!broker.state.is_retired());
+    stop.cancel();
+    running.await.unwrap();
 }
 
 #[tokio::test]
