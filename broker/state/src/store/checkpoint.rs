@@ -144,8 +144,8 @@ impl Checkpoint {
         (0..self.chunks.len()).filter(|number| has_lane(&self.chunks[*number])).collect()
     }
 
-    /// The entries of a chunk; `None` after a failure, which is reported. A corrupt checkpoint is
-    /// withdrawn.
+    /// The entries of a chunk; `None` if the checkpoint was pruned, and after a failure, which is
+    /// reported. A corrupt checkpoint is withdrawn.
     pub(super) async fn read(&self, cache: &Cache, number: usize) -> Option<Vec<StateRecord>> {
         let chunk = path(&self.name, number);
         let bytes = cache.objects.get(&chunk).await;
@@ -162,8 +162,13 @@ impl Checkpoint {
 
 /// Reports a corrupt object, and removes the manifest of its checkpoint.
 async fn withdraw(cache: &Cache, partition: PartitionId, name: &str, object: &str) {
+    let manifest = path(name, MANIFEST);
+    // [`prune`] removes the manifest first, and may do so while a checkpoint is read.
+    if let Ok(None) = cache.objects.get(&manifest).await {
+        return;
+    }
     report(partition, "skipping a corrupt checkpoint", &format!("{object} is damaged or missing"));
-    if let Err(error) = cache.objects.delete(&path(name, MANIFEST)).await {
+    if let Err(error) = cache.objects.delete(&manifest).await {
         report(partition, "failed to remove a checkpoint", &error);
     }
 }
