@@ -13,7 +13,7 @@ async fn start() -> Broker {
 }
 
 /// Waits until the topic's first partition starts at this offset.
-async fn starts_at(broker: &Broker, topic: &str, offset: u64) {
+pub(crate) async fn starts_at(broker: &Broker, topic: &str, offset: u64) {
     let admin = broker.admin().await;
     until("retention moves the start", async || {
         let topic = admin.topic(topic.parse().unwrap()).await.unwrap();

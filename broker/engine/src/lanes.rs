@@ -182,6 +182,11 @@ impl Lane {
         }
         if let Some(lost) = self.drivers.iter().position(LaneDriver::is_lost) {
             self.halt_lost(lost).await;
+        } else if self.has_lost_table() {
+            tracing::error!("the lane is lost: retention deleted an uncopied record of a table");
+            // Its description follows from its cursor.
+            self.home().status.report(None);
+            self.halt().await;
         } else if self.context.breaker.is_open() {
             self.halt_for_pause().await;
         } else if let Some(input) = self.next_redrive() {
@@ -204,8 +209,9 @@ impl Lane {
     /// Whether another run can start and nothing else takes priority.
     fn has_next_run(&mut self) -> bool {
         let has_request = self.home().stop.is_cancelled() || self.next_redrive().is_some();
-        let must_halt =
-            self.drivers.iter().any(LaneDriver::is_lost) || self.context.breaker.is_open();
+        let must_halt = self.drivers.iter().any(LaneDriver::is_lost)
+            || self.has_lost_table()
+            || self.context.breaker.is_open();
         self.observe();
         !has_request && !must_halt && self.has_available()
     }

@@ -1,10 +1,12 @@
 //! Each lane copies the tables of its deployment.
 
-use logmill_client::DeploymentDescription;
+use logmill_client::{DeploymentDescription, LaneState};
 use logmill_model::partition_of_key;
-use logmill_tests::record;
+use logmill_tests::{Setup, record};
+use serde_json::{Value, json};
 
 use super::fixture::{Fixture, find_key, of_key, tombstone};
+use crate::e2e::retention::starts_at;
 
 fn state_bytes(deployment: &DeploymentDescription) -> Vec<Option<u64>> {
     deployment.stream_lanes.iter().map(|lane| lane.state_bytes).collect()
@@ -62,4 +64,82 @@ async fn a_table_has_the_latest_rows_although_its_topic_has_grown() {
     fixture.deploy_script("--on in --table rates").await;
     fixture.send("in", record("k", format!("lookup rates {moved}"))).await;
     assert_eq!(fixture.outputs(1).await, [format!("k {moved}=new")]);
+}
+
+/// Deploys `s` with two lanes, which copy `x` and `y` of the table `rates`. While it is paused, retention removes
+/// offsets 2 and 3, which replace `x` and delete `y`. Offset 4 is `z`.
+async fn lose_rows() -> Fixture {
+    let config = Some("retention_interval_ms = 20".to_owned());
+    let setup = Setup { config, ..Setup::default() };
+    let fixture = Fixture::start_with(setup, &[("in", 2), ("rates", 1)]).await;
+    fixture.send_all("rates", [record("x", "old"), record("y", "old")]).await;
+    fixture.deploy_script("--on in --table rates").await;
+    let other = find_key(|key| partition_of_key(key, 2) != partition_of_key(b"k", 2));
+    fixture.ask("in", record(&other, "say copied")).await;
+    assert_eq!(fixture.ask("in", record("k", "count c")).await, "k c=1");
+    fixture.run("module pause s").await.ok();
+    fixture.send_all("rates", [record("x", "new"), tombstone("y")]).await;
+    fixture.run("topic alter rates --retention-time 1ms --yes").await.ok();
+    starts_at(&fixture, "rates", 4).await;
+    fixture.run("topic alter rates --retention-time unlimited").await.ok();
+    fixture.send("rates", record("z", "new")).await;
+    fixture
+}
+
+#[tokio::test]
+async fn a_lane_that_lost_records_of_a_table_is_halted_until_it_skips_them() {
+    let fixture = lose_rows().await;
+    fixture.send("in", record("k", "lookup rates x; lookup rates z; count c")).await;
+    let lost = json!([{"topic": "rates", "partition": 0, "lost": {"from": 2, "to": 4}}]);
+    let resumed = fixture.json::<Value>("module resume s").await;
+    assert_eq!(resumed, json!({"resumed": "s", "skipped": [], "lost": lost, "corrupt": []}));
+    // Both lanes have looked at the table.
+    let has_looked =
+        |found: &DeploymentDescription| found.stream_lanes.iter().all(|lane| lane.table_lag == 3);
+    let described = fixture.described("s", has_looked).await;
+    assert_eq!(described.display_state(), "halted: 2 of 2 lanes lost");
+    let reason = "retention removed offsets 2 to 4 (exclusive) of table rates/0";
+    let status = fixture.run("status").await.ok().stdout;
+    assert!(status.contains(&format!("lost: s: lane 1: {reason}")), "{status}");
+    let shown = fixture.run("module describe s").await.ok().stdout;
+    assert!(shown.contains(reason) && shown.contains("module resume s --skip-lost"), "{shown}");
+
+    fixture.send("rates", record("x", "newer")).await;
+    let skipped = fixture.json::<Value>("module resume s --skip-lost").await;
+    assert_eq!(skipped, json!({"resumed": "s", "skipped": lost, "lost": [], "corrupt": []}));
+    assert_eq!(fixture.outputs(5).await[2..], ["k x=newer", "k z=new", "k c=2"]);
+
+    let data = fixture.broker.kill().await;
+    let fixture = Fixture::open(Setup::on(&data)).await;
+    assert_eq!(fixture.ask("in", record("k", "lookup rates y")).await, "k y=old");
+    let described = fixture.describe("s").await;
+    assert!(described.lanes.iter().all(|lane| lane.state == LaneState::Running), "{described:?}");
+    assert_eq!(described.counts.lost, 0);
+    // A replay does not take the skip for a reset, which would count from 1 again.
+    let replay: Vec<Value> = fixture.run("replay s --from earliest -o json").await.ok().json();
+    let summary = replay.last().unwrap();
+    assert_eq!(
+        [&summary["records"], &summary["differences"]],
+        [&json!(4), &json!(0)],
+        "{replay:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_lane_that_copies_a_table_anew_begins_at_its_start() {
+    for is_reset in [true, false] {
+        let fixture = lose_rows().await;
+        if is_reset {
+            fixture.run("module reset s --to latest --forget-state --yes").await.ok();
+            fixture.run("module resume s").await.ok();
+        } else {
+            fixture.deploy_script("--table other").await;
+            fixture.run("module resume s").await.ok();
+            fixture.send("in", record("k", "delete c")).await;
+            fixture.described("s", |found| state_bytes(found) == [Some(0), Some(0)]).await;
+            fixture.deploy_script("--table rates").await;
+        }
+        fixture.send("in", record("k", "lookup rates y; lookup rates z")).await;
+        assert_eq!(fixture.outputs(4).await[2..], ["k y=-", "k z=new"], "reset: {is_reset}");
+    }
 }

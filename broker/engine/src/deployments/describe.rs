@@ -8,7 +8,7 @@ use logmill_state::internal::{DeploymentRecord, FailedAttempts};
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, LostOffsets,
-    ModuleLogLine, RequestsDescription,
+    ModuleLogLine, RequestsDescription, SkippedLane,
 };
 
 use crate::Error;
@@ -87,6 +87,7 @@ impl Deployments {
         let order = version.settings.delivery().map(|delivery| delivery.order);
         let filter = version.settings.selection().filter;
         let timers = version.settings.timers().and_then(|topic| catalog.topic(topic));
+        let stream_lanes = self.stream_lanes(catalog, name, format);
         let mut counts = Counts::default();
         let mut lanes = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
@@ -114,6 +115,11 @@ impl Deployments {
                     _ => None,
                 }
             });
+            let lost_table = (lane.source.index as usize)
+                .checked_rem(stream_lanes.len())
+                .and_then(|index| stream_lanes[index].lost_table.as_ref())
+                .filter(|_| lost.is_none() && !status.is_corrupt);
+            let waiting = lost_table.map(|table| lost_table_reason(name, table)).or(waiting);
             let open = status.limit.as_ref().map_or(0, |limit| limit.records);
             lanes.push(LaneDescription {
                 topic: topic.clone(),
@@ -125,6 +131,7 @@ impl Deployments {
                 state: match lost {
                     _ if status.is_corrupt => LaneState::Corrupt,
                     Some(_) => LaneState::Lost,
+                    None if lost_table.is_some() => LaneState::Lost,
                     None if status.is_halted => LaneState::Halted,
                     None => LaneState::Running,
                 },
@@ -144,7 +151,7 @@ impl Deployments {
             limits: record.limits,
             sources: version.settings.on.clone(),
             lanes,
-            stream_lanes: self.stream_lanes(catalog, name, format),
+            stream_lanes,
             counts,
             open_dead_letters: version
                 .settings
@@ -270,5 +277,14 @@ fn lost_reason(name: &DeploymentName, LostOffsets { from, to }: LostOffsets) -> 
     format!(
         "retention removed the lane's next records, {from} to {to} (exclusive); \
          `logmill module resume {name} --skip-lost` continues at {to}"
+    )
+}
+
+/// Why a stream module's lane is lost if the cause is a table, as text for the user.
+fn lost_table_reason(name: &DeploymentName, table: &SkippedLane) -> String {
+    let SkippedLane { topic, partition, lost: LostOffsets { from, to } } = table;
+    format!(
+        "retention removed offsets {from} to {to} (exclusive) of table {topic}/{partition} before the lane copied them; \
+         `logmill module resume {name} --skip-lost` continues at {to}, with rows that may be out of date"
     )
 }

@@ -1,11 +1,11 @@
-//! Skips the lost records of lanes whose next record was removed by retention.
+//! Skips the lost records of lanes whose next record, of a source or a table, was removed by retention.
 
-use logmill_model::{DeploymentName, DesiredState, LaneId, Owner};
+use itertools::Itertools as _;
+use logmill_model::{DeploymentName, DesiredState, Owner, PartitionId};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::Delivery;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
 use logmill_state::views::catalog::Catalog;
-use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::{LostOffsets, SkippedLane};
 
 use crate::Error;
@@ -15,7 +15,7 @@ use crate::settings::{check_owner, require_complete_reset};
 
 impl Deployments {
     /// Resumes like [`resume`](Self::resume), and moves each lost lane to the first available record. The
-    /// skipped records are counted as `lost`, durably.
+    /// skipped records of sources are counted as `lost`, durably. Those of tables are only returned.
     ///
     /// # Errors
     /// As `resume`.
@@ -41,11 +41,14 @@ impl Deployments {
         let found = self.db.views.catalog().existing(name)?.owner.clone();
         check_owner(format_args!("deployment {name}"), found.as_ref(), owner.as_ref())?;
         require_complete_reset(&self.db.views.catalog(), name)?;
-        let mut all = Vec::new();
+        let mut all = Vec::<SkippedLane>::new();
         loop {
             let skipped = self.db.change_catalog(|catalog| self.plan_skip(name, catalog)).await?;
             if skipped.is_empty() {
-                return Ok(all);
+                // Each lane of a stream module has its own position in a table.
+                let key =
+                    |lane: &SkippedLane| (lane.topic.clone(), lane.partition, lane.lost.from.0);
+                return Ok(all.into_iter().unique_by(key).collect());
             }
             all.extend(skipped);
         }
@@ -64,25 +67,39 @@ impl Deployments {
             let running = DeploymentRecord { state: DesiredState::Running, ..(**record).clone() };
             change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(running)));
         }
+        let tables =
+            catalog.active_version(name).map_or(&[][..], |version| version.settings.tables());
+        let mut positions = 0;
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
-            let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
-            let Some(lost) = self.db.lost(record.world, lane, &cursor) else { continue };
-            if change.cursors.len() + cursor.parked_records.len() > PARKED_RECORDS_MAX
+            let (changes, lost) = if let Some(lost) = self.db.lost(record.world, lane, &cursor) {
+                let changes = Delivery::move_cursor(&cursor, |delivery| delivery.accept_loss(lost));
+                (changes, vec![(lane.source, lost)])
+            } else {
+                let lost = self.db.lost_tables(catalog, tables, lane, &cursor.record);
+                if lost.is_empty() {
+                    continue;
+                }
+                (Delivery::skip_lost_tables(&cursor, &lost), lost)
+            };
+            positions += cursor.record.stream.as_ref().map_or(0, |progress| progress.tables.len());
+            if change.cursors.len() + cursor.parked_records.len() + positions > PARKED_RECORDS_MAX
                 && !skipped.is_empty()
             {
                 break;
             }
-            skip(&mut change, lane, &cursor, lost);
-            let topic = topic.clone();
-            let partition = lane.source.index;
-            skipped.push(SkippedLane { topic, partition, lost });
+            change.cursors.extend(changes.records(lane));
+            change.preconditions.push(changes.precondition(lane));
+            skipped.extend(lost.into_iter().filter_map(|lost| describe_loss(catalog, lost)));
         }
         Ok((change, skipped))
     }
 }
 
-fn skip(change: &mut CatalogChange, lane: LaneId, cursor: &LaneCursor, lost: LostOffsets) {
-    let changes = Delivery::move_cursor(cursor, |delivery| delivery.accept_loss(lost));
-    change.cursors.extend(changes.records(lane));
-    change.preconditions.push(changes.precondition(lane));
+/// Names the partition of lost offsets; `None` if its topic was deleted.
+pub(super) fn describe_loss(
+    catalog: &Catalog,
+    (partition, lost): (PartitionId, LostOffsets),
+) -> Option<SkippedLane> {
+    let topic = catalog.topic_name(partition.topic)?.clone();
+    Some(SkippedLane { topic, partition: partition.index, lost })
 }

@@ -13,6 +13,7 @@ use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::StreamLaneDescription;
 
 use crate::deployments::Deployments;
+use crate::deployments::lost::describe_loss;
 use crate::lanes::status::LaneStatus;
 use crate::lanes::stream::upstream::{Upstream, slowest_writer};
 use crate::rules::wait::{FormatReason, WaitReason};
@@ -90,6 +91,9 @@ impl Deployments {
                 Some(status.next_due[domain as usize]?.ms_until(clocks.get(domain)))
             });
             let held = status.watermark_holder.and_then(&mut holder);
+            let lost = cursors.get(&home).and_then(|cursor| {
+                self.db.lost_tables(catalog, &stream.tables, home, &cursor.record).first().copied()
+            });
             let moved = |time: Timestamp| Some(time).filter(|time| *time > Timestamp::ZERO);
             lanes.push(StreamLaneDescription {
                 lane: home.source.index,
@@ -100,6 +104,7 @@ impl Deployments {
                 watermark_held_by: held.map(|holder| holder.cause),
                 timer_lag_ms: timer_lags.max().unwrap_or(0),
                 table_lag: status.table_lag,
+                lost_table: lost.and_then(|lost| describe_loss(catalog, lost)),
                 future_records: progress.map_or(0, |progress| progress.future_records),
             });
         }

@@ -78,6 +78,16 @@ impl Lane {
         unread.filter(|(_, unread)| !unread.is_empty()).collect()
     }
 
+    /// Whether retention has removed table records that the lane has yet to copy.
+    pub(super) fn has_lost_table(&self) -> bool {
+        let home = self.home();
+        self.context.stream.as_ref().is_some_and(|context| {
+            let catalog = self.db.views.catalog();
+            let tables = &context.spec.tables;
+            !self.db.lost_tables(&catalog, tables, home.id, home.delivery.cursor()).is_empty()
+        })
+    }
+
     /// Whether a run would fire a timer, copy a table or advance the watermark, as of the last
     /// [observation](Self::observe).
     pub(super) fn has_stream_work(&self) -> bool {

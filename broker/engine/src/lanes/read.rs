@@ -101,7 +101,7 @@ impl ReadAhead {
 /// The table records that a stream module's lane has not copied yet.
 pub(super) struct TableBatches {
     pub(super) batches: Vec<StoredBatch>,
-    /// Where partitions continue whose next records no longer exist.
+    /// Where partitions continue: after an accepted loss, or at their start if they were never copied.
     pub(super) skipped: Vec<(PartitionId, Offset)>,
     /// Whether the batches reach the ends of all tables.
     pub(super) is_complete: bool,
@@ -229,10 +229,13 @@ impl Lane {
         let bytes_max = READ_BYTES_MAX / unread_tables.len().max(1);
         for (partition, unread) in unread_tables {
             let log = &self.db.log;
-            let from = log.after_accepted(partition, unread.start.max(log.start_offset(partition)));
+            let is_first = unread.start == Offset::ZERO;
+            let from = if is_first { log.start_offset(partition) } else { unread.start };
+            let from = log.after_accepted(partition, from);
             tables.skipped.extend((from > unread.start).then_some((partition, from)));
             let read = match self.db.read(partition, from, bytes_max).await {
                 Ok(read) => read,
+                // The next step finds the lane lost, or begins at the new start.
                 Err(Error::OffsetOutOfRange { .. }) => return Break(Interrupt::Restart),
                 Err(error) => return Break(Interrupt::Wait(error.into())),
             };

@@ -26,6 +26,27 @@ impl Database {
         is_lost.then_some(LostOffsets { from, to })
     }
 
+    /// The offsets of `tables` that retention has removed before a stream module's lane copied them. `cursor`
+    /// is that of its partition of the timers topic, `home`. A lane that has never copied a partition has no
+    /// rows from it that could be outdated, and begins at its start.
+    pub fn lost_tables(
+        &self,
+        catalog: &Catalog,
+        tables: &[TopicName],
+        home: LaneId,
+        cursor: &CursorRecord,
+    ) -> Vec<(PartitionId, LostOffsets)> {
+        let progress = cursor.stream.as_deref().filter(|_| self.quarantine.lane(home).is_none());
+        let Some(progress) = progress else { return Vec::new() };
+        let topics = tables.iter().filter_map(|name| catalog.topic(name));
+        let lost = topics.flat_map(|topic| topic.partition_ids()).filter_map(|partition| {
+            let from = progress.table_position(partition);
+            let to = self.log.start_offset(partition);
+            (Offset::ZERO < from && from < to).then_some((partition, LostOffsets { from, to }))
+        });
+        lost.collect()
+    }
+
     /// Creates a cursor for each new lane and deletes those of removed sources. Other lanes keep theirs.
     /// Returns where the lanes of the sources start. Those of a timers topic start at its end.
     pub fn plan_lanes(

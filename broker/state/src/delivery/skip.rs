@@ -1,6 +1,6 @@
 //! Moves the cursor past records that no longer exist, or to a position set by an operator.
 
-use logmill_model::{Offset, Timestamp};
+use logmill_model::{Offset, PartitionId, Timestamp};
 use logmill_wire::LostOffsets;
 
 use super::leases::Leases;
@@ -108,6 +108,20 @@ impl Delivery {
         };
         self.cursor.counts.lost += 1;
         Some(*dead_letter)
+    }
+
+    /// Moves the table positions of a stopped lane past lost offsets. The cursor stays where it is and keeps
+    /// its generation: a replay takes a new generation of this cursor for a reset of the lane's state.
+    pub fn skip_lost_tables(
+        durable: &LaneCursor,
+        lost: &[(PartitionId, LostOffsets)],
+    ) -> DeliveryChanges {
+        let mut delivery = Self::load(DeliveryPolicy::default(), durable, Timestamp(u64::MAX));
+        let progress = delivery.cursor.stream.get_or_insert_default();
+        for (partition, offsets) in lost {
+            progress.set_table_position(*partition, offsets.to);
+        }
+        delivery.commit()
     }
 
     /// Moves the cursor of a stopped lane for an operator. It gets a new generation, so that commits which

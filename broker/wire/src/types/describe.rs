@@ -237,7 +237,7 @@ named_enum! {
         /// It runs if its deployment runs.
         #[default]
         Running = "running",
-        /// Halted until the loss is skipped: retention removed its next record.
+        /// Halted until the loss is skipped: retention removed its next record, of a source or a table.
         Lost = "lost",
         /// Halted until the loss is accepted: its next records or its cursor cannot be read.
         Corrupt = "corrupt",
@@ -255,7 +255,7 @@ pub struct LostOffsets {
     pub to: Offset,
 }
 
-/// A lane that skipped lost offsets.
+/// A partition with offsets that a lane has lost or skipped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedLane {
     /// The topic.
@@ -284,7 +284,8 @@ pub struct LaneDescription {
     /// Its state.
     #[serde(default)]
     pub state: LaneState,
-    /// The lost offsets, if it is lost.
+    /// The lost offsets of this partition, if it is lost. For a table, see
+    /// [`StreamLaneDescription::lost_table`].
     pub lost: Option<LostOffsets>,
     /// When a queue or webhook last skipped records that retention had removed, if that was within
     /// a day. The deployment counts them as `lost`.
@@ -320,6 +321,9 @@ pub struct StreamLaneDescription {
     pub timer_lag_ms: u64,
     /// Records of its tables that it has not copied yet.
     pub table_lag: u64,
+    /// The first partition of its tables from which retention removed records that it had not copied. The
+    /// lane is then [lost](LaneState::Lost).
+    pub lost_table: Option<SkippedLane>,
     /// Records whose event time was too far ahead of their append time to move the watermark.
     pub future_records: u64,
 }

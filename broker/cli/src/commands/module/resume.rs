@@ -8,15 +8,16 @@ use crate::{Output, Result, Session};
 
 /// Resume a paused deployment, or retry a failed one
 ///
-/// A lane is lost if retention removed its next record. It stays halted until you pass --skip-lost;
-/// other lanes continue. A lane that needs corrupt data stays halted until you accept the loss.
+/// A lane is lost if retention removed its next record, of a source or a table. It stays halted until
+/// you pass --skip-lost; other lanes continue. A lane that needs corrupt data stays halted until you
+/// accept the loss.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill module resume triage\n  \
     logmill module resume triage --skip-lost")]
 pub(crate) struct Args {
     /// The deployment
     name: DeploymentName,
-    /// Resume lost lanes at the first available record; skipped records count as lost
+    /// Resume lost lanes at the first available record; skipped source records count as lost
     #[arg(long)]
     skip_lost: bool,
 }
@@ -51,8 +52,10 @@ impl Args {
         let skipped = admin.call(resume).await?.unwrap_or_default();
         let mut lost = Vec::new();
         let mut corrupt = Vec::new();
-        let lanes = admin.deployment(self.name.clone()).await?.lanes;
-        let all = lanes.len();
+        let deployment = admin.deployment(self.name.clone()).await?;
+        let lanes = deployment.lanes;
+        let is_halted = !lanes.is_empty()
+            && lanes.iter().all(|lane| matches!(lane.state, LaneState::Lost | LaneState::Corrupt));
         for LaneDescription { topic, partition, state, waiting, lost: offsets, .. } in lanes {
             match (state, offsets) {
                 (LaneState::Lost, Some(offsets)) => {
@@ -65,9 +68,9 @@ impl Args {
                 _ => {}
             }
         }
-        let halted = lost.len() + corrupt.len();
+        lost.extend(deployment.stream_lanes.into_iter().filter_map(|lane| lane.lost_table));
+        lost.dedup();
         let resumed = &self.name;
-        let is_halted = halted > 0 && halted == all;
         show(&mut session.output, &Resumed { resumed, skipped, lost, corrupt, is_halted })
     }
 }

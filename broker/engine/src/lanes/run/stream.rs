@@ -57,7 +57,7 @@ impl Run {
             if from > Offset::ZERO {
                 let topic = self.catalog.display_topic(partition.topic);
                 let text = format!(
-                    "offsets {from} to {next} (exclusive) of table {topic}/{} were removed before they were copied, so rows may be out of date; use compaction instead of retention for tables",
+                    "offsets {from} to {next} (exclusive) of table {topic}/{} were lost to corruption before they were copied, so rows may be out of date; produce the current rows again",
                     partition.index
                 );
                 self.context.spec().log.write(self.order.now, LogLevel::Error, None, &text);
