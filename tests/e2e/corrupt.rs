@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::PROGRAM;
 
 /// Flips a bit in the last occurrence of these bytes in the journal; returns the file's path.
-fn damage(data: &Path, bytes: &[u8]) -> PathBuf {
+pub(crate) fn damage(data: &Path, bytes: &[u8]) -> PathBuf {
     for entry in std::fs::read_dir(data.join("journal")).unwrap() {
         let path = entry.unwrap().path();
         let mut file = std::fs::read(&path).unwrap();

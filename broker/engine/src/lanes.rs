@@ -102,8 +102,9 @@ enum Interrupt {
     Halt(String),
     /// The state's cache has failed.
     Recover(ReadError),
-    /// These offsets of this input are unreadable.
-    Corrupt(usize, String, LostOffsets),
+    /// These offsets of this input are unreadable. Corruption of a table has no offsets, and is reported
+    /// for the home input.
+    Corrupt(usize, String, Option<LostOffsets>),
     /// The disk has no room for a commit of this class.
     WaitForSpace(CommitClass),
     /// A record is blocked on a claim.
@@ -269,7 +270,7 @@ impl Lane {
                 self.home().wait_to_retry().await;
             }
             Interrupt::Corrupt(input, why, lost) => {
-                self.drivers[input].status.report_corrupt(why, Some(lost));
+                self.drivers[input].status.report_corrupt(why, lost);
                 self.home().wait_to_retry().await;
             }
             Interrupt::WaitForSpace(class) => {

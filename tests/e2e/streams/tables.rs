@@ -6,6 +6,8 @@ use logmill_tests::{Setup, record};
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, find_key, of_key, tombstone};
+use crate::PROGRAM;
+use crate::e2e::corrupt::damage;
 use crate::e2e::retention::starts_at;
 
 fn state_bytes(deployment: &DeploymentDescription) -> Vec<Option<u64>> {
@@ -142,4 +144,34 @@ async fn a_lane_that_copies_a_table_anew_begins_at_its_start() {
         fixture.send("in", record("k", "lookup rates y; lookup rates z")).await;
         assert_eq!(fixture.outputs(4).await[2..], ["k y=-", "k z=new"], "reset: {is_reset}");
     }
+}
+
+#[tokio::test]
+async fn a_lane_halts_at_a_corrupt_record_of_a_table_until_the_loss_is_accepted() {
+    let fixture = Fixture::start(&[("in", 1), ("rates", 1)]).await;
+    fixture.deploy_script("--on in --table rates --paused").await;
+    for (key, value) in [("x", "old"), ("x", "this one rots"), ("y", "last")] {
+        fixture.logmill(&["produce", "rates", value, "--key", key]).await.ok();
+    }
+    fixture.send("in", record("k", "lookup rates x; lookup rates y")).await;
+    let (_, _, data) = fixture.broker.terminate().await;
+    damage(data.path(), b"this one rots");
+
+    let fixture = Fixture::open(Setup::on(&data)).await;
+    fixture.run("module resume s").await.ok();
+    fixture.described("s", |found| found.display_state() == "halted: 1 of 1 lanes corrupt").await;
+    let reason = "rates/0 is corrupt from offset 1 to 2 (exclusive)";
+    for command in ["module describe s", "status"] {
+        let shown = fixture.run(command).await.ok().stdout;
+        let has_advice = |line: &str| line.contains(reason) && line.contains("--accept-loss");
+        assert!(shown.lines().any(has_advice) && !shown.contains("resume from offset"), "{shown}");
+    }
+    assert_eq!(fixture.outputs(0).await, Vec::<String>::new());
+    let (_, _, data) = fixture.broker.terminate().await;
+
+    PROGRAM.run(&["inspect", "repair", data.path().to_str().unwrap(), "--accept-loss"]).await.ok();
+    let fixture = Fixture::open(Setup::on(&data)).await;
+    assert_eq!(fixture.outputs(2).await, ["k x=old", "k y=last"]);
+    let log = fixture.run("module logs s").await.ok().stdout;
+    assert!(log.contains("offsets 1 to 2 (exclusive) of table rates/0 were lost"), "{log}");
 }

@@ -12,6 +12,7 @@ use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
 
 use super::source::{corruption, covers};
+use super::stream::TIMERS;
 use super::stream::watermarks::is_in_future;
 use super::{Flow, Interrupt, Lane};
 use crate::Error;
@@ -237,7 +238,12 @@ impl Lane {
                 Ok(read) => read,
                 // The next step finds the lane lost, or begins at the new start.
                 Err(Error::OffsetOutOfRange { .. }) => return Break(Interrupt::Restart),
-                Err(error) => return Break(Interrupt::Wait(error.into())),
+                Err(error) => {
+                    return Break(match corruption(&error, from, false) {
+                        Some((why, _)) => Interrupt::Corrupt(TIMERS, why, None),
+                        None => Interrupt::Wait(error.into()),
+                    });
+                }
             };
             if let Some(last) = read.last().filter(|last| last.envelope.end_offset() < unread.end) {
                 cut = cut.min(last.envelope.csn);
@@ -263,7 +269,7 @@ impl Lane {
 
 fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
     match corruption(error, from.offset, is_redriven) {
-        Some((why, lost)) => Interrupt::Corrupt(from.input, why, lost),
+        Some((why, lost)) => Interrupt::Corrupt(from.input, why, Some(lost)),
         None => Interrupt::Wait(error.into()),
     }
 }
