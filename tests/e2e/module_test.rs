@@ -261,6 +261,33 @@ async fn the_watermark_follows_the_slowest_source_that_is_not_idle() {
 }
 
 #[tokio::test]
+async fn a_duration_advances_the_watermark_from_the_slowest_source_with_a_record() {
+    let modules = [
+        "on = ['a', 'b', 'empty'], out = ['out'], event_time = 'create-time', grace = '1s'",
+        "on = ['empty'], out = ['out'], event_time = 'create-time'",
+    ];
+    let steps = [
+        event("a", "x", "at 101000", 100_000),
+        event("b", "y", "at 102000", 200_000),
+        json!({"advance_watermark": "2s"}),
+        json!({"advance_watermark": "1ms"}),
+        json!({"advance_watermark": "1s"}),
+    ];
+    let dir = with_steps("timed", &modules, &steps).await;
+    assert_eq!(fired(&results(dir.path(), "m0").await), ["4 x at", "5 y at"]);
+}
+
+#[tokio::test]
+async fn a_duration_needs_a_record_that_has_moved_the_watermark() {
+    for first in [json!({"advance_time": "1s"}), event("a", "k", "at 1000", START + 60_001)] {
+        let deploy = "on = ['a'], out = ['out'], event_time = 'create-time'";
+        let dir =
+            with_steps("timed", &[deploy], &[first, json!({"advance_watermark": "2m"})]).await;
+        test(dir.path(), &[]).await.rejected(1, "line 2: cannot advance the watermark of m0");
+    }
+}
+
+#[tokio::test]
 async fn a_watermark_follows_the_outputs_of_the_module_upstream() {
     let modules = [
         "on = ['out'], out = ['out=last'], event_time = 'upstream'",

@@ -47,6 +47,13 @@ impl LaneClocks {
         self.context.spec.event_time != EventTime::None
     }
 
+    /// The watermark, if the sources that have had no record did not hold it. `None` if nothing has moved it.
+    pub(super) fn watermark_origin(&self) -> Option<Timestamp> {
+        let lowest = self.inputs.iter().filter_map(|input| input.cursor().event_ts).min();
+        let current = Some(self.clocks.watermark).filter(|watermark| *watermark > Timestamp::ZERO);
+        current.max(lowest.map(|lowest| lowest.minus_ms(self.context.spec.grace_ms)))
+    }
+
     /// The time that the watermark follows, if that advances with the processing time.
     pub(super) fn moving_watermark(&self) -> Option<Timestamp> {
         match self.watermarks.as_ref().and_then(|watermarks| watermarks.followed) {

@@ -192,6 +192,13 @@ impl ModuleTest {
         clocks.has_event_time().then_some(clocks.current().watermark)
     }
 
+    /// The time from which a duration advances the [watermark](Self::watermark): the watermark itself, or that
+    /// of the slowest source that has had a record if it is later. `None` if neither has moved.
+    #[must_use]
+    pub fn watermark_origin(&self) -> Option<Timestamp> {
+        self.lane()?.clocks.as_ref()?.lane.watermark_origin()
+    }
+
     /// With the event time `upstream`, the lowest watermark of the modules that write its sources. `None` if a
     /// source has no writer, or one without a watermark. Valid once it has handled all their outputs.
     pub fn upstream_watermark(&self, modules: &[&Self]) -> Option<Timestamp> {

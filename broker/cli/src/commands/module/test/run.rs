@@ -120,8 +120,23 @@ impl Run<'_> {
             "the watermark cannot go back from {}",
             lowest.to_rfc3339()
         );
-        for (index, watermark) in watermarks {
-            self.modules[index].test.advance_watermark(target.time(watermark));
+        let origins: Vec<_> =
+            self.modules.iter().map(|module| module.test.watermark_origin()).collect();
+        let has_origin = watermarks.iter().any(|(index, _)| origins[*index].is_some());
+        for (index, _) in watermarks {
+            let Tested { module, test, records, .. } = &mut self.modules[index];
+            // Its first records may be the outputs that this step has just caused.
+            let origin = origins[index].or_else(|| test.watermark_origin());
+            let to = match (target, origin) {
+                (Target::To(time), _) => time,
+                (Target::By(ms), Some(origin)) => origin.plus_ms(ms),
+                (Target::By(_), None) if has_origin && *records == 0 => continue,
+                (Target::By(_), None) => bail!(
+                    "cannot advance the watermark of {} by a duration, because no record has moved it; give a time instead, or begin with `advance_time` if the event times are ahead of the processing time",
+                    module.name
+                ),
+            };
+            test.advance_watermark(to);
             self.settle()?;
         }
         Ok(())
