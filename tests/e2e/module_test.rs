@@ -350,3 +350,37 @@ async fn a_step_that_cannot_be_taken_is_an_error_with_its_line() {
         test(dir.path(), &[]).await.rejected(1, &format!("test.ndjson, line 2: {expected}"));
     }
 }
+
+#[tokio::test]
+async fn the_detail_of_a_failed_attempt_is_printed_but_not_stored() {
+    const SHOWN: &str = "m0, line 1: an attempt failed:\n    not-granted: HTTP request to 127.0.0.1:18777 is not granted";
+    let deploy =
+        ["on = ['a'], out = ['out', 'replies'], allow_http = ['127.0.0.1'], allow_private = true"];
+    let post = record("a", "k", "post http://127.0.0.1:18777/bill");
+    let dir = with_steps("timed", &deploy, &[post.clone(), json!({"respond": "*"})]).await;
+    let failed = test(dir.path(), &[]).await.rejected(1, "line 2: no HTTP request awaits");
+    assert!(failed.stdout.contains(SHOWN), "{failed}");
+
+    let dir = with_steps("timed", &deploy, &[post]).await;
+    let updated = test(dir.path(), &["--update"]).await.ok();
+    assert_eq!(updated.stdout.matches(SHOWN).count(), 1, "{updated}");
+    let passed = test(dir.path(), &[]).await.ok();
+    assert!(!passed.stdout.contains("failed"), "{passed}");
+    let path = dir.path().join("m0.ndjson");
+    let stored = std::fs::read_to_string(&path).unwrap();
+    assert!(stored.contains(r#""reason":"not-granted""#) && !stored.contains("18777"), "{stored}");
+    std::fs::write(path, "").unwrap();
+    let differs = test(dir.path(), &[]).await.rejected(3, "1 result of m0 differ");
+    assert!(differs.stdout.contains(SHOWN), "{differs}");
+}
+
+#[tokio::test]
+async fn the_printed_failures_are_distinct_and_limited() {
+    let mut steps = vec![record("a", "k", "broken 0"), json!({"advance_time": "1ms"})];
+    steps.extend((0..22).map(|number| record("a", "k", &format!("verb{}", number % 11))));
+    let dir = with_steps("timed", &["on = ['a'], out = ['out']"], &steps).await;
+    let shown = test(dir.path(), &["--update"]).await.ok().stdout;
+    assert!(shown.contains("m0, line 2: an attempt failed:\n    error: broken"), "{shown}");
+    assert_eq!(shown.matches("an attempt failed").count(), 10, "{shown}");
+    assert!(shown.contains("m0: 2 more failures not shown"), "{shown}");
+}

@@ -59,6 +59,8 @@ pub struct TestedRecord {
     pub attempts: Vec<TestedAttempt>,
     /// Its outputs, each with its hop count.
     pub outputs: Vec<(TopicName, Record, u8)>,
+    /// Why the module's attempts failed, in order. The details may differ between runs.
+    pub failures: Vec<Failure>,
 }
 
 /// An attempt at a record.
@@ -322,12 +324,12 @@ fn tested_record(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRe
         Ok((is_kept, writes)) => {
             let verdict = if is_kept { TracedVerdict::Done } else { TracedVerdict::Drop };
             let outputs = writes.into_iter().map(output).collect();
-            TestedRecord { attempts: vec![attempt(verdict)], outputs }
+            TestedRecord { attempts: vec![attempt(verdict)], outputs, failures: Vec::new() }
         }
         Err(failure) => {
             let reason = Some(format!("{}: {}", failure.reason, failure.detail));
             let rejected = TestedAttempt { reason, ..attempt(TracedVerdict::DeadLetter) };
-            TestedRecord { attempts: vec![rejected], outputs: Vec::new() }
+            TestedRecord { attempts: vec![rejected], outputs: Vec::new(), failures: vec![failure] }
         }
     }
 }
@@ -362,7 +364,8 @@ impl From<Handled> for TestedRecord {
         let Handled { decision, outputs, failures, dropped, .. } = handled;
         let failures_len = failures.len();
         let mut attempts: Vec<_> = failures
-            .into_iter()
+            .iter()
+            .cloned()
             .enumerate()
             .map(|(at, (failure, after_ms))| {
                 let is_last =
@@ -381,6 +384,7 @@ impl From<Handled> for TestedRecord {
         if !matches!(decision, Decision::DeadLettered(_)) {
             attempts.push(TestedAttempt { reason: dropped, ..attempt(decision.into()) });
         }
-        Self { attempts, outputs: outputs.into_iter().map(output).collect() }
+        let failures = failures.into_iter().map(|(failure, _)| failure).collect();
+        Self { attempts, outputs: outputs.into_iter().map(output).collect(), failures }
     }
 }

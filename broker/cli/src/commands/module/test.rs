@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use itertools::Itertools as _;
 use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestedRecord, TestedTimer};
-use logmill_model::{TimeDomain, Timestamp};
+use logmill_model::{FailureReason, TimeDomain, Timestamp};
 use logmill_wasm::{Runtime, Settings};
 use logmill_wire::{BytesJson, StateJson, TracedVerdict};
 use serde::Serialize;
@@ -24,7 +25,7 @@ use crate::{Failure, Output, Result, Session, usage};
 use run::{LineResult, Tested};
 use steps::Steps;
 
-/// Maximum differences shown per module.
+/// Maximum differences, and maximum failures, shown per module.
 const SHOWN_MAX: usize = 10;
 /// Maximum input lines that are also processed by a fresh instance, to check determinism.
 const FRESH_MAX: u64 = 100;
@@ -66,13 +67,19 @@ impl Args {
             let runtime = Runtime::new(Settings::default())?;
             let prepare = |(module, bytes): &(Module, Vec<u8>)| prepare(&runtime, module, bytes);
             let mut used = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
-            run::run(&mut used, &steps, false)?;
             let mut fresh = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
-            run::run(&mut fresh, &steps, true)?;
-            Ok((used, fresh))
+            let outcome = run::run(&mut used, &steps, false)
+                .and_then(|()| run::run(&mut fresh, &steps, true));
+            Ok((used, fresh, outcome))
         };
-        let (used, fresh) =
+        let (used, fresh, outcome) =
             tokio::task::spawn_blocking(work).await.context("the test was canceled")??;
+        if outcome.is_err() || self.update {
+            for tested in &used {
+                show_failures(&mut session.output, tested, |_| true)?;
+            }
+        }
+        outcome?;
         let mut failed = Vec::new();
         for (used, fresh) in used.into_iter().zip(fresh) {
             let name = used.module.name.clone();
@@ -148,11 +155,36 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
         output.text(format_args!("  - {}", shown(expected.get(*line))))?;
         output.text(format_args!("  + {}", shown(found.get(*line))))?;
     }
+    show_failures(output, tested, |line| differ.binary_search(&&line).is_ok())?;
     report["differences"] = differ.len().into();
     let same = found.iter().filter(|(line, result)| expected.get(line) == Some(result));
     let same = counted(same.count() as u64, "result");
     output.show(&report, format_args!("{name}: {records}, {same} as expected, {cost}"))?;
     Ok(differ.len())
+}
+
+/// Prints why attempts of the selected lines failed: each cause once, and the module's own verdicts last.
+fn show_failures(
+    output: &mut Output,
+    tested: &Tested,
+    is_selected: impl Fn(u64) -> bool,
+) -> Result<()> {
+    let name = &tested.module.name;
+    let selected = tested.failures.iter().filter(|(line, _)| is_selected(*line));
+    let mut failures: Vec<_> = selected.unique_by(|(_, failure)| failure.to_string()).collect();
+    failures.sort_by_key(|(_, failure)| {
+        matches!(failure.reason, FailureReason::Rejected | FailureReason::Retry)
+    });
+    for (line, failure) in failures.iter().take(SHOWN_MAX) {
+        output.text(format_args!("{name}, line {line}: an attempt failed:"))?;
+        output.indented(|output| output.lines(failure))?;
+    }
+    match failures.len().saturating_sub(SHOWN_MAX) {
+        0 => Ok(()),
+        more => {
+            output.text(format_args!("{name}: {} not shown", counted(more as u64, "more failure")))
+        }
+    }
 }
 
 fn expected(path: &Path) -> Result<BTreeMap<u64, Value>> {
@@ -224,7 +256,7 @@ impl<'a> ExpectedLine<'a> {
 }
 
 impl<'a> From<&'a TestedRecord> for ExpectedResult<'a> {
-    fn from(TestedRecord { attempts, outputs }: &'a TestedRecord) -> Self {
+    fn from(TestedRecord { attempts, outputs, .. }: &'a TestedRecord) -> Self {
         let attempts = attempts.iter().map(|attempt| ExpectedAttempt {
             verdict: attempt.verdict,
             reason: attempt.reason.as_deref(),

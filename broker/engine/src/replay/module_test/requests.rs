@@ -98,7 +98,7 @@ impl Requests {
             _ => (TracedVerdict::Retry, Some(detail)),
         };
         let attempts = vec![TestedAttempt { verdict, reason, after_ms: None }];
-        Ok(Some(TestedRecord { attempts, outputs }))
+        Ok(Some(TestedRecord { attempts, outputs, failures: Vec::new() }))
     }
 }
 

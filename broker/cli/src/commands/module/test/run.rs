@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestResponse, TestedRecord, TestedTimer};
-use logmill_model::{Record, Timestamp, TopicName};
+use logmill_model::{Failure, Record, Timestamp, TopicName};
 use logmill_wire::StateValue;
 
 use super::FRESH_MAX;
@@ -21,6 +21,8 @@ pub(super) struct Tested {
     pub(super) module: Module,
     pub(super) test: ModuleTest,
     pub(super) results: BTreeMap<u64, LineResult>,
+    /// Why attempts failed, each with its line. Not part of the results, because details differ between runs.
+    pub(super) failures: Vec<(u64, Failure)>,
     pub(super) records: u64,
     pub(super) timers: u64,
     pub(super) time: Duration,
@@ -196,7 +198,8 @@ impl Run<'_> {
     fn deliver(&mut self, topic: &TopicName, record: &Record, hops: u8) -> Result<()> {
         for module in self.modules.iter_mut().filter(|module| module.test.reads(topic)) {
             let handle = |test: &mut ModuleTest| Ok(test.handle(topic, record.clone(), hops)?);
-            let Some(result) = module.call(self.is_fresh, handle)? else { continue };
+            let Some(mut result) = module.call(self.is_fresh, handle)? else { continue };
+            module.take_failures(self.line, &mut result);
             module.records += 1;
             self.queue.extend(passed_on(&result));
             let all = &mut module.results.entry(self.line).or_default().records;
@@ -208,7 +211,8 @@ impl Run<'_> {
 
     fn fire_timers(&mut self) -> Result<()> {
         for module in self.modules.iter_mut() {
-            while let Some(fired) = module.call(self.is_fresh, |test| Ok(test.fire_timer()?))? {
+            while let Some(mut fired) = module.call(self.is_fresh, |test| Ok(test.fire_timer()?))? {
+                module.take_failures(self.line, &mut fired.result);
                 self.timers += 1;
                 ensure!(
                     self.timers <= TIMERS_MAX,
@@ -232,8 +236,24 @@ fn passed_on(result: &TestedRecord) -> impl Iterator<Item = (TopicName, Record, 
 
 impl Tested {
     pub(super) fn new(module: Module, test: ModuleTest) -> Self {
-        let (results, time) = Default::default();
-        Self { module, test, results, records: 0, timers: 0, time, slowest: time, memory: 0 }
+        let (results, failures, time) = Default::default();
+        Self {
+            module,
+            test,
+            results,
+            failures,
+            records: 0,
+            timers: 0,
+            time,
+            slowest: time,
+            memory: 0,
+        }
+    }
+
+    fn take_failures(&mut self, line: u64, result: &mut TestedRecord) {
+        let mut failures = std::mem::take(&mut result.failures);
+        failures.dedup();
+        self.failures.extend(failures.into_iter().map(|failure| (line, failure)));
     }
 
     /// Measures the cost of `work`, which returns `None` if it has not called the module.
