@@ -326,8 +326,8 @@ table! {
         /// The policy for a record whose key belongs to another lane: `"halt"` the lane, `"dead-letter"` the record,
         /// or `"allow"` it. Stream modules only. Default: `"halt"`.
         "misplaced_keys" misplaced_keys: Option<MisplacedKeys> = None;
-        /// The hosts that the module may send HTTP requests to, such as `["api.example.com"]`. Consumers only.
-        /// Default: none.
+        /// The hosts that the module may send HTTP requests to, such as `["api.example.com", "127.0.0.1:8080"]`.
+        /// A host without a port grants only ports 80 and 443. Consumers only. Default: none.
         "allow_http" allow_http: Option<Vec<String>> = None;
         /// Whether those hosts may resolve to private, loopback and link-local addresses. Consumers only.
         /// Default: `false`.

@@ -86,7 +86,7 @@ pub(crate) struct Flags {
     /// Policy for a record whose key belongs to another lane [default: halt]. Stream modules only
     #[arg(long, value_name = "halt|dead-letter|allow")]
     misplaced_keys: Option<MisplacedKeys>,
-    /// Host that the module may send HTTP requests to; may be repeated. Consumers only
+    /// Host that the module may send HTTP requests to, by default on ports 80 and 443 only; may be repeated. Consumers only
     #[arg(long, value_name = "HOST[:PORT]")]
     allow_http: Vec<String>,
     /// Allow these hosts to resolve to private, loopback and link-local addresses. Consumers only
