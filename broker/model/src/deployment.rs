@@ -262,7 +262,8 @@ pub struct Counts {
     pub duplicates: u64,
     /// Attempts for which the module returned an error.
     pub errors: u64,
-    /// Attempts that trapped or exceeded a limit other than the deadline.
+    /// Attempts that trapped, were in progress at a crash, or violated a rule: they exceeded a limit other than
+    /// the deadline, used something that is not granted, or had an invalid output.
     pub trapped: u64,
     /// Attempts that exceeded the deadline.
     pub timed_out: u64,

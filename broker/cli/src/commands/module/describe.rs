@@ -199,7 +199,7 @@ pub(crate) fn counts(counts: &Counts) -> String {
         ("dropped", counts.dropped),
         ("duplicates", counts.duplicates),
         ("errors", counts.errors),
-        ("trapped", counts.trapped),
+        ("traps or violations", counts.trapped),
         ("timed out", counts.timed_out),
         ("lost", counts.lost),
         ("expired", counts.expired),
@@ -207,4 +207,15 @@ pub(crate) fn counts(counts: &Counts) -> String {
     let some = all.into_iter().filter(|(_, count)| *count > 0);
     let some = joined(some.map(|(name, count)| format!("{count} {name}")));
     if some.is_empty() { "nothing yet".to_owned() } else { some }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_count_that_includes_violations_is_not_labeled_as_traps_alone() {
+        let failed = Counts { retried: 4, trapped: 5, ..Counts::default() };
+        assert_eq!(counts(&failed), "4 retried, 5 traps or violations");
+    }
 }
