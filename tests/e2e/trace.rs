@@ -146,3 +146,25 @@ async fn a_reason_that_repeats_the_verdict_is_omitted() {
         assert!(shown.stdout.contains("attempt 1: retry\n"), "{shown}");
     }
 }
+
+#[tokio::test]
+async fn the_attempts_after_a_redrive_are_marked() {
+    let component = guest("scripted").await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.deploy("m", World::Consumer, &component, "--on in --out out --from earliest").await;
+    broker.produce("in", &["0 reject"]).await;
+    broker.described("m", |status| status.counts.dead_lettered == 1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("value");
+    std::fs::write(&file, "0 none").unwrap();
+    broker.run(&format!("dlq edit m 0 --value-file {}", file.display())).await.ok();
+    broker.run("dlq redrive m").await.ok();
+    broker.described("m", |status| status.counts.done == 1).await;
+    for line in ["trace in/0@0", "trace --of m"] {
+        let shown = broker.run(line).await.ok();
+        assert!(shown.stdout.contains("attempt 1: dead-letter (rejected)\n"), "{shown}");
+        assert!(shown.stdout.contains("attempt 1 (redriven): done\n"), "{shown}");
+    }
+    let attempts = trace(&broker, 0).await;
+    assert_eq!((attempts[0].get("redriven"), &attempts[1]["redriven"]), (None, &json!(true)));
+}

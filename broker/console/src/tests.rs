@@ -120,6 +120,7 @@ fn respond(request: &Request) -> Value {
         ),
         R::ModuleLimits(_) => ("limits", json!({"memory_bytes": 64 << 20, "deadline_ms": 1000})),
         R::DlqRedrive(_) | R::DlqPurge(_) => ("marked", json!({"marked": 1, "not_open": 0})),
+        R::Trace(ops::Trace { offset: Offset(1), .. }) => ("trace", redriven_trace()),
         R::Trace(_) => (
             "trace",
             json!({"sources": [], "waiting": [], "is_whole": true, "attempts": [
@@ -146,6 +147,12 @@ fn respond(request: &Request) -> Value {
     } else {
         json!({"result": result, "value": value})
     }
+}
+
+fn redriven_trace() -> Value {
+    json!({"waiting": [], "is_whole": true, "attempts": [
+        {"deployment": "triage", "version": 1, "attempt": 1, "verdict": "dead-letter", "ts": 1, "outputs": []},
+        {"deployment": "triage", "version": 1, "attempt": 1, "redriven": true, "verdict": "done", "ts": 2, "outputs": []}]})
 }
 
 fn group() -> Value {
@@ -283,6 +290,15 @@ async fn pages_escape_untrusted_markup() {
         for forbidden in [" style=", " onclick=", "javascript:", "http://", "https://"] {
             assert!(!page.contains(forbidden), "{path} has {forbidden}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_redriven_attempt_is_marked() {
+    let (console, _) = console(false);
+    let (_, page) = get(&console, "/topics/in/0/1").await;
+    for cell in ["\"attempt\">1</td>", "\"attempt\">1 (redriven)</td>"] {
+        assert_eq!(page.matches(cell).count(), 1, "{cell}: {page}");
     }
 }
 

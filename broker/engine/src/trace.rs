@@ -203,6 +203,7 @@ impl Traces {
                         offset: found.position.offset,
                         version: decisions.version,
                         attempt: found.attempt,
+                        redriven: found.is_redriven,
                         verdict: found.decision.into(),
                         reason: found.decision.reason(),
                         ts,
@@ -324,7 +325,8 @@ impl Search<'_> {
         let verdict = found.decision.into();
         let reason = found.decision.reason();
         let attempt = found.attempt;
-        Ok(TracedAttempt { deployment, version, attempt, verdict, reason, ts, outputs })
+        let redriven = found.is_redriven;
+        Ok(TracedAttempt { deployment, version, attempt, redriven, verdict, reason, ts, outputs })
     }
 }
 

@@ -96,9 +96,18 @@ async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
     loop {
         let page = admin.decisions(query.clone()).await?;
         for decision in &page.decisions {
-            let TracedDecision { topic, partition, offset, version, attempt, verdict, reason, ts } =
-                decision;
-            let outcome = format_attempt(*attempt, *verdict, *reason);
+            let TracedDecision {
+                topic,
+                partition,
+                offset,
+                version,
+                attempt,
+                redriven,
+                verdict,
+                reason,
+                ts,
+            } = decision;
+            let outcome = format_attempt(*attempt, *redriven, *verdict, *reason);
             let ts = format_time(*ts);
             let text = format!("{ts}  {topic}/{partition}@{offset}  v{version}{outcome}");
             session.output.show(decision, text)?;
@@ -179,12 +188,18 @@ fn format_outcome(verdict: TracedVerdict, reason: Option<FailureReason>) -> Stri
 }
 
 /// Formats what follows the version. An expiry or a late ack is not an attempt, so it has no number.
-fn format_attempt(attempt: u32, verdict: TracedVerdict, reason: Option<FailureReason>) -> String {
+fn format_attempt(
+    attempt: u32,
+    is_redriven: bool,
+    verdict: TracedVerdict,
+    reason: Option<FailureReason>,
+) -> String {
     let outcome = format_outcome(verdict, reason);
+    let redriven = if is_redriven { " (redriven)" } else { "" };
     match reason {
-        Some(FailureReason::Expired) => format!(": {outcome}"),
-        _ if attempt == TracedAttempt::LATE_ACK => format!(": {outcome} (late ack)"),
-        _ => format!(" attempt {attempt}: {outcome}"),
+        Some(FailureReason::Expired) => format!("{redriven}: {outcome}"),
+        _ if attempt == TracedAttempt::LATE_ACK => format!("{redriven}: {outcome} (late ack)"),
+        _ => format!(" attempt {attempt}{redriven}: {outcome}"),
     }
 }
 
@@ -205,8 +220,9 @@ fn format_waiting(waiting: &Waiting) -> String {
 }
 
 fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Result<()> {
-    let TracedAttempt { deployment, version, attempt, verdict, reason, ts, outputs } = traced;
-    let outcome = format_attempt(*attempt, *verdict, *reason);
+    let TracedAttempt { deployment, version, attempt, redriven, verdict, reason, ts, outputs } =
+        traced;
+    let outcome = format_attempt(*attempt, *redriven, *verdict, *reason);
     let ts = format_time(*ts);
     output.text(format!("{ts}  {record}{deployment} v{version}{outcome}"))?;
     for TracedOutput { delayed, http, duplicate, request, topic, partition, offset } in outputs {
@@ -313,7 +329,7 @@ mod tests {
         let leased = Waiting { deployment, attempts: 0, retry_at: None, leased_until: Some(until) };
         let expected = format!("q: leased for attempt 1, until {}", format_time(until));
         assert_eq!(format_waiting(&leased), expected);
-        let late = format_attempt(TracedAttempt::LATE_ACK, TracedVerdict::Done, None);
+        let late = format_attempt(TracedAttempt::LATE_ACK, false, TracedVerdict::Done, None);
         assert_eq!(late, ": done (late ack)");
     }
 

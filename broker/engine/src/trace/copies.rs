@@ -82,6 +82,7 @@ impl Traces {
                 deployment: name.clone(),
                 version: binding.active_version,
                 attempt: 1,
+                redriven: false,
                 verdict: TracedVerdict::Duplicate,
                 reason: None,
                 ts,

@@ -99,6 +99,9 @@ pub struct TracedDecision {
     pub version: u32,
     /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
     pub attempt: u32,
+    /// Whether the record was redriven from its dead letter. A redrive numbers its attempts from 1 again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub redriven: bool,
     /// Its outcome.
     pub verdict: TracedVerdict,
     /// Why it failed, or was dropped without a call.
@@ -117,6 +120,9 @@ pub struct TracedAttempt {
     pub version: u32,
     /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
     pub attempt: u32,
+    /// Whether the record was redriven from its dead letter. A redrive numbers its attempts from 1 again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub redriven: bool,
     /// Its outcome.
     pub verdict: TracedVerdict,
     /// Why it failed, or was dropped without a call.
