@@ -152,6 +152,23 @@ async fn the_history_follows_added_partitions_a_removed_source_and_a_reset() {
 }
 
 #[tokio::test]
+async fn only_the_version_that_rebuilt_replaces_its_own_value_in_a_replay() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a"]).await;
+    produce(&broker, "0", &["1 count a"]).await;
+    deploy(&broker, "--config step=1").await;
+    broker.run("module rebuild r --yes").await.ok();
+    produce(&broker, "0", &["2 count a"]).await;
+    deploy(&broker, "--config step=01").await;
+    // Both versions have counted to 11 where the swap replaces 20 with 2.
+    for (version, differences) in [(2, "; 1 difference"), (3, "; 2 differences")] {
+        let command = format!("replay r --partition 0 --from 1 --version {version}");
+        let replay = broker.run(&command).await;
+        assert!(replay.stdout.contains(differences), "{replay}");
+    }
+}
+
+#[tokio::test]
 async fn a_replay_from_after_a_swap_begins_with_the_rebuilt_state() {
     let broker = start(Setup::default()).await;
     produce(&broker, "0", &["0 count a"]).await;

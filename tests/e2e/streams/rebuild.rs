@@ -305,6 +305,34 @@ async fn a_history_that_retention_has_removed_entirely_aborts_a_rebuild() {
     assert_eq!(fixture.entries("k").await, ["n=1"]);
 }
 
+#[tokio::test]
+async fn a_replay_across_a_swap_keeps_what_its_version_computed() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    let replay = async |flags: &str, differences: &str| {
+        let result = fixture.run(&format!("replay s {flags}")).await;
+        assert!(result.stdout.contains(differences), "{result}");
+    };
+    fixture.deploy_script(&format!("--on in {TIMED}")).await;
+    // This entry expires at 70 s by the first event time, and at 20 s by the second.
+    fixture.send("in", shifted(timed("swapped", 50_000, "set e v event +20000"), 5)).await;
+    fixture.settled("s").await;
+    fixture.deploy_script("--event-time header:shifted --yes").await;
+    fixture.send("in", shifted(timed("own", 900_000, "set e v event +60000"), 5)).await;
+    fixture.settled("s").await;
+    let result = fixture.run("module rebuild s --yes").await.ok();
+    assert!(result.stdout.contains("0 keys added, 0 changed, 1 removed"), "{result}");
+    fixture.ask("in", shifted(timed("swapped", 60_000, "get e"), 60_000)).await;
+    fixture.ask("in", shifted(timed("other", 100_000, "say now"), 100_000)).await;
+    assert_eq!(
+        fixture.ask("in", shifted(timed("own", 100_000, "get e"), 100_000)).await,
+        "own e=-"
+    );
+
+    // Version 1 takes the change of `swapped`, and still has its entry of `own`.
+    replay("--from earliest --version 1", "; 1 difference").await;
+    replay("--from earliest --version 2", "; 0 differences").await;
+}
+
 /// Adds a second event time to a record.
 fn shifted(mut record: Record, time_ms: u64) -> Record {
     record.headers.push(Header::new("shifted", time_ms.to_string()));

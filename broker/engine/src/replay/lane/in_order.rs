@@ -18,9 +18,9 @@ use logmill_model::{
     Clocks, Csn, FailureReason, LaneId, MisplacedKeys, Offset, PartitionId, Timer, Timestamp,
 };
 use logmill_state::internal::{
-    InputPosition, RecordPosition, RecordedAttempt, RecordedOrder, ReplayLane,
+    InputPosition, RecordPosition, RecordedAttempt, RecordedOrder, ReplayLane, StateKey,
 };
-use logmill_state::store::{scratch_state, state_before};
+use logmill_state::store::{DiskReads, scratch_state, state_before};
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, ReplayMode};
 
@@ -31,7 +31,9 @@ use crate::lanes::call::Call;
 use crate::lanes::stream::partitioners::Partitioners;
 use crate::replay::Job;
 use crate::replay::clocks::LaneClocks;
-use crate::replay::history::{History, RecordedCommit, StoredRecord, is_handled, resume};
+use crate::replay::history::{
+    History, RecordedCommit, StoredRecord, incomplete, is_handled, resume,
+};
 use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::{Handled, Keys, Runner, holder, stopped};
 use crate::replay::store::RepeatedClaims;
@@ -174,14 +176,11 @@ impl<'a> InOrder<'a> {
         let job = self.lane.job;
         self.start_before(window.start.0, window.csn, window.time)?;
         let end = window.end.0.next().min(self.order.decisions_end);
-        let mut is_rebuilt = false;
+        let mut rebuild = None;
         while let Some(commit) = self.history.next_commit(end)? {
             job.check()?;
-            // A rebuild has replaced the state, which no recorded attempt explains.
-            if std::mem::replace(&mut is_rebuilt, commit.decisions.is_rebuilt) {
-                self.start_before(commit.offset, commit.csn, commit.append_ts)?;
-                is_rebuilt = false;
-                continue;
+            if let Some(rebuild) = rebuild.take() {
+                self.apply_swap(&rebuild, commit.csn)?;
             }
             self.begin_commit(&commit)?;
             for (index, attempt) in (0..).zip(commit.decisions.attempts()) {
@@ -194,7 +193,39 @@ impl<'a> InOrder<'a> {
                 self.lane.commit_if_due()?;
             }
             self.end_commit(&commit)?;
+            rebuild = commit.decisions.is_rebuilt.then_some(commit);
         }
+        Ok(())
+    }
+
+    /// Applies the changes of a rebuild, which lie between its commit and the lane's `next` one. A version
+    /// keeps a value that differs from the one that the swap replaced, so that its effects are still found.
+    fn apply_swap(&mut self, rebuild: &RecordedCommit, next: Csn) -> Result<(), Error> {
+        let LaneReplay { job, id, .. } = self.lane;
+        let (old, from) = job.wait(state_before(&job.db, id, rebuild.csn, rebuild.append_ts))?;
+        // The swap has this version's own results, from the whole history. Two versions are treated alike.
+        let takes_all =
+            self.lane.baseline.is_none() && job.record.version.number == rebuild.decisions.version;
+        let mut history = History::new(&job.db, &job.runtime, id, Offset::ZERO, from);
+        let is_complete = history.changes(rebuild.csn..=Csn(next.0 - 1), |mut changes| {
+            job.check()?;
+            changes.retain(|(key, _)| &key[..] < StateKey::MODULE_END);
+            let reads = &mut DiskReads::default();
+            for runner in self.lane.runners() {
+                let own = runner.store.state().map_err(stopped)?;
+                for (key, value) in &changes {
+                    if takes_all || own.get(key, reads)? == old.get(key, reads)? {
+                        runner.store.change(key.clone(), value.clone()).map_err(stopped)?;
+                    }
+                }
+            }
+            Ok(())
+        })?;
+        if !is_complete {
+            return Err(incomplete("compaction has removed the changes of a rebuild"));
+        }
+        // The lanes were restarted, and an instance may remember old values.
+        self.lane.runners().for_each(Runner::restart);
         Ok(())
     }
 
