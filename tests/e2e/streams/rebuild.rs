@@ -52,6 +52,7 @@ async fn passed_timers_fire_without_outputs_and_later_ones_stay() {
     fixture.deploy_script("--event-time header:shifted --yes").await;
     let result = fixture.run("module rebuild s --yes").await.ok();
     assert!(result.stdout.contains("0 keys added, 1 changed, 0 removed"), "{result}");
+    assert!(result.stdout.contains("-> say later (timer at "), "{result}");
     assert_eq!(fixture.entries("k").await, ["b=say later", "fired=1"]);
     fixture.send("in", shifted(timed("k", 0, "nothing"), 90_000)).await;
     assert_eq!(fixture.outputs(3).await[2..], ["k later"]);

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use logmill_client::{Admin, ErrorCode};
-use logmill_model::{DeploymentName, Due};
+use logmill_model::DeploymentName;
 use logmill_wire::{
     RebuildCounts, RebuildDescription, RebuildState, StateDifference, StateJson, StateValue, ops,
 };
 use serde_json::json;
 
+use super::state::due_text;
 use crate::confirm::ConfirmFlag;
-use crate::quantity::{counted, format_time};
+use crate::quantity::counted;
 use crate::{Failure, Output, Result, Session, record_text, terminal, usage};
 
 /// Interval between progress requests.
@@ -187,8 +188,8 @@ fn show(output: &mut Output, difference: &StateDifference) -> Result<()> {
     let text = |side: &Option<StateValue>| match side {
         None => "(none)".to_owned(),
         Some(StateValue { value, due: None, .. }) => record_text::excerpt_of(value),
-        Some(StateValue { value, due: Some(Due { at, .. }), .. }) => {
-            format!("{} (due at {})", record_text::excerpt_of(value), format_time(*at))
+        Some(StateValue { value, due: Some(due), .. }) => {
+            format!("{} {}", record_text::excerpt_of(value), due_text(*due))
         }
     };
     let mut columns = vec![lane.to_string(), record_text::text(key)];

@@ -123,9 +123,12 @@ fn show(output: &mut Output, found: &StateValue, is_brief: bool) -> Result<()> {
     let mut columns = vec![lane.to_string(), record_text::text(key)];
     columns.extend(name.clone());
     columns.push(if is_brief { record_text::excerpt_of(value) } else { record_text::text(value) });
-    columns.extend(due.map(|Due { domain, at, is_timer }| {
-        let event = if is_timer { "timer" } else { "expires" };
-        format!("({event} at {}, {domain} time)", format_time(at))
-    }));
+    columns.extend(due.map(due_text));
     output.show(&StateJson::from(found), columns.join("  "))
+}
+
+/// Describes when an entry fires or expires.
+pub(super) fn due_text(Due { domain, at, is_timer }: Due) -> String {
+    let event = if is_timer { "timer" } else { "expires" };
+    format!("({event} at {}, {domain} time)", format_time(at))
 }
