@@ -83,8 +83,9 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
         (&lines[0]["before"]["value"], &lines[0]["after"]["value"]),
         (&json!("20"), &json!("2"))
     );
-    let counts =
-        json!({"records": 4, "total": 4, "rejected": 0, "added": 0, "changed": 2, "removed": 0});
+    let counts = json!({
+        "records": 4, "total": 4, "rejected": 0, "fired_early": 0, "added": 0, "changed": 2, "removed": 0,
+    });
     assert_eq!(lines[2]["counts"], counts);
     wait_for(&broker, RebuildState::Canceled).await;
     assert_eq!(state(&broker).await, "in/0  a  20\nin/1  a  10\n");

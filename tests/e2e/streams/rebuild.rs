@@ -61,6 +61,39 @@ async fn passed_timers_fire_without_outputs_and_later_ones_stay() {
 }
 
 #[tokio::test]
+async fn a_timer_that_has_fired_is_not_set_again_by_a_later_due_time() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;
+    fixture.send("gates", record("g", "reject")).await;
+    let records = [
+        timed("once", 1000, "timer t event +1000 count n"),
+        timed("chain", 1000, "timer t event +1000 timer u event +1000 count n"),
+        timed("canceled", 1000, "timer t event +1000 count n"),
+        timed("periodic", 1000, "timer t event +1000 say tick; again t 500000"),
+        timed("dead", 1000, "timer t event +1000 gate g; count n"),
+        timed("other", 9000, "nothing"),
+    ];
+    fixture.send_all("in", records.map(|record| shifted(record, 100_000))).await;
+    fixture.outputs(4).await;
+    fixture.dead_letters(1).await;
+    fixture.ask("in", shifted(timed("canceled", 9000, "delete t; say now"), 100_000)).await;
+
+    // With these event times, none of the timers is due.
+    fixture.deploy_script("--event-time header:shifted --yes").await;
+    let result = fixture.run("module rebuild s --yes").await.ok();
+    for shown in ["0 keys added, 1 changed, 1 removed", "4 timers had already fired"] {
+        assert!(result.stdout.contains(shown), "{result}");
+    }
+    assert_eq!(fixture.entries("chain").await, ["n=1"]);
+    assert_unchanged(&fixture).await;
+    fixture.send("in", shifted(record("other", "nothing"), 200_000)).await;
+    fixture.outputs(6).await;
+    fixture.ask("in", shifted(record("other", "say now"), 200_000)).await;
+    assert_eq!(fixture.outputs(7).await[5..], ["periodic tick", "other now"]);
+    assert_unchanged(&fixture).await;
+}
+
+#[tokio::test]
 async fn a_rejected_timer_is_removed_and_changes_nothing_else() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;
@@ -198,10 +231,10 @@ async fn a_rebuild_fails_at_a_record_of_a_former_source_and_names_it() {
 async fn the_swap_includes_keys_that_only_one_side_changed_after_the_comparison() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED}")).await;
-    // At 550 s, the first timer has fired only in the rebuilt state, and the second only in the real one.
+    // At 550 s, the timer has fired only in the rebuilt state, and the entry has expired only in the real one.
     let records = [
         shifted(timed("rebuilt", 100_000, "timer t event +500000 count fired"), 5),
-        shifted(timed("real", 100_000, "timer t event +20000 count fired"), 900_000),
+        shifted(timed("real", 100_000, "set e v event +20000"), 900_000),
     ];
     fixture.send_all("in", records).await;
     fixture.settled("s").await;
@@ -210,12 +243,12 @@ async fn the_swap_includes_keys_that_only_one_side_changed_after_the_comparison(
     assert!(preview.stdout.contains("0 keys added, 2 changed, 0 removed"), "{preview}");
 
     fixture.send("in", shifted(timed("other", 0, "count n"), 550_000)).await;
-    fixture.outputs(2).await;
+    fixture.outputs(1).await;
     fixture.ask("in", shifted(timed("other", 0, "count n"), 550_000)).await;
     let result = fixture.run("module rebuild s --yes").await.ok();
-    assert!(result.stdout.contains("2 keys added, 0 changed, 2 removed"), "{result}");
+    assert!(result.stdout.contains("2 keys added, 0 changed, 1 removed"), "{result}");
     assert_eq!(fixture.entries("rebuilt").await, ["fired=1"]);
-    assert_eq!(fixture.entries("real").await, ["t=count fired"]);
+    assert_eq!(fixture.entries("real").await, ["e=v"]);
 }
 
 #[tokio::test]

@@ -69,18 +69,21 @@ pub(super) fn commit(work: &mut Recomputation, swap: Swap) -> Result<(), Error> 
 /// Compares lanes that have repeated the commits up to `covered`, and reports the result. Passes the keys that
 /// differ to `visit` in pages, with their rebuilt values. Returns the lanes that have some.
 fn compare_lanes(
-    Recomputation { rebuild, runtime, lanes, .. }: &mut Recomputation,
+    work: &mut Recomputation,
     covered: Csn,
     mut visit: impl FnMut(PartitionId, Vec<Change>) -> Result<(), Error>,
 ) -> Result<Vec<PartitionId>, Error> {
-    let mut counts =
-        RebuildCounts { added: 0, changed: 0, removed: 0, ..rebuild.describe().counts };
+    let rebuild = Arc::clone(&work.rebuild);
+    let (mut added, mut replaced, mut removed) = (0, 0, 0);
     let mut examples = Vec::new();
     let mut changed = Vec::new();
-    for lane in lanes {
+    for index in 0..work.lanes.len() {
+        let lane = &mut work.lanes[index];
         let home = lane.home();
         let last = covered.max(lane.last_commit);
-        let (next, keys) = Comparison::advance(rebuild, runtime, lane, last)?;
+        let (next, keys) = Comparison::advance(&rebuild, &work.runtime, lane, last)?;
+        work.fire_early(index, &next.old, keys.clone())?;
+        let lane = &mut work.lanes[index];
         let mut flush = |page: Vec<Change>| {
             add_keys(&next.keys, &page)?;
             visit(home, page)
@@ -92,12 +95,12 @@ fn compare_lanes(
             let (key, before, after) = pair?;
             match (&before, &after) {
                 _ if before == after => continue,
-                (None, _) => counts.added += 1,
-                (_, None) => counts.removed += 1,
-                _ => counts.changed += 1,
+                (None, _) => added += 1,
+                (_, None) => removed += 1,
+                _ => replaced += 1,
             }
             if examples.len() < REBUILD_EXAMPLES_MAX {
-                examples.push(example(rebuild, lane, &key, before, after.clone())?);
+                examples.push(example(&rebuild, lane, &key, before, after.clone())?);
             }
             if page.len() >= SWAP_PAGE_KEYS || bytes >= SWAP_PAGE_BYTES {
                 flush(std::mem::take(&mut page))?;
@@ -112,7 +115,10 @@ fn compare_lanes(
         }
         lane.comparison = Some(next);
     }
-    rebuild.status.send_modify(|status| (status.counts, status.examples) = (counts, examples));
+    rebuild.status.send_modify(|status| {
+        status.counts = RebuildCounts { added, changed: replaced, removed, ..status.counts };
+        status.examples = examples;
+    });
     Ok(changed)
 }
 
@@ -196,7 +202,9 @@ fn pairs<'a>(
 }
 
 /// The keys that a module has set, in order, with their values.
-fn entries(state: &LaneState) -> impl Iterator<Item = Result<(Bytes, Bytes), StateUnavailable>> {
+pub(super) fn entries(
+    state: &LaneState,
+) -> impl Iterator<Item = Result<(Bytes, Bytes), StateUnavailable>> {
     let mut next = Some(Bound::<Bytes>::Unbounded);
     let pages = std::iter::from_fn(move || {
         let start = next.take()?;

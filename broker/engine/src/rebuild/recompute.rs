@@ -4,6 +4,7 @@
 //! order with one table of claims.
 
 mod commit;
+mod fired;
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -27,6 +28,7 @@ use crate::replay::lane_consumer;
 use crate::replay::runner::{Runner, stopped};
 use crate::replay::store::{ReplayStore, Source, find_claim};
 use commit::{ParkedKeys, RepeatedCommit};
+use fired::FiredTimers;
 
 /// The private states of a deployment's lanes, and their positions in its history.
 pub(super) struct Recomputation {
@@ -52,6 +54,10 @@ pub(super) struct RebuiltLane {
     handled: Vec<(HistoryStart, u64)>,
     /// The repeated records that no cursor counts: their source was removed and added again.
     uncounted: u64,
+    /// The timers since the last comparison that had no due counterpart.
+    fired: FiredTimers,
+    /// The last repeated commit that has clocks.
+    clocked: Option<RecordedCommit>,
     due: DueEntries,
     parked: ParkedKeys,
 }
@@ -107,7 +113,7 @@ impl Recomputation {
             && let Some(commit) = next[index].take()
         {
             rebuild.check_stop()?;
-            self.repeat(index, &commit)?;
+            self.repeat(index, commit)?;
             next[index] = self.lanes[index].history.next_commit(end)?;
             order.extend(next[index].as_ref().map(|commit| Reverse((commit.offset, index))));
         }
@@ -156,7 +162,30 @@ impl Recomputation {
         Ok(())
     }
 
-    fn repeat(&mut self, index: usize, commit: &RecordedCommit) -> Result<(), Error> {
+    /// Fires the timers that would repeat their effects after a swap. The lane must have caught up with its
+    /// `real` state. Adds the keys that this changes to `keys`.
+    pub(super) fn fire_early(
+        &mut self,
+        index: usize,
+        real: &LaneState,
+        keys: Option<Arc<LaneState>>,
+    ) -> Result<(), Error> {
+        if self.lanes[index].fired.is_empty() {
+            return Ok(());
+        }
+        self.select(index)?;
+        let lane = &mut self.lanes[index];
+        let fired = std::mem::replace(&mut lane.fired, FiredTimers::new(&self.rebuild.db));
+        let Some(commit) = &lane.clocked else { return Ok(()) };
+        fired.retain_repeated(&lane.state, real)?;
+        self.runner.store.set_changed_keys(keys);
+        RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, commit }
+            .fire_early(&fired)?;
+        self.runner.store.state().map(drop).map_err(stopped)
+    }
+
+    /// Gives the runner the state of a lane.
+    fn select(&mut self, index: usize) -> Result<(), Error> {
         if index != self.current {
             let store = &self.runner.store;
             store.state().map_err(stopped)?;
@@ -169,11 +198,21 @@ impl Recomputation {
             self.runner.restart();
             self.current = index;
         }
+        Ok(())
+    }
+
+    fn repeat(&mut self, index: usize, commit: RecordedCommit) -> Result<(), Error> {
+        self.select(index)?;
         let lane = &mut self.lanes[index];
         lane.last_commit = commit.csn;
         let keys = lane.comparison.as_ref().map(|comparison| Arc::clone(&comparison.keys));
         self.runner.store.set_changed_keys(keys);
-        RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, commit }.run(lane)
+        RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, commit: &commit }
+            .run(lane)?;
+        if commit.decisions.stream.is_some() {
+            lane.clocked = Some(commit);
+        }
+        Ok(())
     }
 }
 
@@ -205,6 +244,8 @@ impl RebuiltLane {
                 history: History::new(db, runtime, id(home), from, start.state),
                 handled: sources.iter().map(|source| (start_of(source.partition), 0)).collect(),
                 uncounted: 0,
+                fired: FiredTimers::new(db),
+                clocked: None,
                 due: DueEntries::default(),
                 parked: ParkedKeys::default(),
                 sources,

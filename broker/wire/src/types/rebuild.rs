@@ -69,6 +69,8 @@ pub struct RebuildCounts {
     pub total: u64,
     /// The records and timers whose verdict was dead-letter, so that their calls changed no state.
     pub rejected: u64,
+    /// The timers that it has fired before their new due times, since the lane had already fired them.
+    pub fired_early: u64,
     /// Keys that only the rebuilt state has.
     pub added: u64,
     /// Keys with another value or due time.

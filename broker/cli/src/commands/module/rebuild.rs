@@ -57,9 +57,9 @@ impl Args {
         }
         let started = admin.call(ops::RebuildStart { name: name.clone(), allow_rejected }).await?;
         let mut rebuild = require_success(wait(&admin, started).await?)?;
-        let mut shown_rejected = 0;
+        let mut shown = RebuildCounts::default();
         if rebuild.state == RebuildState::Ready {
-            shown_rejected = rebuild.counts.rejected;
+            shown = rebuild.counts;
             let RebuildCounts { records, added, changed, removed, .. } = rebuild.counts;
             let is_unchanged = added + changed + removed == 0;
             if is_unchanged || dry_run {
@@ -70,7 +70,7 @@ impl Args {
             let records = counted(records, "record");
             let keys = keys(&rebuild.counts);
             output.text(format_args!("version {} on {records}: {keys}", rebuild.version))?;
-            show_rejected(output, &rebuild)?;
+            show_exceptions(output, &rebuild, &RebuildCounts::default())?;
             if is_unchanged {
                 let text = format!("the state of {name} needs no change");
                 return output.show(&summary(&rebuild), text);
@@ -95,9 +95,7 @@ impl Args {
             rebuild = swap(&admin, &name, rebuild.rebuild).await?;
         }
         // The swap includes the records that were handled after the comparison.
-        if rebuild.counts.rejected > shown_rejected {
-            show_rejected(output, &rebuild)?;
-        }
+        show_exceptions(output, &rebuild, &shown)?;
         let text = format!("replaced the state of {name}: {}", keys(&rebuild.counts));
         output.show(&summary(&rebuild), text)
     }
@@ -160,9 +158,18 @@ fn keys(RebuildCounts { added, changed, removed, .. }: &RebuildCounts) -> String
     format!("{} added, {changed} changed, {removed} removed", counted(*added, "key"))
 }
 
-fn show_rejected(output: &mut Output, rebuild: &RebuildDescription) -> Result<()> {
-    if let Some(first) = &rebuild.first_rejected {
-        let rejected = rebuild.counts.rejected;
+/// Reports rejected calls and early timers, if there are more than were `shown`.
+fn show_exceptions(
+    output: &mut Output,
+    rebuild: &RebuildDescription,
+    shown: &RebuildCounts,
+) -> Result<()> {
+    let RebuildCounts { rejected, fired_early, .. } = rebuild.counts;
+    if fired_early > shown.fired_early {
+        let timers = counted(fired_early, "timer");
+        output.text(format_args!("{timers} had already fired and would be due again: fired early instead, without effects"))?;
+    }
+    if let Some(first) = rebuild.first_rejected.as_ref().filter(|_| rejected > shown.rejected) {
         output.text(format_args!("{rejected} rejected and left out; the first is {first}"))?;
     }
     Ok(())

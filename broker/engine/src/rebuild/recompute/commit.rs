@@ -3,14 +3,16 @@
 //! Timers are those that the rebuilt state has. One fires where the timer with its key and name fired, or
 //! else once the recorded clocks have passed it: before an attempt of its key, or at the end of a commit.
 //! An attempt of another key proves nothing, since a record that is parked without one holds its timers.
+//! One that the lane has already fired does not stay pending; see [`fired`](super::fired).
 
 use std::collections::HashMap;
 
-use logmill_model::{Clocks, FailureReason, Offset, Timer, Timestamp};
-use logmill_state::internal::{RecordPosition, RecordedAttempt};
+use logmill_model::{Clocks, FailureReason, Offset, TimeDomain, Timer, Timestamp};
+use logmill_state::internal::{RecordPosition, RecordedAttempt, StateKey};
 use logmill_wire::Decision;
 
 use super::RebuiltLane;
+use super::fired::FiredTimers;
 use crate::Error;
 use crate::lanes::call::Call;
 use crate::lanes::run::Blocker;
@@ -18,7 +20,7 @@ use crate::lanes::store::ClaimCheck;
 use crate::lanes::stream::TIMERS;
 use crate::rebuild::{Rebuild, rejected};
 use crate::replay::history::{RecordedCommit, StoredRecord, incomplete, is_handled, resume};
-use crate::replay::runner::{Keys, Runner, holder};
+use crate::replay::runner::{Keys, Runner, holder, stopped};
 use crate::replay::store::RepeatedClaims;
 
 /// The records and timers that await a retry, by the holder of their key. A timer's position maps to its
@@ -112,6 +114,23 @@ impl RepeatedCommit<'_> {
         Ok(())
     }
 
+    /// Fires those of the timers that the rebuilt state has, after this commit.
+    pub(super) fn fire_early(mut self, fired: &FiredTimers) -> Result<(), Error> {
+        let commit = self.commit;
+        let Some(stream) = &commit.decisions.stream else { return Ok(()) };
+        self.runner.store.set_commit(Some(commit.csn));
+        for entry in fired.entry_keys() {
+            let entry = entry?;
+            let Some(StateKey::Entry { key, name }) = StateKey::decode(&entry) else { continue };
+            let timer = self.runner.store.lock().state.timer(&key, name).map_err(stopped)?;
+            if let Some(timer) = timer {
+                self.rebuild.status.send_modify(|status| status.counts.fired_early += 1);
+                self.fire(timer, stream.swept.unwrap_or(stream.settled), None)?;
+            }
+        }
+        Ok(())
+    }
+
     fn repeat_record(
         &mut self,
         lane: &mut RebuiltLane,
@@ -169,7 +188,7 @@ impl RepeatedCommit<'_> {
         })?;
         let timer = match lane.parked.remove(&recorded.key, attempt.position) {
             Some(timer) => timer,
-            None => self.take_counterpart(&recorded, clocks)?,
+            None => self.take_counterpart(&mut lane.fired, &recorded, attempt)?,
         };
         match (attempt.decision, timer) {
             (Decision::Retried(_), timer) => {
@@ -182,16 +201,30 @@ impl RepeatedCommit<'_> {
     }
 
     /// Removes the due timer with the key and name of a recorded one, after firing the earlier ones of
-    /// that key.
+    /// that key. If the attempt failed, it need not be due, since a retry or redrive takes its place.
     fn take_counterpart(
         &mut self,
+        fired: &mut FiredTimers,
         recorded: &Timer,
-        clocks: Clocks,
+        attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<Timer>, Error> {
-        if self.runner.counterpart(recorded)?.is_none_or(|timer| !timer.due().has_passed(clocks)) {
-            return Ok(None);
+        let clocks = attempt.clocks.unwrap_or_default();
+        match self.runner.counterpart(recorded)? {
+            Some(timer) if timer.due().has_passed(clocks) => {
+                self.fire_due(Keys::Only(&recorded.key), Some(recorded), clocks)
+            }
+            Some(timer) if !is_handled(attempt) => {
+                self.rebuild.status.send_modify(|status| status.counts.fired_early += 1);
+                self.runner.remove_timer(&timer)?;
+                Ok(Some(timer))
+            }
+            _ => {
+                let entry = StateKey::entry(&recorded.key, &recorded.entry.name);
+                let rebuilt = self.runner.store.lock().state.get(&entry).map_err(stopped)?;
+                fired.push(&entry, rebuilt)?;
+                Ok(None)
+            }
         }
-        self.fire_due(Keys::Only(&recorded.key), Some(recorded), clocks)
     }
 
     /// Fires the due timers of some keys. Stops at the counterpart of `until`, which it removes and returns.
@@ -217,10 +250,19 @@ impl RepeatedCommit<'_> {
     fn fire(
         &mut self,
         timer: Timer,
-        clocks: Clocks,
+        mut clocks: Clocks,
         recorded: Option<&RecordedAttempt<'_>>,
     ) -> Result<(), Error> {
-        let mut call = self.runner.consumer.fire(timer, Offset::ZERO, clocks, self.commit.now());
+        let mut now = self.commit.now();
+        // A module never sees a timer before its time.
+        if !timer.due().has_passed(clocks) {
+            let passed = timer.at.plus_ms(1);
+            match timer.domain {
+                TimeDomain::Processing => (clocks.processing, now) = (passed, passed),
+                TimeDomain::Event => clocks.watermark = passed,
+            }
+        }
+        let mut call = self.runner.consumer.fire(timer, Offset::ZERO, clocks, now);
         if let Some(stream) = &mut call.stream {
             stream.is_firing = recorded.is_none();
         }
