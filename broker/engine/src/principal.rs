@@ -4,6 +4,7 @@
 //! activates old ones, and a group has other members. The engine authorizes those after it has
 //! resolved them.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
 
@@ -108,7 +109,9 @@ impl Principal {
     /// cover, but no topic.
     #[must_use]
     pub fn state_denial(&self, name: &DeploymentName) -> Error {
-        let resource = format!("deployment {name}, or on one of its source and output topics");
+        let resource = format!(
+            "deployment {name}, or on one of its source and output topics, former sources or tables"
+        );
         self.denial(Right::ReadState, &resource)
     }
 
@@ -183,6 +186,43 @@ impl Principal {
         Ok(())
     }
 
+    /// Whether it may read a deployment's state and timers.
+    pub(crate) fn covers_state(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+        self.covers_active_version(catalog, name)
+            && self.covers_inputs(catalog, name, Right::ReadState)
+    }
+
+    fn covers_active_version(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+        let version = catalog.active_version(name).into_iter();
+        let mut used = version.flat_map(|version| version.settings.sources_and_outputs());
+        self.may_read_state(name) && used.all(|topic| self.allows(Right::ReadState, topic))
+    }
+
+    /// Whether it has `consume` or `right` on every topic that was ever among the sources or tables of a
+    /// stream module, since the state may hold data of each. For a timers topic among them, it must also be
+    /// allowed to read the state of its module. Modules may read each other's timers.
+    fn covers_inputs(&self, catalog: &Catalog, name: &DeploymentName, right: Right) -> bool {
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![(name.clone(), right)];
+        while let Some((name, right)) = pending.pop() {
+            let inputs = catalog.inputs_of_all_versions(&name);
+            let rights = [Right::Consume, right];
+            if inputs.is_truncated && !rights.iter().any(|right| self.allows_everywhere(*right)) {
+                return false;
+            }
+            for topic in &inputs.topics {
+                let owner = catalog.timers_owner(topic).filter(|owner| seen.insert(owner.clone()));
+                let is_allowed = rights.iter().any(|right| self.allows(*right, topic))
+                    && owner.iter().all(|owner| self.covers_active_version(catalog, owner));
+                if !is_allowed {
+                    return false;
+                }
+                pending.extend(owner.map(|owner| (owner, Right::ReadState)));
+            }
+        }
+        true
+    }
+
     /// Requires the right to read the state of each stream module whose timers topic is among these.
     pub(crate) fn authorize_timers<'a>(
         &self,
@@ -190,12 +230,7 @@ impl Principal {
         topics: impl IntoIterator<Item = &'a TopicName>,
     ) -> Result<(), Error> {
         let mut owners = topics.into_iter().filter_map(|topic| catalog.timers_owner(topic));
-        let may_read = |owner: &DeploymentName| {
-            let version = catalog.active_version(owner).into_iter();
-            let mut used = version.flat_map(|version| version.settings.sources_and_outputs());
-            self.may_read_state(owner) && used.all(|topic| self.allows(Right::ReadState, topic))
-        };
-        match owners.find(|owner| !may_read(owner)) {
+        match owners.find(|owner| !self.covers_state(catalog, owner)) {
             Some(owner) => Err(self.state_denial(&owner)),
             None => Ok(()),
         }
@@ -214,8 +249,7 @@ impl Principal {
         self.authorize_timers(catalog, settings.on.iter().chain(tables))
     }
 
-    /// Authorizes using the history of a stream module's state, which may hold data of every topic that
-    /// was ever among its sources or tables. Other deployments need no further right.
+    /// Authorizes using the history of a stream module's state. Other deployments need no further right.
     ///
     /// # Errors
     /// [`Error::Forbidden`], which names no topic.
@@ -224,15 +258,8 @@ impl Principal {
         catalog: &Catalog,
         name: &DeploymentName,
     ) -> Result<(), Error> {
-        let inputs = catalog.inputs_of_all_versions(name);
         // A principal that may deploy on a topic can read it through a module.
-        let rights = [Right::Consume, Right::Deploy];
-        let may_read = |topic: &TopicName| rights.iter().any(|right| self.allows(*right, topic));
-        let is_allowed = (!inputs.is_truncated
-            || rights.iter().any(|right| self.allows_everywhere(*right)))
-            && inputs.topics.iter().all(may_read)
-            && self.authorize_timers(catalog, &inputs.topics).is_ok();
-        is_allowed.then_some(()).ok_or_else(|| {
+        self.covers_inputs(catalog, name, Right::Deploy).then_some(()).ok_or_else(|| {
             self.denial(Right::Consume, &format!("a current or former source or table of {name}"))
         })
     }

@@ -153,9 +153,8 @@ impl Permission<'_> {
 
 /// Whether a principal's topic grants allow reading a deployment's state.
 fn covers_state(principal: &Principal, engine: &Engine, name: &DeploymentName) -> bool {
-    let used = engine.deployments().topics_of(name);
-    if !used.is_empty() {
-        return principal.require(ReadState, &used).is_ok();
+    if !engine.deployments().topics_of(name).is_empty() {
+        return engine.deployments().is_state_readable(principal, name);
     }
     // Only the deployment's shard knows its topics.
     let missing = engine.redirect(Error::UnknownDeployment(name.clone()));

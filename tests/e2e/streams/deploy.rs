@@ -103,6 +103,37 @@ async fn timers_need_the_right_to_read_state_and_tables_the_right_to_consume() {
 }
 
 #[tokio::test]
+async fn state_and_timers_need_a_right_on_former_sources_and_tables() {
+    let broker = Broker::start(PROGRAM).await;
+    deploy(&broker, "shop.s", "--on shop.in hidden.in --table hidden.table").await;
+    deploy(&broker, "shop.s", "--on shop.in --table shop.table --yes").await;
+    // Each reads the timers of the other.
+    deploy(&broker, "shop.t", "--on shop.in --table shop.s.timers").await;
+    deploy(&broker, "shop.s", "--table shop.t.timers").await;
+    let lines = ["shop.s", "shop.t"]
+        .map(|name| [format!("consume {name}.timers"), format!("module state {name} ls")]);
+    for (name, grant, is_allowed) in [
+        ("source", "consume:topic:hidden.in", false),
+        ("table", "consume:topic:hidden.table", false),
+        ("consumer", "consume:topic:hidden.*", true),
+        ("reader", "read-state:topic:hidden.*", true),
+        ("owner", "deploy:topic:hidden.*", true),
+    ] {
+        let grants = format!("--grant admin:topic:shop.* --grant {grant}");
+        let token = broker.with_token(name, &grants).await;
+        for line in lines.as_flattened() {
+            let result = token.run(line).await;
+            assert!(!result.stderr.contains("hidden"), "{result}");
+            if is_allowed {
+                result.ok();
+            } else {
+                result.rejected(1, "former sources or tables");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn only_a_reset_of_the_whole_module_moves_its_clocks_back() {
     let broker = Broker::start(PROGRAM).await;
     deploy(&broker, "s", "--on in --event-time create-time").await;

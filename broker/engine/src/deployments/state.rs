@@ -17,16 +17,22 @@ use logmill_wire::{
 };
 use tokio::time::timeout;
 
-use crate::Error;
 use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_READY_WAIT;
 use crate::state_value::lane_label;
 use crate::supervisor::deployment::Deployment;
+use crate::{Error, Principal};
 use outcome::Lookup;
 use page::{PagePosition, PageQuery, QueriedLane};
 
 impl Deployments {
+    /// Whether a principal may read the state of an existing deployment.
+    #[must_use]
+    pub fn is_state_readable(&self, principal: &Principal, name: &DeploymentName) -> bool {
+        principal.covers_state(&self.db.views.catalog(), name)
+    }
+
     /// A page of a module's state. It includes every commit that was durable when the call began.
     ///
     /// # Errors

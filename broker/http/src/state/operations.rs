@@ -15,7 +15,7 @@ use crate::openapi::describe::{
 };
 use crate::openapi::schemas::{DURATION, STATE_VALUE, array, integer, named, string, typed};
 
-const ACCESS: &str = "The token needs the right `read-state` on the deployment, and on all its source and output topics.";
+const ACCESS: &str = "The token needs the right `read-state` on the deployment, and on all its source and output topics. For a stream module, it also needs `read-state` or `consume` on all current and former sources and tables.";
 
 const CAUSES: [Cause; 6] = [
     (ErrorCode::UnknownDeployment, "The deployment does not exist."),
