@@ -274,6 +274,44 @@ async fn a_parked_record_holds_only_the_entries_of_its_key() {
 }
 
 #[tokio::test]
+async fn a_parked_record_holds_its_key_until_its_source_is_removed() {
+    for is_added_at_once in [false, true] {
+        let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
+        let send = async |topic: &str, key: &str, time_ms: u64, script: &str| {
+            fixture.send(topic, shifted(timed(key, time_ms, script), 5)).await;
+        };
+        fixture.deploy_script(&format!("--on a b {TIMED} --backoff fixed:1h")).await;
+        // This one stays parked, so the settled clocks never pass the abandoned record.
+        send("a", "parked", 1000, "fail 9").await;
+        send("a", "k", 1000, "set e v event 2000; timer t event +8500 say new").await;
+        fixture.described("s", |found| found.counts.done == 1).await;
+        send("b", "k", 9000, "fail 9").await;
+        fixture.described("s", |found| parked(found) == 2).await;
+        send("a", "other", 9000, "say now").await;
+        fixture.outputs(1).await;
+        fixture.deploy_script("--on a --paused --yes").await;
+        assert_eq!(fixture.entries("k").await, ["e=v", "t=say new"]);
+        assert_unchanged(&fixture).await;
+
+        if is_added_at_once {
+            fixture.deploy_script("--on a b --paused").await;
+        }
+        fixture.run("module resume s").await.ok();
+        for count in [2, 3] {
+            send("a", "other", 9000, "say now").await;
+            fixture.outputs(count).await;
+        }
+        assert_eq!(fixture.entries("k").await, ["t=say new"]);
+        assert_unchanged(&fixture).await;
+
+        // With these event times, the timer is due before the lane's watermark.
+        fixture.deploy_script("--event-time header:shifted --yes").await;
+        let replay = fixture.run("replay s --from earliest").await;
+        assert!(replay.stdout.contains("; 1 difference"), "{replay}");
+    }
+}
+
+#[tokio::test]
 async fn a_redriven_timer_that_awaits_a_retry_holds_the_timers_of_its_key() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;

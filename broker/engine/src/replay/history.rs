@@ -11,7 +11,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_log::StoredBatch;
-use logmill_model::{Csn, Envelope, LaneId, Offset, PartitionId, Record, Timestamp};
+use logmill_model::{
+    Csn, DeploymentId, DeploymentName, Envelope, LaneId, Offset, PartitionId, Record, Timestamp,
+};
 use logmill_state::database::Database;
 use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{
@@ -52,6 +54,15 @@ pub(crate) struct RecordedCommit {
     pub(crate) csn: Csn,
     pub(crate) append_ts: Timestamp,
     pub(crate) decisions: DecisionsRecord,
+}
+
+/// The last failed attempt at a record or timer that a stream module's lane has parked.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Parking {
+    /// The offset of its commit in `_decisions`.
+    commit: Offset,
+    /// The processing time that it saw.
+    processing: Timestamp,
 }
 
 /// A record, with the envelope of its batch.
@@ -223,6 +234,41 @@ impl RecordedCommit {
     /// The time that the module saw. Old brokers did not record it, so it is that of the record.
     pub(crate) fn time(&self, stored: &StoredRecord) -> Timestamp {
         self.decisions.time.unwrap_or(stored.envelope.append_ts)
+    }
+
+    /// Describes one of its attempts, which is to be retried.
+    pub(crate) fn parking(&self, attempt: &RecordedAttempt<'_>) -> Parking {
+        Parking { commit: self.offset, processing: attempt.clocks.unwrap_or_default().processing }
+    }
+
+    /// Returns whether a parked record of a partition has left the lane by the end of this commit, without
+    /// another attempt. Its source was removed then, or the settled clocks have passed it because it was lost.
+    pub(crate) fn abandoned(
+        &self,
+        db: &Database,
+        name: &DeploymentName,
+        deployment: DeploymentId,
+    ) -> impl FnMut(PartitionId, Parking) -> bool {
+        // The commits before the result have left no parked records in a partition.
+        let start_of = move |source: PartitionId| {
+            let catalog = db.views.catalog();
+            let version = catalog.version(name, self.decisions.version);
+            if let Some((version, topic)) = version.zip(catalog.topic_name(source.topic))
+                && version.settings.inputs().all(|input| input != topic)
+            {
+                return self.offset;
+            }
+            // The source may have been added again before any commit of a version without it.
+            let cursor = db.views.cursor(LaneId { deployment, source });
+            let added = cursor.and_then(|cursor| cursor.record.history_start);
+            added.map(|start| start.decisions).filter(|at| *at <= self.offset).unwrap_or_default()
+        };
+        let settled = self.decisions.stream.as_ref().map(|stream| stream.settled.processing);
+        let mut starts = HashMap::<PartitionId, Offset>::new();
+        move |source: PartitionId, parking: Parking| {
+            settled.is_some_and(|settled| parking.processing < settled)
+                || parking.commit < *starts.entry(source).or_insert_with(|| start_of(source))
+        }
     }
 
     /// Fails if a table of `consumer` was another topic then, whose rows its lookups would not find.

@@ -7,7 +7,7 @@
 
 use std::collections::HashMap;
 
-use logmill_model::{Clocks, FailureReason, Offset, TimeDomain, Timer, Timestamp};
+use logmill_model::{Clocks, FailureReason, Offset, PartitionId, TimeDomain, Timer, Timestamp};
 use logmill_state::internal::{RecordPosition, RecordedAttempt, StateKey};
 use logmill_wire::Decision;
 
@@ -19,14 +19,16 @@ use crate::lanes::run::Blocker;
 use crate::lanes::store::ClaimCheck;
 use crate::lanes::stream::TIMERS;
 use crate::rebuild::{Rebuild, rejected};
-use crate::replay::history::{RecordedCommit, StoredRecord, incomplete, is_handled, resume};
+use crate::replay::history::{
+    Parking, RecordedCommit, StoredRecord, incomplete, is_handled, resume,
+};
 use crate::replay::runner::{Keys, Runner, holder, stopped};
 use crate::replay::store::RepeatedClaims;
 
 /// The records and timers that await a retry, by the holder of their key. A timer's position maps to its
 /// counterpart, which was taken from the rebuilt state.
 #[derive(Default)]
-pub(super) struct ParkedKeys(HashMap<u64, HashMap<RecordPosition, Option<Timer>>>);
+pub(super) struct ParkedKeys(HashMap<u64, HashMap<RecordPosition, (Parking, Option<Timer>)>>);
 
 pub(super) struct RepeatedCommit<'a> {
     pub(super) rebuild: &'a Rebuild,
@@ -40,17 +42,26 @@ impl ParkedKeys {
     }
 
     /// Holds or releases the key of a record or redriven timer after an attempt.
-    fn follow(&mut self, stored: Option<&StoredRecord>, attempt: &RecordedAttempt<'_>) {
-        let Some(key) = stored.and_then(|stored| stored.record.key.as_deref()) else { return };
-        if let Decision::Retried(_) = attempt.decision {
-            self.insert(key, attempt.position, None);
-        } else {
+    fn follow(&mut self, key: &[u8], commit: &RecordedCommit, attempt: &RecordedAttempt<'_>) {
+        if attempt.is_redriven {
             self.remove(key, attempt.position);
+        } else {
+            // The record was first among those of its key, so compaction has removed any others.
+            self.0.remove(&holder(key));
+        }
+        if let Decision::Retried(_) = attempt.decision {
+            self.insert(key, attempt.position, commit.parking(attempt), None);
         }
     }
 
-    fn insert(&mut self, key: &[u8], position: RecordPosition, timer: Option<Timer>) {
-        self.0.entry(holder(key)).or_default().insert(position, timer);
+    fn insert(
+        &mut self,
+        key: &[u8],
+        position: RecordPosition,
+        parking: Parking,
+        timer: Option<Timer>,
+    ) {
+        self.0.entry(holder(key)).or_default().insert(position, (parking, timer));
     }
 
     fn remove(&mut self, key: &[u8], position: RecordPosition) -> Option<Option<Timer>> {
@@ -59,7 +70,14 @@ impl ParkedKeys {
         if parked.is_empty() {
             self.0.remove(&holder(key));
         }
-        removed
+        removed.map(|(_, timer)| timer)
+    }
+
+    fn release(&mut self, mut is_abandoned: impl FnMut(PartitionId, Parking) -> bool) {
+        self.0.retain(|_, parked| {
+            parked.retain(|position, (parking, _)| !is_abandoned(position.partition, *parking));
+            !parked.is_empty()
+        });
     }
 }
 
@@ -96,10 +114,13 @@ impl RepeatedCommit<'_> {
                     let record = self.describe(attempt.position);
                     return Err(incomplete(&format!("{record} is no longer in a source")));
                 }
-                None => {}
+                // The record held its key until its source was removed.
+                None => _ = self.begin_record(lane, &attempt)?,
             }
         }
         if let Some(stream) = stream {
+            let Rebuild { db, name, record, .. } = self.rebuild;
+            lane.parked.release(commit.abandoned(db, name, record.id));
             self.fire_due(Keys::All, None, stream.settled)?;
             if let Some(swept) = stream.swept {
                 let is_held = |holder: u64| lane.parked.holds(holder);
@@ -131,23 +152,32 @@ impl RepeatedCommit<'_> {
         Ok(())
     }
 
+    /// Fires the timers that precede an attempt at a record, and follows its key. Returns the record if it is
+    /// needed and still exists.
+    fn begin_record(
+        &mut self,
+        lane: &mut RebuiltLane,
+        attempt: &RecordedAttempt<'_>,
+    ) -> Result<Option<StoredRecord>, Error> {
+        if attempt.clocks.is_none() && !is_handled(attempt) {
+            return Ok(None);
+        }
+        let stored = lane.history.record(self.commit, attempt)?;
+        let key = stored.as_ref().and_then(|stored| stored.record.key.as_deref());
+        if let Some((key, clocks)) = key.zip(attempt.clocks) {
+            self.fire_due(Keys::Only(key), None, clocks)?;
+            lane.parked.follow(key, self.commit, attempt);
+        }
+        Ok(stored)
+    }
+
     fn repeat_record(
         &mut self,
         lane: &mut RebuiltLane,
         input: usize,
         attempt: &RecordedAttempt<'_>,
     ) -> Result<(), Error> {
-        if attempt.clocks.is_none() && !is_handled(attempt) {
-            return Ok(());
-        }
-        let stored = lane.history.record(self.commit, attempt)?;
-        if let Some(clocks) = attempt.clocks {
-            let key = stored.as_ref().and_then(|stored| stored.record.key.as_deref());
-            if let Some(key) = key {
-                self.fire_due(Keys::Only(key), None, clocks)?;
-            }
-            lane.parked.follow(stored.as_ref(), attempt);
-        }
+        let stored = self.begin_record(lane, attempt)?;
         if !is_handled(attempt) {
             return Ok(());
         }
@@ -168,7 +198,9 @@ impl RepeatedCommit<'_> {
         let clocks = attempt.clocks.unwrap_or_default();
         let stored = lane.history.record(self.commit, attempt)?;
         if attempt.is_redriven {
-            lane.parked.follow(stored.as_ref(), attempt);
+            if let Some(key) = stored.as_ref().and_then(|stored| stored.record.key.as_deref()) {
+                lane.parked.follow(key, self.commit, attempt);
+            }
             if !is_handled(attempt) {
                 return Ok(());
             }
@@ -192,7 +224,8 @@ impl RepeatedCommit<'_> {
         };
         match (attempt.decision, timer) {
             (Decision::Retried(_), timer) => {
-                lane.parked.insert(&recorded.key, attempt.position, timer);
+                let parking = self.commit.parking(attempt);
+                lane.parked.insert(&recorded.key, attempt.position, parking, timer);
                 Ok(())
             }
             (_, Some(timer)) if is_handled(attempt) => self.fire(timer, clocks, Some(attempt)),

@@ -32,7 +32,7 @@ use crate::lanes::stream::partitioners::Partitioners;
 use crate::replay::Job;
 use crate::replay::clocks::LaneClocks;
 use crate::replay::history::{
-    History, RecordedCommit, StoredRecord, incomplete, is_handled, resume,
+    History, Parking, RecordedCommit, StoredRecord, incomplete, is_handled, resume,
 };
 use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::{Handled, Keys, Runner, holder, stopped};
@@ -69,6 +69,8 @@ pub(super) struct InOrder<'a> {
 struct Attempts {
     /// The [`holder`] of its key, in a stream module.
     holder: Option<u64>,
+    /// Set while the lane keeps it parked.
+    parking: Option<Parking>,
     first_ts: Option<Timestamp>,
     /// Those of the replayed version and of the baseline.
     runs: [Run; 2],
@@ -315,6 +317,7 @@ impl<'a> InOrder<'a> {
         };
         self.call(commit, attempt, &stored, &mut attempts)?;
         if !is_last {
+            attempts.parking = Some(commit.parking(attempt));
             self.open.insert(position, attempts);
             return Ok(());
         }

@@ -58,6 +58,11 @@ impl InOrder<'_> {
     /// Fires the timers that the lane would have fired by the end of a commit, if it had had them.
     pub(super) fn end_commit(&mut self, commit: &RecordedCommit) -> Result<(), Error> {
         let Some(stream) = &commit.decisions.stream else { return Ok(()) };
+        let job = self.lane.job;
+        let mut is_abandoned = commit.abandoned(&job.db, &job.record.name, job.record.deployment);
+        for (position, attempts) in &mut self.open {
+            attempts.parking.take_if(|parking| is_abandoned(position.partition, *parking));
+        }
         // The replay does not know the keys of records that were parked before its start.
         let knows_held_keys = stream.settled.processing > self.first_clocks.processing;
         let clocks = stream.swept.filter(|_| knows_held_keys).unwrap_or(stream.settled);
@@ -83,8 +88,9 @@ impl InOrder<'_> {
     /// Returns whether the entries of a key, by its holder, wait for a retry.
     pub(super) fn held_keys(&self) -> impl Fn(u64) -> bool + use<> {
         let order = self.lane.runner.consumer.spec().policy.order;
-        let holds_all = order == Order::Partition && !self.open.is_empty();
-        let held: HashSet<u64> = self.open.values().filter_map(|open| open.holder).collect();
+        let parked = || self.open.values().filter(|open| open.parking.is_some());
+        let holds_all = order == Order::Partition && parked().next().is_some();
+        let held: HashSet<u64> = parked().filter_map(|open| open.holder).collect();
         move |holder| holds_all || held.contains(&holder)
     }
 
