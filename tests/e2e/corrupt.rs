@@ -219,6 +219,29 @@ async fn a_lane_halts_at_a_corrupt_batch_until_the_loss_is_accepted() {
 }
 
 #[tokio::test]
+async fn a_reset_that_finds_corrupt_state_changes_nothing() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.deploy("s", World::Consumer, &guest("stream").await, "--on in --out out").await;
+    for (key, script) in [("a", "fill rotting 5"), ("b", "set kept yes")] {
+        broker.logmill(&["produce", "in", script, "--key", key]).await.ok();
+        broker.settled("s").await;
+    }
+    let (_, _, data) = broker.terminate().await;
+    damage(data.path(), b"rotting");
+
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    broker.run("module reset s --to earliest --forget-state --yes").await.rejected(1, "corrupt");
+    let (_, _, data) = broker.terminate().await;
+
+    let dir = data.path().to_str().unwrap();
+    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    broker.run("module resume s").await.ok();
+    let state = broker.run("module state s get b").await.ok();
+    assert!(state.stdout.contains("kept"), "{state}");
+}
+
+#[tokio::test]
 async fn only_an_administrator_sees_which_file_is_corrupt() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;

@@ -40,9 +40,9 @@ impl Deployments {
     /// stays paused until a reset is complete.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::ResetRejected`] with the reason; [`Error::OffsetOutOfRange`].
-    /// Nothing has changed then. After any other error some lanes may have moved; the same request moves the
-    /// others.
+    /// [`Error::UnknownDeployment`]; [`Error::ResetRejected`] with the reason; [`Error::OffsetOutOfRange`];
+    /// [`Error::Quarantined`]. Nothing has changed then. After any other error some lanes may have moved; the
+    /// same request moves the others.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let this = self.clone();
         self.run_change(request.name.clone(), async move {
@@ -117,6 +117,11 @@ impl Deployments {
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let moves = self.plan_moves(request).await?;
         self.confirm_resending(request, &moves)?;
+        if request.forget_state {
+            // The pause and the deletions are not undone, so the later steps must be possible.
+            self.db.check_space(CommitClass::Progress)?;
+            self.deployment_store(&request.name, self.deployment_id(&request.name)?).await?;
+        }
         if !moves.iter().any(|planned| planned.is_home) {
             return self.apply_moves(request, moves).await;
         }
