@@ -302,6 +302,17 @@ async fn a_paused_deployment_accepts_redriven_records_up_to_its_limit() {
 }
 
 #[tokio::test]
+async fn removing_a_source_reopens_its_redriven_dead_letters_at_once() {
+    let broker = with_dead_letters(&["reject"], 2, "--order key").await;
+    broker.create_topic("other", 1).await;
+    broker.run("module pause c").await.ok();
+    assert_eq!(redrive(&broker, "").await["redriven"], 2);
+    assert_eq!(open(&broker).await, 0);
+    broker.deploy("c", World::Consumer, &guest("scripted").await, "--on other --yes").await;
+    assert_eq!(open(&broker).await, 2);
+}
+
+#[tokio::test]
 async fn dead_letters_that_cannot_be_redriven_are_skipped_with_the_reason() {
     let component = guest("scripted").await;
     let broker = with_dead_letters(&["reject"], 3, "").await;

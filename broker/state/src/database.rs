@@ -278,7 +278,13 @@ impl Database {
                 return Ok(Changed::NeedsClaim(names));
             }
             match self.commit(change.into_commit(catalog.end())?).await {
-                Ok(_) => return Ok(Changed::Done(planned)),
+                Ok(_) => {
+                    // The change may have deleted lanes. It has taken effect even if this fails.
+                    if let Err(error) = self.clear_orphans().await {
+                        tracing::warn!(%error, "failed to discard the parked records of deleted lanes; the next change of the catalog will retry");
+                    }
+                    return Ok(Changed::Done(planned));
+                }
                 Err(Error::Rejected(
                     rejection @ Rejection::EndMoved { partition: PartitionId::CATALOG, .. },
                 )) => conflict = Some(rejection),
