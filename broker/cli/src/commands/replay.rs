@@ -255,9 +255,9 @@ fn skip_reason(replay: &ReplayDescription) -> &'static str {
     if replay.again {
         "they had expired, or the deployment has yet to handle them"
     } else if replay.mode == ReplayMode::Live {
-        "they have no open dead letter; --again includes them, unless they had expired or have yet to be handled. For failed HTTP requests, use `logmill dlq redrive`"
+        "they have no open dead letter, or it was edited; --again includes them with their original values, unless they had expired or have yet to be handled. For edited dead letters and failed HTTP requests, use `logmill dlq redrive`"
     } else if replay.failed {
-        "they have no open dead letter; a replay without --failed includes them, unless they had expired"
+        "they have no open dead letter, or it was edited; a replay without --failed includes them with their original values, unless they had expired. For edited dead letters, use `logmill dlq redrive`"
     } else {
         "they had expired; a replay with --failed includes those that have an open dead letter, except for a stream module"
     }

@@ -241,8 +241,8 @@ pub struct ReplayPartition {
 pub struct ReplayCounts {
     /// Records and timers that were handled.
     pub records: u64,
-    /// Records that were skipped because they had expired, have no open dead letter, or have not been
-    /// handled by the deployment yet.
+    /// Records that were skipped because they had expired, have no open dead letter or only an edited one,
+    /// or have not been handled by the deployment yet.
     #[serde(default)]
     pub skipped: u64,
     /// Records whose outcome could not be compared, because none is recorded.
