@@ -4,7 +4,7 @@
 //! object is always complete.
 
 use std::collections::BTreeSet;
-use std::io::IoSlice;
+use std::io::{ErrorKind, IoSlice};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -38,6 +38,23 @@ impl ObjectFiles {
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         let mut dirs = self.dirs.lock();
         let dir = name.split_once('/').map_or("", |(dir, _)| dir);
+        match self.write_in(&mut dirs, dir, name, bytes) {
+            // An operator has deleted the directory.
+            Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
+                dirs.remove(dir);
+                self.write_in(&mut dirs, dir, name, bytes)
+            }
+            written => written,
+        }
+    }
+
+    fn write_in(
+        &self,
+        dirs: &mut BTreeSet<String>,
+        dir: &str,
+        name: &str,
+        bytes: &[u8],
+    ) -> Result<(), Error> {
         if !dirs.contains(dir) {
             self.storage.create_dir(dir).context("create", dir)?;
             self.storage.sync_names("", SyncSite::ROOT_FOLDER)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::*;
 use crate::Error;
 use crate::faulty::FaultyStorage;
-use crate::storage::SyncSite;
+use crate::storage::{DiskStorage, SyncSite};
 
 const NAME: &str = "modules/a.wasm";
 
@@ -92,4 +92,14 @@ fn objects_are_listed_and_deleted_by_name() {
         assert_eq!(wait(objects.list("modules")).unwrap(), ["b"]);
         assert_eq!(wait(objects.get("modules/a")).unwrap(), None);
     }
+}
+
+#[test]
+fn a_deleted_directory_is_created_again() {
+    let data = tempfile::tempdir().unwrap();
+    let objects = ObjectFiles::new(Arc::new(DiskStorage::create(data.path()).unwrap()));
+    put(&objects, b"first").unwrap();
+    std::fs::remove_dir_all(data.path().join("modules")).unwrap();
+    put(&objects, b"second").unwrap();
+    assert_eq!(wait(objects.get(NAME)).unwrap().unwrap(), "second");
 }
