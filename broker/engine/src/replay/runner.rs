@@ -3,7 +3,7 @@
 //! The caller decides their order and supplies the time, so **no real time needs to pass** and results
 //! are deterministic. Nothing is written; outputs are returned to the caller.
 
-use logmill_model::{Clocks, Order, PartitionId, Timer, Timestamp};
+use logmill_model::{Clocks, Order, PartitionId, TimeDomain, Timer, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_state::internal::{ParkedRecord, StateKey};
 use logmill_wasm::Failure;
@@ -183,6 +183,27 @@ impl Runner {
                 Some(DueEntry::Expired(key)) => self.store.change(key, None).map_err(stopped)?,
                 Some(DueEntry::Timer(timer)) => return Ok(Some(timer)),
                 None => return Ok(None),
+            }
+        }
+    }
+
+    /// Removes the entries that expire at the due time of a timer and precede it. Clocks cannot express this
+    /// position, since they pass all entries of a millisecond at once.
+    pub(crate) fn expire_before(&mut self, timer: &Timer) -> Result<(), Error> {
+        let due = timer.due();
+        let passed = Timestamp(due.at.0.saturating_add(1));
+        let clocks = match due.domain {
+            TimeDomain::Processing => Clocks { processing: passed, ..Clocks::default() },
+            TimeDomain::Event => Clocks { watermark: passed, ..Clocks::default() },
+        };
+        let end = StateKey::entry(&timer.key, &timer.entry.name);
+        loop {
+            let entry = self.store.lock().state.next_due(clocks, |_| None).map_err(stopped)?;
+            match entry {
+                Some(DueEntry::Expired(key)) if key[..] < end[..] => {
+                    self.store.change(key, None).map_err(stopped)?;
+                }
+                _ => return Ok(()),
             }
         }
     }

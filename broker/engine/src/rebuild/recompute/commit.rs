@@ -7,7 +7,9 @@
 
 use std::collections::HashMap;
 
-use logmill_model::{Clocks, FailureReason, Offset, PartitionId, TimeDomain, Timer, Timestamp};
+use logmill_model::{
+    Clocks, FailureReason, Offset, Order, PartitionId, TimeDomain, Timer, Timestamp,
+};
 use logmill_state::internal::{RecordPosition, RecordedAttempt, StateKey};
 use logmill_wire::Decision;
 
@@ -93,10 +95,11 @@ impl RepeatedCommit<'_> {
             self.runner.copy_rows(&lane.history.rows(commit)?)?;
         }
         let (mut records, mut uncounted) = (0, 0);
+        let mut retried = None;
         for attempt in commit.decisions.attempts() {
             let input = self.runner.input_of(attempt.position.partition);
             match input {
-                Some(TIMERS) if stream.is_some() => self.repeat_timer(lane, &attempt)?,
+                Some(TIMERS) if stream.is_some() => retried = self.repeat_timer(lane, &attempt)?,
                 Some(input) => {
                     self.repeat_record(lane, input, &attempt)?;
                     let (start, handled) = &mut lane.handled[input];
@@ -122,6 +125,9 @@ impl RepeatedCommit<'_> {
             let Rebuild { db, name, record, .. } = self.rebuild;
             lane.parked.release(commit.abandoned(db, name, record.id));
             self.fire_due(Keys::All, None, stream.settled)?;
+            if let Some(timer) = retried.filter(|_| self.had_partition_order()) {
+                self.runner.expire_before(&timer)?;
+            }
             if let Some(swept) = stream.swept {
                 let is_held = |holder: u64| lane.parked.holds(holder);
                 self.fire_due(Keys::Except(&is_held), None, swept)?;
@@ -133,6 +139,14 @@ impl RepeatedCommit<'_> {
             status.counts.total += uncounted;
         });
         Ok(())
+    }
+
+    /// Whether the lane took the due entries of all keys in one order, and stopped at a failure.
+    fn had_partition_order(&self) -> bool {
+        let catalog = self.rebuild.db.views.catalog();
+        let version = catalog.version(&self.rebuild.name, self.commit.decisions.version);
+        let delivery = version.and_then(|version| version.settings.delivery());
+        delivery.is_some_and(|delivery| delivery.order == Order::Partition)
     }
 
     /// Fires those of the timers that the rebuilt state has, after this commit.
@@ -189,12 +203,12 @@ impl RepeatedCommit<'_> {
     }
 
     /// Gives the counterpart of a recorded timer the same fate. A timer that awaits a retry or is a dead
-    /// letter has left the state, and the lane will run it.
+    /// letter has left the state, and the lane will run it. Returns the recorded timer if it awaits a retry.
     fn repeat_timer(
         &mut self,
         lane: &mut RebuiltLane,
         attempt: &RecordedAttempt<'_>,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Timer>, Error> {
         let clocks = attempt.clocks.unwrap_or_default();
         let stored = lane.history.record(self.commit, attempt)?;
         if attempt.is_redriven {
@@ -202,17 +216,17 @@ impl RepeatedCommit<'_> {
                 lane.parked.follow(key, self.commit, attempt);
             }
             if !is_handled(attempt) {
-                return Ok(());
+                return Ok(None);
             }
             let stored = stored.ok_or_else(|| self.missing(attempt))?;
             let call = self.commit.call(&self.runner.consumer, TIMERS, attempt, stored, None);
-            return self.finish(call, Some(attempt));
+            return self.finish(call, Some(attempt)).map(|()| None);
         }
         let Some(stored) = stored else {
             // The clocks fire the counterpart, which is wrong only if the timer never took effect.
             return match attempt.decision {
                 Decision::DeadLettered(_) => Err(self.missing(attempt)),
-                _ => Ok(()),
+                _ => Ok(None),
             };
         };
         let recorded = Timer::try_from(&stored.record).map_err(|error| {
@@ -226,10 +240,12 @@ impl RepeatedCommit<'_> {
             (Decision::Retried(_), timer) => {
                 let parking = self.commit.parking(attempt);
                 lane.parked.insert(&recorded.key, attempt.position, parking, timer);
-                Ok(())
+                Ok(Some(recorded))
             }
-            (_, Some(timer)) if is_handled(attempt) => self.fire(timer, clocks, Some(attempt)),
-            _ => Ok(()),
+            (_, Some(timer)) if is_handled(attempt) => {
+                self.fire(timer, clocks, Some(attempt)).map(|()| None)
+            }
+            _ => Ok(None),
         }
     }
 
