@@ -138,7 +138,11 @@ impl Engine {
                 secrets: topics.secrets.clone(),
                 allows_anonymous: false.into(),
             },
-            traces: Traces { db: Arc::clone(&db), rules: trace_rules },
+            traces: Traces {
+                db: Arc::clone(&db),
+                rules: trace_rules,
+                supervisor: Arc::clone(&supervisor),
+            },
             audit: AuditLog { db: Arc::clone(&db) },
             snapshot_task: SnapshotTask::new(Arc::clone(&db), objects, recovered.cluster),
             state_task,

@@ -75,6 +75,7 @@ pub use crate::topics::produce::{Ack, Produce};
 pub use crate::topics::read::PartitionChunk;
 pub use crate::topics::subscribe::{Chunk, Subscribe, Subscription};
 pub use crate::trace::Traces;
+pub use crate::trace::timeline::TimelinePart;
 
 #[cfg(test)]
 mod tests;

@@ -177,6 +177,8 @@ pub(crate) const CONSUMER_NICENESS: i32 = 5;
 
 /// Bytes of log lines kept for each deployment.
 pub(crate) const MODULE_LOG_BYTES_MAX: usize = 1 << 20;
+/// Bytes of the texts of failed attempts kept for each deployment.
+pub(crate) const RECENT_FAILURES_BYTES_MAX: usize = 256 << 10;
 
 /// Concurrent runs of one deployment, over all its lanes.
 pub(crate) const RUNS_MAX: usize = 8;
@@ -216,6 +218,23 @@ pub(crate) const UNUSED_MODULES_EVERY: Duration = Duration::from_secs(15);
 pub(crate) const TRACE_BYTES_MAX: usize = 64 << 20;
 /// Bytes of decisions that it reads at once.
 pub(crate) const TRACE_READ_BYTES: usize = 1 << 20;
+
+/// Bytes of uncompressed batches that one request for a timeline searches.
+pub(crate) const TIMELINE_BYTES_MAX: usize = 256 << 20;
+/// The time that it searches.
+pub(crate) const TIMELINE_TIME_MAX: Duration = Duration::from_secs(10);
+/// Bytes that it reads at once. A read may pass the offsets that it needs, in each of many partitions.
+pub(crate) const TIMELINE_READ_BYTES: usize = 64 << 10;
+/// Bytes of batches that it holds, besides those of one read.
+pub(crate) const TIMELINE_STEP_BYTES_MAX: usize = 4 << 20;
+/// Events that it holds. A page has all events of its oldest millisecond, up to this number.
+pub(crate) const TIMELINE_EVENTS_HELD_MAX: usize = 4000;
+/// Bytes of earlier state that it then searches for replaced values.
+pub(crate) const TIMELINE_EARLIER_BYTES_MAX: usize = 32 << 20;
+/// The time for that, and again for looking up the writers of its records.
+pub(crate) const TIMELINE_LOOKUP_TIME_MAX: Duration = Duration::from_secs(3);
+
+const _: () = assert!(TIMELINE_EVENTS_HELD_MAX > logmill_wire::TimelineQuery::EVENTS_MAX as usize);
 
 /// Bytes of dead letters that are read for one page.
 pub(crate) const SCAN_BYTES_MAX: usize = 4 << 20;

@@ -5,6 +5,7 @@
 
 pub(crate) mod active_version;
 pub(crate) mod crash_reports;
+pub(crate) mod failures;
 pub(crate) mod filter;
 pub(crate) mod handler;
 pub(crate) mod in_flight;

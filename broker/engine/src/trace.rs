@@ -6,6 +6,7 @@
 
 mod copies;
 mod links;
+pub(crate) mod timeline;
 
 use std::sync::Arc;
 
@@ -26,12 +27,14 @@ use logmill_wire::{
 use crate::Error;
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
 use crate::rules::Rules;
+use crate::supervisor::Supervisor;
 use links::LinkSearch;
 
 /// Finds the lineage of records and the decisions of deployments.
 pub struct Traces {
     pub(crate) db: Arc<Database>,
     pub(crate) rules: Arc<Rules>,
+    pub(crate) supervisor: Arc<Supervisor>,
 }
 
 impl Traces {

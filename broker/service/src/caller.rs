@@ -26,6 +26,8 @@ pub trait Handler: Operation {
     const SCOPE: Scope = Scope::Owner;
     /// The resources that it takes.
     const COST: Cost = Cost::Small;
+    /// Whether its response has records, so that it waits for the token's quota like other reads.
+    const RETURNS_RECORDS: bool = false;
 
     /// The resource that it uses, and the right that it needs there.
     fn permission(&self) -> Permission<'_>;
@@ -146,6 +148,11 @@ impl Caller {
             let ready = self.route(|_| true).ready_to_write().await;
             ready.or_else(|fault| self.count(O::NAME, Err(fault)))?;
             throttle.produce.charge(bytes);
+        }
+        // This waits before a slow operation takes one of the permits that all clients share.
+        if O::RETURNS_RECORDS && self.throttle().is_some() {
+            let ready = self.route(|_| true).interruptible(self.ready_to_read()).await;
+            ready.or_else(|fault| self.count(O::NAME, Err(fault)))?;
         }
         let mut result = Err(Fault::shutting_down());
         for cx in self.contexts() {

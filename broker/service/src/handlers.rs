@@ -22,6 +22,7 @@ mod rebuilds;
 mod replays;
 mod schedules;
 mod state;
+mod timeline;
 pub(crate) mod topics;
 
 use logmill_engine::{Error, WaitReason};

@@ -236,6 +236,8 @@ operations! {
     } -> crate::Trace, Read;
     /// Lists decisions of a deployment, a page at a time.
     "trace.of" TraceOf(pub DecisionQuery) -> DecisionsPage, Read;
+    /// Lists the events of a record key in all topics and deployments of a shard, a page at a time.
+    "timeline" Timeline(pub crate::TimelineQuery) -> crate::TimelinePage, Read;
     /// Starts a replay.
     "replay.start" ReplayStart(pub ReplayRequest) -> ReplayDescription, Admin,
         unless |op| op.0.mode == ReplayMode::DryRun => Write;
@@ -552,6 +554,8 @@ responses! {
     Moved(Vec<MovedLane>),
     /// Some decisions of a deployment.
     Decisions(DecisionsPage),
+    /// Some events of a key.
+    Timeline(crate::TimelinePage),
     /// A rebuild of module state.
     Rebuild(RebuildDescription) in Box,
     /// A replay.

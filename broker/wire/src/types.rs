@@ -17,6 +17,7 @@ mod record_json;
 mod replay;
 mod reset;
 mod schedule;
+mod timeline;
 mod trace;
 mod version;
 
@@ -57,6 +58,10 @@ pub use replay::{
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{
     CronDescription, CronEntry, DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage,
+};
+pub use timeline::{
+    TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelinePage, TimelineQuery,
+    TimelineValue, TimelineWriter,
 };
 pub use trace::{
     Decision, DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedCopy, TracedDecision,

@@ -110,6 +110,10 @@ pub use logmill_wire::{
     TracedVerdict, UnconfirmedClock, Usage, VersionDescription, Waiting, WaitingReplay,
     WebhookHeader, WebhookSecret, Welcome, ops,
 };
+pub use logmill_wire::{
+    TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelinePage, TimelineQuery,
+    TimelineValue, TimelineWriter,
+};
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};
 #[doc(hidden)]

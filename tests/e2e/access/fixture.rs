@@ -115,6 +115,8 @@ async fn add_tenant(broker: &Broker, tenant: &str) -> ModuleDigest {
     values.resize(12, format!("{payload} reject"));
     values.resize(60, format!("{payload} none"));
     broker.produce(&topic, &values).await;
+    let keyed = format!("{payload} none");
+    broker.logmill(&["produce", topic.as_str(), keyed.as_str(), "--key", "k"]).await.ok();
     broker.described(&worker, |worker| worker.counts.dead_lettered == 10).await;
     let digest = deployed.digest.unwrap();
     let mut second = DeployRequest::new(deployed.name, digest);

@@ -74,6 +74,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("token.revoke", json!({"name": "new"})).access(Administrator).audited(),
         control("trace", json!({"topic": "acme.in", "partition": 0, "offset": 0}))
             .shows("acme.out"),
+        control("timeline", json!({"key": "k"})).access(Authenticated).shows("acme.worker"),
         worker("trace.of", json!({"from": "earliest"})),
         control("replay.ls", none()).access(Authenticated).shows("acme.worker"),
         control("replay.show", json!({"replay": replay, "examples": true})).shows("acme.worker"),

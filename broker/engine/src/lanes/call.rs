@@ -421,7 +421,12 @@ impl Consumer {
             Err(failure) => self.log(call, LogLevel::Error, &format!("attempt failed: {failure}")),
             Ok(Verdict::Done(_) | Verdict::Drop(_)) => {}
         }
-        match self.outcome(result, call) {
+        let outcome = self.outcome(result, call);
+        if let CallOutcome::Failed(failure, _) = &outcome {
+            let position = self.position(call.at);
+            self.spec().log.failures.add(call.now, position, call.message.attempt, failure);
+        }
+        match outcome {
             CallOutcome::Done(_) if store.exceeds(self.max_state_bytes) => Err(self.state_full()),
             outcome => Ok(outcome),
         }

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::limits::MODULE_LOG_BYTES_MAX;
+use crate::modules::failures::RecentFailures;
 
 /// Approximate overhead of a line, in bytes.
 const LINE_OVERHEAD_BYTES: usize = 160;
@@ -20,6 +21,7 @@ const LINES_PER_MS_MAX: u64 = 1000;
 pub(crate) struct ModuleLog {
     lines: Mutex<Lines>,
     written: Notify,
+    pub(crate) failures: RecentFailures,
 }
 
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@ use std::ops::ControlFlow::{self, Continue};
 
 use logmill_model::{CommitClass, FailureReason, LogLevel, Offset, PartitionId, TopicName};
 use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite, Settlement};
-use logmill_state::internal::{DecisionsRecord, FailedAttempts, ParkedRecord};
+use logmill_state::internal::{DecisionsRecord, FailedAttempts, ParkedRecord, RecordPosition};
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, Disposition, LeaseId, TracedAttempt};
 use tokio::time::Instant;
@@ -242,6 +242,8 @@ impl QueueLane {
                 let text =
                     format!("attempt at offset {offset} of {} failed: {failure}", spec.topic);
                 spec.log.write(db.clock.now(), LogLevel::Warn, None, &text);
+                let position = RecordPosition { partition: self.driver.id.source, offset };
+                spec.log.failures.add(db.clock.now(), position, attempt, failure);
                 if let Some(Settlement::DeadLetter(failed)) = &settlement {
                     // An expiry is not an attempt.
                     attempt = failed.attempts.max(1);

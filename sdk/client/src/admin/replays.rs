@@ -2,8 +2,8 @@
 
 use logmill_model::{Offset, TopicName};
 use logmill_wire::{
-    DecisionQuery, DecisionsPage, ReplayDescription, ReplayId, ReplayRequest, ReplayState, Trace,
-    ops,
+    DecisionQuery, DecisionsPage, ReplayDescription, ReplayId, ReplayRequest, ReplayState,
+    TimelinePage, TimelineQuery, Trace, ops,
 };
 
 use crate::{Admin, Error};
@@ -28,6 +28,15 @@ impl Admin {
     /// [`Error::Rejected`]: unknown deployment.
     pub async fn decisions(&self, query: DecisionQuery) -> Result<DecisionsPage, Error> {
         self.call(ops::TraceOf(query)).await
+    }
+
+    /// Lists the events of a record key in all shards, newest first, a page at a time.
+    /// [`TimelineQuery::after`] gives the query for the next page.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: forbidden for a requested topic; bad request, with the reason.
+    pub async fn timeline(&self, query: TimelineQuery) -> Result<TimelinePage, Error> {
+        self.call_all(ops::Timeline(query)).await
     }
 
     /// Starts a replay without waiting for it to finish.

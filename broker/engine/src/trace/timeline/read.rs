@@ -1,0 +1,198 @@
+//! Reads partitions backward within a budget, and past removed or corrupt batches.
+//!
+//! The log reads only forward, so each step reads a span of offsets before those of the previous one. The
+//! span adapts to the size of the batches.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use logmill_log::StoredBatch;
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{
+    Offset, PartitionId, Record, RecordBatch, RecordRef, StartPosition, Timestamp,
+};
+use logmill_state::database::Database;
+use logmill_state::internal::RecordPosition;
+use tokio::time::Instant;
+
+use super::scope::Source;
+use crate::Error;
+use crate::limits::{TIMELINE_READ_BYTES, TIMELINE_STEP_BYTES_MAX};
+
+/// The offsets of a partition's first step.
+const FIRST_SPAN: u64 = 16;
+
+/// Why a search cannot go on.
+pub(super) enum Stop {
+    /// Its budget is spent.
+    Exhausted,
+    Failed(Box<Error>),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Failed(Box::new(error))
+    }
+}
+
+/// The bytes and the time that are left.
+pub(super) struct Budget {
+    bytes: usize,
+    deadline: Instant,
+}
+
+impl Budget {
+    pub(super) fn new(bytes: usize, time: Duration) -> Self {
+        Self { bytes, deadline: Instant::now() + time }
+    }
+
+    pub(super) fn check(&self) -> Result<(), Stop> {
+        let is_left = self.bytes > 0 && Instant::now() < self.deadline;
+        if is_left { Ok(()) } else { Err(Stop::Exhausted) }
+    }
+}
+
+/// The progress in one partition.
+pub(super) struct Cursor {
+    pub(super) partition: PartitionId,
+    pub(super) source: Source,
+    /// The offsets that are still to be read.
+    pub(super) unread: Range<Offset>,
+    /// Their batches are older than this.
+    before: Timestamp,
+    span: u64,
+}
+
+impl Cursor {
+    /// The time from which all batches have been read; `None` if none is left.
+    pub(super) fn unread_before(&self) -> Option<Timestamp> {
+        (!self.unread.is_empty()).then_some(self.before)
+    }
+}
+
+pub(super) struct Reader<'a> {
+    db: &'a Database,
+    pub(super) budget: Budget,
+    /// The partitions in which it has skipped corrupt data.
+    pub(super) damaged: BTreeSet<PartitionId>,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(db: &'a Database, budget: Budget) -> Self {
+        Self { db, budget, damaged: BTreeSet::new() }
+    }
+
+    /// A cursor for the batches of a time range; `None` if there are none.
+    pub(super) async fn open(
+        &self,
+        partition: PartitionId,
+        source: Source,
+        times: Range<Timestamp>,
+    ) -> Result<Option<Cursor>, Stop> {
+        let mut unread = self.db.log.ends(partition);
+        if unread.is_empty() {
+            return Ok(None);
+        }
+        self.budget.check()?;
+        for (offset, time) in [(&mut unread.start, times.start), (&mut unread.end, times.end)] {
+            match self.db.position(partition, StartPosition::Time(time)).await {
+                Ok(found) => *offset = found,
+                // The range stays wider, and reading it reports the corruption.
+                Err(error) if error.corrupt().is_some() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let has_batches = !unread.is_empty();
+        let cursor = Cursor { partition, source, unread, before: times.end, span: FIRST_SPAN };
+        Ok(has_batches.then_some(cursor))
+    }
+
+    /// Moves a cursor back, and returns the batches that it has passed, oldest first. There may be none.
+    pub(super) async fn step(&mut self, cursor: &mut Cursor) -> Result<Vec<StoredBatch>, Stop> {
+        let end = cursor.unread.end;
+        let start = Offset(end.0.saturating_sub(cursor.span)).max(cursor.unread.start);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        let mut next = start;
+        while next < end {
+            if bytes > TIMELINE_STEP_BYTES_MAX {
+                cursor.span = (start.distance_to(end) / 4).max(1);
+                return Ok(Vec::new());
+            }
+            let (read, after) = self.read(cursor.partition, next).await?;
+            next = after.unwrap_or(end);
+            for stored in read {
+                if stored.envelope.base_offset < end {
+                    bytes += size(&stored);
+                    batches.push(stored);
+                }
+            }
+        }
+        if bytes < TIMELINE_STEP_BYTES_MAX / 4 {
+            cursor.span = cursor.span.saturating_mul(2);
+        }
+        cursor.unread.end = start;
+        if let Some(oldest) = batches.first() {
+            cursor.unread.end = start.min(oldest.envelope.base_offset);
+            cursor.before = cursor.before.min(oldest.envelope.append_ts.plus_ms(1));
+        }
+        Ok(batches)
+    }
+
+    /// Reads forward. Also returns the higher offset at which to continue, unless nothing can follow.
+    pub(super) async fn read(
+        &mut self,
+        partition: PartitionId,
+        from: Offset,
+    ) -> Result<(Vec<StoredBatch>, Option<Offset>), Stop> {
+        self.budget.check()?;
+        let (batches, next) = match self.db.read(partition, from, TIMELINE_READ_BYTES).await {
+            Ok(batches) => {
+                let next = batches.last().map(|last| last.envelope.end_offset());
+                (batches, next)
+            }
+            Err(Error::OffsetOutOfRange { start, .. }) => (Vec::new(), Some(start)),
+            Err(Error::CorruptRange(range)) => {
+                self.damaged.insert(partition);
+                (Vec::new(), Some(range.to))
+            }
+            Err(Error::Corrupt(_)) => {
+                self.damaged.insert(partition);
+                (Vec::new(), None)
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.budget.bytes = self.budget.bytes.saturating_sub(batches.iter().map(size).sum());
+        Ok((batches, next.filter(|next| *next > from)))
+    }
+
+    /// The records of a batch that `keep` accepts and that retention has not removed, newest first.
+    pub(super) fn select(
+        &mut self,
+        stored: &StoredBatch,
+        keep: impl Fn(&RecordRef<'_>) -> bool,
+    ) -> Vec<(RecordPosition, Record)> {
+        let partition = stored.partition;
+        let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else {
+            self.damaged.insert(partition);
+            return Vec::new();
+        };
+        let start = self.db.log.start_offset(partition);
+        let mut selected = Vec::new();
+        for record in &records {
+            let offset = RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);
+            if offset >= start && keep(&record) {
+                let position = RecordPosition { partition, offset };
+                selected.push((position, record.to_record(records.bytes())));
+            }
+        }
+        selected.reverse();
+        selected
+    }
+}
+
+/// The cost of a batch, in bytes. A compressed one counts with the size of its records.
+fn size(stored: &StoredBatch) -> usize {
+    stored.bytes().max(stored.batch.records_bytes())
+}
