@@ -75,6 +75,7 @@ mod e2e {
     mod state_queries;
     mod streams;
     mod tenants;
+    mod timeline;
     mod tokens;
     mod trace;
     mod triage;

@@ -8,4 +8,5 @@ mod keys;
 mod rebuild;
 mod replay;
 mod tables;
+mod timeline;
 mod timers;

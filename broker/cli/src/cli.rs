@@ -10,7 +10,7 @@ use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subc
 use crate::commands::{
     apply, audit, backup, bench, binding, clock, cluster, completions, console, consume, cron,
     demo, dev, dlq, export, group, inspect, module, produce, queue, replay, schedule, serve,
-    status, token, top, topic, trace, webhook,
+    status, timeline, token, top, topic, trace, webhook,
 };
 use crate::output::OutputFormat;
 use crate::{Failure, Hooks, Output, Result, Session, logging, usage};
@@ -110,6 +110,7 @@ enum Commands {
     #[command(subcommand)]
     Dlq(dlq::Commands),
     Trace(trace::Args),
+    Timeline(timeline::Args),
     Replay(Box<replay::Args>),
     #[command(subcommand)]
     Inspect(inspect::Commands),
@@ -213,6 +214,7 @@ impl Commands {
             Self::Webhook(command) => command.run(session).await,
             Self::Dlq(command) => command.run(session).await,
             Self::Trace(args) => args.run(session).await,
+            Self::Timeline(args) => args.run(session).await,
             Self::Replay(args) => args.run(session).await,
             Self::Inspect(command) => command.run(session).await,
             Self::Bench(command) => command.run(session).await,

@@ -24,6 +24,7 @@ pub(crate) mod replay;
 pub(crate) mod schedule;
 pub(crate) mod serve;
 pub(crate) mod status;
+pub(crate) mod timeline;
 pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod topic;

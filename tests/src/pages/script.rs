@@ -27,7 +27,7 @@ pub(super) fn is_read_only(script: &str) -> bool {
         };
         match words[..] {
             ["logmill", "consume", ..] => !has(&["--group"]),
-            ["logmill", "audit" | "export" | "plan" | "status" | "trace", ..] => true,
+            ["logmill", "audit" | "export" | "plan" | "status" | "timeline" | "trace", ..] => true,
             ["logmill", "produce", ..] => false,
             ["logmill", _, "describe" | "diff" | "logs" | "ls" | "pending", ..] => true,
             ["logmill", _, "show" | "state" | "status" | "versions", ..] => true,

@@ -1,0 +1,128 @@
+//! `timeline` shows the events of one key, within the caller's rights and a page at a time.
+
+use logmill_client::{TimelineKind, TimelinePage, TimelineQuery, World};
+use logmill_tests::{Broker, Connector, guest, record, within};
+use serde_json::{Value, json};
+
+use crate::PROGRAM;
+
+/// Produces a record, and waits until it is durable.
+async fn send(broker: &Broker, topic: &str, key: &str, value: &str) {
+    let client = broker.client().await;
+    let producer = client.producer(topic.parse().unwrap()).await.unwrap();
+    let delivery = producer.send(record(key, value)).await.unwrap();
+    within("an ack", delivery.wait()).await.unwrap();
+}
+
+async fn timeline(broker: &Connector, query: TimelineQuery) -> TimelinePage {
+    broker.admin().await.timeline(query).await.unwrap()
+}
+
+/// The summaries of the events, oldest first.
+fn summaries(page: &TimelinePage) -> Vec<String> {
+    page.events.iter().rev().map(|event| event.kind.summary()).collect()
+}
+
+/// A binding copies `in` to `work`, where the module `m` handles one record of `k` and fails on another.
+async fn pipeline() -> Broker {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 3).await;
+    let flags = "--on work --out out --from earliest --max-attempts 2 --backoff fixed:1ms";
+    broker.deploy("m", World::Consumer, &guest("scripted").await, flags).await;
+    broker.run("binding create b --on in --to work").await.ok();
+    send(&broker, "in", "other", "0 done").await;
+    send(&broker, "in", "k", "1 done").await;
+    broker.described("m", |module| module.counts.done == 2).await;
+    send(&broker, "in", "k", "2 fail").await;
+    broker.described("m", |module| module.counts.dead_lettered == 1).await;
+    broker
+}
+
+#[tokio::test]
+async fn a_key_is_followed_through_bindings_attempts_and_redrives() {
+    let broker = pipeline().await;
+    let page = timeline(&broker, TimelineQuery::new("k")).await;
+    let expected = [
+        "record in in",
+        "record in work",
+        "m v1 attempt 1: done",
+        "record in out",
+        "record in in",
+        "record in work",
+        "m v1 attempt 1: retry (error)",
+        "m v1 attempt 2: dead-letter (error)",
+        "dead letter of m (error), now open",
+    ];
+    assert_eq!(summaries(&page), expected);
+    assert_eq!((page.next, page.gaps.len()), (None, 0));
+    let events: Vec<&TimelineKind> = page.events.iter().rev().map(|event| &event.kind).collect();
+    assert!(events[1].notes()[0].starts_with("copied by binding b from in/"));
+    assert_eq!(events[3].notes(), ["written by m from work/0@1"]);
+    assert!(events[6].detail().is_some());
+    assert_eq!((events[7].detail(), events[8].detail()), (None, events[6].detail()));
+
+    broker.run("dlq redrive m").await.ok();
+    broker.described("m", |module| module.counts.dead_lettered == 2).await;
+    broker.run("module pause m").await.ok();
+    broker.run("queue create q --on out").await.ok();
+    send(&broker, "out", "k", "3").await;
+    let lines: Vec<Value> = broker.run("timeline k -o json").await.ok().json();
+    assert_eq!(lines[0]["waiting"][0]["deployment"], "q");
+    assert_eq!(lines[0]["value"], json!({"data": "3", "bytes": 1}));
+    assert!(lines.iter().any(|line| line["event"] == "attempt" && line["redriven"] == true));
+    assert!(lines.iter().any(|line| line["status"] == "redriven"));
+    assert_eq!(lines.last().unwrap()["next"], Value::Null);
+    let shown = broker.run("timeline k --topic work").await.ok().stdout;
+    assert!(shown.contains("m v1 attempt 1: done  [work/0@1]"), "{shown}");
+    assert!(!shown.contains("record in out"), "{shown}");
+    broker.run("timeline k --topic none").await.rejected(1, "topic none does not exist");
+    broker.run("timeline k --from 3").await.rejected(1, "has no offset 3");
+}
+
+#[tokio::test]
+async fn pages_add_up_to_the_whole_timeline_across_partitions() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 2).await;
+    for index in 0..12 {
+        let [key, partition] = [["k", "other", "k"][index % 3], ["0", "1"][index % 2]];
+        let args = ["produce", "in", "0 none", "--key", key, "--partition", partition];
+        broker.logmill(&args).await.ok();
+    }
+    let flags = "--on in --from earliest";
+    broker.deploy("m", World::Consumer, &guest("scripted").await, flags).await;
+    broker.settled("m").await;
+    let whole = timeline(&broker, TimelineQuery::new("k")).await;
+    let is_attempt = |kind: &TimelineKind| matches!(kind, TimelineKind::Attempt { .. });
+    assert_eq!(whole.events.iter().filter(|event| is_attempt(&event.kind)).count(), 8);
+
+    let mut events = Vec::new();
+    let mut next = Some(TimelineQuery { max: Some(3), ..TimelineQuery::new("k") });
+    let mut pages = 0;
+    while let Some(query) = next {
+        pages += 1;
+        assert!(pages <= whole.events.len(), "the search does not end");
+        let page = timeline(&broker, query.clone()).await;
+        next = query.after(&page);
+        events.extend(page.events);
+    }
+    assert!(pages > 1);
+    assert_eq!(events, whole.events);
+    let shown = broker.run("timeline k --max 1").await.ok().stdout;
+    assert!(shown.contains("for earlier events, repeat it with --from @"), "{shown}");
+}
+
+#[tokio::test]
+async fn a_token_sees_only_its_topics_and_no_texts_of_failures() {
+    let broker = pipeline().await;
+    let reader = broker.with_token("reader", "--allow consume --topic work").await;
+    let page = timeline(&reader, TimelineQuery::new("k")).await;
+    let records = summaries(&page).into_iter().filter(|summary| !summary.starts_with("m v1"));
+    assert_eq!(records.collect::<Vec<_>>(), ["record in work", "record in work"]);
+    for event in &page.events {
+        assert!(event.kind.notes().is_empty() && event.kind.detail().is_none(), "{event:?}");
+    }
+    let stranger = broker.with_token("stranger", "--allow consume --topic else").await;
+    let page = timeline(&stranger, TimelineQuery { max: Some(1), ..TimelineQuery::new("k") }).await;
+    assert_eq!((page.events.len(), page.next), (0, None));
+    stranger.run("timeline k --topic work").await.rejected(1, "topic work");
+}
