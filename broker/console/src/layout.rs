@@ -14,11 +14,12 @@ use crate::broker::{Broker, BrokerExt, ErrorResponse, Visitor};
 use crate::text::encoded;
 
 /// The navigation entries.
-const SECTIONS: [(&str, &str); 7] = [
+const SECTIONS: [(&str, &str); 8] = [
     ("/", "Overview"),
     ("/topics", "Topics"),
     ("/deployments", "Deployments"),
     ("/dead-letters", "Dead letters"),
+    ("/timeline", "Timeline"),
     ("/replays", "Replays"),
     ("/groups", "Groups"),
     ("/cluster", "Cluster"),

@@ -9,6 +9,7 @@
 //! | problems and broker health | `overview.rs` |
 //! | topics, and their records | `topics.rs` |
 //! | a record and its lineage | `record.rs` |
+//! | the events of one key | `timeline.rs` |
 //! | modules, queues, webhooks and bindings | `deployments.rs` |
 //! | the state of a module | `state.rs` |
 //! | dead letters, and redrive previews | `dead_letters.rs` |
@@ -40,6 +41,7 @@ mod record;
 mod replays;
 mod state;
 mod text;
+mod timeline;
 mod topics;
 mod value;
 
@@ -58,6 +60,7 @@ pub fn pages() -> Router {
         .merge(overview::routes())
         .merge(topics::routes())
         .merge(record::routes())
+        .merge(timeline::routes())
         .merge(deployments::routes())
         .merge(state::routes())
         .merge(dead_letters::routes())

@@ -53,6 +53,8 @@ struct Show {
     stored: ReadRecord,
     value: String,
     key: String,
+    /// The path of the timeline of its key.
+    timeline: Option<String>,
     headers: Vec<(String, String)>,
     trace: Trace,
     consumers: Vec<Consumer>,
@@ -80,6 +82,7 @@ async fn show(
         partition,
         value: value::text(record.value.as_deref()),
         key: value::preview(record.key.as_deref()),
+        timeline: crate::timeline::path(record.key.as_deref()),
         headers: headers.collect(),
         topic,
         stored,

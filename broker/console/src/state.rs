@@ -41,6 +41,8 @@ struct Show {
 struct Row {
     lane: String,
     key: String,
+    /// The path of the timeline of its key.
+    timeline: Option<String>,
     entry: String,
     value: String,
     due: String,
@@ -55,6 +57,7 @@ impl From<StateValue> for Row {
         Self {
             lane: found.lane.to_string(),
             key: value::preview(Some(&found.key[..])),
+            timeline: crate::timeline::path(Some(&found.key[..])),
             entry: found.name.unwrap_or_default(),
             value: value::preview(Some(&found.value[..])),
             due: due.unwrap_or_default(),

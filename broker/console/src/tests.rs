@@ -127,6 +127,7 @@ fn respond(request: &Request) -> Value {
                 {"deployment": "triage", "version": 1, "attempt": 1, "verdict": "done", "ts": 1,
                     "outputs": [{"topic": "out", "partition": 0, "offset": 4}]}]}),
         ),
+        R::Timeline(_) => ("timeline", timeline()),
         R::ReplayLs(ops::ReplayLs) => ("replays", json!([replay()])),
         R::ReplayStart(_) | R::ReplayShow(_) => ("replay", replay()),
         R::AuditLs(_) => (
@@ -153,6 +154,21 @@ fn redriven_trace() -> Value {
     json!({"waiting": [], "is_whole": true, "attempts": [
         {"deployment": "triage", "version": 1, "attempt": 1, "verdict": "dead-letter", "ts": 1, "outputs": []},
         {"deployment": "triage", "version": 1, "attempt": 1, "redriven": true, "verdict": "done", "ts": 2, "outputs": []}]})
+}
+
+fn timeline() -> Value {
+    let record = json!({"topic": "in", "partition": 0, "offset": 2});
+    let value = json!({"data": HOSTILE, "bytes": HOSTILE.len()});
+    json!({"from": 0, "to": 60_000, "next": 1000, "gaps": [HOSTILE], "topics": ["in"], "events": [
+        {"ts": 5000, "event": "dead-letter", "deployment": "triage", "status": "open", "reason": "error",
+            "record": {"topic": "triage.dlq", "partition": 0, "offset": 0},
+            "detail": "KeyError: total (app.py:7)\n  at handle (app.py:7)"},
+        {"ts": 4000, "event": "attempt", "deployment": "triage", "version": 2, "record": record,
+            "attempt": 1, "verdict": "retry", "reason": "error", "detail": HOSTILE},
+        {"ts": 3000, "event": "state", "deployment": "triage", "name": HOSTILE, "change": "set",
+            "before": value, "after": value, "attempts": 2},
+        {"ts": 2000, "event": "record", "record": record, "value": value},
+    ]})
 }
 
 fn group() -> Value {
@@ -260,13 +276,15 @@ async fn get(console: &Router, path: &str) -> (StatusCode, String) {
     (status, String::from_utf8(body.into()).unwrap())
 }
 
-const PAGES: [&str; 16] = [
+const PAGES: [&str; 18] = [
     "/",
     "/topics",
     "/topics/in",
     "/topics/in?from=earliest",
     "/topics/in?key=k",
     "/topics/in/0/2",
+    "/timeline",
+    "/timeline?key=%3Cscript%3E&topics=in",
     "/deployments",
     "/deployments/triage",
     "/deployments/triage/state?prefix=k",
@@ -332,6 +350,29 @@ async fn a_stream_module_is_not_offered_a_replay_of_its_dead_letters() {
         for offer in ["Preview redrive", "--failed"] {
             assert_eq!(page.contains(offer), is_offered, "{offer}: {page}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_timeline_searches_once_and_says_that_it_is_partial() {
+    let (console, broker) = console(false);
+    get(&console, "/timeline").await;
+    assert!(broker.requests.lock().unwrap().is_empty());
+    let (_, page) = get(&console, "/timeline?key=k&topics=in").await;
+    assert!(!page.contains("data-live"), "{page}");
+    for text in [
+        ">KeyError: total (app.py:7)\n  at handle (app.py:7)</pre>",
+        "/dead-letters/triage/0/0",
+        "the net change of 2 attempts in one commit",
+        "This is a partial result",
+        "to=%401970-01-01T00%3A00%3A01Z",
+        "logmill timeline --topic in k",
+    ] {
+        assert!(page.contains(text), "{text} is missing: {page}");
+    }
+    assert_eq!(get(&console, "/timeline?key=k&topics=in,other").await.0, StatusCode::NOT_FOUND);
+    for path in ["/topics/in/0/2", "/dead-letters/triage/0/0", "/deployments/triage/state"] {
+        assert!(get(&console, path).await.1.contains("/timeline?key=%3Cscript"), "{path}");
     }
 }
 

@@ -33,6 +33,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         get("/topics/acme.in", "topic.describe").shows("acme.worker"),
         post("/topics/acme.in", "key=&value=new+none", "produce"),
         get("/topics/acme.in/0/0", "fetch").shows("acme-payload"),
+        get("/timeline?key=k", "timeline").access(Authenticated).shows("acme-payload"),
         get("/groups", "group.ls").access(Authenticated).shows("acme.readers"),
         get("/groups/acme.readers", "group.describe").shows("acme.in"),
         post("/groups/acme.readers", "topic=acme.in&to=latest", "group.reset").audited(),

@@ -6,7 +6,8 @@ use axum::extract::Path;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{
-    DeadLetter, LaterFailure, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
+    DeadLetter, HttpOutput, LaterFailure, Offset, Record, RecordSource, StartPosition, Timestamp,
+    TopicName,
 };
 use logmill_wire::{
     DeadLetterEdit, DeadLetterStatus, DeploymentDescription, DeploymentStatus, TopicDescription,
@@ -42,6 +43,8 @@ struct Show {
     offset: Offset,
     cause: DeadLetter,
     key: String,
+    /// The path of the timeline of its key.
+    timeline: Option<String>,
     value: String,
     editable: Option<String>,
     /// The failures before the last one, the newest first.
@@ -84,6 +87,7 @@ async fn show(
         lines: value::difference(&value::text(good.value.as_deref()), &value),
     });
     let key = value::preview(record.key.as_deref());
+    let timeline = crate::timeline::path(source_key(&record, &cause));
     let editable = value::editable(record.value.as_deref());
     let to = Some(offset.next());
     let request = ops::DlqLs { name: deployment.name.clone(), partition, from: offset, to, max: 1 };
@@ -109,6 +113,7 @@ async fn show(
         offset,
         cause,
         key,
+        timeline,
         value,
         editable,
         earlier,
@@ -117,6 +122,15 @@ async fn show(
         replaced_by,
         good,
     })
+}
+
+/// The key of the failed record. That of an HTTP request has a host and a space before it.
+fn source_key<'a>(record: &'a Record, cause: &DeadLetter) -> Option<&'a [u8]> {
+    let key = record.key.as_deref()?;
+    if cause.source.topic != HttpOutput::TOPIC {
+        return Some(key);
+    }
+    key.splitn(2, |byte| *byte == b' ').nth(1)
 }
 
 /// The failures before the last one as text, the newest first.

@@ -1,0 +1,207 @@
+//! The timeline of one key. A search is expensive, so the page does not update live.
+
+use askama::Template;
+use axum::extract::Query;
+use axum::http::StatusCode;
+use axum::routing::get;
+use axum::{Extension, Router};
+use bytes::Bytes;
+use logmill_model::{RecordSource, StartPosition, Timestamp, TopicName};
+use logmill_wire::{
+    DeadLetterStatus, TimelineChange, TimelineEvent, TimelineKind, TimelinePage, TimelineQuery,
+    TimelineValue, TracedVerdict, ops,
+};
+use serde::Deserialize;
+
+use crate::broker::{BrokerExt, ErrorResponse};
+use crate::layout::{Frame, Page, render};
+use crate::{form, text};
+
+pub(crate) fn routes() -> Router {
+    Router::new().route("/timeline", get(show))
+}
+
+/// The path of a key's timeline; None unless the key is text.
+pub(crate) fn path(key: Option<&[u8]>) -> Option<String> {
+    let key = std::str::from_utf8(key?).ok().filter(|key| !key.is_empty())?;
+    Some(format!("/timeline?key={}", text::encoded(key)))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Selection {
+    key: String,
+    /// Separated by commas or spaces.
+    topics: String,
+    from: String,
+    to: String,
+}
+
+#[derive(Template)]
+#[template(path = "timeline.html")]
+struct Show {
+    frame: Frame,
+    selection: Selection,
+    /// None until a key is entered.
+    found: Option<Found>,
+}
+
+struct Found {
+    rows: Vec<Row>,
+    /// The range that was searched.
+    since: String,
+    until: String,
+    gaps: Vec<String>,
+    /// The page that continues a partial search.
+    earlier: Option<String>,
+    command: String,
+}
+
+struct Row {
+    /// The kind of event, and the class of its marker.
+    label: &'static str,
+    class: &'static str,
+    time: String,
+    ago: String,
+    summary: String,
+    links: Vec<Link>,
+    before: Option<String>,
+    after: Option<String>,
+    notes: Vec<String>,
+    detail: Option<String>,
+}
+
+struct Link {
+    path: String,
+    text: String,
+}
+
+async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) -> Page {
+    if selection.key.is_empty() {
+        let frame = Frame::new(&*broker, "/timeline", "Timeline");
+        return render(&Show { frame, selection, found: None });
+    }
+    let query = selection.query()?;
+    let page = broker.call_all(ops::Timeline(query.clone())).await?;
+    if let Some(topic) = query.missing_topic(&page) {
+        let text = format!("topic {topic} does not exist on this broker");
+        return Err(ErrorResponse { status: StatusCode::NOT_FOUND, text });
+    }
+    let now = broker.now();
+    let found = Found {
+        rows: page.events.iter().map(|event| Row::new(event, now)).collect(),
+        since: text::time(&page.next.unwrap_or(page.from)),
+        until: text::time(&page.to),
+        earlier: selection.earlier(&page),
+        command: command(&selection.key, &query),
+        gaps: page.gaps,
+    };
+    let frame = Frame::new(&*broker, "/timeline", format!("Timeline of {}", selection.key));
+    render(&Show { frame, selection, found: Some(found) })
+}
+
+impl Selection {
+    fn query(&self) -> Result<TimelineQuery, ErrorResponse> {
+        let topics = self.topics.split([',', ' ']).filter_map(form::filled);
+        Ok(TimelineQuery {
+            key: Bytes::from(self.key.clone()),
+            topics: topics.map(str::parse::<TopicName>).collect::<Result<_, _>>()?,
+            from: form::position(&self.from)?,
+            to: form::position(&self.to)?,
+            max: None,
+        })
+    }
+
+    /// The path of the page that continues this one.
+    fn earlier(&self, page: &TimelinePage) -> Option<String> {
+        let [from, to] = [page.from, page.next?].map(|ts| text::encoded(StartPosition::Time(ts)));
+        let [key, topics] = [&self.key, &self.topics].map(text::encoded);
+        Some(format!("/timeline?key={key}&topics={topics}&from={from}&to={to}"))
+    }
+}
+
+/// The equivalent command, quoted for a shell.
+fn command(key: &str, query: &TimelineQuery) -> String {
+    let mut words = vec!["logmill timeline".to_owned()];
+    words.extend(query.topics.iter().map(|topic| format!("--topic {topic}")));
+    words.extend(query.from.map(|from| format!("--from {from}")));
+    words.extend(query.to.map(|to| format!("--to {to}")));
+    words.extend(key.starts_with('-').then(|| "--".to_owned()));
+    let is_plain = key.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/@".contains(c));
+    words.push(if is_plain { key.to_owned() } else { format!("'{}'", key.replace('\'', "'\\''")) });
+    words.join(" ")
+}
+
+impl Row {
+    fn new(TimelineEvent { ts, kind }: &TimelineEvent, now: Timestamp) -> Self {
+        let (label, class) = marker(kind);
+        let (before, after) = kind.values();
+        Self {
+            label,
+            class,
+            time: format!("{}.{:03}", text::time(ts), ts.0 % 1000),
+            ago: text::ago(ts, &now),
+            summary: kind.summary(),
+            links: links(kind),
+            before: before.map(TimelineValue::text),
+            after: after.map(TimelineValue::text),
+            notes: kind.notes(),
+            detail: kind.detail().map(str::to_owned),
+        }
+    }
+}
+
+fn marker(kind: &TimelineKind) -> (&'static str, &'static str) {
+    match kind {
+        TimelineKind::Record { http_status: Some(_), .. } => ("HTTP", "record"),
+        TimelineKind::Record { waiting, .. } if !waiting.is_empty() => ("waiting", "warn"),
+        TimelineKind::Record { .. } => ("record", "record"),
+        TimelineKind::Attempt { verdict, .. } => match verdict {
+            TracedVerdict::Done => ("attempt", "ok"),
+            TracedVerdict::Drop | TracedVerdict::Duplicate => ("attempt", "off"),
+            TracedVerdict::Retry => ("attempt", "warn"),
+            TracedVerdict::DeadLetter => ("attempt", "bad"),
+        },
+        TimelineKind::DeadLetter { status: DeadLetterStatus::Open, .. } => ("dead letter", "bad"),
+        TimelineKind::DeadLetter { .. } => ("dead letter", "off"),
+        TimelineKind::State {
+            change: TimelineChange::TimerSet | TimelineChange::TimerCanceled,
+            ..
+        }
+        | TimelineKind::TimerFired { .. } => ("timer", "timer"),
+        TimelineKind::State { .. } => ("state", "state"),
+        TimelineKind::Request { pending: Some(_), .. } => ("HTTP", "warn"),
+        TimelineKind::Request { .. } => ("HTTP", "off"),
+    }
+}
+
+fn links(kind: &TimelineKind) -> Vec<Link> {
+    let mut links = Vec::new();
+    if let Some(RecordSource { topic, partition, offset }) = kind.record() {
+        let path = match kind {
+            TimelineKind::DeadLetter { deployment, .. } => {
+                format!("/dead-letters/{deployment}/{partition}/{offset}")
+            }
+            _ => format!("/topics/{topic}/{partition}/{offset}"),
+        };
+        links.push(Link { path, text: format!("{topic}/{partition}@{offset}") });
+    }
+    if let Some(name) = kind.deployment() {
+        links.push(Link { path: format!("/deployments/{name}"), text: name.to_string() });
+    }
+    links
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_quotes_its_key_and_only_text_keys_have_a_link() {
+        let query = TimelineQuery::new("k");
+        assert_eq!(command("c-7", &query), "logmill timeline c-7");
+        assert_eq!(command("-a'; b", &query), r"logmill timeline -- '-a'\''; b'");
+        assert_eq!(path(Some(b"a&b".as_slice())).as_deref(), Some("/timeline?key=a%26b"));
+        assert_eq!(path(Some([0xff_u8].as_slice())), None);
+    }
+}
