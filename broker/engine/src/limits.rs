@@ -192,6 +192,14 @@ pub(crate) const BATCHES_MAX: usize = 4;
 pub(crate) const FILTER_TIME_MAX: Duration = Duration::from_millis(20);
 /// Bytes of matching batches that a filter collects before they are served; a single batch may be larger.
 pub(crate) const FILTER_BYTES_MAX: usize = 1 << 20;
+/// Matches on one page of a search.
+pub(crate) const SEARCH_MATCHES_MAX: usize = 50;
+/// Records that a search scans for one page.
+pub(crate) const SEARCH_RECORDS_MAX: u64 = 200_000;
+/// Bytes of keys, values and headers that a search scans for one page.
+pub(crate) const SEARCH_BYTES_MAX: u64 = 64 << 20;
+/// Time after which a search starts no more reads for a page.
+pub(crate) const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 /// Size of an expression, in bytes. The whole subscribe request is limited to 4 KiB.
 pub(crate) const EXPRESSION_BYTES_MAX: usize = 3 << 10;
 /// How deeply an expression may be nested.

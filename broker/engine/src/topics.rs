@@ -4,6 +4,7 @@ pub(crate) mod partitions;
 mod plan;
 pub(crate) mod produce;
 pub(crate) mod read;
+mod search;
 pub(crate) mod subscribe;
 pub(crate) mod transfer;
 pub(crate) mod webhooks;

@@ -39,6 +39,7 @@ mod record;
 pub mod record_form;
 mod rfc3339;
 mod schedule;
+mod search;
 mod secret;
 mod stream;
 mod text;
@@ -89,6 +90,7 @@ pub use producer::{
 };
 pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
+pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};
 pub use secret::{SealedSecret, Secret};
 pub use stream::{
     Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,

@@ -1,4 +1,4 @@
-//! CEL expressions on records, for bindings and subscriptions.
+//! CEL expressions on records, for bindings, subscriptions and searches.
 //!
 //! Expressions are untrusted, and evaluation cannot be interrupted from outside. `check.rs`
 //! therefore rejects constructs that could build large values, and instruments the rest with
@@ -71,10 +71,12 @@ impl From<InvalidExpression> for crate::Error {
 pub(crate) struct TooSlow;
 
 /// Why an expression has no result for a record.
-#[derive(Debug, PartialEq)]
-enum NoResult {
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum NoResult {
     /// Usually because the record lacks a field.
+    #[error("{0}")]
     Failed(String),
+    #[error("{}", TooSlow)]
     TooSlow,
 }
 
@@ -132,7 +134,8 @@ impl Expression {
         }
     }
 
-    fn is_true(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, NoResult> {
+    /// As [`matches`](Self::matches), but returns an evaluation error instead of counting it.
+    pub(crate) fn is_true(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, NoResult> {
         if self.uses_value {
             // Parse before the timer starts: all expressions share the result.
             input.value();

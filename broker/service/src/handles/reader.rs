@@ -1,7 +1,8 @@
 //! Reads records.
 
 use logmill_engine::{Chunk, PartitionChunk, Subscribe};
-use logmill_model::{Offset, RecordFilter, Right, StartPosition, TopicName};
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{Offset, RecordFilter, Right, Search, SearchPage, StartPosition, TopicName};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::sync::watch;
 
@@ -83,6 +84,28 @@ impl TopicReader {
         // The name may have become that of a timers topic since the reader was opened.
         self.cx.engine().topics().authorize_read(self.cx.principal(), [&self.topic])?;
         self.cx.confirmed(chunk).await
+    }
+
+    /// Returns the next page of a search. All scanned bytes count against the token's quota, and a page
+    /// scans at most what the quota allows in a second.
+    ///
+    /// # Errors
+    /// Unknown topic or partition, other shard, invalid expression or cursor; unauthenticated.
+    pub async fn search(&self, search: &Search) -> Result<SearchPage> {
+        let caller = self.caller();
+        self.wait(caller.ready_to_read()).await?;
+        // A batch as it is stored, and decompressed.
+        let mut memory = caller.peer().responses.permit();
+        memory.grow(2 * BATCH_BYTES_MAX, 0).await;
+        let rate = self.cx.principal().quotas.bytes_per_second;
+        let bytes_max = rate.map_or(u64::MAX, u64::from);
+        let page = self.cx.engine().topics().search(&self.topic, search, bytes_max).await;
+        if let (Ok(page), Some(throttle)) = (&page, caller.throttle()) {
+            throttle.consume.charge(page.bytes as usize);
+        }
+        self.cx.verify()?;
+        self.cx.engine().topics().authorize_read(self.cx.principal(), [&self.topic])?;
+        self.cx.confirmed(page).await
     }
 
     /// Watches the end offset of a partition. The channel closes when the topic is deleted.
