@@ -6,7 +6,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use axum::http::StatusCode;
 use bytes::Bytes;
-use logmill_model::{Offset, Record, RecordSource, StartPosition, Timestamp, TopicName};
+use logmill_model::{
+    Offset, Record, RecordSource, Search, SearchPage, StartPosition, Timestamp, TopicName,
+};
 use logmill_wire::{Control, DeadLetterEdit, Request, Response, Sharded};
 
 use crate::{Event, History};
@@ -28,6 +30,10 @@ pub trait Broker: Send + Sync {
         from: StartPosition,
         max: usize,
     ) -> Result<ReadRecords, ErrorResponse>;
+
+    /// Returns the next page of a search in a topic.
+    async fn search(&self, topic: &TopicName, search: &Search)
+    -> Result<SearchPage, ErrorResponse>;
 
     /// Appends a record and returns its position once it is durable. The key, if any, selects the
     /// partition.

@@ -14,10 +14,11 @@ use crate::broker::{Broker, BrokerExt, ErrorResponse, Visitor};
 use crate::text::encoded;
 
 /// The navigation entries.
-const SECTIONS: [(&str, &str); 8] = [
+const SECTIONS: [(&str, &str); 9] = [
     ("/", "Overview"),
     ("/topics", "Topics"),
     ("/deployments", "Deployments"),
+    ("/state", "State"),
     ("/dead-letters", "Dead letters"),
     ("/timeline", "Timeline"),
     ("/replays", "Replays"),

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | problems and broker health | `overview.rs` |
 //! | topics, and their records | `topics.rs` |
+//! | the search of a topic | `search.rs` |
 //! | a record and its lineage | `record.rs` |
 //! | the events of one key | `timeline.rs` |
 //! | modules, queues, webhooks and bindings | `deployments.rs` |
@@ -39,6 +40,7 @@ mod layout;
 mod overview;
 mod record;
 mod replays;
+mod search;
 mod state;
 mod text;
 mod timeline;
@@ -59,6 +61,7 @@ pub fn pages() -> Router {
     Router::new()
         .merge(overview::routes())
         .merge(topics::routes())
+        .merge(search::routes())
         .merge(record::routes())
         .merge(timeline::routes())
         .merge(deployments::routes())

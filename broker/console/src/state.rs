@@ -1,29 +1,51 @@
-//! The state of a module.
+//! The state browser: modules, the keys of a module, and the entries of a key.
+//!
+//! The `read-state` right allows neither listing nor describing deployments, so everything that comes
+//! from a description is optional.
+
+mod selection;
 
 use askama::Template;
 use axum::extract::{Path, Query};
+use axum::response::{IntoResponse as _, Redirect};
 use axum::routing::get;
 use axum::{Extension, Router};
-use logmill_model::{DeploymentName, Due};
-use logmill_wire::{StateRequest, StateValue, ops};
+use logmill_model::{DeploymentName, Due, TimeDomain, Timestamp, World};
+use logmill_wire::{DeploymentDescription, StateLane, StateValue, StreamLaneDescription, ops};
 use serde::Deserialize;
 
-use crate::broker::BrokerExt;
+use crate::broker::{Broker, BrokerExt, ErrorResponse, optional};
 use crate::layout::{Frame, Page, render};
-use crate::{text, value};
+use crate::{form, text, timeline, value};
+use selection::Selection;
 
-const ROWS_MAX: u32 = 100;
+/// How much of a value is shown until all of it is requested.
+const EXCERPT_BYTES_MAX: usize = 2048;
 
 pub(crate) fn routes() -> Router {
-    Router::new().route("/deployments/{name}/state", get(show))
+    Router::new().route("/state", get(list)).route("/deployments/{name}/state", get(show))
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Selection {
-    prefix: String,
-    unkeyed: bool,
-    after: Option<String>,
+struct Chosen {
+    name: String,
+}
+
+#[derive(Template)]
+#[template(path = "state_modules.html")]
+struct List {
+    frame: Frame,
+    modules: Vec<DeploymentDescription>,
+}
+
+async fn list(Extension(broker): BrokerExt, Query(chosen): Query<Chosen>) -> Page {
+    if let Some(name) = form::parse::<DeploymentName>("deployment", &chosen.name)? {
+        return Ok(Redirect::to(&format!("/deployments/{name}/state")).into_response());
+    }
+    let mut modules = broker.call_all(ops::ModuleLs).await?;
+    modules.retain(|module| module.world == World::Consumer);
+    render(&List { frame: Frame::new(&*broker, "/state", "State"), modules })
 }
 
 #[derive(Template)]
@@ -32,37 +54,142 @@ struct Show {
     frame: Frame,
     name: DeploymentName,
     selection: Selection,
-    rows: Vec<Row>,
-    /// Whether the rows are entries of a stream module.
+    /// Whether the visitor may open the deployment's page, and has a use for timelines.
+    is_linked: bool,
+    /// Whether it is a stream module, or may be one.
+    may_be_stream: bool,
+    /// The size of all state, if it is known.
+    total: Option<String>,
+    /// The selected key. Its values are in `entries`; without one, `keys` is filled.
+    key: Option<String>,
+    /// The path of its timeline.
+    timeline: Option<String>,
+    keys: Vec<KeyRow>,
+    entries: Vec<Entry>,
+    /// Whether the values are entries of a stream module.
     has_entries: bool,
+    /// The number and size of the values on this page.
+    summary: String,
+    /// The query of the next page.
     next: Option<String>,
+    command: String,
 }
 
-struct Row {
+/// A key of one lane, and its values on this page.
+struct KeyRow {
     lane: String,
     key: String,
-    /// The path of the timeline of its key.
+    query: String,
     timeline: Option<String>,
-    entry: String,
-    value: String,
+    values: usize,
+    size: String,
+    /// The earliest due time.
     due: String,
+    preview: String,
 }
 
-impl From<StateValue> for Row {
-    fn from(found: StateValue) -> Self {
-        let due = found.due.map(|Due { domain, at, is_timer }| {
-            let event = if is_timer { "timer" } else { "expires" };
-            format!("{event} at {}, {domain} time", text::time(&at))
-        });
+impl KeyRow {
+    fn new(values: &[StateValue], selection: &Selection, clocks: &Clocks<'_>) -> Self {
+        let first = &values[0];
+        let describe = |found: &StateValue| match &found.name {
+            Some(name) => format!("{name} = {}", value::summary(&found.value)),
+            None => value::summary(&found.value),
+        };
+        let described: Vec<String> = values.iter().map(describe).collect();
+        // Times of different clocks are not comparable, so processing time comes first.
+        let due = values.iter().filter_map(|found| found.due);
+        let due = due.min_by_key(|due| (due.domain == TimeDomain::Event, due.at));
         Self {
-            lane: found.lane.to_string(),
-            key: value::preview(Some(&found.key[..])),
-            timeline: crate::timeline::path(Some(&found.key[..])),
-            entry: found.name.unwrap_or_default(),
-            value: value::preview(Some(&found.value[..])),
-            due: due.unwrap_or_default(),
+            lane: first.lane.to_string(),
+            key: label(&first.key),
+            query: selection.query_of_key(&first.key),
+            timeline: timeline::path(Some(&first.key[..])),
+            values: values.len(),
+            size: size(values),
+            due: due.map(|due| clocks.describe(due, &first.lane)).unwrap_or_default(),
+            preview: value::preview(Some(described.join(", ").as_bytes())),
         }
     }
+}
+
+/// A value of the selected key.
+struct Entry {
+    name: String,
+    lane: String,
+    size: String,
+    due: Option<String>,
+    value: String,
+    /// The query for the complete value, if `value` is only its start.
+    complete: Option<String>,
+}
+
+impl Entry {
+    fn new(found: &StateValue, selection: &Selection, clocks: &Clocks<'_>) -> Self {
+        let bytes_max = if selection.complete { usize::MAX } else { EXCERPT_BYTES_MAX };
+        let (shown, is_complete) = value::excerpt(&found.value, bytes_max);
+        Self {
+            name: found
+                .name
+                .as_ref()
+                .map_or_else(|| "Value".to_owned(), |name| label(name.as_bytes())),
+            lane: found.lane.to_string(),
+            size: text::bytes(&(found.value.len() as u64)),
+            due: found.due.map(|due| clocks.describe(due, &found.lane)),
+            value: shown,
+            complete: (!is_complete).then(|| selection.query_of_value(found)),
+        }
+    }
+}
+
+/// The times that due times are relative to.
+struct Clocks<'a> {
+    now: Timestamp,
+    lanes: &'a [StreamLaneDescription],
+}
+
+impl Clocks<'_> {
+    /// `Timer at 2026-01-31 14:02:09, processing time (in 4 minutes)`.
+    fn describe(&self, due: Due, lane: &StateLane) -> String {
+        let Due { domain, at, is_timer } = due;
+        let is_lane =
+            |other: &&StreamLaneDescription| *lane == StateLane::Stream { lane: other.lane };
+        let watermark = self.lanes.iter().find(is_lane).and_then(|found| found.watermark);
+        let apart = |clock: Timestamp| text::duration(&at.0.abs_diff(clock.0));
+        let relative = match (domain, watermark) {
+            (TimeDomain::Processing, _) if at >= self.now => format!(" (in {})", apart(self.now)),
+            (TimeDomain::Processing, _) => format!(" ({} overdue)", apart(self.now)),
+            (TimeDomain::Event, Some(watermark)) => {
+                let side = if at >= watermark { "ahead of" } else { "behind" };
+                format!(" ({} {side} the watermark)", apart(watermark))
+            }
+            (TimeDomain::Event, None) => String::new(),
+        };
+        let event = if is_timer { "Timer" } else { "Expires" };
+        format!("{event} at {}, {domain} time{relative}", text::time(&at))
+    }
+}
+
+/// A key or an entry name as the text of a link or heading, which must not be empty.
+fn label(name: &[u8]) -> String {
+    if name.is_empty() { "(empty)".to_owned() } else { value::summary(name) }
+}
+
+/// The size of the values, without their keys and names.
+fn size(values: &[StateValue]) -> String {
+    text::bytes(&values.iter().map(|found| found.value.len() as u64).sum::<u64>())
+}
+
+/// Describes the deployment if the visitor may manage it. It consults the list first, because a live page
+/// would add a denial to the audit log every few seconds.
+async fn describe(
+    broker: &dyn Broker,
+    name: &DeploymentName,
+) -> Result<Option<DeploymentDescription>, ErrorResponse> {
+    let listed = optional(broker.call_all(ops::ModuleLs).await)?.unwrap_or_default();
+    if !listed.iter().any(|deployment| deployment.name == *name) {
+        return Ok(None);
+    }
+    optional(broker.call(ops::ModuleDescribe { name: name.clone() }).await)
 }
 
 async fn show(
@@ -71,16 +198,63 @@ async fn show(
     Query(selection): Query<Selection>,
 ) -> Page {
     let name: DeploymentName = name.parse()?;
-    let request = StateRequest {
-        prefix: Some(selection.prefix.clone().into()),
-        unkeyed: selection.unkeyed,
-        after: selection.after.clone(),
-        max: Some(ROWS_MAX),
-        ..StateRequest::new(name.clone())
-    };
-    let page = broker.call(ops::StateRead(Box::new(request))).await?;
-    let has_entries = page.values.iter().any(|found| found.name.is_some());
-    let rows = page.values.into_iter().map(Row::from).collect();
-    let frame = Frame::new(&*broker, "/deployments", format!("State of {name}"));
-    render(&Show { frame, name, selection, rows, has_entries, next: page.next })
+    let request = selection.request(&name)?;
+    let page = broker.call(ops::StateRead(Box::new(request.clone()))).await?;
+    let deployment = describe(&*broker, &name).await?;
+    let lanes = deployment.as_ref().map(|found| found.stream_lanes.as_slice()).unwrap_or_default();
+    let clocks = Clocks { now: broker.now(), lanes };
+    let total: Option<u64> = lanes.iter().map(|lane| lane.state_bytes).sum();
+    let mut summary = text::counted(&(page.values.len() as u64), "value");
+    let mut keys: Vec<KeyRow> = Vec::new();
+    let mut entries: Vec<Entry> = Vec::new();
+    if request.key.is_some() {
+        entries.extend(page.values.iter().map(|found| Entry::new(found, &selection, &clocks)));
+    } else {
+        let groups = page.values.chunk_by(|a, b| a.lane == b.lane && a.key == b.key);
+        keys.extend(groups.map(|values| KeyRow::new(values, &selection, &clocks)));
+        summary = format!("{}, {summary}", text::counted(&(keys.len() as u64), "key"));
+    }
+    let scope = if page.next.is_some() || request.after.is_some() { " on this page" } else { "" };
+    render(&Show {
+        frame: Frame::new(&*broker, "/state", format!("State of {name}")),
+        name,
+        is_linked: deployment.is_some(),
+        may_be_stream: deployment.as_ref().is_none_or(|found| found.settings.stream().is_some()),
+        total: total.filter(|_| !lanes.is_empty()).map(|bytes| text::bytes(&bytes)),
+        key: request.key.as_deref().map(label),
+        timeline: timeline::path(request.key.as_deref()),
+        keys,
+        entries,
+        has_entries: page.values.iter().any(|found| found.name.is_some()),
+        summary: format!("{summary}, {}{scope}", size(&page.values)),
+        next: page.next.as_deref().map(|after| selection::query_after(&request, after)),
+        command: selection::command(&request),
+        selection,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_due_time_is_relative_to_its_own_clock() {
+        let watermark = Some(Timestamp(0));
+        let lanes = [StreamLaneDescription { lane: 1, watermark, ..Default::default() }];
+        let clocks = Clocks { now: Timestamp(600_000), lanes: &lanes };
+        let describe = |domain: TimeDomain, at: u64, is_timer: bool, lane: u32| {
+            clocks
+                .describe(Due { domain, at: Timestamp(at), is_timer }, &StateLane::Stream { lane })
+        };
+        assert_eq!(
+            describe(TimeDomain::Processing, 840_000, true, 1),
+            "Timer at 1970-01-01 00:14:00, processing time (in 4 minutes)"
+        );
+        assert_eq!(
+            describe(TimeDomain::Event, 240_000, false, 1),
+            "Expires at 1970-01-01 00:04:00, event time (4 minutes ahead of the watermark)"
+        );
+        assert!(describe(TimeDomain::Processing, 0, true, 1).ends_with("(10 minutes overdue)"));
+        assert!(describe(TimeDomain::Event, 0, true, 0).ends_with("event time"), "no watermark");
+    }
 }

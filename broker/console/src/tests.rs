@@ -9,8 +9,8 @@ use axum::http::{Request as HttpRequest, StatusCode};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use logmill_model::{
-    DeadLetter, FailureReason, ModuleDigest, Offset, Record, RecordSource, StartPosition,
-    Timestamp, TopicName,
+    DeadLetter, FailureReason, ModuleDigest, Offset, Record, RecordSource, Search, SearchFailure,
+    SearchMatch, SearchPage, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{DeadLetterEdit, Request, Response, ops};
 use serde_json::{Value, json};
@@ -221,6 +221,29 @@ impl Broker for FakeBroker {
         Ok(ReadRecords { records, next: Offset(3), start: Offset(0), end: Offset(3) })
     }
 
+    async fn search(
+        &self,
+        _topic: &TopicName,
+        search: &Search,
+    ) -> Result<SearchPage, ErrorResponse> {
+        if search.expression.as_deref().is_some_and(|expression| expression.starts_with('<')) {
+            return Err(ErrorResponse::bad(format!("invalid expression: 1:1: {HOSTILE}")));
+        }
+        let (partition, offset) = (1, Offset(2));
+        let (key, value) = (Some(Bytes::from(HOSTILE)), Some(Bytes::from(HOSTILE)));
+        Ok(SearchPage {
+            matches: vec![SearchMatch { partition, offset, append_ts: Timestamp(1), key, value }],
+            records: 1204,
+            bytes: 1536,
+            failures: 3,
+            first_failure: Some(SearchFailure { partition, offset, error: HOSTILE.to_owned() }),
+            corrupt: 4,
+            is_limited: true,
+            is_unordered: false,
+            next: Some("7.0".parse().unwrap()),
+        })
+    }
+
     async fn produce(
         &self,
         topic: &TopicName,
@@ -276,12 +299,15 @@ async fn get(console: &Router, path: &str) -> (StatusCode, String) {
     (status, String::from_utf8(body.into()).unwrap())
 }
 
-const PAGES: [&str; 18] = [
+const PAGES: [&str; 21] = [
     "/",
     "/topics",
     "/topics/in",
     "/topics/in?from=earliest",
-    "/topics/in?key=k",
+    "/topics/in/search?key=%3Cscript%3E",
+    "/topics/in/search?where=%3Cscript%3E",
+    "/state",
+    "/deployments/triage/state?key=%3Cscript%3E",
     "/topics/in/0/2",
     "/timeline",
     "/timeline?key=%3Cscript%3E&topics=in",
@@ -374,6 +400,34 @@ async fn a_timeline_searches_once_and_says_that_it_is_partial() {
     for path in ["/topics/in/0/2", "/dead-letters/triage/0/0", "/deployments/triage/state"] {
         assert!(get(&console, path).await.1.contains("/timeline?key=%3Cscript"), "{path}");
     }
+}
+
+#[tokio::test]
+async fn a_search_reports_what_it_left_out_and_is_not_live() {
+    let (console, _) = console(false);
+    let (_, page) = get(&console, "/topics/in/search?where=true&from=-30s").await;
+    for expected in [
+        "Scanned 1,204 records (1.5 KiB) and reached the limit",
+        "failed on 3 records",
+        "Skipped 4 corrupt offsets",
+        "href=\"/topics/in/1/2\"",
+        "from=%401970-01-01T00%3A00%3A30Z",
+        "cursor=7.0",
+    ] {
+        assert!(page.contains(expected), "{expected}: {page}");
+    }
+    assert!(!page.contains("data-live"), "{page}");
+    assert_eq!(get(&console, "/topics/in?key=k").await.0, StatusCode::SEE_OTHER);
+}
+
+#[tokio::test]
+async fn the_state_page_does_not_describe_a_deployment_that_is_not_listed() {
+    let (console, broker) = console(false);
+    let (status, page) = get(&console, "/deployments/unlisted/state").await;
+    assert_eq!(status, StatusCode::OK, "{page}");
+    assert!(page.contains("<h1>State of unlisted</h1>"), "{page}");
+    let all = format!("{:?}", broker.requests.lock().unwrap());
+    assert!(!all.contains("ModuleDescribe"), "{all}");
 }
 
 #[tokio::test]

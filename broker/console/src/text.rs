@@ -77,6 +77,27 @@ pub(crate) fn encoded(part: impl Display) -> String {
     utf8_percent_encode(&part.to_string(), KEPT).to_string()
 }
 
+/// `a=1&b=2`, with the values percent-encoded.
+pub(crate) fn query(pairs: &[(&str, String)]) -> String {
+    let pairs = pairs.iter().map(|(name, value)| format!("{name}={}", encoded(value)));
+    pairs.collect::<Vec<_>>().join("&")
+}
+
+/// Quotes a word for a POSIX shell, if necessary.
+pub(crate) fn shell_word(word: &str) -> String {
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || "-_./:@".contains(char);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// ` --name value`, to append to a command.
+pub(crate) fn flag(name: &str, value: &str) -> String {
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!(" --{name}{separator}{}", shell_word(value))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@ mod list;
 
 use askama::Template;
 use axum::extract::{Path, Query};
+use axum::response::{IntoResponse as _, Redirect};
 use axum::routing::get;
 use axum::{Extension, Form, Router};
 use logmill_model::{Record, RecordSource, TopicName};
@@ -12,8 +13,9 @@ use serde::Deserialize;
 
 use crate::broker::{BrokerExt, optional};
 use crate::layout::{Frame, Page, done, render};
-pub(crate) use list::earlier_of_key;
+use crate::text;
 use list::{RecordList, RecordQuery};
+pub(crate) use list::{Row, earlier_of_key};
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topics", get(list)).route("/topics/{topic}", get(show).post(produce))
@@ -52,6 +54,10 @@ async fn show(
     Query(wanted): Query<RecordQuery>,
 ) -> Page {
     let topic: TopicName = topic.parse()?;
+    if !wanted.key.is_empty() {
+        let query = text::query(&[("key", wanted.key), ("partition", wanted.partition)]);
+        return Ok(Redirect::to(&format!("/topics/{topic}/search?{query}")).into_response());
+    }
     let topic = broker.call(ops::TopicDescribe { topic }).await?;
     let list = wanted.find(&*broker, &topic).await?;
     // Omit the readers if the user is not authorized to list them.

@@ -15,10 +15,7 @@ const DIFFERENCE_TIME: Duration = Duration::from_millis(50);
 pub(crate) fn text(value: Option<&[u8]>) -> String {
     let Some(value) = value else { return "(no value: a tombstone)".to_owned() };
     let Ok(text) = std::str::from_utf8(value) else {
-        let bytes = value.iter().take(BINARY_BYTES_MAX).map(|byte| format!("{byte:02x}"));
-        let bytes: Vec<_> = bytes.collect();
-        let lines: Vec<_> = bytes.chunks(32).map(|line| line.join(" ")).collect();
-        return format!("{} bytes, binary:\n{}", value.len(), lines.join("\n"));
+        return binary(value, BINARY_BYTES_MAX);
     };
     let indented = indented(text);
     let text = indented.as_deref().unwrap_or(text);
@@ -27,6 +24,45 @@ pub(crate) fn text(value: Option<&[u8]>) -> String {
     }
     let shown = &text[..text.floor_char_boundary(SHOWN_BYTES_MAX)];
     format!("{shown}…\n({} bytes; `logmill consume -o json` prints all)", value.len())
+}
+
+/// The size of a value, and its first `bytes_max` bytes in hexadecimal.
+fn binary(value: &[u8], bytes_max: usize) -> String {
+    let line =
+        |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
+    let lines: Vec<_> = value[..value.len().min(bytes_max)].chunks(32).map(line).collect();
+    format!("{} bytes, binary:\n{}", value.len(), lines.join("\n"))
+}
+
+/// A value as text, unless it is binary. Small binary integers are valid UTF-8, but have control characters.
+fn printable(value: &[u8]) -> Option<&str> {
+    let is_control = |char: char| char.is_control() && !matches!(char, '\n' | '\r' | '\t');
+    std::str::from_utf8(value).ok().filter(|text| !text.contains(is_control))
+}
+
+/// About `bytes_max` bytes of a value as text, and whether that is all of it. JSON is pretty-printed
+/// unless it is very long.
+pub(crate) fn excerpt(value: &[u8], bytes_max: usize) -> (String, bool) {
+    let Some(text) = printable(value) else {
+        // A byte takes three characters.
+        return (binary(value, bytes_max / 3), value.len() <= bytes_max / 3);
+    };
+    let indented = indented(text).filter(|indented| indented.len() <= SHOWN_BYTES_MAX);
+    let text = indented.as_deref().unwrap_or(text);
+    if text.len() <= bytes_max {
+        return (text.to_owned(), true);
+    }
+    (format!("{}…", &text[..text.floor_char_boundary(bytes_max)]), false)
+}
+
+/// As [`preview`], but shows binary data in hexadecimal.
+pub(crate) fn summary(value: &[u8]) -> String {
+    const BYTES: usize = 16;
+    if printable(value).is_some() {
+        return preview(Some(value));
+    }
+    let digits: Vec<_> = value.iter().take(BYTES).map(|byte| format!("{byte:02x}")).collect();
+    format!("0x{}{}", digits.concat(), if value.len() > BYTES { "…" } else { "" })
 }
 
 /// Returns a value for editing in a form, pretty-printed if it is JSON. `None` if it is too large
@@ -188,6 +224,16 @@ mod tests {
         assert!(editable(Some(long.as_bytes())).is_none(), "with indents it is too long");
         let deep = ["[", "]"].map(|bracket| bracket.repeat(500_000)).concat();
         assert!(text(Some(deep.as_bytes())).len() < 2 * SHOWN_BYTES_MAX);
+    }
+
+    #[test]
+    fn an_excerpt_reports_whether_it_is_complete() {
+        assert_eq!(excerpt(b"[1]", 99), ("[\n  1\n]".to_owned(), true));
+        assert_eq!(excerpt("aé".as_bytes(), 2), ("a…".to_owned(), false));
+        assert_eq!(excerpt(&[1, 0, 0], 6), ("3 bytes, binary:\n01 00".to_owned(), false));
+        assert_eq!(summary(&[1, 0]), "0x0100");
+        let long = format!("[{}7]", "7,".repeat(50_000));
+        assert_eq!(excerpt(long.as_bytes(), usize::MAX), (long, true));
     }
 
     #[test]

@@ -1,17 +1,17 @@
-//! Selects the records on a topic's page: the newest, from a position, or by key.
+//! Selects the records on a topic's page: the newest, or those from a position.
 
 use std::cmp::Reverse;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, Offset, Record, StartPosition, Timestamp, TopicName, partition_of_key,
+    BatchBuilder, Offset, Record, SearchMatch, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{PartitionDescription, TopicDescription};
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse, ReadRecord};
-use crate::{form, text, value};
+use crate::{form, value};
 
 const RECORDS_SHOWN: usize = 50;
 /// Partitions that are read if none is chosen.
@@ -32,6 +32,7 @@ const SEARCHED_BYTES_AT_ONCE: u64 = 1 << 20;
 pub(super) struct RecordQuery {
     pub(super) partition: String,
     pub(super) from: String,
+    /// Redirects to the search page.
     pub(super) key: String,
     /// Only records before this offset.
     before: String,
@@ -41,8 +42,6 @@ pub(super) struct RecordList {
     /// The heading of the list.
     pub(super) title: String,
     pub(super) rows: Vec<Row>,
-    /// The text shown if the list is empty.
-    pub(super) hint: &'static str,
     /// Pagination links.
     pub(super) more: Vec<Link>,
 }
@@ -54,12 +53,24 @@ pub(super) struct Link {
 }
 
 /// A record in a list, truncated to the displayed length.
-pub(super) struct Row {
-    pub(super) partition: u32,
-    pub(super) offset: Offset,
-    pub(super) append_ts: Timestamp,
-    pub(super) key: String,
-    pub(super) value: String,
+pub(crate) struct Row {
+    pub(crate) partition: u32,
+    pub(crate) offset: Offset,
+    pub(crate) append_ts: Timestamp,
+    pub(crate) key: String,
+    pub(crate) value: String,
+}
+
+impl From<&SearchMatch> for Row {
+    fn from(found: &SearchMatch) -> Self {
+        Self {
+            partition: found.partition,
+            offset: found.offset,
+            append_ts: found.append_ts,
+            key: value::preview(found.key.as_deref()),
+            value: value::preview(found.value.as_deref()),
+        }
+    }
 }
 
 impl Row {
@@ -76,56 +87,18 @@ impl RecordQuery {
         broker: &dyn Broker,
         topic: &TopicDescription,
     ) -> Result<RecordList, ErrorResponse> {
-        let mut chosen = form::parse::<u32>("partition", &self.partition)?;
-        // A key may begin or end with spaces.
-        let key = Some(&*self.key).filter(|key| !key.is_empty());
-        if let Some(key) = key {
-            let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
-            chosen = chosen.or_else(|| Some(partition_of_key(key.as_bytes(), count)));
-        }
+        let chosen = form::parse::<u32>("partition", &self.partition)?;
         let mut partitions = topic.partitions.clone();
         partitions.retain(|description| chosen.is_none_or(|one| one == description.partition));
         if let (Some(chosen), true) = (chosen, partitions.is_empty()) {
             return Err(ErrorResponse::bad(format!("partition {chosen} does not exist")));
         }
         let before = form::parse::<u64>("offset", &self.before)?.map(Offset);
-        match (key, &partitions[..], form::position(&self.from)?) {
-            (Some(key), [description], _) => {
-                find_by_key(broker, &topic.name, description, before, key).await
-            }
-            (_, _, Some(from)) => from_position(broker, &topic.name, &partitions, from).await,
-            _ => find_newest(broker, &topic.name, &partitions, before).await,
+        match form::position(&self.from)? {
+            Some(from) => from_position(broker, &topic.name, &partitions, from).await,
+            None => find_newest(broker, &topic.name, &partitions, before).await,
         }
     }
-}
-
-async fn find_by_key(
-    broker: &dyn Broker,
-    topic: &TopicName,
-    description: &PartitionDescription,
-    before: Option<Offset>,
-    key: &str,
-) -> Result<RecordList, ErrorResponse> {
-    let end = before.unwrap_or(description.end).min(description.end);
-    let partition = description.partition;
-    let encoded = text::encoded(key);
-    let row = |stored: &ReadRecord| {
-        let has_key = stored.record.key.as_deref() == Some(key.as_bytes());
-        has_key.then(|| Row::new(partition, stored))
-    };
-    let (rows, from) = newest(broker, topic, description, end, SEARCHED_BYTES_MAX, row).await?;
-    let query = format!("key={encoded}&partition={partition}&before={from}");
-    let earlier =
-        (from > description.start).then(|| Link { query, text: "Search earlier records".into() });
-    let searched = text::counted(&from.distance_to(end), "record");
-    let title = match before {
-        Some(before) => {
-            format!("Key {key}, in the {searched} of partition {partition} before {before}")
-        }
-        None => format!("Key {key}, in the last {searched} of partition {partition}"),
-    };
-    let hint = "No records. The key must match exactly; if its records were sent to another partition, select that partition.";
-    Ok(RecordList { title, rows, hint, more: earlier.into_iter().collect() })
 }
 
 async fn from_position(
@@ -159,7 +132,7 @@ async fn from_position(
         (next < end).then(|| (partition, format!("from={next}")))
     });
     let more = links(next.collect(), partitions.len(), "Next records");
-    Ok(RecordList { title: format!("From {from}"), rows, hint: "No records.", more })
+    Ok(RecordList { title: format!("From {from}"), rows, more })
 }
 
 async fn find_newest(
@@ -191,7 +164,7 @@ async fn find_newest(
         Some(before) => format!("Before {before}"),
         None => "Newest records".to_owned(),
     };
-    Ok(RecordList { title, rows, hint: "No records.", more })
+    Ok(RecordList { title, rows, more })
 }
 
 /// Builds one pagination link per partition, because only partitions are ordered.

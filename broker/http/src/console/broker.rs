@@ -6,7 +6,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use logmill_console::{Broker, ErrorResponse, Event, History, ReadRecord, ReadRecords, Visitor};
 use logmill_model::{
-    BatchBuilder, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
+    BatchBuilder, Offset, Record, RecordSource, Search, SearchPage, StartPosition, Timestamp,
+    TopicName,
 };
 use logmill_service::{Batches, Caller, ErrorCode, Fault, Published, Scan, ops};
 use logmill_wire::{DeadLetterEdit, Request, Response};
@@ -55,6 +56,15 @@ impl Broker for ConsoleBroker {
         let mut memory = self.caller.peer().responses.permit();
         scan.read(&reader, partition, &mut memory, take).await.map_err(rejection)?;
         Ok(ReadRecords { records, next: scan.next, start: scan.start, end: scan.end })
+    }
+
+    async fn search(
+        &self,
+        topic: &TopicName,
+        search: &Search,
+    ) -> Result<SearchPage, ErrorResponse> {
+        let reader = self.caller.reader(topic).map_err(rejection)?;
+        reader.search(search).await.map_err(rejection)
     }
 
     async fn produce(

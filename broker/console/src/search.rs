@@ -1,0 +1,228 @@
+//! Searches a topic by expression, key and time. The page is not live, since each request scans the log.
+
+use askama::Template;
+use axum::extract::{Path, Query};
+use axum::http::StatusCode;
+use axum::routing::get;
+use axum::{Extension, Router};
+use bytes::Bytes;
+use logmill_model::{Search, SearchPage, StartPosition, Timestamp, TopicName};
+use serde::Deserialize;
+
+use crate::broker::{BrokerExt, ErrorResponse};
+use crate::layout::{Frame, Page, render};
+use crate::topics::Row;
+use crate::{form, text};
+
+pub(crate) fn routes() -> Router {
+    Router::new().route("/topics/{topic}/search", get(show))
+}
+
+/// The search form, as it was typed.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Fields {
+    #[serde(rename = "where")]
+    expression: String,
+    key: String,
+    partition: String,
+    from: String,
+    to: String,
+    cursor: String,
+}
+
+impl Fields {
+    fn parse(&self, now: Timestamp) -> Result<Search, ErrorResponse> {
+        let search = Search {
+            // Not trimmed: an error names a column.
+            expression: form::filled(&self.expression).map(|_| self.expression.clone()),
+            // A key may begin or end with spaces.
+            key: (!self.key.is_empty()).then(|| Bytes::from(self.key.clone())),
+            partition: form::parse("partition", &self.partition)?,
+            from: time(&self.from, now)?,
+            to: time(&self.to, now)?,
+            cursor: form::parse("cursor", &self.cursor)?,
+        };
+        if search.from.zip(search.to).is_some_and(|(from, to)| from >= to) {
+            return Err(ErrorResponse::bad("the time range is empty: From must be before To"));
+        }
+        Ok(search)
+    }
+}
+
+fn time(field: &str, now: Timestamp) -> Result<Option<Timestamp>, ErrorResponse> {
+    match form::position(field) {
+        Ok(None) => Ok(None),
+        Ok(Some(StartPosition::Time(time))) => Ok(Some(time)),
+        Ok(Some(StartPosition::Ago(ms))) => Ok(Some(now.minus_ms(ms))),
+        _ => Err(ErrorResponse::bad(format!(
+            "invalid time {field:?}; use a time in UTC such as 2026-01-31 14:00, or an age such as -15m"
+        ))),
+    }
+}
+
+/// The conditions other than expression and key, by the name of their field and flag. Times are absolute,
+/// so that the range does not move between pages.
+fn bounds(search: &Search) -> Vec<(&'static str, String)> {
+    let position = |time: Timestamp| StartPosition::Time(time).to_string();
+    let mut bounds = Vec::new();
+    bounds.extend(search.partition.map(|partition| ("partition", partition.to_string())));
+    bounds.extend(search.from.map(|time| ("from", position(time))));
+    bounds.extend(search.to.map(|time| ("to", position(time))));
+    bounds
+}
+
+/// The command that prints the same records, oldest first.
+fn command(topic: &TopicName, search: &Search) -> String {
+    let key = search.key.as_deref().map(|key| {
+        // A JSON string is also a CEL string.
+        format!("key == {}", serde_json::Value::from(String::from_utf8_lossy(key)))
+    });
+    let expression = match (key, search.expression.clone()) {
+        (Some(key), Some(expression)) => Some(format!("{key} && ({expression})")),
+        (key, expression) => key.or(expression),
+    };
+    let flags =
+        expression.map(|expression| ("where", expression)).into_iter().chain(bounds(search));
+    let flags: String = flags.map(|(name, value)| text::flag(name, &value)).collect();
+    format!("logmill consume {topic}{flags}")
+}
+
+#[derive(Template)]
+#[template(path = "search.html")]
+struct Show {
+    frame: Frame,
+    topic: TopicName,
+    fields: Fields,
+    rejection: Option<Rejection>,
+    results: Option<Results>,
+}
+
+/// Why the search is invalid.
+struct Rejection {
+    text: String,
+    /// The expression, and a line that points at the error.
+    marked: Option<String>,
+}
+
+impl Rejection {
+    fn new(text: String, expression: &str) -> Self {
+        let column = text
+            .strip_prefix("invalid expression: 1:")
+            .and_then(|rest| rest.split_once(':')?.0.parse::<usize>().ok());
+        let marked = column.map(|column| format!("{expression}\n{:>column$}", "^"));
+        Self { text, marked }
+    }
+}
+
+struct Results {
+    title: String,
+    rows: Vec<Row>,
+    /// How much was scanned.
+    scanned: String,
+    is_limited: bool,
+    is_unordered: bool,
+    failure: Option<Failure>,
+    /// The number of corrupt offsets, if any.
+    corrupt: Option<String>,
+    /// The query of the next page.
+    next: Option<String>,
+    command: String,
+}
+
+/// The records on which the expression failed, and the first of them.
+struct Failure {
+    records: String,
+    partition: u32,
+    offset: u64,
+    error: String,
+}
+
+impl Results {
+    fn new(topic: &TopicName, fields: &Fields, search: &Search, page: SearchPage) -> Self {
+        let next = page.next.map(|cursor| {
+            let mut pairs = vec![("where", fields.expression.clone()), ("key", fields.key.clone())];
+            pairs.retain(|(_, value)| !value.is_empty());
+            pairs.extend(bounds(search));
+            pairs.push(("cursor", cursor.to_string()));
+            text::query(&pairs)
+        });
+        let records = text::counted(&page.failures, "record");
+        let failure = page.first_failure.map(|first| Failure {
+            records,
+            partition: first.partition,
+            offset: first.offset.0,
+            error: first.error,
+        });
+        let noun = if search.cursor.is_some() { "more matching record" } else { "matching record" };
+        let scanned = text::counted(&page.records, "record");
+        Self {
+            title: text::counted(&(page.matches.len() as u64), noun),
+            rows: page.matches.iter().map(Row::from).collect(),
+            scanned: format!("{scanned} ({})", text::bytes(&page.bytes)),
+            is_limited: page.is_limited,
+            is_unordered: page.is_unordered,
+            failure,
+            corrupt: (page.corrupt > 0).then(|| text::counted(&page.corrupt, "corrupt offset")),
+            next,
+            command: command(topic, search),
+        }
+    }
+}
+
+async fn show(
+    Extension(broker): BrokerExt,
+    Path(topic): Path<String>,
+    Query(fields): Query<Fields>,
+) -> Page {
+    let topic: TopicName = topic.parse()?;
+    let searched = match fields.parse(broker.now()) {
+        Ok(search) => {
+            let page = broker.search(&topic, &search).await;
+            page.map(|page| Results::new(&topic, &fields, &search, page))
+        }
+        Err(error) => Err(error),
+    };
+    let (results, rejection) = match searched {
+        Ok(results) => (Some(results), None),
+        // Show the form again, so that the input can be corrected.
+        Err(error) if error.status == StatusCode::BAD_REQUEST => {
+            (None, Some(Rejection::new(error.text, &fields.expression)))
+        }
+        Err(error) => return Err(error),
+    };
+    let frame = Frame::new(&*broker, "/topics", format!("Search {topic}"));
+    render(&Show { frame, topic, fields, rejection, results })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_has_every_condition() {
+        let fields = Fields {
+            expression: "value.a == 'x'".to_owned(),
+            key: "k\"".to_owned(),
+            partition: "2".to_owned(),
+            from: "-1m".to_owned(),
+            to: "1970-01-01 00:05".to_owned(),
+            ..Fields::default()
+        };
+        let search = fields.parse(Timestamp(120_000)).unwrap();
+        let expected = concat!(
+            r#"logmill consume t --where 'key == "k\"" && (value.a == '\''x'\'')' --partition 2"#,
+            " --from @1970-01-01T00:01:00Z --to @1970-01-01T00:05:00Z"
+        );
+        assert_eq!(command(&"t".parse().unwrap(), &search), expected);
+        assert!(fields.parse(Timestamp(600_000)).is_err(), "the range is empty");
+        assert!(time("4711", Timestamp(0)).is_err(), "an offset belongs to one partition");
+    }
+
+    #[test]
+    fn an_error_is_marked_at_its_column() {
+        let marked = |text: &str| Rejection::new(text.to_owned(), "a = 1").marked;
+        assert_eq!(marked("invalid expression: 1:3: x").as_deref(), Some("a = 1\n  ^"));
+        assert_eq!(marked("invalid expression: must be at most 3 bytes"), None);
+    }
+}

@@ -1,0 +1,162 @@
+//! The part of a module's state that a page shows: as a query, as a request and as a command.
+
+use bytes::Bytes;
+use logmill_model::DeploymentName;
+use logmill_wire::{StateLane, StateRequest, StateValue};
+use serde::Deserialize;
+
+use crate::broker::ErrorResponse;
+use crate::{form, text};
+
+const VALUES_MAX: u32 = 100;
+
+type Pairs = Vec<(&'static str, String)>;
+
+/// The query of the page.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Selection {
+    pub(super) prefix: String,
+    key: Option<String>,
+    /// A key that is not UTF-8.
+    key_hex: Option<String>,
+    entry: Option<String>,
+    topic: String,
+    partition: String,
+    pub(super) unkeyed: bool,
+    /// Whether to show long values in full.
+    pub(super) complete: bool,
+    after: Option<String>,
+}
+
+impl Selection {
+    pub(super) fn request(&self, name: &DeploymentName) -> Result<StateRequest, ErrorResponse> {
+        let key = match (&self.key, &self.key_hex) {
+            (Some(_), Some(_)) => {
+                return Err(ErrorResponse::bad("key and key_hex are mutually exclusive"));
+            }
+            (None, Some(hex)) => Some(from_hex(hex)?),
+            (key, None) => key.clone().map(Bytes::from),
+        };
+        Ok(StateRequest {
+            key,
+            prefix: (!self.prefix.is_empty()).then(|| Bytes::from(self.prefix.clone())),
+            entry: self.entry.clone(),
+            unkeyed: self.unkeyed,
+            topic: form::parse("topic", &self.topic)?,
+            partition: form::parse("partition", &self.partition)?,
+            after: self.after.clone(),
+            max: Some(VALUES_MAX),
+            ..StateRequest::new(name.clone())
+        })
+    }
+
+    /// The query for all values of a key.
+    pub(super) fn query_of_key(&self, key: &[u8]) -> String {
+        text::query(&self.pairs_of_key(key))
+    }
+
+    /// The query for one complete value.
+    pub(super) fn query_of_value(&self, found: &StateValue) -> String {
+        let mut pairs = self.pairs_of_key(&found.key);
+        pairs.extend(found.name.clone().map(|name| ("entry", name)));
+        match &found.lane {
+            StateLane::Partition { topic, partition } => {
+                pairs.extend([("topic", topic.to_string()), ("partition", partition.to_string())]);
+            }
+            StateLane::Stream { lane } => pairs.push(("partition", lane.to_string())),
+        }
+        pairs.push(("complete", "true".to_owned()));
+        text::query(&pairs)
+    }
+
+    fn pairs_of_key(&self, key: &[u8]) -> Pairs {
+        let mut pairs = vec![key_pair(key)];
+        pairs.extend(self.unkeyed.then(|| ("unkeyed", "true".to_owned())));
+        pairs
+    }
+}
+
+fn key_pair(key: &[u8]) -> (&'static str, String) {
+    match std::str::from_utf8(key) {
+        Ok(key) => ("key", key.to_owned()),
+        Err(_) => {
+            let digits: Vec<String> = key.iter().map(|byte| format!("{byte:02x}")).collect();
+            ("key_hex", digits.concat())
+        }
+    }
+}
+
+fn from_hex(hex: &str) -> Result<Bytes, ErrorResponse> {
+    let byte = |at: usize| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..hex.len()).step_by(2).map(byte).collect();
+    bytes.map(Bytes::from).ok_or_else(|| ErrorResponse::bad(format!("invalid key_hex {hex:?}")))
+}
+
+/// The conditions that have the same name in a query and on the command line.
+fn conditions(request: &StateRequest) -> Pairs {
+    let prefix = request.prefix.as_deref().map(String::from_utf8_lossy);
+    let mut pairs = Pairs::new();
+    pairs.extend(prefix.map(|prefix| ("prefix", prefix.into_owned())));
+    pairs.extend(request.entry.clone().map(|entry| ("entry", entry)));
+    pairs.extend(request.topic.as_ref().map(|topic| ("topic", topic.to_string())));
+    pairs.extend(request.partition.map(|partition| ("partition", partition.to_string())));
+    pairs
+}
+
+/// The query for the page that continues a request.
+pub(super) fn query_after(request: &StateRequest, after: &str) -> String {
+    let mut pairs = conditions(request);
+    pairs.extend(request.key.as_deref().map(key_pair));
+    pairs.extend(request.unkeyed.then(|| ("unkeyed", "true".to_owned())));
+    pairs.push(("after", after.to_owned()));
+    text::query(&pairs)
+}
+
+/// The command that prints the same values.
+pub(super) fn command(request: &StateRequest) -> String {
+    let name = &request.name;
+    let unkeyed = if request.unkeyed { " --unkeyed" } else { "" };
+    let flags: String =
+        conditions(request).iter().map(|(flag, value)| text::flag(flag, value)).collect();
+    match request.key.as_deref().map(std::str::from_utf8) {
+        None => format!("logmill module state {name} ls{flags}{unkeyed}"),
+        Some(Ok(key)) => {
+            let separator = if key.starts_with('-') { " --" } else { "" };
+            let key = text::shell_word(key);
+            format!("logmill module state {name} get{flags}{unkeyed}{separator} {key}")
+        }
+        // `get` takes only text.
+        Some(Err(_)) => format!("logmill module state {name} ls{unkeyed} -o json"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(selection: &Selection) -> StateRequest {
+        selection.request(&"m".parse().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_binary_key_can_be_linked_and_paged() {
+        assert_eq!(Selection::default().query_of_key(&[0xff, 0]), "key_hex=ff00");
+        let request =
+            request(&Selection { key_hex: Some("ff00".to_owned()), ..Selection::default() });
+        assert_eq!(query_after(&request, "x"), "key_hex=ff00&after=x");
+        assert!(from_hex("f").is_err() && from_hex("é").is_err());
+    }
+
+    #[test]
+    fn the_command_selects_what_the_page_shows() {
+        let listed = Selection { prefix: "a b".to_owned(), unkeyed: true, ..Selection::default() };
+        assert_eq!(
+            command(&request(&listed)),
+            "logmill module state m ls --prefix 'a b' --unkeyed"
+        );
+        let (key, entry) = (Some("-1".to_owned()), Some("n".to_owned()));
+        let one = Selection { key, entry, ..Selection::default() };
+        assert_eq!(command(&request(&one)), "logmill module state m get --entry n -- -1");
+    }
+}
