@@ -3,7 +3,9 @@
 use std::process::Command;
 
 use logmill_client::World;
-use logmill_tests::{Broker, Setup, guest, http, repository, require, until};
+use logmill_tests::{
+    Broker, Connector, HttpResponse, Setup, guest, http, repository, require, until,
+};
 
 use crate::PROGRAM;
 
@@ -23,7 +25,32 @@ async fn busy_broker() -> Broker {
     broker.deploy("triage", World::Consumer, &component, "--config fixed=yes").await;
     broker.run("consume in --group billing").await.ok();
     broker.run("queue create mails --on in").await.ok();
+    add_orders(&broker).await;
+    add_users(&broker).await;
     broker
+}
+
+/// Creates the topic `orders`, with amounts from 0 to 119 in three partitions and one record without any.
+async fn add_orders(broker: &Broker) {
+    broker.create_topic("orders", 3).await;
+    let order = |amount: u32| format!("{{\"customer\":\"c{amount}\",\"amount\":{amount}}}\n");
+    let mut lines: String = (0..120).map(order).collect();
+    lines.push_str("{\"customer\":\"c0\"}\n");
+    let produce =
+        ["produce", "orders", "--file", "-", "--format", "ndjson", "--key-from", "/customer"];
+    broker.logmill_with_stdin(&produce, lines.as_bytes()).await.ok();
+}
+
+/// Deploys the stream module `users`, whose key `anna` has a JSON value, a long value and a timer.
+async fn add_users(broker: &Broker) {
+    broker.create_topic("clicks", 2).await;
+    let flags = "--on clicks --out clicks.out --from earliest";
+    broker.deploy("users", World::Consumer, &guest("stream").await, flags).await;
+    let script = r#"set cart {"items":2};fill notes 5000;timer remind processing +86400000 say hi"#;
+    for (key, script) in [("anna", script), ("bob", "set visits 1")] {
+        broker.logmill(&["produce", "clicks", script, "--key", key]).await.ok();
+    }
+    broker.described("users", |status| status.counts.done == 2).await;
 }
 
 async fn link(broker: &Broker) -> String {
@@ -55,7 +82,7 @@ async fn each_page_and_each_button_works_in_a_browser() {
 }
 
 /// Signs in, and returns the cookie.
-async fn sign_in(broker: &Broker) -> String {
+async fn sign_in(broker: &Connector) -> String {
     let form = format!("to=/topics&token={}", broker.token());
     let content_type = [("content-type", "application/x-www-form-urlencoded")];
     let response = http(broker, "POST /sign-in", &content_type, form.as_bytes()).await;
@@ -97,6 +124,68 @@ async fn the_console_requires_a_session_and_rejects_cross_origin_requests() {
     http(&broker, "GET /topics/in/records", &[session], b"")
         .await
         .rejected(401, "requires a token");
+}
+
+async fn open(client: &Connector, path: &str) -> HttpResponse {
+    let cookie = sign_in(client).await;
+    http(client, &format!("GET {path}"), &[("cookie", cookie.as_str())], b"").await
+}
+
+/// The target of the link with this text.
+fn target(page: &str, text: &str) -> Option<String> {
+    let (before, _) = page.split_once(&format!("\">{text}</a>"))?;
+    Some(before.rsplit_once('"')?.1.replace("&#38;", "&").replace("&amp;", "&"))
+}
+
+#[tokio::test]
+async fn a_search_covers_all_partitions_within_the_rights_of_its_token() {
+    let broker = Broker::start(PROGRAM).await;
+    add_orders(&broker).await;
+    broker.create_topic("secret", 1).await;
+    let reader = broker.with_token("reader", "--allow consume --topic orders").await;
+    let mut next = Some("/topics/orders/search?where=value.amount+%3E%3D+10".to_owned());
+    let mut pages = String::new();
+    for _ in 0..20 {
+        let Some(path) = next.take() else { break };
+        let page = open(&reader, &path).await;
+        assert_eq!(page.status, 200, "{page:?}");
+        next = target(&page.body, "Search older records");
+        pages.push_str(&page.body);
+    }
+    assert_eq!(next, None);
+    for amount in 0..120 {
+        let rows = pages.matches(&format!("<code>c{amount}</code>")).count();
+        assert_eq!(rows, usize::from(amount >= 10), "{amount}");
+    }
+    assert!(pages.contains("The expression failed on 1 record,"), "{pages}");
+    let invalid = open(&reader, "/topics/orders/search?where=value.amount+%3D+3").await;
+    assert!(invalid.body.contains("invalid expression: 1:14"), "{invalid:?}");
+    assert_eq!(open(&reader, "/topics/secret/search?where=true").await.status, 403);
+
+    let flags = "--allow consume --topic orders --max-bytes-per-second 1024";
+    let limited = broker.with_token("limited", flags).await;
+    let page = open(&limited, "/topics/orders/search?where=false").await;
+    assert!(page.body.contains("reached the limit of one request"), "{page:?}");
+}
+
+#[tokio::test]
+async fn the_right_to_read_state_suffices_for_the_state_browser() {
+    let broker = Broker::start(PROGRAM).await;
+    add_users(&broker).await;
+    let reader =
+        broker.with_token("reader", "--allow read-state --topic clicks* --topic users*").await;
+    assert!(open(&reader, "/state").await.body.contains("enter its name"));
+    assert!(open(&reader, "/state?name=users").await.head.contains("/deployments/users/state"));
+    let keys = open(&reader, "/deployments/users/state?prefix=an").await;
+    assert!(keys.body.contains("1 key, 3 values") && !keys.body.contains("bob"), "{keys:?}");
+    assert!(!keys.body.contains("href=\"/deployments/users\""), "{keys:?}");
+    let key = open(&reader, &target(&keys.body, "<code>anna</code>").unwrap()).await;
+    assert!(key.body.contains("processing time (in 2"), "{key:?}");
+    let complete = open(&reader, &target(&key.body, "Show the complete value").unwrap()).await;
+    assert!(complete.body.contains("1 value, 4.9 KiB"), "{complete:?}");
+    assert_eq!(target(&complete.body, "Show the complete value"), None);
+    let consumer = broker.with_token("consumer", "--allow consume").await;
+    assert_eq!(open(&consumer, "/deployments/users/state?key=anna").await.status, 403);
 }
 
 #[tokio::test]

@@ -10,6 +10,9 @@ const PAGES = [
   "/", "/topics", "/topics/in", "/topics/in?from=earliest", "/topics/in/0/0", "/topics/in/0/1", "/deployments", "/deployments/triage",
   "/dead-letters", "/dead-letters/triage", "/dead-letters/triage/0/0", "/replays", "/groups", "/groups/billing", "/cluster",
 ];
+const SEARCH = "/topics/orders/search?where=value.amount+>=+10";
+const STATE = "/deployments/users/state";
+PAGES.push(SEARCH, `${SEARCH}+=`, "/state", STATE, `${STATE}?key=anna`);
 const problems = [];
 let where = "";
 const problem = text => problems.push(`${where}: ${text}`);
@@ -35,6 +38,33 @@ async function click(page, path, name, done) {
   await page.goto(path);
   await page.getByRole("button", { name, exact: true }).first().click();
   await page.getByRole("status").filter({ hasText: done }).waitFor();
+}
+
+async function searchAndBrowseState(page) {
+  const save = name => process.env.SCREENSHOTS && page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png` });
+  where = "search a topic";
+  await page.goto("/topics/orders");
+  await page.getByLabel("Expression").fill("value.amount = 60");
+  await page.getByRole("button", { name: "Search" }).click();
+  await page.getByRole("alert").filter({ hasText: "1:14" }).waitFor();
+  await page.getByLabel("Expression").fill("value.amount >= 60");
+  await page.getByRole("button", { name: "Search" }).click();
+  await page.getByRole("heading", { name: "50 matching records" }).waitFor();
+  if (await page.locator("main[data-live]").count()) problem("the search is repeated");
+  await save("search");
+  await page.getByRole("link", { name: "Search older records" }).click();
+  await page.getByRole("heading", { name: "10 more matching records" }).waitFor();
+  await page.locator("table a").first().click();
+  await page.getByRole("heading", { name: "Lineage" }).waitFor();
+
+  where = "browse state";
+  await page.getByRole("navigation").getByRole("link", { name: "State" }).click();
+  await page.getByRole("link", { name: "users" }).click();
+  await page.getByRole("link", { name: "anna", exact: true }).click();
+  await page.getByText('"items": 2').waitFor();
+  await save("state");
+  await page.getByRole("link", { name: "Show the complete value" }).click();
+  await page.getByRole("heading", { name: "1 value, 4.9 KiB" }).waitFor();
 }
 
 async function act(page) {
@@ -106,6 +136,7 @@ async function main() {
       await page.goto(path);
       await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png`, clip: { x: 0, y: 0, width: 1280, height: 720 } });
     }
+    await searchAndBrowseState(page);
     await act(page);
   } catch (error) {
     problem(String(error).slice(0, 1000));
