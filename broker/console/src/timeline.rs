@@ -127,8 +127,7 @@ fn command(key: &str, query: &TimelineQuery) -> String {
     words.extend(query.from.map(|from| format!("--from {from}")));
     words.extend(query.to.map(|to| format!("--to {to}")));
     words.extend(key.starts_with('-').then(|| "--".to_owned()));
-    let is_plain = key.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/@".contains(c));
-    words.push(if is_plain { key.to_owned() } else { format!("'{}'", key.replace('\'', "'\\''")) });
+    words.push(text::shell_word(key));
     words.join(" ")
 }
 
