@@ -120,7 +120,7 @@ pub struct Call {
 /// assert_eq!(driver.take_outputs(), [Output::to("canceled").value("coffee")]);
 /// ```
 ///
-/// - Each source has one partition, and all are read by one lane. No source is ever idle.
+/// - Each source has one partition, and all are read by one lane.
 /// - Time passes only in [`advance`](Self::advance). It starts at 2030-01-01T00:00:00Z.
 /// - Due timers fire before a method returns: those in processing time first, then by time, key and name.
 /// - A record or timer that is not done changes nothing, and is not retried until you call
@@ -137,8 +137,11 @@ pub struct TestDriver<M> {
     host: TestHost,
     sources: BTreeMap<String, Source>,
     aliases: BTreeMap<String, String>,
+    /// The names of the granted outputs; None if all are.
+    granted: Option<Vec<String>>,
     event_time: Option<EventTime>,
     grace_ms: u64,
+    idle_ms: Option<u64>,
     /// The [`state`](crate::state) of a consumer, which has one for each source.
     states: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
     timers_fired: u64,
@@ -150,7 +153,9 @@ pub struct TestDriver<M> {
 #[derive(Debug, Default)]
 struct Source {
     next_offset: u64,
-    highest_event_ms: u64,
+    highest_event_ms: Option<u64>,
+    /// The time of its last record, or of the start.
+    active_ms: u64,
 }
 
 impl<M> TestDriver<M> {
@@ -183,8 +188,10 @@ impl<M> TestDriver<M> {
             host: TestHost::new(),
             sources: sources.collect(),
             aliases: BTreeMap::new(),
+            granted: None,
             event_time: None,
             grace_ms: 0,
+            idle_ms: None,
             states: BTreeMap::new(),
             timers_fired: 0,
             requests: VecDeque::new(),
@@ -197,7 +204,8 @@ impl<M> TestDriver<M> {
     /// Sets the time at which the test starts. As in the broker, an event time that is more than a
     /// minute ahead of the clock moves no watermark.
     #[must_use]
-    pub fn at_ms(self, now_ms: u64) -> Self {
+    pub fn at_ms(mut self, now_ms: u64) -> Self {
+        self.sources.values_mut().for_each(|source| source.active_ms = now_ms);
         self.set_time_ms(now_ms);
         self
     }
@@ -216,6 +224,28 @@ impl<M> TestDriver<M> {
     pub fn with_grace(mut self, grace: Duration) -> Self {
         self.grace_ms = as_ms(grace);
         self
+    }
+
+    /// Sets the deployment's `idle`: a source without a record for this long no longer holds the
+    /// watermark. While all sources are idle, the watermark advances with the clock.
+    #[must_use]
+    pub fn with_idle(mut self, idle: Duration) -> Self {
+        self.idle_ms = Some(as_ms(idle)).filter(|ms| *ms > 0);
+        self
+    }
+
+    /// Sets the deployment's `out`, each as `[ALIAS=]TOPIC`. An output or a `reply_to` with any other
+    /// name then fails as `not-granted`, as does an output without a topic unless there is exactly one.
+    /// By default, all outputs are granted.
+    #[must_use]
+    pub fn with_outputs<'a>(mut self, outputs: impl IntoIterator<Item = &'a str>) -> Self {
+        let mut names = Vec::new();
+        for output in outputs {
+            let (name, topic) = output.split_once('=').unwrap_or((output, output));
+            self = self.with_alias(name, topic);
+            names.push(name.to_owned());
+        }
+        Self { granted: Some(names), ..self }
     }
 
     /// Adds an empty table, whose rows you [`send`](Self::send).
@@ -247,13 +277,15 @@ impl<M> TestDriver<M> {
             };
             true
         });
+        let now_ms = self.now_ms();
         let Some(source) = self.sources.get_mut(topic) else {
             assert!(is_table, "{topic:?} is neither a source nor a table of the driver");
             return;
         };
         let offset = Some(source.next_offset);
         source.next_offset += 1;
-        let append_time_ms = Some(self.now_ms());
+        source.active_ms = now_ms;
+        let append_time_ms = Some(now_ms);
         let topic = topic.to_owned();
         self.call(
             Input::Record(Message { topic, partition: 0, offset, append_time_ms, ..message }),
@@ -262,12 +294,13 @@ impl<M> TestDriver<M> {
         self.fire_timers();
     }
 
-    /// Lets time pass, and fires each timer as it becomes due. With event time, the watermark stays.
+    /// Lets time pass, and fires each timer as it becomes due. With event time, the watermark stays
+    /// unless a source becomes [idle](Self::with_idle).
     pub fn advance(&mut self, by: Duration) {
         let until_ms = self.now_ms().saturating_add(as_ms(by));
         while self.now_ms() < until_ms {
-            let next_ms = with_state(|state| state.lane.next_due_ms());
-            self.set_time_ms(next_ms.map_or(until_ms, |ms| ms.saturating_add(1).min(until_ms)));
+            self.set_time_ms(self.next_wakeup_ms().map_or(until_ms, |ms| ms.min(until_ms)));
+            self.follow_sources();
             self.fire_timers();
         }
     }
@@ -373,6 +406,43 @@ impl<M> TestDriver<M> {
         with_state(|state| state.lane.processing_ms = now_ms);
     }
 
+    /// The next time at which a source becomes idle, or a clock passes its earliest due time.
+    fn next_wakeup_ms(&self) -> Option<u64> {
+        let now_ms = self.now_ms();
+        let (due_ms, event_due_ms) =
+            with_state(|state| (state.lane.next_due_ms(), state.lane.next_event_due_ms()));
+        let moving = event_due_ms.zip(self.idle_watermark_ms());
+        let moving =
+            moving.map(|(due_ms, from_ms)| now_ms.saturating_add(due_ms.saturating_sub(from_ms)));
+        let passed = due_ms.into_iter().chain(moving).map(|ms| ms.saturating_add(1));
+        let idle = self.sources.values().filter_map(|source| self.idle_from_ms(source));
+        passed.chain(idle.filter(|ms| *ms > now_ms)).min()
+    }
+
+    fn idle_from_ms(&self, source: &Source) -> Option<u64> {
+        Some(source.active_ms.saturating_add(self.idle_ms?))
+    }
+
+    /// The watermark that advances with the clock; None unless all sources are idle and one has had a record.
+    fn idle_watermark_ms(&self) -> Option<u64> {
+        let since_ms =
+            self.sources.values().filter_map(|source| self.idle_from_ms(source)).max()?;
+        let highest_ms =
+            self.sources.values().filter_map(|source| source.highest_event_ms).max()?;
+        let passed_ms = self.now_ms().checked_sub(since_ms)?;
+        Some(highest_ms.saturating_sub(self.grace_ms).saturating_add(passed_ms))
+    }
+
+    /// Raises the watermark to the lowest of the sources that are not idle.
+    fn follow_sources(&self) {
+        let is_busy =
+            |source: &&Source| self.idle_from_ms(source).is_none_or(|ms| self.now_ms() < ms);
+        let busy = self.sources.values().filter(is_busy);
+        let lowest_ms = busy.map(|source| source.highest_event_ms.unwrap_or(0)).min();
+        let lowest_ms = lowest_ms.map(|ms| ms.saturating_sub(self.grace_ms));
+        raise_watermark(lowest_ms.or_else(|| self.idle_watermark_ms()).unwrap_or(0));
+    }
+
     fn fire_timers(&mut self) {
         while let Some((timer, depth)) = with_state(|state| state.lane.take_timer()) {
             self.call(Input::Timer(timer), depth);
@@ -410,10 +480,9 @@ impl<M> TestDriver<M> {
         if let Some(source) = self.sources.get_mut(topic)
             && event_time_ms <= now_ms.saturating_add(FUTURE_MS_MAX)
         {
-            source.highest_event_ms = source.highest_event_ms.max(event_time_ms);
+            source.highest_event_ms = source.highest_event_ms.max(Some(event_time_ms));
         }
-        let lowest_ms = self.sources.values().map(|source| source.highest_event_ms).min();
-        raise_watermark(lowest_ms.unwrap_or(0).saturating_sub(self.grace_ms));
+        self.follow_sources();
         result
     }
 
@@ -448,7 +517,9 @@ impl<M> TestDriver<M> {
             (state.state.clone(), state.claims.len(), state.requests.len())
         });
         let result = match panic::catch_unwind(AssertUnwindSafe(|| call(&mut self.module))) {
-            Ok(Ok(verdict)) => check_outputs(verdict),
+            Ok(Ok(verdict)) => {
+                self.check_grants(&verdict, requests_before).and_then(|()| check_outputs(verdict))
+            }
             Ok(Err(error)) => Err(Failure { reason: "error", detail: error.to_string() }),
             Err(payload) => {
                 Err(*payload.downcast().unwrap_or_else(|other| panic::resume_unwind(other)))
@@ -483,6 +554,32 @@ impl<M> TestDriver<M> {
             }
         });
         result
+    }
+
+    /// Checks the outputs of a call, and its requests from this index on.
+    fn check_grants(&self, verdict: &Verdict, first_request: usize) -> Result<(), Failure> {
+        let (Some(granted), Verdict::Done(outputs)) = (&self.granted, verdict) else {
+            return Ok(());
+        };
+        let replies: Vec<_> = with_state(|state| {
+            let requests = state.requests[first_request..].iter();
+            requests.filter_map(|request| request.reply_to.clone()).collect()
+        });
+        let names = outputs.iter().map(|output| output.topic.as_ref());
+        for name in names.chain(replies.iter().map(Some)) {
+            let problem = match name {
+                Some(name) if !granted.contains(name) => {
+                    format!("output to {name:?} is not granted")
+                }
+                None if granted.len() != 1 => {
+                    "output without a topic needs exactly one grant".to_owned()
+                }
+                _ => continue,
+            };
+            let detail = format!("{problem}; granted topics: {}", granted.join(", "));
+            return Err(Failure { reason: "not-granted", detail });
+        }
+        Ok(())
     }
 }
 

@@ -94,6 +94,11 @@ impl Lane {
         self.first_due(TimeDomain::Processing).into_iter().chain(event).map(|due| due.1).min()
     }
 
+    /// The earliest due time in event time.
+    pub(super) fn next_event_due_ms(&self) -> Option<u64> {
+        self.first_due(TimeDomain::Event).map(|due| due.1)
+    }
+
     /// Removes due entries up to the next timer, and returns that with its depth.
     pub(super) fn take_timer(&mut self) -> Option<(Timer, u32)> {
         loop {
