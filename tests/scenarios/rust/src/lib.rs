@@ -1,0 +1,266 @@
+//! The conformance module: runs the commands in each record. `../README.md` specifies them.
+
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+
+use logmill_module::prelude::*;
+use logmill_module::stream::*;
+use serde_json::Value;
+
+const TEN_SECONDS: Duration = Duration::from_secs(10);
+const COUNT: ValueState<i64> = ValueState::new("count");
+const NOTE: ValueState<String> = ValueState::new("note").ttl(TimeDomain::Processing, TEN_SECONDS);
+const ALARM: ValueState<String> = ValueState::new("alarm");
+const SCORES: MapState<u64, i64> = MapState::new("scores");
+const SEEN: MapState<String, String> = MapState::new("seen").ttl(TimeDomain::Event, TEN_SECONDS);
+
+struct Conformance {
+    config: Config,
+    tumbling: Tumbling<i64>,
+    wall: Tumbling<i64>,
+    hopping: Hopping<i64>,
+    sessions: Sessions<i64>,
+    join: IntervalJoin<String, String>,
+    calls: u64,
+}
+
+/// What a command results in.
+enum Effect {
+    None,
+    Answer(String),
+    Verdict(Verdict),
+}
+
+impl StreamModule for Conformance {
+    fn init(config: &Config) -> Result<Self> {
+        let late = match config.get("late") {
+            None => Late::DeadLetter,
+            Some("drop") => Late::Drop,
+            Some(_) => Late::Emit,
+        };
+        let seconds = Duration::from_secs;
+        let sum = |a, b| a + b;
+        let join = IntervalJoin::new("join", seconds(2), seconds(5), |pair| {
+            let Pair { key, left, right, left_time_ms, right_time_ms, is_late, .. } = pair;
+            let text = format!("{left}@{left_time_ms} {right}@{right_time_ms}{}", mark(is_late));
+            Ok((right != "skip").then(|| Output::to("out").key(key).value(text)))
+        });
+        Ok(Self {
+            config: config.clone(),
+            tumbling: Tumbling::new("tumbling", TEN_SECONDS, sum).late(late),
+            wall: Tumbling::new("wall", TEN_SECONDS, sum).in_processing_time(),
+            hopping: Hopping::new("hopping", TEN_SECONDS, seconds(5), sum).late(late),
+            sessions: Sessions::new("session", TEN_SECONDS, sum).late(late),
+            join: join.late(late),
+            calls: 0,
+        })
+    }
+
+    fn handle(&mut self, message: Message) -> Result<Verdict> {
+        self.calls += 1;
+        if let Some(status) = message.header_text("http-status") {
+            return Ok(report(message.key.clone(), format!("{status} {}", message.value_text()?)));
+        }
+        let commands: Vec<Value> = match message.header("commands") {
+            Some(header) => serde_json::from_slice(header)?,
+            None => message.json()?,
+        };
+        self.run(&commands, message.key.clone(), message.attempt, Some(&message))
+    }
+
+    fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
+        let key = Some(timer.key.clone());
+        let Window { start_ms, end_ms, value, is_late } = match timer.owner() {
+            "tumbling" => self.tumbling.close(&timer)?,
+            "wall" => self.wall.close(&timer)?,
+            "hopping" => self.hopping.close(&timer)?,
+            "session" => self.sessions.close(&timer)?,
+            "join" => return self.join.resume(&timer),
+            "alarm" => return Ok(report(key, ALARM.fired(&timer)?)),
+            _ => {
+                let commands: Vec<Value> = serde_json::from_slice(&timer.value)?;
+                return self.run(&commands, key, timer.attempt, None);
+            }
+        };
+        Ok(report(key, format!("{start_ms}..{end_ms} {value}{}", mark(is_late))))
+    }
+}
+
+logmill_module::stream!(Conformance);
+
+impl Conformance {
+    fn run(
+        &self,
+        commands: &[Value],
+        key: Option<Vec<u8>>,
+        attempt: u32,
+        message: Option<&Message>,
+    ) -> Result<Verdict> {
+        let mut outputs = Vec::new();
+        let mut answers = Vec::new();
+        for command in commands {
+            match self.command(command, attempt, message)? {
+                Effect::None => {}
+                Effect::Answer(text) => answers.push(text),
+                Effect::Verdict(Verdict::Done(more)) => outputs.extend(more),
+                Effect::Verdict(verdict) => return Ok(verdict),
+            }
+        }
+        let done = Verdict::Done(outputs);
+        Ok(if answers.is_empty() { done } else { done.and(report(key, answers.join("; "))) })
+    }
+
+    fn command(&self, command: &Value, attempt: u32, message: Option<&Message>) -> Result<Effect> {
+        let args = Args(command);
+        let record = || message.context("the command needs a record");
+        let verdict = match args.text(0) {
+            "until" if u64::from(attempt) >= args.number(1) => return Ok(Effect::None),
+            "until" => return self.command(&command[2], attempt, message),
+            "fail" => return Err(Error::new(args.text(1))),
+            "retry" => match command[2].as_u64() {
+                Some(ms) => Verdict::retry_after(Duration::from_millis(ms), args.text(1)),
+                None => Verdict::retry(args.text(1)),
+            },
+            "dead-letter" => Verdict::dead_letter(args.text(1)),
+            "drop" => Verdict::drop(args.text(1)),
+            "emit" => {
+                let topic = command[1].as_str().map(str::to_owned);
+                Verdict::done([Output { topic, ..Output::new().value(args.text(2)) }])
+            }
+            "echo" => {
+                let Message { key, value, mut headers, .. } = record()?.clone();
+                headers.retain(|header| header.name != "commands");
+                Verdict::done([Output { key, value, headers, ..Output::to("out") }])
+            }
+            "tumbling" => self.tumbling.add(args.integer(1))?,
+            "wall" => self.wall.add(args.integer(1))?,
+            "hopping" => self.hopping.add(args.integer(1))?,
+            "session" => self.sessions.add(args.integer(1))?,
+            "left" => self.join.left(record()?, args.text(1).to_owned())?,
+            "right" => self.join.right(record()?, args.text(1).to_owned())?,
+            _ => match self.answer(args, message)? {
+                Some(text) => return Ok(Effect::Answer(text)),
+                None => return self.change(args).map(|()| Effect::None),
+            },
+        };
+        Ok(Effect::Verdict(verdict))
+    }
+
+    /// Runs a command that has an answer. Returns None for any other.
+    fn answer(&self, args: Args<'_>, message: Option<&Message>) -> Result<Option<String>> {
+        let record = || message.context("the command needs a record");
+        let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
+        let name = args.text(1);
+        Ok(Some(match args.text(0) {
+            "describe" => {
+                let Message { topic, partition, offset, attempt, .. } = record()?;
+                let Message { create_time_ms, append_time_ms, first_failed_time_ms, .. } =
+                    record()?;
+                let [offset, append, failed] =
+                    [offset, append_time_ms, first_failed_time_ms].map(|number| or_none(*number));
+                format!("{topic}/{partition}/{offset} {attempt} {create_time_ms} {append} {failed}")
+            }
+            "header" => or_none(record()?.header_text(name)),
+            "config" => or_none(self.config.get(name)),
+            "now" => clock::now_ms().to_string(),
+            "processing-time" => keyed::processing_time_ms().to_string(),
+            "event-time" => keyed::event_time_ms().to_string(),
+            "watermark" => keyed::watermark_ms().to_string(),
+            "claim" => match idempotency::claim_key(name) {
+                Claim::First => "first".to_owned(),
+                Claim::Seen(by) => format!("seen {}/{}/{}", by.topic, by.partition, by.offset),
+            },
+            "state.get" => or_none(state::get_text(name)?),
+            "get" => or_none(keyed::get(name).map(text)),
+            "scan" => {
+                let page = keyed::scan(name, args.0[2].as_str(), args.number(3).try_into()?);
+                list(page.into_iter().map(|entry| format!("{}={}", entry.name, text(entry.value))))
+            }
+            "names" => list(keyed::entries(name, None).map(|entry| entry.name)),
+            "table" => or_none(Table::<String>::new(name).get(args.text(2))?),
+            "count.add" => COUNT.update(|count| *count += args.integer(1))?.to_string(),
+            "note.get" => or_none(NOTE.get()?),
+            "scores.range" => {
+                let scores = SCORES.range(args.number(1)..args.number(2));
+                let pairs = scores.collect::<Result<Vec<_>>>()?;
+                list(pairs.iter().map(|(key, value)| format!("{key}={value}")))
+            }
+            "seen.add" => SEEN.set_if_absent(&name.to_owned(), &"yes".to_owned())?.to_string(),
+            "random" => format!("{} {} {}", clock::now_ms(), random::uuid(), random::number()),
+            "calls" => self.calls.to_string(),
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Runs a command that only has a side effect.
+    fn change(&self, args: Args<'_>) -> Result<()> {
+        let name = args.text(1);
+        match args.text(0) {
+            "state.set" => state::set(name, args.text(2)),
+            "state.delete" => state::delete(name),
+            "set" => keyed::set(name, args.text(2), None),
+            "expire" => keyed::set(name, args.text(2), Some(args.due(Due::expiry))),
+            "timer" => keyed::set(name, args.0[2].to_string(), Some(args.due(Due::timer))),
+            "delete" => keyed::delete(name),
+            "count.delete" => COUNT.delete(),
+            "note.set" => NOTE.set(&name.to_owned())?,
+            "alarm.set" => {
+                let at_ms = keyed::processing_time_ms() + args.number(2);
+                ALARM.set_until(&name.to_owned(), Due::timer(TimeDomain::Processing, at_ms))?;
+            }
+            "scores.set" => SCORES.set(&args.number(1), &args.integer(2))?,
+            "scores.delete" => SCORES.delete(&args.number(1)),
+            "http" => {
+                let url = format!("{}{}", self.config.require("url")?, args.text(2));
+                let request = http::Request::new(name, url).header("x-test", "yes");
+                let reply_to = args.0[4].as_str().map(str::to_owned);
+                http::Request { reply_to, ..request.body(args.text(3)) }.send();
+            }
+            unknown => return Err(Error::new(format!("unknown command {unknown:?}"))),
+        }
+        Ok(())
+    }
+}
+
+/// A command: its name at index 0, and its arguments.
+#[derive(Clone, Copy)]
+struct Args<'a>(&'a Value);
+
+impl<'a> Args<'a> {
+    fn text(self, index: usize) -> &'a str {
+        self.0[index].as_str().unwrap_or_default()
+    }
+
+    fn number(self, index: usize) -> u64 {
+        self.0[index].as_u64().unwrap_or_default()
+    }
+
+    fn integer(self, index: usize) -> i64 {
+        self.0[index].as_i64().unwrap_or_default()
+    }
+
+    fn due(self, new: fn(TimeDomain, u64) -> Due) -> Due {
+        match self.text(3) {
+            "event" => new(TimeDomain::Event, keyed::event_time_ms() + self.number(4)),
+            _ => new(TimeDomain::Processing, keyed::processing_time_ms() + self.number(4)),
+        }
+    }
+}
+
+fn report(key: Option<Vec<u8>>, text: String) -> Verdict {
+    Verdict::done([Output { key, ..Output::to("out").value(text) }])
+}
+
+fn or_none(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "none".to_owned(), |value| value.to_string())
+}
+
+fn list(items: impl Iterator<Item = String>) -> String {
+    format!("[{}]", items.collect::<Vec<_>>().join(" "))
+}
+
+fn mark(is_late: bool) -> &'static str {
+    if is_late { " late" } else { "" }
+}
