@@ -68,6 +68,7 @@ mod e2e {
     mod routers;
     mod rules;
     mod saga;
+    mod scenarios;
     mod schedules;
     mod shards;
     mod sqs;

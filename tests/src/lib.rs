@@ -25,6 +25,7 @@ pub mod lethal;
 pub mod lifeline;
 mod link;
 mod listing;
+pub mod manual_clock;
 mod neighbor;
 mod object_store;
 pub mod outcomes;

@@ -17,6 +17,9 @@ fn main() -> ExitCode {
         hooks = hooks
             .with_clock(Clock::new(Box::new(ShiftedClock { origin, started: Instant::now() })));
     }
+    if let Some(clock) = logmill_tests::manual_clock::from_environment() {
+        hooks = hooks.with_clock(clock);
+    }
     if let Ok(every) = std::env::var(logmill_tests::lethal::PANIC_EVERY) {
         let every = every.parse().expect("the interval is a number");
         hooks = hooks.call_before_lane_poll(move || logmill_tests::lethal::poll_lane(every));
