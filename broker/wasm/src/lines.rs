@@ -23,6 +23,8 @@ pub(crate) struct Lines {
     dropped: u64,
     /// Unfinished lines of stdout and stderr.
     unfinished: [Vec<u8>; 2],
+    /// Whether the last entry came from stderr, so that the next line of stderr continues it.
+    ends_with_stderr: bool,
 }
 
 /// The stream that a guest prints to.
@@ -30,7 +32,7 @@ pub(crate) struct Lines {
 pub(crate) enum Printed {
     /// Stdout: lines of level `info`.
     Out,
-    /// Stderr: lines of level `warn`.
+    /// Stderr, of level `warn`. Consecutive lines are one entry, since they usually are a stack trace.
     Err,
 }
 
@@ -66,11 +68,13 @@ impl Lines {
             bytes: 0,
             dropped: 0,
             unfinished: [Vec::new(), Vec::new()],
+            ends_with_stderr: false,
         }
     }
 
     /// Adds a line, or as much of it as fits; the rest counts as dropped.
     pub(crate) fn push(&mut self, level: LogLevel, mut text: String) {
+        self.ends_with_stderr = false;
         let room = self.bytes_max.saturating_sub(self.bytes + LINE_OVERHEAD_BYTES);
         if room == 0 {
             self.dropped += 1;
@@ -101,7 +105,24 @@ impl Lines {
 
     fn print_line(&mut self, to: Printed, bytes: &[u8]) {
         let text = String::from_utf8_lossy(bytes);
-        self.push(to.level(), text.trim_end_matches(['\n', '\r']).to_owned());
+        let text = text.trim_end_matches(['\n', '\r']);
+        let is_stderr = to == Printed::Err;
+        let continues = is_stderr && self.ends_with_stderr;
+        // A Rust panic starts with an empty line.
+        if is_stderr && !continues && text.is_empty() {
+            return;
+        }
+        let count = self.lines.len();
+        self.push(to.level(), text.to_owned());
+        self.ends_with_stderr = is_stderr && self.lines.len() > count;
+        if continues
+            && self.ends_with_stderr
+            && let Some((_, line)) = self.lines.pop()
+            && let Some((_, entry)) = self.lines.last_mut()
+        {
+            entry.push('\n');
+            entry.push_str(&line);
+        }
     }
 
     /// The last warnings and errors, as one short text.
@@ -133,6 +154,7 @@ impl Lines {
     /// Forwards each line, and one more if some were dropped. The next call has the whole limit again.
     pub(crate) fn forward(&mut self, log: &mut dyn FnMut(LogLevel, &str)) {
         self.bytes = 0;
+        self.ends_with_stderr = false;
         for (level, text) in self.lines.drain(..) {
             log(level, &text);
         }
@@ -185,12 +207,26 @@ mod tests {
         assert_eq!(lines.last_warnings(), "bad \u{fffd}");
         let expected = [
             (LogLevel::Info, "one"),
-            (LogLevel::Warn, "bad \u{fffd}"),
-            (LogLevel::Warn, ""),
+            (LogLevel::Warn, "bad \u{fffd}\n"),
             (LogLevel::Info, "two"),
             (LogLevel::Warn, "rest"),
         ];
         assert_eq!(forwarded(&mut lines), expected.map(|(level, text)| (level, text.to_owned())));
+    }
+
+    #[test]
+    fn consecutive_lines_of_stderr_are_one_entry() {
+        let mut lines = Lines::new(1000);
+        lines.push(LogLevel::Warn, "logged\n  at a".to_owned());
+        lines.print(Printed::Err, b"\npanicked at a.rs:1:\n");
+        lines.print(Printed::Err, b"why\n  frame");
+        let expected = ["logged\n  at a", "panicked at a.rs:1:\nwhy\n  frame"];
+        assert_eq!(forwarded(&mut lines), expected.map(|text| (LogLevel::Warn, text.to_owned())));
+        lines.print(Printed::Err, b"next call\n");
+        assert_eq!(forwarded(&mut lines), [(LogLevel::Warn, "next call".to_owned())]);
+        lines.print(Printed::Err, &b"line\n".repeat(1000));
+        let all = forwarded(&mut lines);
+        assert!(all.len() == 2 && all[0].1.len() <= 1000, "{all:?}");
     }
 
     #[test]
