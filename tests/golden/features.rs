@@ -40,10 +40,12 @@ const QUERIES: [&str; 17] = [
 ];
 
 /// Fields of these outputs that describe the process or the disk instead of the log.
-const VOLATILE: [&str; 7] = [
+const VOLATILE: [&str; 9] = [
     "bytes",
     "elapsed_ms",
     "is_stalled",
+    "next_event_timer",
+    "next_processing_timer",
     "processing_time",
     "state_bytes",
     "waiting",

@@ -102,6 +102,8 @@ impl Deployments {
                 state_bytes: store.as_ref().map(|store| store.lane(home.source).bytes()),
                 is_stalled: held.as_ref().is_some_and(|holder| holder.is_stalled),
                 watermark_held_by: held.map(|holder| holder.cause),
+                next_event_timer: status.next_due[TimeDomain::Event as usize],
+                next_processing_timer: status.next_due[TimeDomain::Processing as usize],
                 timer_lag_ms: timer_lags.max().unwrap_or(0),
                 table_lag: status.table_lag,
                 lost_table: lost.and_then(|lost| describe_loss(catalog, lost)),

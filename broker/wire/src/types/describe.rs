@@ -317,6 +317,11 @@ pub struct StreamLaneDescription {
     pub watermark_held_by: Option<String>,
     /// Whether that cause needs an operator's attention.
     pub is_stalled: bool,
+    /// The earliest event time at which a timer fires or an entry expires; None without any, or while
+    /// the lane is not running.
+    pub next_event_timer: Option<Timestamp>,
+    /// As `next_event_timer`, in processing time.
+    pub next_processing_timer: Option<Timestamp>,
     /// How far its clocks have passed the earliest timer that has not fired yet, in milliseconds.
     pub timer_lag_ms: u64,
     /// Records of its tables that it has not copied yet.
