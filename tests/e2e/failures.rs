@@ -229,10 +229,13 @@ async fn module_output_is_escaped_in_logs_and_terminals() {
     let flags = "--on in --from earliest --max-attempts 1";
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.settled("m").await;
-    for (verb, times) in [("module logs m", 2), ("dlq show m", 2), ("consume m.dlq", 2)] {
+    // Log entries and details are indented blocks. Records stay on one line.
+    for (verb, blocks) in [("module logs m", 2), ("dlq show m", 1), ("consume m.dlq", 0)] {
         let args: Vec<&str> = verb.split(' ').collect();
         let shown = broker.logmill(&args).await.ok().stdout;
-        assert_eq!(shown.matches("x\\nforged\\u{1b}[2J\\u{9b}2J").count(), times, "{shown}");
+        let count =
+            |start: &str| shown.matches(&format!("{start}forged\\u{{1b}}[2J\\u{{9b}}2J")).count();
+        assert_eq!((count("x\n    "), count("x\\n")), (blocks, 2 - blocks), "{shown}");
         let json = broker.logmill(&[&args[..], &["-o", "json"]].concat()).await.ok().stdout;
         for printed in [shown, json, broker.stderr()] {
             assert!(!printed.lines().any(|line| line.starts_with("forged")), "{printed}");

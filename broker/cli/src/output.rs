@@ -69,6 +69,21 @@ impl Output {
         text.to_string().lines().try_for_each(|line| self.text(line))
     }
 
+    /// Like [`Self::show`], for text that may end with a stack trace.
+    pub(crate) fn show_block(&mut self, value: &impl Serialize, text: impl Display) -> Result<()> {
+        self.json(value)?;
+        self.block(text)
+    }
+
+    /// Prints untrusted text that may end with a stack trace; nothing with `-o json`. Lines after the
+    /// first are indented, so that none can pass for another entry.
+    pub(crate) fn block(&mut self, text: impl Display) -> Result<()> {
+        let text = text.to_string();
+        let mut lines = text.lines();
+        self.text(lines.next().unwrap_or_default())?;
+        lines.try_for_each(|line| self.text(format!("    {}", line.replace('\t', "    "))))
+    }
+
     /// Prints text that this program generated, without escaping; nothing with `-o json`.
     pub(crate) fn verbatim(&mut self, text: &str) -> Result<()> {
         if self.is_json() { Ok(()) } else { self.raw(text.trim_end()) }

@@ -301,7 +301,7 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     ))?;
     if let Some(reason) = &replay.reason {
         let what = if *state == ReplayState::Running { "is waiting" } else { "failed" };
-        output.text(format_args!("it {what}: {reason}"))?;
+        output.block(format_args!("it {what}: {reason}"))?;
     }
     let verdicts = &counts.verdicts;
     output.text(format_args!(

@@ -36,7 +36,7 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
     output.text(format_args!("lag {lag}, open dead letters {open}, durable commits {commits}"))?;
     for Problem { kind, deployment, text } in status.problems() {
         match deployment {
-            Some(name) => output.lines(format_args!("{kind}: {name}: {text}"))?,
+            Some(name) => output.block(format_args!("{kind}: {name}: {text}"))?,
             None => output.lines(format_args!("{kind}: {text}"))?,
         }
     }

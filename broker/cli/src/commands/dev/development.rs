@@ -172,19 +172,20 @@ fn show(
     shown: &mut HashMap<DeploymentName, String>,
 ) -> Result<()> {
     let DeploymentDescription { name, state, reason, .. } = deployment;
-    let mut now =
-        reason.as_ref().map_or_else(|| state.to_string(), |why| format!("{state}: {why}"));
+    let mut why = reason.as_deref().unwrap_or_default().lines();
+    let mut now = why.next().map_or_else(|| state.to_string(), |why| format!("{state}: {why}"));
     let lag = deployment.lag();
     if deployment.world == World::Consumer {
         now = format!("{now}, {}, lag {lag}", counts(&deployment.counts));
     }
+    now.extend(why.flat_map(|frame| ["\n", frame]));
     if shown.get(name) == Some(&now) {
         return Ok(());
     }
     let object = serde_json::json!({
         "deployment": name, "state": state, "reason": reason, "counts": deployment.counts, "lag": lag,
     });
-    output.show(&object, format_args!("{name}: {now}"))?;
+    output.show_block(&object, format_args!("{name}: {now}"))?;
     shown.insert(name.clone(), now);
     Ok(())
 }

@@ -63,12 +63,12 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
         status => format!("{}: ", status.as_str()),
     };
     let failure = format!("{reason} after {}: {detail}", counted(cause.attempts, "attempt"));
-    output.text(format_args!("{topic}/{partition}@{offset}  {at}  {status}{failure}"))?;
+    output.block(format_args!("{topic}/{partition}@{offset}  {at}  {status}{failure}"))?;
     let source = format!("{}/{}@{}", source.topic, source.partition, source.offset);
     output
         .text(format_args!("  source {source}, dead-lettered by {deployment} version {version}"))?;
     for later in &cause.history {
-        output.text(format_args!("  {}", later_failure(later)))?;
+        output.block(format_args!("  {}", later_failure(later)))?;
     }
     let record = DeadLetter::original(&consumed.record);
     output.text(format_args!("  {}", record_text::excerpt(&record)))

@@ -55,7 +55,7 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
         deployment.reason.as_ref().map_or_else(|| state.clone(), |why| format!("{state}: {why}"));
     let DeploymentDescription { name, active_version: version, .. } = deployment;
     let kind = deployment.kind();
-    output.show(deployment, format_args!("{name}, a {kind}, version {version}, {state}"))?;
+    output.show_block(deployment, format_args!("{name}, a {kind}, version {version}, {state}"))?;
     for (name, value) in settings(deployment) {
         if !value.is_empty() {
             output.text(format_args!("  {name:<14}{value}"))?;
@@ -83,6 +83,9 @@ fn stream_lane(lane: &StreamLaneDescription) -> Vec<String> {
         some(lane.table_lag).map(|lag| format!("tables are {} behind", counted(lag, "record"))),
         some(lane.future_records)
             .map(|count| format!("{} from the future", counted(count, "record"))),
+        lane.next_event_timer.map(|at| format!("next event-time timer at {}", format_time(at))),
+        lane.next_processing_timer
+            .map(|at| format!("next processing-time timer at {}", format_time(at))),
         lane.watermark_held_by.as_ref().map(|cause| format!("the watermark is held by {cause}")),
     ];
     let notes = notes.into_iter().flatten().join("; ");

@@ -96,5 +96,5 @@ pub(crate) fn show(
     let at = format_time(line.ts);
     let level = line.level.as_str();
     let text = format!("{at} {level:<5} {deployment}{position}: {}", line.text);
-    output.show(&NamedLine { deployment, line }, text)
+    output.show_block(&NamedLine { deployment, line }, text)
 }

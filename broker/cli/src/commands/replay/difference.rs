@@ -12,7 +12,13 @@ const PARTS_MAX: usize = 20;
 /// The lines for a difference.
 pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
     let ReplayDifference { before, after, .. } = difference;
-    let mut lines = vec![format!("{}: {before} → {after}", difference.subject())];
+    let texts = [("before", before.to_string()), ("after", after.to_string())];
+    let [old, new] = texts.each_ref().map(|(_, text)| text.lines().next().unwrap_or_default());
+    let mut lines = vec![format!("{}: {old} → {new}", difference.subject())];
+    // The rest of a detail is its stack trace.
+    for (when, text) in &texts {
+        lines.extend(text.lines().skip(1).map(|frame| format!("    {when}: {frame}")));
+    }
     let all = before.outputs.len().max(after.outputs.len());
     for at in 0..all {
         match (before.outputs.get(at), after.outputs.get(at)) {
