@@ -27,6 +27,13 @@ async fn busy_broker() -> Broker {
     broker.run("queue create mails --on in").await.ok();
     add_orders(&broker).await;
     add_users(&broker).await;
+    // The module reports the unknown command, which makes a failure of several lines.
+    broker.create_topic("payments", 1).await;
+    let value = "0 KeyError\n\tapp.py:9\n\tapp.py:17";
+    broker.logmill(&["produce", "payments", value]).await.ok();
+    let flags = "--on payments --from earliest --max-attempts 1";
+    broker.deploy("ledger", World::Consumer, &component, flags).await;
+    broker.described("ledger", |status| status.counts.dead_lettered == 1).await;
     broker
 }
 

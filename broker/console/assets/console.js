@@ -4,12 +4,78 @@
 const main = document.querySelector("main[data-live]");
 let updates;
 
+// The plot of each chart element.
+const plots = new Map();
+const color = name => () => getComputedStyle(document.body).getPropertyValue(name);
+const clock = (seconds, length) => new Date(seconds * 1000).toISOString().slice(11, 11 + length);
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const sizeOf = chart => ({ width: chart.clientWidth, height: chart.clientHeight });
+const resizes = new ResizeObserver(entries => {
+  for (const { target } of entries) plots.get(target)?.setSize(sizeOf(target));
+});
+
+function createPlot(chart, data) {
+  const hover = Object.assign(document.createElement("output"), { hidden: true });
+  const showHover = ({ cursor: { idx }, data: [times, values] }) => {
+    hover.hidden = values[idx] === undefined;
+    if (!hover.hidden) hover.textContent = `${clock(times[idx], 8)} · ${values[idx].toLocaleString("en")}${chart.dataset.unit}`;
+  };
+  const axis = { stroke: color("--soft"), font: "11px system-ui, sans-serif", grid: { stroke: color("--line"), width: 1 }, ticks: { show: false }, gap: 4 };
+  const plot = new uPlot({
+    ...sizeOf(chart),
+    padding: [8, 16, 0, 0],
+    legend: { show: false },
+    cursor: { y: false, drag: { x: false } },
+    scales: {
+      // At least five minutes, so that the axis has labels right after a start.
+      x: { time: false, range: ({ data: [times] }) => [Math.min(times[0], times.at(-1) - 300), times.at(-1)] },
+      y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] },
+    },
+    axes: [
+      { ...axis, size: 22, space: 50, incrs: [60, 120, 300, 600, 900, 1800, 3600], values: (_, ticks) => ticks.map(at => clock(at, 5)) },
+      { ...axis, size: 40, space: 24, values: (_, ticks) => ticks.map(compact.format) },
+    ],
+    series: [{}, { stroke: color("--accent"), width: 1.5, points: { show: plot => plot.data[0].length === 1 } }],
+    hooks: { setCursor: [showHover] },
+  }, data, chart);
+  chart.append(hover);
+  resizes.observe(chart);
+  return plot;
+}
+
+// Draws new charts, updates existing ones in place, and releases those that are gone.
+function drawCharts() {
+  for (const [chart, plot] of plots) {
+    if (chart.isConnected) continue;
+    resizes.unobserve(chart);
+    plot.destroy();
+    plots.delete(chart);
+  }
+  for (const chart of document.querySelectorAll(".chart")) {
+    const { end, step, values } = chart.dataset;
+    if (!values && !plots.has(chart)) continue;
+    const samples = values.split(" ").map(Number);
+    const data = [samples.map((_, index) => end - (samples.length - 1 - index) * step), samples];
+    if (plots.has(chart)) plots.get(chart).setData(data);
+    else plots.set(chart, createPlot(chart, data));
+  }
+}
+
+function shouldMorph(node, next) {
+  // A chart takes only the new data, and keeps its canvas and cursor.
+  if (plots.has(node)) {
+    Object.assign(node.dataset, next.dataset);
+    return false;
+  }
+  return !(node instanceof HTMLFormElement && node.dataset.touched);
+}
+
 const morphing = {
   morphStyle: "innerHTML",
   ignoreActiveValue: true,
   callbacks: {
     // Preserve form input and expanded sections.
-    beforeNodeMorphed: node => !(node instanceof HTMLFormElement && node.dataset.touched),
+    beforeNodeMorphed: shouldMorph,
     beforeAttributeUpdated: (name, node) => !(name === "open" && node instanceof HTMLDetailsElement),
   },
 };
@@ -23,7 +89,10 @@ function follow() {
     hasFollowed = true;
     delete document.body.dataset.offline;
   };
-  updates.onmessage = event => Idiomorph.morph(main, event.data, morphing);
+  updates.onmessage = event => {
+    Idiomorph.morph(main, event.data, morphing);
+    drawCharts();
+  };
   updates.onerror = () => {
     // Unless closed, the browser reconnects automatically.
     if (updates.readyState === EventSource.CLOSED) return check(hasFollowed);
@@ -47,6 +116,8 @@ document.addEventListener("visibilitychange", follow);
 document.addEventListener("input", event => {
   if (event.target.form) event.target.form.dataset.touched = "yes";
 });
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => plots.forEach(plot => plot.redraw(false)));
+drawCharts();
 follow();
 
 // Links from `logmill console` carry the token in the URL fragment, which browsers never send.

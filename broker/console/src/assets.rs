@@ -13,6 +13,8 @@ pub fn assets() -> Router {
         .merge(file("/assets/console.css", CSS, include_str!("../assets/console.css")))
         .merge(file("/assets/console.js", SCRIPT, include_str!("../assets/console.js")))
         .merge(file("/assets/idiomorph.js", SCRIPT, include_str!("../assets/idiomorph.js")))
+        .merge(file("/assets/uplot.css", CSS, include_str!("../assets/uplot.css")))
+        .merge(file("/assets/uplot.js", SCRIPT, include_str!("../assets/uplot.js")))
 }
 
 fn file(path: &str, content_type: &'static str, text: &'static str) -> Router {

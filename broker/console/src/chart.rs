@@ -1,39 +1,64 @@
-//! Small line charts.
+//! Charts of the last hour. A page contains only their data; `console.js` draws them with uPlot.
 
 use std::collections::VecDeque;
-use std::fmt::Write as _;
 
-/// The size of the plot area.
-const WIDTH: f32 = 120.0;
-const HEIGHT: f32 = 30.0;
-/// Maximum points per chart. An hour has more samples than can be distinguished.
-const POINTS_MAX: usize = 60;
+use askama::Template;
 
-/// Returns polyline points for a 120 by 34 view box, with the newest value on the right.
-pub(crate) fn points(values: &VecDeque<f32>) -> String {
-    let step = values.len().div_ceil(POINTS_MAX).max(1);
-    // Bucket from the newest value, so that the chart does not flicker.
-    let values: Vec<f32> = values.iter().rev().copied().collect();
-    let means: Vec<f32> =
-        values.chunks(step).map(|part| part.iter().sum::<f32>() / part.len() as f32).collect();
-    let max = means.iter().copied().fold(f32::MIN_POSITIVE, f32::max);
-    let mut text = String::new();
-    for (index, value) in means.iter().enumerate().rev() {
-        let x = WIDTH - index as f32 * WIDTH / (POINTS_MAX - 1) as f32;
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{x:.1},{:.1} ", 32.0 - HEIGHT * (value / max).clamp(0.0, 1.0));
+use crate::{History, SAMPLE_INTERVAL};
+
+/// A series of samples. It is displayed as HTML.
+#[derive(Template)]
+#[template(path = "chart.html")]
+pub(crate) struct Chart {
+    /// Unique within a page.
+    name: &'static str,
+    /// The suffix of a value, such as `/s`.
+    unit: &'static str,
+    /// The time of the last sample and the interval between samples, in seconds.
+    end: u64,
+    step: u64,
+    /// The samples, separated by spaces, oldest first.
+    values: String,
+}
+
+impl Chart {
+    pub(crate) fn new(
+        name: &'static str,
+        unit: &'static str,
+        values: &VecDeque<f32>,
+        history: &History,
+    ) -> Self {
+        let rounded = |value: &f32| ((value * 100.0).round() / 100.0).to_string();
+        Self {
+            name,
+            unit,
+            end: history.sampled_ts().0 / 1000,
+            step: SAMPLE_INTERVAL.as_secs(),
+            values: values.iter().map(rounded).collect::<Vec<_>>().join(" "),
+        }
     }
-    text
+
+    /// The element's ID, by which a live update finds the existing plot.
+    fn id(&self) -> String {
+        format!("chart-{}", self.name.to_lowercase().replace(' ', "-"))
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::Timestamp;
+
     use super::*;
 
     #[test]
-    fn the_newest_value_is_at_the_right_and_the_largest_at_the_top() {
-        assert_eq!(points(&[0.0, 4.0, 2.0].into()), "115.9,32.0 118.0,2.0 120.0,17.0 ");
-        assert_eq!(points(&VecDeque::from([0.0])), "120.0,32.0 ");
-        assert_eq!(points(&vec![1.0; 360].into()).split(' ').count(), POINTS_MAX + 1);
+    fn a_chart_has_its_samples_and_their_times() {
+        let mut history = History::default();
+        history.add(Timestamp(70_000), "");
+        let chart = Chart::new("Ack p99", " ms", &[0.0, 4.126, 2.0].into(), &history).to_string();
+        assert!(chart.contains(r#"id="chart-ack-p99""#), "{chart}");
+        assert!(
+            chart.contains(r#"data-end="70" data-step="10" data-values="0 4.13 2""#),
+            "{chart}"
+        );
     }
 }

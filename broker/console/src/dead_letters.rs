@@ -18,7 +18,7 @@ use serde::Deserialize;
 
 use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
-use crate::{History, deployments, form, text};
+use crate::{History, deployments, failure, form, text};
 use search::{Entry, Group, mark};
 
 const ENTRIES_SHOWN: usize = 50;
@@ -52,6 +52,7 @@ async fn list(Extension(broker): BrokerExt) -> Page {
 #[serde(default)]
 struct Selected {
     reason: String,
+    /// A [`failure::pattern`].
     detail: String,
     /// The dry run whose result is shown.
     replay: String,
@@ -61,11 +62,9 @@ struct Selected {
 
 impl Selected {
     fn matches(&self, entry: &Entry) -> bool {
-        // Browsers submit line breaks as CRLF.
-        let is_same =
-            |sent: &str, text: &str| sent.replace("\r\n", "\n") == text.replace("\r\n", "\n");
         self.reason.is_empty()
-            || (self.reason == entry.cause.reason && is_same(&self.detail, &entry.cause.detail))
+            || (self.reason == entry.cause.reason
+                && self.detail == failure::pattern(&entry.cause.detail))
     }
 }
 

@@ -7,20 +7,21 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentKind, DeploymentName, LogLevel, World};
+use logmill_model::{DeploymentKind, DeploymentName, World};
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, ErrorCode, LaneState, ModuleLogLine,
     VersionDescription, ops,
 };
 use serde::Deserialize;
 
-use crate::broker::{BrokerExt, ErrorResponse, optional};
+use crate::broker::{BrokerExt, ErrorResponse};
+use crate::chart::Chart;
 use crate::layout::{Frame, Page, done, render};
-use crate::{History, chart, form, text};
+use crate::watermarks::Watermarks;
+use crate::{History, form, module_log, text};
 
 /// Lanes that are shown, those with a problem first.
 const LANES_MAX: usize = 50;
-const LOG_LINES: u32 = 1000;
 const LOG_LINES_SHOWN: usize = 50;
 
 pub(crate) fn routes() -> Router {
@@ -52,7 +53,6 @@ pub(crate) fn rows(deployments: &[DeploymentDescription], history: &History) -> 
 
 impl Row {
     fn new(deployment: &DeploymentDescription, history: &History) -> Self {
-        let rates = history.by_deployment.get(deployment.name.as_str());
         let on: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
         let class = match deployment.state {
             DeploymentStatus::Running if !deployment.has_halted_lanes() => "",
@@ -63,7 +63,7 @@ impl Row {
             name: deployment.name.clone(),
             on: on.join(", "),
             version: deployment.active_version,
-            rate: rates.and_then(VecDeque::back).copied().unwrap_or(0.0),
+            rate: history.deployment_rate(&deployment.name),
             lag: if deployment.world.has_lanes() {
                 text::count(&deployment.lag())
             } else {
@@ -102,7 +102,8 @@ struct Show {
     versions: Vec<VersionDescription>,
     settings: Vec<(&'static str, String)>,
     log: Vec<ModuleLogLine>,
-    points: String,
+    chart: Chart,
+    watermarks: Option<Watermarks>,
     call_ms: Option<f32>,
 }
 
@@ -110,22 +111,21 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     let name: DeploymentName = name.parse()?;
     let mut deployment = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
     let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
-    let logs = ops::ModuleLogs { name: name.clone(), after: None, max: LOG_LINES, wait_ms: 0 };
-    // A deployment that never ran has no log.
-    let log = optional(broker.call(logs).await)?.unwrap_or_default();
-    let log = log.into_iter().rev().take(LOG_LINES_SHOWN).collect();
+    let log = module_log::read(&*broker, &name).await?;
+    let log = module_log::newest_calls_first(&log, LOG_LINES_SHOWN);
     let history = broker.history();
     let row = Row::new(&deployment, &history);
     let mut listed = std::mem::take(&mut deployment.lanes);
     listed.retain(|lane| deployment.is_listed(lane));
     deployment.lanes = listed;
-    deployment.stream_lanes.sort_by_key(|lane| (!lane.is_stalled, lane.watermark));
-    deployment.stream_lanes.truncate(LANES_MAX);
+    let watermarks = Watermarks::new(&deployment, broker.now());
     let lanes = deployment.lanes.len();
     let has_lost = deployment.lanes.iter().any(|lane| lane.state == LaneState::Lost);
     deployment.lanes.sort_by_key(|lane| (lane.waiting.is_none(), std::cmp::Reverse(lane.lag)));
     deployment.lanes.truncate(LANES_MAX);
-    let points = history.by_deployment.get(name.as_str()).map(chart::points).unwrap_or_default();
+    let idle = VecDeque::new();
+    let rates = history.by_deployment.get(name.as_str()).unwrap_or(&idle);
+    let chart = Chart::new("Records handled", "/s", rates, &history);
     let call_ms = history.call_ms.get(name.as_str()).copied();
     let settings = settings(&deployment);
     let frame = Frame::new(&*broker, "/deployments", name.as_str());
@@ -138,7 +138,8 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
         versions,
         settings,
         log,
-        points,
+        chart,
+        watermarks,
         call_ms,
     })
 }
@@ -258,13 +259,4 @@ struct ConfirmRollback<'a> {
     name: DeploymentName,
     to: u32,
     consequence: &'a str,
-}
-
-/// The class of a log line's tag.
-fn level_class(level: &LogLevel) -> &'static str {
-    match level {
-        LogLevel::Error => "bad",
-        LogLevel::Warn => "warn",
-        _ => "off",
-    }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use logmill_model::Timestamp;
+use logmill_model::{DeploymentName, Timestamp, TopicName};
 
 /// How often [`History::add`] expects the metrics.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ const CALL_COUNT: &str = "logmill_lane_call_seconds_count";
 const ACK_BUCKETS: &str = "logmill_ack_seconds_bucket";
 const JOURNAL: &str = "logmill_journal_bytes";
 
-/// The last hour of metrics, newest last. Uses at most 1.5 MB.
+/// The last hour of metrics, newest last. Uses at most 1.5 MB, and 50 bytes per topic.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     last: Option<Reading>,
@@ -35,6 +35,9 @@ pub struct History {
     pub(crate) ack_ms: VecDeque<f32>,
     /// Log growth in bytes per second.
     pub(crate) growth: VecDeque<f32>,
+    /// The sum of each topic's end offsets at `topics_ts`, and its growth per second until then.
+    topics: BTreeMap<TopicName, (u64, f32)>,
+    topics_ts: Timestamp,
 }
 
 /// A snapshot of the counters.
@@ -83,6 +86,32 @@ impl History {
         self.call_ms.retain(|name, _| self.by_deployment.contains_key(name));
         // Drop deployments that were deleted or idle for an hour.
         self.by_deployment.retain(|_, series| series.iter().any(|rate| *rate > 0.0));
+    }
+
+    /// Adds a sample of all topics, each with the sum of its partitions' end offsets.
+    pub fn add_topics(&mut self, at: Timestamp, ends: Vec<(TopicName, u64)>) {
+        let seconds = std::mem::replace(&mut self.topics_ts, at).ms_until(at) as f32 / 1000.0;
+        let before = std::mem::take(&mut self.topics);
+        for (name, end) in ends {
+            let added = before.get(&name).map_or(0, |(earlier, _)| end.saturating_sub(*earlier));
+            let rate = if seconds > 0.0 { added as f32 / seconds } else { 0.0 };
+            self.topics.insert(name, (end, rate));
+        }
+    }
+
+    /// The time of the newest sample.
+    pub(crate) fn sampled_ts(&self) -> Timestamp {
+        self.last.as_ref().map_or(Timestamp::ZERO, |reading| reading.at)
+    }
+
+    /// The records per second that were last appended to a topic.
+    pub(crate) fn topic_rate(&self, name: &TopicName) -> f32 {
+        self.topics.get(name).map_or(0.0, |(_, rate)| *rate)
+    }
+
+    /// The records per second that a deployment last processed.
+    pub(crate) fn deployment_rate(&self, name: &DeploymentName) -> f32 {
+        self.by_deployment.get(name.as_str()).and_then(VecDeque::back).copied().unwrap_or(0.0)
     }
 }
 
@@ -173,6 +202,19 @@ mod tests {
         // The broker has restarted.
         history.add(Timestamp(20_000), &metrics(0, 0, 0, 0));
         assert_eq!((history.produced[1], history.ack_ms[1]), (0.0, 0.0));
+    }
+
+    #[test]
+    fn the_rate_of_a_topic_is_the_growth_of_its_offsets() {
+        let name: TopicName = "in".parse().unwrap();
+        let mut history = History::default();
+        // The topic is recreated before the last sample.
+        for (at, end, rate) in [(10_000, 500, 0.0), (20_000, 530, 3.0), (30_000, 2, 0.0)] {
+            history.add_topics(Timestamp(at), vec![(name.clone(), end)]);
+            assert_eq!(history.topic_rate(&name), rate);
+        }
+        history.add_topics(Timestamp(40_000), Vec::new());
+        assert!(history.topics.is_empty());
     }
 
     #[test]

@@ -14,8 +14,9 @@ use crate::broker::{Broker, BrokerExt, ErrorResponse, Visitor};
 use crate::text::encoded;
 
 /// The navigation entries.
-const SECTIONS: [(&str, &str); 9] = [
+const SECTIONS: [(&str, &str); 10] = [
     ("/", "Overview"),
+    ("/topology", "Topology"),
     ("/topics", "Topics"),
     ("/deployments", "Deployments"),
     ("/state", "State"),

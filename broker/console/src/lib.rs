@@ -7,6 +7,7 @@
 //! | page | where |
 //! |---|---|
 //! | problems and broker health | `overview.rs` |
+//! | the graph of topics and deployments | `topology.rs` |
 //! | topics, and their records | `topics.rs` |
 //! | the search of a topic | `search.rs` |
 //! | a record and its lineage | `record.rs` |
@@ -33,10 +34,12 @@ mod cluster;
 mod dead_letters;
 mod deployments;
 mod events;
+mod failure;
 mod form;
 mod groups;
 mod history;
 mod layout;
+mod module_log;
 mod overview;
 mod record;
 mod replays;
@@ -45,7 +48,9 @@ mod state;
 mod text;
 mod timeline;
 mod topics;
+mod topology;
 mod value;
+mod watermarks;
 
 use axum::Router;
 use axum::middleware::from_fn;
@@ -60,6 +65,7 @@ pub use layout::{Notice, cookie, sign_in_page};
 pub fn pages() -> Router {
     Router::new()
         .merge(overview::routes())
+        .merge(topology::routes())
         .merge(topics::routes())
         .merge(search::routes())
         .merge(record::routes())

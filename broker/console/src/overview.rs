@@ -1,7 +1,5 @@
 //! The overview page: problems that need attention, broker health, and recent events.
 
-use std::collections::VecDeque;
-
 use askama::Template;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Redirect};
@@ -11,8 +9,9 @@ use logmill_model::Timestamp;
 use logmill_wire::{AuditQuery, BrokerStatus, Problem, ProblemKind, ops};
 
 use crate::broker::BrokerExt;
+use crate::chart::Chart;
 use crate::layout::{Frame, Page, render};
-use crate::{Event, History, chart, deployments, text};
+use crate::{Event, History, deployments, text};
 
 /// Problems that are shown; the rest is counted.
 const PROBLEMS_MAX: usize = 20;
@@ -34,7 +33,7 @@ struct Overview {
     problems: Vec<Problem>,
     /// The number of problems not shown.
     more: usize,
-    charts: [Chart; 3],
+    stats: [Stat; 3],
     disk: Disk,
     deployments: Vec<deployments::Row>,
     /// The total number of deployments.
@@ -44,17 +43,26 @@ struct Overview {
 }
 
 /// A metric's current value and its last hour.
-struct Chart {
+struct Stat {
     name: &'static str,
     value: String,
-    points: String,
+    chart: Chart,
 }
 
-impl Chart {
-    fn new(name: &'static str, values: &VecDeque<f32>, format: impl Fn(f32) -> String) -> Self {
-        let value = format(values.back().copied().unwrap_or(0.0));
-        Self { name, value, points: chart::points(values) }
-    }
+fn stats(history: &History) -> [Stat; 3] {
+    [
+        ("Produced", "/s", &history.produced),
+        ("Handled by modules", "/s", &history.handled),
+        ("Ack p99", " ms", &history.ack_ms),
+    ]
+    .map(|(name, unit, values)| {
+        let value = match values.back().copied().unwrap_or(0.0) {
+            // No record was acknowledged.
+            0.0 if unit == " ms" => "–".to_owned(),
+            last => format!("{}{unit}", text::rate(&last)),
+        };
+        Stat { name, value, chart: Chart::new(name, unit, values, history) }
+    })
 }
 
 struct Disk {
@@ -111,15 +119,7 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
         1 => "1 problem needs attention".to_owned(),
         more => format!("{more} problems need attention"),
     };
-    let per_second = |rate| format!("{}/s", text::rate(&rate));
-    let charts = [
-        Chart::new("Produced", &history.produced, per_second),
-        Chart::new("Handled by modules", &history.handled, per_second),
-        Chart::new("Ack p99", &history.ack_ms, |latency| match latency {
-            0.0 => "–".to_owned(),
-            ms => format!("{ms:.1} ms"),
-        }),
-    ];
+    let stats = stats(&history);
     let disk = Disk::new(&status, &history);
     let all = status.deployments.len();
     let mut rows = deployments::rows(&status.deployments, &history);
@@ -142,7 +142,7 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     events.retain(|event| event.at.ms_until(now) < HOUR_MS);
     events.truncate(EVENTS_MAX);
     let frame = Frame::new(&*broker, "/", title);
-    render(&Overview { frame, problems, more, charts, disk, deployments: rows, all, events, now })
+    render(&Overview { frame, problems, more, stats, disk, deployments: rows, all, events, now })
 }
 
 /// Collapses problems of the same kind across a deployment's lanes.
@@ -159,7 +159,7 @@ fn dedup_problems(mut problems: Vec<Problem>) -> Vec<Problem> {
 }
 
 /// The class of a problem's tag.
-fn class(kind: &ProblemKind) -> &'static str {
+pub(crate) fn class(kind: &ProblemKind) -> &'static str {
     match kind {
         ProblemKind::Waiting => "off",
         ProblemKind::Bypassed

@@ -5,12 +5,16 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Router};
-use logmill_model::{Offset, StartPosition, TopicName};
-use logmill_wire::{Trace, TracedAttempt, TracedVerdict, ops};
+use logmill_model::{DeadLetter, DeploymentName, Offset, StartPosition, TopicName};
+use logmill_wire::{ModuleLogLine, Trace, TracedAttempt, TracedVerdict, ops};
 
 use crate::broker::{Broker, BrokerExt, ErrorResponse, ReadRecord};
 use crate::layout::{Frame, Page, render};
-use crate::value;
+use crate::{module_log, value};
+
+/// Maximum deployments whose logs are searched for a record, and entries shown for each.
+const LOGS_MAX: usize = 5;
+const LOG_LINES_MAX: usize = 50;
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topics/{topic}/{partition}/{offset}", get(show))
@@ -59,6 +63,15 @@ struct Show {
     trace: Trace,
     consumers: Vec<Consumer>,
     redriven_from: Option<String>,
+    /// The detail of the last failure, if the record is a dead letter.
+    detail: Option<String>,
+    logs: Vec<Log>,
+}
+
+/// The entries that a deployment logged for the record, oldest first.
+struct Log {
+    name: DeploymentName,
+    lines: Vec<ModuleLogLine>,
 }
 
 async fn show(
@@ -72,6 +85,7 @@ async fn show(
     let consumers: Vec<_> = consumers
         .map(|same| Consumer { name: same[0].deployment.to_string(), attempts: same.to_vec() })
         .collect();
+    let logs = failure_logs(&*broker, &trace, &topic, partition, offset).await?;
     let record = &stored.record;
     let headers = record.headers.iter().map(|header| {
         (value::preview(Some(header.name.as_bytes())), value::preview(Some(&header.value)))
@@ -84,12 +98,44 @@ async fn show(
         key: value::preview(record.key.as_deref()),
         timeline: crate::timeline::path(record.key.as_deref()),
         headers: headers.collect(),
+        detail: DeadLetter::from_record(record).map(|cause| cause.latest().detail),
+        logs,
         topic,
         stored,
         trace,
         redriven_from: consumers.iter().find_map(Consumer::redriven_from),
         consumers,
     })
+}
+
+/// Returns the logs of the deployments that failed on a record. A decision stores only the kind of
+/// a failure, so the text is available for as long as the log retains it.
+async fn failure_logs(
+    broker: &dyn Broker,
+    trace: &Trace,
+    topic: &TopicName,
+    partition: u32,
+    offset: Offset,
+) -> Result<Vec<Log>, ErrorResponse> {
+    let mut names = Vec::new();
+    for attempt in &trace.attempts {
+        let has_failed =
+            matches!(attempt.verdict, TracedVerdict::Retry | TracedVerdict::DeadLetter);
+        if has_failed && names.len() < LOGS_MAX && !names.contains(&attempt.deployment) {
+            names.push(attempt.deployment.clone());
+        }
+    }
+    let mut logs = Vec::new();
+    for name in names {
+        let mut lines = module_log::read(broker, &name).await?;
+        lines.retain(|line| {
+            (line.topic.as_deref(), line.partition, line.offset)
+                == (Some(topic.as_str()), Some(partition), Some(offset))
+        });
+        let lines = lines.split_off(lines.len().saturating_sub(LOG_LINES_MAX));
+        logs.push(Log { name, lines });
+    }
+    Ok(logs)
 }
 
 /// The record at an offset.

@@ -188,7 +188,7 @@ impl From<&ReplayDifference> for Difference {
 }
 
 fn outcome(outcome: &ReplayOutcome) -> String {
-    let mut lines = vec![outcome.to_string()];
+    let mut lines = vec![crate::failure::printable(&outcome.to_string())];
     for output in &outcome.outputs {
         lines.push(format!("→ {} {}", output.topic, value::preview(output.key.as_deref())));
         lines.push(value::text(output.value.as_deref()));

@@ -52,7 +52,10 @@ fn deployment() -> Value {
 fn described(name: &str) -> Value {
     let mut deployment = deployment();
     if name == "sessions" {
-        deployment["settings"]["stream"] = json!({"lanes": 1, "timers": "triage.timers"});
+        deployment["settings"]["stream"] = json!({"lanes": 1, "timers": "triage.timers",
+            "event_time": "create-time", "grace_ms": 5000});
+        deployment["stream_lanes"] = json!([{"lane": 0, "watermark": 20_000, "next_event_timer": 50_000,
+            "watermark_held_by": "in/0, which has no newer records"}]);
     }
     deployment
 }
@@ -299,8 +302,10 @@ async fn get(console: &Router, path: &str) -> (StatusCode, String) {
     (status, String::from_utf8(body.into()).unwrap())
 }
 
-const PAGES: [&str; 21] = [
+const PAGES: [&str; 23] = [
     "/",
+    "/topology",
+    "/topology?focus=triage&steps=1",
     "/topics",
     "/topics/in",
     "/topics/in?from=earliest",
@@ -428,6 +433,36 @@ async fn the_state_page_does_not_describe_a_deployment_that_is_not_listed() {
     assert!(page.contains("<h1>State of unlisted</h1>"), "{page}");
     let all = format!("{:?}", broker.requests.lock().unwrap());
     assert!(!all.contains("ModuleDescribe"), "{all}");
+}
+
+#[tokio::test]
+async fn a_stream_module_shows_what_its_timers_wait_for() {
+    let (console, _) = console(false);
+    let (_, page) = get(&console, "/deployments/sessions").await;
+    for text in ["lag 40 seconds", "30 seconds to go", "held by in/0", "period of 5 seconds"] {
+        assert!(page.contains(text), "{text}: {page}");
+    }
+    assert!(!get(&console, "/deployments/triage").await.1.contains("Watermark"));
+}
+
+#[tokio::test]
+async fn the_topology_links_visible_nodes_and_marks_problems() {
+    let (console, _) = console(false);
+    let (_, page) = get(&console, "/topology").await;
+    for text in [
+        r#"<a href="/topics/in">"#,
+        r#"<a href="/deployments/triage">"#,
+        r#"class="deployment bad""#,
+        "consumer · paused",
+        "lag 1,204",
+        "in → triage",
+    ] {
+        assert!(page.contains(text), "{text}: {page}");
+    }
+    // The broker does not list this topic for the visitor.
+    assert!(!page.contains("triage.dlq"), "{page}");
+    assert_eq!(get(&console, "/topology?focus=triage.dlq").await.0, StatusCode::NOT_FOUND);
+    assert!(!get(&console, "/topology?focus=in&steps=0").await.1.contains("triage"));
 }
 
 #[tokio::test]

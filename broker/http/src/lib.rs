@@ -114,8 +114,12 @@ impl Endpoint {
                 let Some(started) = endpoint.started.get() else { return };
                 metrics::poll(&started.service);
                 let text = metrics::registry().render();
-                let mut history = endpoint.history.lock();
-                Arc::make_mut(&mut history).add(clock::now(), &text);
+                let ends = metrics::topic_ends(&started.service);
+                let now = clock::now();
+                let mut shared = endpoint.history.lock();
+                let history = Arc::make_mut(&mut shared);
+                history.add(now, &text);
+                history.add_topics(now, ends);
             };
             // Fails only during shutdown.
             let _ = tokio::task::spawn_blocking(sample).await;

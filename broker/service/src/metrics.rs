@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use logmill_engine::{Engine, Lag};
-use logmill_model::{DeploymentName, ResourceKind, Right, ShardId};
+use logmill_model::{DeploymentName, ResourceKind, Right, ShardId, TopicName};
 use logmill_wire::{ErrorCode, Protocol, StreamKind};
 use metrics::{
     Counter, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge,
@@ -145,6 +145,18 @@ pub async fn run_maintenance() {
 /// Sets the readiness gauge.
 pub fn ready(is_ready: bool) {
     gauge!(READY).set(f64::from(u8::from(is_ready)));
+}
+
+/// Returns each local topic with the sum of its end offsets, from which the console derives its rate.
+pub fn topic_ends(service: &Service) -> Vec<(TopicName, u64)> {
+    let mut ends = Vec::new();
+    for engine in service.engines() {
+        for topic in engine.topics().list() {
+            let end: u64 = topic.partitions.iter().map(|partition| partition.end.0).sum();
+            ends.push((topic.name, end));
+        }
+    }
+    ends
 }
 
 /// Copies the logs' own counters, for all engines together, before the metrics are read.

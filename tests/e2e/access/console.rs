@@ -29,6 +29,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         // A tenant is redirected to its topics.
         get("/", "status").access(Administrator).statuses(|statuses| statuses.foreign = "303"),
         get("/cluster", "status").access(Administrator),
+        get("/topology", "topic.ls").access(Authenticated).shows("acme.worker"),
         get("/topics", "topic.ls").access(Authenticated).shows("acme.in"),
         get("/topics/acme.in", "topic.describe").shows("acme.worker"),
         post("/topics/acme.in", "key=&value=new+none", "produce"),
@@ -70,6 +71,8 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         get("/assets/console.css", "").access(Public),
         get("/assets/console.js", "").access(Public),
         get("/assets/idiomorph.js", "").access(Public),
+        get("/assets/uplot.css", "").access(Public),
+        get("/assets/uplot.js", "").access(Public),
     ]
 }
 

@@ -9,6 +9,7 @@ const axe = require("axe-core").source;
 const PAGES = [
   "/", "/topics", "/topics/in", "/topics/in?from=earliest", "/topics/in/0/0", "/topics/in/0/1", "/deployments", "/deployments/triage",
   "/dead-letters", "/dead-letters/triage", "/dead-letters/triage/0/0", "/replays", "/groups", "/groups/billing", "/cluster",
+  "/topology", "/topology?focus=triage", "/deployments/ledger", "/dead-letters/ledger", "/dead-letters/ledger/0/0", "/topics/payments/0/0",
 ];
 const SEARCH = "/topics/orders/search?where=value.amount+>=+10";
 const STATE = "/deployments/users/state";
@@ -65,6 +66,52 @@ async function searchAndBrowseState(page) {
   await save("state");
   await page.getByRole("link", { name: "Show the complete value" }).click();
   await page.getByRole("heading", { name: "1 value, 4.9 KiB" }).waitFor();
+}
+
+async function followTopology(page) {
+  where = "topology";
+  await page.goto("/topology");
+  const node = path => page.locator(`.graph a[href="${path}"]`);
+  const [source, module] = [await node("/topics/in").boundingBox(), await node("/deployments/triage").boundingBox()];
+  if (source.x + source.width >= module.x) problem("a topic is not left of its reader");
+  await page.locator(".graph .warn", { hasText: "ledger" }).getByText("dead letters").waitFor();
+  await node("/topics/triage.dlq").waitFor();
+  if (await node("/topics/mails.dlq").count() > 0) problem("an empty dead-letter topic is shown");
+  await node("/topology?focus=ledger").click();
+  await page.getByRole("heading", { name: "Topology around ledger" }).waitFor();
+  if (await node("/deployments/triage").count() > 0) problem("an unrelated node is shown");
+  await node("/deployments/ledger").click();
+  await page.waitForURL("**/deployments/ledger");
+}
+
+async function hoverChart(page) {
+  where = "chart";
+  await page.goto("/");
+  const chart = page.locator("#chart-produced");
+  // The first rate needs two samples.
+  await chart.locator(".u-over").hover({ timeout: 60_000 });
+  const value = chart.locator("output").filter({ hasText: /^\d\d:\d\d:\d\d · [\d.,]+\/s$/ });
+  await value.waitFor();
+  const [times, rates] = await chart.evaluate(element => plots.get(element).axes.map(axis => axis._values));
+  if (!/^\d\d:\d\d$/.test(times[0]) || rates[0] !== "0" || rates.length < 2) problem(`axes: ${times} and ${rates}`);
+  const canvas = await chart.locator("canvas").elementHandle();
+  const end = await chart.getAttribute("data-end");
+  await page.locator(`#chart-produced:not([data-end="${end}"])`).waitFor({ timeout: 60_000 });
+  if (!await canvas.evaluate(element => element.isConnected)) problem("an update replaced the canvas");
+  if (!await value.isVisible()) problem("an update removed the hover value");
+  await page.setViewportSize({ width: 1000, height: 900 });
+  await page.waitForFunction(element => element.clientWidth === element.closest(".chart").clientWidth, canvas);
+  await page.setViewportSize({ width: 1280, height: 900 });
+}
+
+async function readTrace(page) {
+  for (const path of ["/dead-letters/ledger/0/0", "/dead-letters/ledger", "/deployments/ledger", "/topics/payments/0/0"]) {
+    where = `${path}: trace`;
+    await page.goto(path);
+    if (path !== "/dead-letters/ledger/0/0") await page.locator("summary", { hasText: "KeyError" }).first().click();
+    const text = await page.locator("pre.trace").first().innerText();
+    if (!text.includes("\tapp.py:9\n\tapp.py:17")) problem(`the frames are ${JSON.stringify(text)}`);
+  }
 }
 
 async function act(page) {
@@ -132,11 +179,14 @@ async function main() {
       where = path;
       await look(page, path);
     }
-    for (const [name, path] of process.env.SCREENSHOTS ? [["dead-letter", "/dead-letters/triage/0/0"]] : []) {
+    for (const [name, path] of process.env.SCREENSHOTS ? [["dead-letter", "/dead-letters/triage/0/0"], ["topology", "/topology"]] : []) {
       await page.goto(path);
       await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png`, clip: { x: 0, y: 0, width: 1280, height: 720 } });
     }
     await searchAndBrowseState(page);
+    await followTopology(page);
+    await hoverChart(page);
+    await readTrace(page);
     await act(page);
   } catch (error) {
     problem(String(error).slice(0, 1000));

@@ -11,7 +11,7 @@ use logmill_wire::{
 };
 
 use crate::broker::{Broker, ErrorResponse, ReadRecord};
-use crate::{text, value};
+use crate::{failure, text, value};
 
 /// Maximum open dead letters found, and offsets searched, per partition, newest first.
 const FOUND_MAX: usize = 5000;
@@ -31,7 +31,12 @@ pub(super) struct Entry {
 /// Dead letters with the same cause.
 pub(super) struct Group {
     pub(super) reason: String,
+    /// The [`failure::pattern`] of their details.
     pub(super) detail: String,
+    /// The detail of the newest one.
+    pub(super) example: String,
+    /// Whether the first line of another detail differs from that of the example.
+    pub(super) has_variants: bool,
     pub(super) count: u64,
     /// The first version that failed with this cause, and when.
     pub(super) version: u32,
@@ -92,17 +97,21 @@ async fn search(
 
 /// Groups dead letters by cause, largest group first.
 pub(super) fn groups(entries: &[Entry]) -> Vec<Group> {
-    let mut groups: BTreeMap<(&str, &str), Group> = BTreeMap::new();
+    let mut groups: BTreeMap<(&str, String), Group> = BTreeMap::new();
     for Entry { cause, .. } in entries {
         let DeadLetter { reason, detail, version, first_failed_ts, .. } = cause;
-        let group = groups.entry((reason, detail)).or_insert_with(|| Group {
+        let pattern = failure::pattern(detail);
+        let group = groups.entry((reason.as_str(), pattern.clone())).or_insert_with(|| Group {
             reason: reason.clone(),
-            detail: detail.clone(),
+            detail: pattern,
+            example: detail.clone(),
+            has_variants: false,
             count: 0,
             version: *version,
             since: *first_failed_ts,
         });
         group.count += 1;
+        group.has_variants |= detail.lines().next() != group.example.lines().next();
         if *first_failed_ts < group.since {
             (group.version, group.since) = (*version, *first_failed_ts);
         }
@@ -196,16 +205,32 @@ mod tests {
 
     use super::*;
 
+    fn entry(detail: &str, version: u32, at: u64) -> Entry {
+        let source = RecordSource { topic: "in".into(), partition: 0, offset: Offset(at) };
+        let reason = FailureReason::Rejected;
+        let digest = ModuleDigest([0; 32]);
+        let mut cause = DeadLetter::new(reason, detail, source, "d", version, digest);
+        cause.first_failed_ts = Timestamp(at);
+        Entry::from_record(0, Offset(at), &cause.attach_to(&Record::default())).unwrap()
+    }
+
+    #[test]
+    fn details_that_differ_only_in_a_value_are_one_group() {
+        let details = [
+            "KeyError: 'a' (app.py:7)\n x",
+            "KeyError: 'b' (app.py:7)",
+            "KeyError: 'a' (app.py:9)",
+        ];
+        let groups = groups(&details.map(|detail| entry(detail, 1, 1)));
+        let groups: Vec<_> = groups
+            .iter()
+            .map(|group| (group.example.as_str(), group.count, group.has_variants))
+            .collect();
+        assert_eq!(groups, [(details[0], 2, true), (details[2], 1, false)]);
+    }
+
     #[test]
     fn a_group_names_the_first_version_that_failed() {
-        let entry = |detail: &str, version, at| {
-            let source = RecordSource { topic: "in".into(), partition: 0, offset: Offset(at) };
-            let reason = FailureReason::Rejected;
-            let digest = ModuleDigest([0; 32]);
-            let mut cause = DeadLetter::new(reason, detail, source, "d", version, digest);
-            cause.first_failed_ts = Timestamp(at);
-            Entry::from_record(0, Offset(at), &cause.attach_to(&Record::default())).unwrap()
-        };
         let groups = groups(&[entry("b", 3, 9), entry("a", 2, 8), entry("b", 2, 7)]);
         let groups: Vec<_> = groups
             .iter()

@@ -156,7 +156,9 @@ impl BrokerStatus {
 }
 
 impl DeploymentDescription {
-    fn problems(&self) -> Vec<Problem> {
+    /// Its problems, in no particular order, except for open dead letters.
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
         let new = |kind, text| Problem { kind, deployment: Some(self.name.clone()), text };
         let mut problems = Vec::new();
         let halted = match self.state {

@@ -1,0 +1,72 @@
+//! Reads the log of a deployment.
+
+use logmill_model::{DeploymentName, LogLevel};
+use logmill_wire::{ModuleLogLine, ops};
+
+use crate::broker::{Broker, ErrorResponse, optional};
+
+const PAGE_LINES: u32 = 1000;
+/// More than a log retains.
+const PAGES_MAX: usize = 16;
+
+/// Returns the retained entries, oldest first. Empty if the deployment never ran or the visitor may
+/// not read its log.
+pub(crate) async fn read(
+    broker: &dyn Broker,
+    name: &DeploymentName,
+) -> Result<Vec<ModuleLogLine>, ErrorResponse> {
+    let mut lines: Vec<ModuleLogLine> = Vec::new();
+    for _ in 0..PAGES_MAX {
+        let after = lines.last().map(|line| line.sequence);
+        let request = ops::ModuleLogs { name: name.clone(), after, max: PAGE_LINES, wait_ms: 0 };
+        let page = optional(broker.call(request).await)?.unwrap_or_default();
+        if page.last().map(|line| line.sequence) <= after {
+            break;
+        }
+        lines.extend(page);
+    }
+    Ok(lines)
+}
+
+/// Returns the last `max` entries: the newest call first, and the entries of a call in reading order.
+pub(crate) fn newest_calls_first(lines: &[ModuleLogLine], max: usize) -> Vec<ModuleLogLine> {
+    let last = &lines[lines.len().saturating_sub(max)..];
+    let calls = last.chunk_by(|a, b| {
+        (a.ts, &a.topic, a.partition, a.offset, a.attempt)
+            == (b.ts, &b.topic, b.partition, b.offset, b.attempt)
+    });
+    calls.rev().flatten().cloned().collect()
+}
+
+/// The class of an entry's tag.
+pub(crate) fn level_class(level: &LogLevel) -> &'static str {
+    match level {
+        LogLevel::Error => "bad",
+        LogLevel::Warn => "warn",
+        _ => "off",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Offset, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn the_entries_of_one_call_stay_in_reading_order() {
+        let line = |(sequence, offset): (u64, u64)| ModuleLogLine {
+            sequence,
+            ts: Timestamp(1),
+            level: LogLevel::Info,
+            topic: Some("in".to_owned()),
+            partition: Some(0),
+            offset: Some(Offset(offset)),
+            attempt: Some(1),
+            text: String::new(),
+        };
+        let lines = [(0, 6), (1, 7), (2, 7), (3, 8), (4, 8)].map(line);
+        let shown = newest_calls_first(&lines, 4);
+        assert_eq!(shown.iter().map(|line| line.sequence).collect::<Vec<_>>(), [3, 4, 1, 2]);
+    }
+}

@@ -1,0 +1,118 @@
+//! The topology page: a graph of the topics and deployments that the visitor may see.
+
+mod graph;
+mod layers;
+
+use askama::Template;
+use axum::extract::Query;
+use axum::http::StatusCode;
+use axum::routing::get;
+use axum::{Extension, Router};
+use logmill_wire::ops;
+use serde::Deserialize;
+
+use crate::broker::{BrokerExt, ErrorResponse};
+use crate::form;
+use crate::layout::{Frame, Page, render};
+use graph::{Graph, Node};
+use layers::{NODE_HEIGHT, NODE_WIDTH, Point};
+
+/// Maximum nodes and edges that are drawn.
+const NODES_MAX: usize = 150;
+const EDGES_MAX: usize = 400;
+/// The default distance from the focused node, in edges.
+const STEPS: usize = 2;
+
+pub(crate) fn routes() -> Router {
+    Router::new().route("/topology", get(show))
+}
+
+/// The part of the graph to show.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Wanted {
+    /// The name of a topic or deployment; empty for the whole graph.
+    focus: String,
+    steps: String,
+}
+
+#[derive(Template)]
+#[template(path = "topology.html")]
+struct Show {
+    frame: Frame,
+    focus: String,
+    steps: usize,
+    nodes: Vec<PlacedNode>,
+    edges: Vec<PlacedEdge>,
+    /// The numbers of nodes and edges beyond the limits.
+    more_nodes: usize,
+    more_edges: usize,
+    width: i32,
+    height: i32,
+    node_width: i32,
+    node_height: i32,
+}
+
+struct PlacedNode {
+    node: Node,
+    at: Point,
+    is_focused: bool,
+}
+
+struct PlacedEdge {
+    class: &'static str,
+    path: String,
+    title: String,
+}
+
+async fn show(Extension(broker): BrokerExt, Query(wanted): Query<Wanted>) -> Page {
+    let steps = form::parse::<usize>("number of steps", &wanted.steps)?.unwrap_or(STEPS);
+    let focus = wanted.focus.trim().to_owned();
+    let topics = broker.call_all(ops::TopicLs).await?;
+    let deployments = broker.call_all(ops::ModuleLs).await?;
+    let graph = Graph::new(&topics, &deployments, &broker.history());
+    let mut kept = select(&graph, &focus, steps)?;
+    let more_nodes = kept.len().saturating_sub(NODES_MAX);
+    kept.truncate(NODES_MAX);
+    let Graph { nodes, mut edges } = graph.subgraph(&kept);
+    let more_edges = edges.len().saturating_sub(EDGES_MAX);
+    edges.truncate(EDGES_MAX);
+    let ends: Vec<_> = edges.iter().map(|edge| (edge.from, edge.to)).collect();
+    let layout = layers::lay_out(nodes.len(), &ends);
+    let edges = edges.iter().zip(layout.edges).map(|(edge, path)| {
+        let title = format!("{} → {}", nodes[edge.from].name, nodes[edge.to].name);
+        PlacedEdge { class: edge.class, path, title }
+    });
+    let edges = edges.collect();
+    let nodes = nodes.into_iter().zip(layout.nodes);
+    let nodes = nodes.map(|(node, at)| PlacedNode { is_focused: node.name == focus, node, at });
+    let nodes = nodes.collect();
+    render(&Show {
+        frame: Frame::new(&*broker, "/topology", "Topology"),
+        focus,
+        steps,
+        nodes,
+        edges,
+        more_nodes,
+        more_edges,
+        width: layout.width,
+        height: layout.height,
+        node_width: NODE_WIDTH,
+        node_height: NODE_HEIGHT,
+    })
+}
+
+/// Returns the nodes to show, the most important first.
+fn select(graph: &Graph, focus: &str, steps: usize) -> Result<Vec<usize>, ErrorResponse> {
+    if focus.is_empty() {
+        return Ok(graph.by_importance());
+    }
+    // A topic and a deployment may have the same name.
+    let starts = (0..graph.nodes.len()).filter(|&node| graph.nodes[node].name == focus);
+    let starts: Vec<usize> = starts.collect();
+    if starts.is_empty() {
+        let text = format!("the topology has no topic or deployment {focus:?}");
+        return Err(ErrorResponse { status: StatusCode::NOT_FOUND, text });
+    }
+    Ok(graph.neighborhood(&starts, steps))
+}

@@ -1,0 +1,217 @@
+//! The graph of topics and deployments, and the selection of a part of it. Pure.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use logmill_model::TopicName;
+use logmill_wire::{DeploymentDescription, ProblemKind, TopicDescription};
+
+use crate::{History, overview, text};
+
+/// Longer names are shortened to fit a node.
+const LABEL_CHARS_MAX: usize = 22;
+
+/// Topics and deployments, with the flow of records between them.
+#[derive(Debug, Default)]
+pub(super) struct Graph {
+    pub(super) nodes: Vec<Node>,
+    pub(super) edges: Vec<Edge>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Node {
+    pub(super) name: String,
+    /// `topic`, or the kind of a deployment.
+    pub(super) kind: &'static str,
+    /// The path of its page.
+    pub(super) link: String,
+    /// Its rate, with its size or lag.
+    pub(super) figures: String,
+    /// Its most urgent problem.
+    pub(super) problem: Option<ProblemKind>,
+}
+
+/// An edge between two nodes, given by their indexes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Edge {
+    pub(super) from: usize,
+    pub(super) to: usize,
+    /// The CSS class: `records`, `table` or `dead-letters`.
+    pub(super) class: &'static str,
+}
+
+impl Graph {
+    /// Builds the graph. A topic that is not in `topics` is hidden from the visitor, and has no node.
+    pub(super) fn new(
+        topics: &[TopicDescription],
+        deployments: &[DeploymentDescription],
+        history: &History,
+    ) -> Self {
+        let specs = || deployments.iter().map(|deployment| &deployment.settings);
+        let dlqs: BTreeSet<&TopicName> = specs().filter_map(|spec| spec.dlq()).collect();
+        let timers: BTreeSet<&TopicName> = specs().filter_map(|spec| spec.timers()).collect();
+        let used = specs().flat_map(|spec| spec.sources_and_outputs().chain(spec.tables()));
+        let used: BTreeSet<&TopicName> = used.collect();
+        let mut graph = Self::default();
+        let mut indexes = BTreeMap::new();
+        for topic in topics {
+            let name = &topic.name;
+            let is_noise = timers.contains(name) || (dlqs.contains(name) && topic.records() == 0);
+            if used.contains(name) || !is_noise {
+                indexes.insert(name, graph.nodes.len());
+                let kind = if dlqs.contains(name) { "dead-letter topic" } else { "topic" };
+                graph.nodes.push(Node::from_topic(topic, kind, history));
+            }
+        }
+        let index = |topic: &TopicName| indexes.get(topic).copied();
+        let mut edges = BTreeSet::new();
+        for deployment in deployments {
+            let own = graph.nodes.len();
+            graph.nodes.push(Node::from_deployment(deployment, history));
+            let spec = &deployment.settings;
+            let reads = |class: &'static str| move |from: usize| Edge { from, to: own, class };
+            let writes = |class: &'static str| move |to: usize| Edge { from: own, to, class };
+            edges.extend(deployment.sources.iter().filter_map(index).map(reads("records")));
+            edges.extend(spec.tables().iter().filter_map(index).map(reads("table")));
+            edges.extend(spec.outputs().filter_map(index).map(writes("records")));
+            edges.extend(spec.dlq().and_then(index).map(writes("dead-letters")));
+        }
+        graph.edges.extend(edges);
+        graph
+    }
+
+    /// The nodes at most `steps` edges away from `starts` in any direction, nearest first.
+    pub(super) fn neighborhood(&self, starts: &[usize], steps: usize) -> Vec<usize> {
+        let mut neighbors = vec![Vec::new(); self.nodes.len()];
+        for edge in &self.edges {
+            neighbors[edge.from].push(edge.to);
+            neighbors[edge.to].push(edge.from);
+        }
+        let mut seen: BTreeSet<usize> = starts.iter().copied().collect();
+        let mut queue: VecDeque<(usize, usize)> = starts.iter().map(|&node| (node, 0)).collect();
+        let mut found = Vec::new();
+        while let Some((node, distance)) = queue.pop_front() {
+            found.push(node);
+            if distance < steps {
+                let unseen = neighbors[node].iter().filter(|&&next| seen.insert(next));
+                queue.extend(unseen.map(|&next| (next, distance + 1)));
+            }
+        }
+        found
+    }
+
+    /// All nodes: those with a problem and their surroundings, then each deployment with its topics,
+    /// then the rest.
+    pub(super) fn by_importance(&self) -> Vec<usize> {
+        let all = 0..self.nodes.len();
+        let troubled = all.clone().filter(|&node| self.nodes[node].problem.is_some());
+        let near = self.neighborhood(&troubled.collect::<Vec<_>>(), 2);
+        let connected = self.edges.iter().flat_map(|edge| [edge.from, edge.to]);
+        let mut seen = BTreeSet::new();
+        near.into_iter().chain(connected).chain(all).filter(|&node| seen.insert(node)).collect()
+    }
+
+    /// The graph of the `kept` nodes. They stay in their order, so that the layout is stable.
+    pub(super) fn subgraph(&self, kept: &[usize]) -> Self {
+        let mut kept = kept.to_vec();
+        kept.sort_unstable();
+        let index = |node: usize| kept.binary_search(&node).ok();
+        let edge = |edge: &Edge| {
+            Some(Edge { from: index(edge.from)?, to: index(edge.to)?, class: edge.class })
+        };
+        Self {
+            nodes: kept.iter().map(|&node| self.nodes[node].clone()).collect(),
+            edges: self.edges.iter().filter_map(edge).collect(),
+        }
+    }
+}
+
+impl Node {
+    fn from_topic(topic: &TopicDescription, kind: &'static str, history: &History) -> Self {
+        let rate = text::rate(&history.topic_rate(&topic.name));
+        Self {
+            name: topic.name.to_string(),
+            kind,
+            link: format!("/topics/{}", topic.name),
+            figures: format!("{rate}/s · {}", text::counted(&topic.records(), "record")),
+            problem: None,
+        }
+    }
+
+    fn from_deployment(deployment: &DeploymentDescription, history: &History) -> Self {
+        let figures = if deployment.world.has_lanes() {
+            let rate = text::rate(&history.deployment_rate(&deployment.name));
+            format!("{rate}/s · lag {}", text::count(&deployment.lag()))
+        } else {
+            // It runs while records are produced or read, so it has no lag.
+            format!("version {}", deployment.active_version)
+        };
+        let dead_letters = (deployment.open_dead_letters > 0).then_some(ProblemKind::DeadLetters);
+        let problems = deployment.problems().into_iter().map(|problem| problem.kind);
+        Self {
+            name: deployment.name.to_string(),
+            kind: deployment.kind(),
+            link: format!("/deployments/{}", deployment.name),
+            figures,
+            problem: problems.chain(dead_letters).min(),
+        }
+    }
+
+    /// The CSS classes for its shape and color.
+    pub(super) fn class(&self) -> String {
+        let shape = if self.kind.ends_with("topic") { "topic" } else { "deployment" };
+        format!("{shape} {}", self.problem.as_ref().map_or("", overview::class))
+    }
+
+    /// Its kind, and its problem if any.
+    pub(super) fn caption(&self) -> String {
+        match self.problem {
+            Some(problem) => format!("{} · {problem}", self.kind),
+            None => self.kind.to_owned(),
+        }
+    }
+
+    /// Its name, without the middle if it is too long. Names are ASCII.
+    pub(super) fn label(&self) -> String {
+        let name = &self.name;
+        if name.len() <= LABEL_CHARS_MAX {
+            return name.clone();
+        }
+        let half = LABEL_CHARS_MAX / 2;
+        format!("{}…{}", &name[..half - 1], &name[name.len() - half..])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chain(count: usize) -> Graph {
+        let node = |index: usize| Node { name: index.to_string(), ..Node::default() };
+        let edge = |to: usize| Edge { from: to - 1, to, class: "records" };
+        Graph { nodes: (0..count).map(node).collect(), edges: (1..count).map(edge).collect() }
+    }
+
+    #[test]
+    fn a_neighborhood_extends_upstream_and_downstream() {
+        let graph = chain(9);
+        let near = graph.neighborhood(&[4], 2);
+        assert_eq!(near, [4, 3, 5, 2, 6]);
+        let part = graph.subgraph(&near);
+        assert_eq!(part.nodes[0].name, "2");
+        assert_eq!(part.edges, chain(5).edges);
+    }
+
+    #[test]
+    fn problems_are_the_most_important_nodes() {
+        let mut graph = chain(6);
+        graph.nodes[5].problem = Some(ProblemKind::Failed);
+        graph.nodes.insert(6, Node::default());
+        assert_eq!(graph.by_importance(), [5, 4, 3, 0, 1, 2, 6]);
+    }
+
+    #[test]
+    fn a_long_name_keeps_both_ends() {
+        let name = "payments.eu-west.settlements.enriched.v2".to_owned();
+        assert_eq!(Node { name, ..Node::default() }.label(), "payments.e…enriched.v2");
+    }
+}

@@ -1,0 +1,87 @@
+//! Explains the clocks of a stream module's lanes, and what its timers are waiting for. Pure.
+
+use askama::Template;
+use logmill_model::Timestamp;
+use logmill_wire::{DeploymentDescription, StreamLaneDescription};
+
+use crate::text;
+
+/// Lanes that are shown: stalled ones first, then those with the lowest watermark.
+const LANES_MAX: usize = 50;
+
+/// The section of a deployment's page about its lanes. It is displayed as HTML.
+#[derive(Template)]
+#[template(path = "watermarks.html")]
+pub(crate) struct Watermarks {
+    has_event_time: bool,
+    /// Empty without a grace period.
+    grace: String,
+    rows: Vec<Row>,
+    /// The number of lanes that are not shown.
+    more: usize,
+}
+
+struct Row {
+    lane: StreamLaneDescription,
+    watermark: Cell,
+    event_timer: Cell,
+    processing_time: Cell,
+    processing_timer: Cell,
+}
+
+/// A time, and its distance from the clock that matters for it.
+struct Cell {
+    time: String,
+    note: String,
+}
+
+impl Watermarks {
+    /// Returns `None` unless the deployment is a stream module.
+    pub(crate) fn new(deployment: &DeploymentDescription, now: Timestamp) -> Option<Self> {
+        let stream = deployment.settings.stream()?;
+        let has_event_time = !stream.event_time.is_none();
+        let mut lanes = deployment.stream_lanes.clone();
+        lanes.sort_by_key(|lane| (!lane.is_stalled, lane.watermark));
+        let more = lanes.len().saturating_sub(LANES_MAX);
+        let row = |lane: StreamLaneDescription| {
+            // Without event time, event-time timers follow the processing time.
+            let event_clock = if has_event_time { lane.watermark } else { lane.processing_time };
+            Row {
+                watermark: Cell::from_clock(lane.watermark, now),
+                event_timer: Cell::from_timer(lane.next_event_timer, event_clock),
+                processing_time: Cell::from_clock(lane.processing_time, now),
+                processing_timer: Cell::from_timer(lane.next_processing_timer, Some(now)),
+                lane,
+            }
+        };
+        let rows = lanes.into_iter().take(LANES_MAX).map(row).collect();
+        let grace = Some(stream.grace_ms).filter(|ms| *ms > 0);
+        let grace = grace.map(|ms| text::duration(&ms)).unwrap_or_default();
+        Some(Self { has_event_time, grace, rows, more })
+    }
+}
+
+impl Cell {
+    fn from_clock(clock: Option<Timestamp>, now: Timestamp) -> Self {
+        let note = match clock {
+            None => "has not moved yet".to_owned(),
+            Some(at) if at > now => format!("{} ahead", text::duration(&now.ms_until(at))),
+            Some(at) => format!("lag {}", text::duration(&at.ms_until(now))),
+        };
+        Self::new(clock, note)
+    }
+
+    fn from_timer(due: Option<Timestamp>, clock: Option<Timestamp>) -> Self {
+        let note = match (due, clock) {
+            (None, _) => String::new(),
+            (Some(_), None) => "waits for a first watermark".to_owned(),
+            (Some(due), Some(clock)) if due <= clock => "due".to_owned(),
+            (Some(due), Some(clock)) => format!("{} to go", text::duration(&clock.ms_until(due))),
+        };
+        Self::new(due, note)
+    }
+
+    fn new(time: Option<Timestamp>, note: String) -> Self {
+        Self { time: time.as_ref().map_or_else(|| "–".to_owned(), text::time), note }
+    }
+}
