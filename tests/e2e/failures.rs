@@ -229,6 +229,8 @@ async fn module_output_is_escaped_in_logs_and_terminals() {
     let flags = "--on in --from earliest --max-attempts 1";
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.settled("m").await;
+    let traced = broker.run("trace in 0 1 --logs").await.ok().stdout;
+    assert_eq!(traced.matches("x\n    forged\\u{1b}").count(), 1, "{traced}");
     // Log entries and details are indented blocks. Records stay on one line.
     for (verb, blocks) in [("module logs m", 2), ("dlq show m", 1), ("consume m.dlq", 0)] {
         let args: Vec<&str> = verb.split(' ').collect();

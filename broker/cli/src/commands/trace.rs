@@ -11,6 +11,7 @@ use logmill_wire::{
 };
 use serde_json::json;
 
+use crate::commands::module::logs;
 use crate::quantity::{counted, format_time};
 use crate::{Output, Result, Session, terminal, usage};
 
@@ -38,6 +39,9 @@ pub(crate) struct Args {
     partition: Option<u32>,
     /// Offset
     offset: Option<u64>,
+    /// Also show what the deployments logged for the record, such as stack traces
+    #[arg(long, conflicts_with = "of")]
+    logs: bool,
     /// List the records that this deployment has handled
     #[arg(long, value_name = "NAME", conflicts_with = "topic")]
     of: Option<DeploymentName>,
@@ -85,6 +89,12 @@ impl Args {
         show(&mut session.output, &trace)?;
         if trace.attempts.is_empty() && trace.waiting.is_empty() {
             show_untraced(session, &topic, &trace).await?;
+        }
+        if self.logs {
+            let names = trace.attempts.iter().map(|attempt| attempt.deployment.clone());
+            for name in names.collect::<BTreeSet<_>>() {
+                logs::show_for_record(session, name, &topic, partition, offset).await?;
+            }
         }
         follow(session, &trace).await
     }

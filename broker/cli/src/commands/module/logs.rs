@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logmill_client::{Admin, LogQuery};
-use logmill_model::{DeploymentName, LogLevel, Timestamp};
+use logmill_model::{DeploymentName, LogLevel, Offset, Timestamp, TopicName};
 use logmill_wire::ModuleLogLine;
 use serde::Serialize;
 
@@ -12,6 +12,8 @@ use crate::{Output, Result, Session, terminal};
 
 /// Long-poll timeout for new lines.
 const WAIT: Duration = Duration::from_secs(20);
+/// Maximum responses searched for a record, since the log of a busy module never ends.
+const PAGES_MAX: usize = 100;
 
 /// Show a module's log since the broker started
 #[derive(Debug, clap::Args)]
@@ -73,6 +75,38 @@ impl ModuleLog {
         self.after = lines.last().map(|line| line.sequence).or(self.after);
         Ok(lines)
     }
+}
+
+/// Prints the entries that a deployment has logged for one record.
+pub(crate) async fn show_for_record(
+    session: &mut Session,
+    name: DeploymentName,
+    topic: &TopicName,
+    partition: u32,
+    offset: Offset,
+) -> Result<()> {
+    let mut log = ModuleLog::new(session.admin().await?, name);
+    let wanted = (Some(topic.as_str()), Some(partition), Some(offset));
+    let mut is_found = false;
+    for _ in 0..PAGES_MAX {
+        let lines = log.next(Duration::ZERO).await?;
+        if lines.is_empty() {
+            break;
+        }
+        for line in &lines {
+            if (line.topic.as_deref(), line.partition, line.offset) == wanted {
+                is_found = true;
+                show(&mut session.output, &log.name, line)?;
+            }
+        }
+    }
+    if !is_found {
+        let name = &log.name;
+        terminal::note(&format!(
+            "the log of {name} has no entries for the record; it keeps only recent ones"
+        ));
+    }
+    Ok(())
 }
 
 #[derive(Serialize)]
