@@ -35,7 +35,7 @@ impl Crate {
     pub(crate) fn find(dir: &Path) -> Result<Self, Error> {
         let found = dir.canonicalize().ok().filter(|dir| dir.join("Cargo.toml").is_file());
         let dir = found.ok_or_else(|| {
-            let what = "has no Cargo.toml; specify a module directory, or create one with `logmill module new`";
+            let what = "has no Cargo.toml; specify a module directory, set `entry` in logmill.toml for Python, TypeScript or JavaScript, or create a project with `logmill module new`";
             Error::not_module(dir, what)
         })?;
         let manifest = dir.join("Cargo.toml");

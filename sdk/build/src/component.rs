@@ -9,7 +9,7 @@ use wit_component::{ComponentEncoder, DecodedWasm};
 
 use crate::own_crates::BuiltFrom;
 use crate::project::{Module, Source};
-use crate::{Error, Options, cargo, target_dir, toolchain};
+use crate::{Error, Options, cargo, package, target_dir, toolchain};
 
 /// The WIT package of modules, followed by the interface.
 const PACKAGE: &str = "logmill:module/";
@@ -53,11 +53,12 @@ impl Built {
 /// Builds a module of a project, in any language.
 ///
 /// # Errors
-/// As [`build`]; [`Error::BuildCommand`]; [`Error::OtherWorld`] if the project file names another
-/// world.
+/// As [`build`] and [`install_dependencies`]; [`Error::Builder`]; [`Error::BuildCommand`];
+/// [`Error::OtherWorld`] if the project file names another world.
 pub fn build_module(module: &Module, options: &Options<'_>) -> Result<Built, Error> {
     let built = match &module.source {
         Source::Cargo => build(&module.dir, options)?,
+        Source::Entry(entry) => package::build(&module.dir, entry, options)?,
         Source::Component(path) => read(path)?,
         Source::Command { command, component } => {
             cargo::run_build_command(&module.name, command, &module.dir, options)?;
@@ -66,6 +67,19 @@ pub fn build_module(module: &Module, options: &Options<'_>) -> Result<Built, Err
     };
     built.check_world(module)?;
     Ok(built)
+}
+
+/// Installs the toolchain and the dependencies of a module with an `entry` into its package, unless
+/// they are current. [`build_module`] does this as well. Other modules need nothing in advance.
+///
+/// # Errors
+/// [`Error::NotModule`] if the file or its manifest is missing or invalid; [`Error::NoInterpreter`],
+/// [`Error::OldInterpreter`], [`Error::NoEnsurepip`], [`Error::NotInstalled`], [`Error::Install`].
+pub fn install_dependencies(module: &Module, options: &Options<'_>) -> Result<(), Error> {
+    match &module.source {
+        Source::Entry(entry) => package::install(&module.dir, entry, options),
+        Source::Cargo | Source::Component(_) | Source::Command { .. } => Ok(()),
+    }
 }
 
 /// Builds the Rust crate in `dir` from its current files, regardless of earlier builds. Concurrent
@@ -107,16 +121,16 @@ fn encode(library: &Path, dir: &Path) -> Result<Vec<u8>, Error> {
 }
 
 /// Replaces the file atomically, so that readers get the old or the new one.
-fn write(path: &Path, component: &[u8]) -> Result<(), Error> {
+pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
     let failed = |error| Error::io("failed to write", path, error);
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(failed)?;
     }
     let new = path.with_extension("new");
-    fs::write(&new, component).and_then(|()| fs::rename(&new, path)).map_err(failed)
+    fs::write(&new, content).and_then(|()| fs::rename(&new, path)).map_err(failed)
 }
 
-fn read(path: &Path) -> Result<Built, Error> {
+pub(crate) fn read(path: &Path) -> Result<Built, Error> {
     let bytes = fs::read(path).map_err(|error| Error::io("failed to read", path, error))?;
     Ok(Built::new(path.to_owned(), &bytes))
 }

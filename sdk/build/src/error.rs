@@ -10,10 +10,10 @@ use crate::project::{DEFAULT_ENVIRONMENT, Location};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The Rust crate can't become a module.
+    /// The crate or package can't become a module.
     #[error("{} {what}", path.display())]
     NotModule {
-        /// The crate's directory or manifest.
+        /// Its directory, its manifest or its entry point.
         path: PathBuf,
         /// The problem and how to fix it.
         what: String,
@@ -37,6 +37,70 @@ pub enum Error {
         /// The project.
         dir: PathBuf,
         /// The end of cargo's output.
+        output: String,
+    },
+    /// Python, Node.js or npm is not installed.
+    #[error(
+        "cannot run {}; install {name} {}.{} or later, and open a new terminal, so that it is in PATH",
+        program.display(), required.0, required.1
+    )]
+    NoInterpreter {
+        /// The name of the product.
+        name: &'static str,
+        /// The program.
+        program: PathBuf,
+        /// The oldest supported major and minor version.
+        required: (u32, u32),
+    },
+    /// Python, Node.js or npm is too old.
+    #[error(
+        "{} is {name} {}.{}, but modules need {}.{} or later; install a newer version{}",
+        program.display(), found.0, found.1, required.0, required.1,
+        if program.is_absolute() { ", and delete this virtual environment" } else { "" }
+    )]
+    OldInterpreter {
+        /// The name of the product.
+        name: &'static str,
+        /// The program: a name in `PATH`, or the interpreter of a virtual environment.
+        program: PathBuf,
+        /// Its major and minor version.
+        found: (u32, u32),
+        /// The oldest supported one.
+        required: (u32, u32),
+    },
+    /// Python lacks the modules that create a virtual environment with pip.
+    #[error(
+        "{} lacks the module venv or ensurepip; install them, on Debian and Ubuntu with `apt-get install python3-venv`",
+        program.display()
+    )]
+    NoEnsurepip {
+        /// The interpreter.
+        program: PathBuf,
+    },
+    /// The toolchain of a package is missing, and installing it is forbidden.
+    #[error(
+        "the toolchain is not installed in {}, and {}=1 forbids installing it; unset the variable, or install the project's dependencies yourself, including those for development",
+        dir.display(),
+        crate::NO_INSTALL_VARIABLE
+    )]
+    NotInstalled {
+        /// The `.venv` or `node_modules`.
+        dir: PathBuf,
+    },
+    /// pip or npm failed.
+    #[error("failed to install the dependencies into {}; output:\n{output}", dir.display())]
+    Install {
+        /// The `.venv` or `node_modules`.
+        dir: PathBuf,
+        /// The end of the output.
+        output: String,
+    },
+    /// The SDK of its language could not build an entry point.
+    #[error("failed to build {}; output:\n{output}", file.display())]
+    Builder {
+        /// The entry point.
+        file: PathBuf,
+        /// The end of the builder's error output.
         output: String,
     },
     /// The project file names a world that the component doesn't export.

@@ -13,16 +13,20 @@
 //! ```
 //!
 //! A Rust module is built with the installed `cargo`. If the standard library for
-//! `wasm32-unknown-unknown` is missing, it is installed if allowed; see [`Options`]. This crate
-//! never talks to a broker.
+//! `wasm32-unknown-unknown` is missing, it is installed if allowed; see [`Options`]. A module with an
+//! [`EntryPoint`] is built by the SDK of its language, which is installed into its package. This
+//! crate never talks to a broker.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 mod cargo;
 mod component;
+mod digest;
+mod entry_point;
 mod error;
 mod options;
 mod own_crates;
+mod package;
 mod process;
 mod quantity;
 mod target_dir;
@@ -31,7 +35,8 @@ mod toolchain;
 pub mod project;
 pub mod values;
 
-pub use component::{Built, build, build_module};
+pub use component::{Built, build, build_module, install_dependencies};
+pub use entry_point::{EntryPoint, InvalidEntryPoint};
 pub use error::Error;
 pub use logmill_model::{DeploymentPatch, World};
 pub use options::{NO_INSTALL_VARIABLE, Options, Progress};

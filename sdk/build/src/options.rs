@@ -1,5 +1,6 @@
 //! The options of a build.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// The environment variable that, set to `1`, forbids installing anything.
@@ -20,8 +21,11 @@ pub enum Progress<'a> {
 pub struct Options<'a> {
     /// Cargo's target directory. None: `target/guests` of the Logmill repository that contains the
     /// project, else the user's cache. All modules share it and its standard library, which may
-    /// have to be built first. Only a project's own crates are built separately.
+    /// have to be built first. Only a project's own crates are built separately. The components of
+    /// modules with an `entry` are cached there too.
     pub target_dir: Option<PathBuf>,
+    /// The `PATH` in which Python, Node.js and npm are found. None: that of this process.
+    pub search_path: Option<OsString>,
     /// Whether anything may be installed. Default: yes, unless [`NO_INSTALL_VARIABLE`] is `1`.
     pub install: bool,
     /// Called with the command before packages are installed system-wide. Default: yes; a command
@@ -37,6 +41,7 @@ impl Default for Options<'_> {
     fn default() -> Self {
         Self {
             target_dir: None,
+            search_path: None,
             install: std::env::var_os(NO_INSTALL_VARIABLE).is_none_or(|value| value != "1"),
             may_install: &|_| true,
             progress: &|_| (),

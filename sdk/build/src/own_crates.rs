@@ -11,9 +11,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use crate::cargo::Crate;
+use crate::digest::digest;
 use crate::{Error, Options, cargo, target_dir};
 
 /// In the target directory. Exists only while all own crates there are proven current.
@@ -84,10 +84,6 @@ impl BuiltFrom {
             digest(file).is_none_or(|actual| actual == *recorded) || changed(file) > written
         })
     }
-}
-
-fn digest(file: &Path) -> Option<String> {
-    Some(format!("{:x}", Sha256::digest(fs::read(file).ok()?)))
 }
 
 /// Parses the sources that cargo lists for a library, as `library: file file` with escaped spaces.

@@ -1,5 +1,6 @@
 //! Runs tools in a clean environment, forwards their output and keeps its tail.
 
+use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 use std::{env, thread};
@@ -45,7 +46,7 @@ fn is_kept(variable: &str) -> bool {
 }
 
 /// A command without the variables of a cargo that may run this code.
-pub(crate) fn command(program: &str) -> Command {
+pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (variable, _) in env::vars_os() {
         if variable.to_str().is_some_and(|variable| !is_kept(variable)) {
@@ -59,7 +60,7 @@ pub(crate) fn command(program: &str) -> Command {
 /// The result of a command.
 pub(crate) struct Finished {
     pub(crate) success: bool,
-    /// The end of its stderr.
+    /// The end of its stderr; from [`run_merged`], of both outputs.
     pub(crate) output: String,
 }
 
@@ -82,6 +83,21 @@ pub(crate) fn run(
         });
     });
     // Without the last line break.
+    output.pop();
+    Ok(Finished { success: child.wait()?.success(), output })
+}
+
+/// Like [`run`], for a tool that explains its failures on stdout as well.
+pub(crate) fn run_merged(mut command: Command, options: &Options<'_>) -> io::Result<Finished> {
+    let (reader, writer) = io::pipe()?;
+    let mut child = command.stdout(writer.try_clone()?).stderr(writer).spawn()?;
+    // It holds the pipe open.
+    drop(command);
+    let mut output = String::new();
+    read_lines(Some(reader), &mut |line| {
+        options.output(line);
+        push_line(&mut output, line);
+    });
     output.pop();
     Ok(Finished { success: child.wait()?.success(), output })
 }

@@ -14,7 +14,7 @@ mod variables;
 
 use std::path::{Path, PathBuf};
 
-use crate::{DeploymentPatch, Error, World};
+use crate::{DeploymentPatch, EntryPoint, Error, World};
 
 pub use convert::ExportedDeployment;
 pub use file::json_schema;
@@ -73,6 +73,8 @@ pub struct Module {
 pub enum Source {
     /// The Rust crate in the module's directory.
     Cargo,
+    /// A source file in Python, TypeScript or JavaScript, relative to the module's directory.
+    Entry(EntryPoint),
     /// An existing file.
     Component(PathBuf),
     /// A file that a command creates, run by `sh -c` in the module's directory.

@@ -1,4 +1,4 @@
-//! The shared target directory, in which modules are built one at a time.
+//! The shared target directory, in which Rust modules are built one at a time.
 
 use std::env;
 use std::fs::{self, File};
@@ -11,10 +11,14 @@ use crate::{Error, Options};
 
 /// The subdirectory of the components.
 pub(crate) const COMPONENTS: &str = "components";
+/// The subdirectory of the components of entry points. The lock of the directory does not cover it.
+pub(crate) const PACKAGES: &str = "packages";
 /// Maximum size of cargo's artifacts; then they are removed and built again.
 pub(crate) const ARTIFACT_BYTES_MAX: u64 = 8 << 30;
-/// Maximum number of components that are kept.
+/// Maximum number of files that are kept in a directory of components.
 const COMPONENTS_MAX: usize = 256;
+/// Maximum size of these files together. A Python component has about 20 MB.
+const COMPONENT_BYTES_MAX: u64 = 1 << 30;
 
 /// The directory of `options`, else `target/guests` of the Logmill repository that contains
 /// `project`, else the user's cache.
@@ -66,10 +70,7 @@ pub(crate) fn limit_artifacts(dir: &Path, bytes_max: u64) -> Result<(), Error> {
     }
     // The user's own directory may contain other things.
     for subdirectory in [TARGET, "release"] {
-        match fs::remove_dir_all(dir.join(subdirectory)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-            _ => {}
-        }
+        unless_missing(fs::remove_dir_all(dir.join(subdirectory))).map_err(failed)?;
     }
     Ok(())
 }
@@ -78,28 +79,46 @@ fn bytes_under(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
+        if entry.file_name() == PACKAGES {
+            continue;
+        }
         let metadata = entry.metadata()?;
         bytes += if metadata.is_dir() { bytes_under(&entry.path())? } else { metadata.len() };
     }
     Ok(bytes)
 }
 
-/// Removes the oldest components next to a new one, if there are too many.
+/// Removes the oldest components next to a new one, if they are too many or too large. Other
+/// processes may change the directory meanwhile.
 pub(crate) fn limit_components(written: &Path) -> Result<(), Error> {
     let failed = |error| Error::io("failed to remove old components next to", written, error);
     let dir = written.parent().unwrap_or(written);
-    let mut components: Vec<(SystemTime, PathBuf)> = Vec::new();
+    let mut components: Vec<(SystemTime, u64, PathBuf)> = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
-        let modified = entry.metadata().and_then(|metadata| metadata.modified()).map_err(failed)?;
-        components.push((modified, entry.path()));
+        if let Some(metadata) = unless_missing(entry.metadata()).map_err(failed)? {
+            components.push((metadata.modified().map_err(failed)?, metadata.len(), entry.path()));
+        }
     }
     components.sort_unstable();
-    let too_many = components.len().saturating_sub(COMPONENTS_MAX);
-    components[..too_many].iter().try_for_each(|(_, old)| fs::remove_file(old).map_err(failed))
+    let mut total: u64 = 0;
+    for (newer, (_, bytes, path)) in components.iter().rev().enumerate() {
+        total += bytes;
+        if newer >= COMPONENTS_MAX || total > COMPONENT_BYTES_MAX {
+            unless_missing(fs::remove_file(path)).map_err(failed)?;
+        }
+    }
+    Ok(())
 }
 
-/// A lock on the target directory, released when this is dropped or the process exits.
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// A lock on the target directory or on a package, released when this is dropped or the process exits.
 ///
 /// Cargo's own lock covers neither the installation of the toolchain nor reading the library.
 pub(crate) struct BuildLock(#[expect(dead_code, reason = "holds the lock while it lives")] File);
@@ -107,12 +126,22 @@ pub(crate) struct BuildLock(#[expect(dead_code, reason = "holds the lock while i
 impl BuildLock {
     pub(crate) fn take(dir: &Path, options: &Options<'_>) -> Result<Self, Error> {
         let path = dir.join(".lock");
-        let failed = |error| Error::io("failed to lock", &path, error);
-        let file =
-            File::options().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
+        let file = File::options().create(true).truncate(false).write(true).open(&path);
+        file.and_then(|file| Self::lock(file, options))
+            .map_err(|error| Error::io("failed to lock", &path, error))
+    }
+
+    /// Locks a directory itself, which leaves no file in the user's project.
+    pub(crate) fn on_directory(dir: &Path, options: &Options<'_>) -> Result<Self, Error> {
+        File::open(dir)
+            .and_then(|file| Self::lock(file, options))
+            .map_err(|error| Error::io("failed to lock", dir, error))
+    }
+
+    fn lock(file: File, options: &Options<'_>) -> io::Result<Self> {
         if file.try_lock().is_err() {
             options.note("waiting for another module build to finish");
-            file.lock().map_err(failed)?;
+            file.lock()?;
         }
         Ok(Self(file))
     }
@@ -153,6 +182,16 @@ mod tests {
         limit_components(&path("components/0.wasm")).unwrap();
         assert_eq!(fs::read_dir(path(COMPONENTS)).unwrap().count(), COMPONENTS_MAX);
         assert!(!path("components/1.wasm").exists() && path("components/2.wasm").exists());
+
+        let (old, large) = (path("components/old.wasm"), path("components/large.wasm"));
+        for entry in fs::read_dir(path(COMPONENTS)).unwrap() {
+            fs::remove_file(entry.unwrap().path()).unwrap();
+        }
+        fs::write(&old, "1").unwrap();
+        File::open(&old).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        File::create(&large).unwrap().set_len(COMPONENT_BYTES_MAX).unwrap();
+        limit_components(&large).unwrap();
+        assert!(large.exists() && !old.exists());
     }
 
     #[test]

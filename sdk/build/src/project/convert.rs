@@ -133,7 +133,7 @@ impl ModuleDeclaration {
     pub fn module(&self, dir: &Path) -> Module {
         let source = match (self.build.clone(), self.component.as_ref().map(|file| dir.join(file)))
         {
-            (_, None) => Source::Cargo,
+            (_, None) => self.entry.clone().map_or(Source::Cargo, Source::Entry),
             (None, Some(component)) => Source::Component(component),
             (Some(command), Some(component)) => Source::Command { command, component },
         };
@@ -336,6 +336,7 @@ impl Declarations {
                     name,
                     world: Some(spec.world()),
                     path: None,
+                    entry: None,
                     build: None,
                     component: Some(component.to_owned()),
                     deploy,

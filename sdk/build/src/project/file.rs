@@ -16,7 +16,7 @@ use crate::Error;
 pub(super) const KINDS: [&str; 7] =
     ["module", "topic", "queue", "binding", "webhook", "cron", "token"];
 /// The keys of a module that a file with only one may have at the top level.
-const MODULE_KEYS: [&str; 6] = ["name", "world", "build", "component", "deploy", "expect"];
+const MODULE_KEYS: [&str; 7] = ["name", "world", "entry", "build", "component", "deploy", "expect"];
 
 /// Checks the project file of `dir` as far as that needs no variables, and applies an environment.
 pub(super) fn select(text: &str, dir: &Path, environment: &str) -> Result<Node, Error> {

@@ -18,7 +18,7 @@ use super::form::{Definitions, Form, inline_table, or};
 use super::tree::{Content, Invalid, Node};
 use super::variables::{Variables, escape, substitute};
 use crate::values::{self, SecretSource, WebhookHeaderValue};
-use crate::{format_size, parse_bytes, parse_ms};
+use crate::{EntryPoint, format_size, parse_bytes, parse_ms};
 
 // The types that a value may be written as. Any of them may be a string, which can hold a variable.
 const TEXT: &[&str] = &["string"];
@@ -56,6 +56,7 @@ macro_rules! scalars {
 scalars! {
     String, TEXT, "text";
     PathBuf, TEXT, "a path", str::parse, |path| path.display().to_string();
+    EntryPoint, TEXT, "a file such as app.py or src/index.ts, optionally followed by :NAME";
     bool, BOOLEAN, "true or false";
     u32, INTEGER, "a whole number", |text| number(text, 0, u32::MAX);
     u64, INTEGER, "a whole number", |text| number(text, 0, u64::MAX);

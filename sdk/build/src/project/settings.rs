@@ -24,7 +24,9 @@ impl Declarations {
                 let keys = table
                     .iter()
                     .chain(deploy.into_iter().flat_map(Table::iter))
-                    .filter(|(key, _)| !matches!(*key, "name" | "path" | "build" | "component"))
+                    .filter(|(key, _)| {
+                        !matches!(*key, "name" | "path" | "entry" | "build" | "component")
+                    })
                     .filter_map(|(key, item)| Some((key.to_owned(), to_json(item.as_value()?))));
                 all.insert(format!("{kind} {name}"), keys.collect());
             }

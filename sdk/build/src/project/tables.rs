@@ -17,6 +17,7 @@ use super::scalars::{
 };
 use super::tree::{Invalid, Node};
 use super::variables::Variables;
+use crate::EntryPoint;
 use crate::values::{SecretSource, WebhookHeaderValue};
 
 table! {
@@ -262,10 +263,16 @@ table! {
         "name" name: DeploymentName;
         /// The module's world: `"consumer"`, `"router"` or `"filter"`. Default: the only one that it exports.
         "world" world: Option<World> = None;
-        /// The module's directory, such as `"triage"`. Required unless there is a `component`.
+        /// The module's directory, such as `"triage"`. Required unless there is an `entry` or a `component`.
         "path" path: Option<PathBuf> = None;
+        /// The source file of a module in Python (`.py`), TypeScript (`.ts`, `.mts`) or JavaScript (`.js`, `.mjs`),
+        /// relative to the module's directory, such as `"app.py"` or `"src/index.ts"`. The module is the file's only
+        /// module class or its default export; `"app.py:Ledger"` selects one by name. Its dependencies are those of the
+        /// nearest `pyproject.toml` or `package.json`. Cannot be combined with `build` or `component`. Default: none.
+        "entry" entry: Option<EntryPoint> = None;
         /// A command that creates `component`, such as `"make component"`. `sh -c` runs it in the module's
-        /// directory and replaces its variables. Default: Cargo builds the module, unless there is a `component`.
+        /// directory and replaces its variables. Default: Cargo builds the module, unless there is an `entry`
+        /// or a `component`.
         "build" build: Option<String> as Option<Command> = None;
         /// The path of the module's component, such as `"triage.wasm"`. Default: the result of the Cargo build.
         "component" component: Option<PathBuf> = None;
@@ -393,10 +400,14 @@ impl Deploy {
 impl ModuleDeclaration {
     fn conflict(&self) -> Option<String> {
         let what = match (&self.build, &self.component, &self.path) {
+            (None, None, _) if self.entry.is_some() => return None,
+            _ if self.entry.is_some() => {
+                "`entry` cannot be combined with `build` or `component`; choose one way to build the module"
+            }
             (Some(_), None, _) => {
                 "the module has a `build` but no `component`; add the file it creates"
             }
-            (None, None, None) => "the module has neither a `path` nor a `component`; add one",
+            (None, None, None) => "the module has no `path`, `entry` or `component`; add one",
             _ => return None,
         };
         Some(what.to_owned())

@@ -156,6 +156,7 @@ file = "expected.ndjson"
 #[test]
 fn a_component_may_come_from_elsewhere() {
     for (text, source) in [
+        ("entry = \"app.py:A\"", Source::Entry("app.py:A".parse().unwrap())),
         ("component = \"a.wasm\"", Source::Component("/p/a.wasm".into())),
         (
             "build = \"make it\"\ncomponent = \"a.wasm\"",

@@ -120,7 +120,9 @@ fn a_conflict_is_located_at_its_last_key() {
         DEFAULT_ENVIRONMENT,
         &[
             (MODULE, "»build = 'make'\nworld = 'filter'", "has a `build` but no `component`"),
-            ("", "»[[module]]\nname = 'a'", "neither a `path` nor a `component`"),
+            ("", "»[[module]]\nname = 'a'", "no `path`, `entry` or `component`"),
+            (MODULE, "entry = 'a.py'\n»component = 'a.wasm'", "`entry` cannot be combined"),
+            (MODULE, "build = 'make'\n»entry = 'a.py'", "`entry` cannot be combined"),
             (DEPLOY, "unrouted = 'keep'\n»alternate = 't'\nmemory = 1", "choose one"),
             (BINDING, "alternate = 't'\n»unrouted = 'keep'", "choose one"),
             (BINDING, "»any = true\npattern = 'a'", "without `headers`"),

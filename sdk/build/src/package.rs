@@ -1,0 +1,116 @@
+//! Builds modules in Python, TypeScript and JavaScript.
+//!
+//! The SDK of each language has a *builder*, which turns an entry point into a component and lists the files that it
+//! read. This module installs the builder and the other dependencies into the package, runs it, and caches its
+//! result. **If nothing has changed, no process is started.** Builds of one package wait for each other, since they
+//! share its installation; those of different packages don't.
+
+mod cache;
+mod install;
+mod node;
+mod python;
+mod version;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::digest::digests;
+use crate::entry_point::Ecosystem;
+use crate::target_dir::{self, BuildLock};
+use crate::{Built, EntryPoint, Error, Options, process};
+use cache::{CachedBuild, FileTime};
+use install::Reason;
+
+/// The installed dependencies of a package. Paths are relative to the package root.
+trait Environment {
+    /// The directory that holds it.
+    fn dir(&self) -> &'static str;
+    /// The files that declare the dependencies, including those of local dependencies.
+    fn manifests(&self) -> Vec<PathBuf>;
+    /// The lock files that the package may have. An installation may write them.
+    fn lock_files(&self) -> &'static [&'static str];
+    /// The files in which the package manager records what is installed.
+    fn records(&self) -> Vec<PathBuf>;
+    /// The absolute paths that an installation is tied to.
+    fn location(&self) -> Vec<PathBuf>;
+    /// Whether the program that starts the builder exists.
+    fn is_usable(&self) -> bool;
+    /// Checks the interpreter, and returns the command that installs the dependencies. It may first replace the
+    /// directory.
+    fn prepare(&self, reason: Reason, options: &Options<'_>) -> Result<Command, Error>;
+    /// The builder, without arguments.
+    fn builder(&self, options: &Options<'_>) -> Result<Command, Error>;
+}
+
+/// A locked package whose dependencies are installed.
+struct Package {
+    root: PathBuf,
+    /// Relative to the root.
+    entry: EntryPoint,
+    environment: Box<dyn Environment>,
+    _lock: BuildLock,
+}
+
+/// Installs the dependencies of the package that contains an entry point.
+pub(crate) fn install(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Result<(), Error> {
+    Package::open(dir, entry, options).map(drop)
+}
+
+/// Builds an entry point, unless the cache has its component.
+pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Result<Built, Error> {
+    let package = Package::open(dir, entry, options)?;
+    let Package { root, entry, environment, .. } = &package;
+    let mut dependencies = digests(root, environment.manifests());
+    dependencies.extend(digests(root, environment.lock_files()));
+    dependencies.extend(digests(root, environment.records()));
+    let cache_dir = target_dir::choose(root, options)?.join(target_dir::PACKAGES);
+    let cached = CachedBuild::new(&cache_dir, root, entry, dependencies)?;
+    if let Some(built) = cached.load() {
+        return Ok(built);
+    }
+
+    let mut builder = environment.builder(options)?;
+    // Preferably on the file system of the sources, whose clock may differ from this machine's.
+    let started = FileTime::now(&root.join(environment.dir()))
+        .or_else(|_| FileTime::now(&cache_dir))
+        .map_err(|error| Error::io("failed to write to", &cache_dir, error))?;
+    let outputs = cached.outputs();
+    builder.arg(entry.to_string());
+    builder.arg("--out").arg(&outputs.component).arg("--inputs").arg(&outputs.inputs);
+    let finished = process::run(&mut builder, options, |_| ())
+        .map_err(|error| Error::io("failed to run", builder.get_program(), error))?;
+    if !finished.success {
+        return Err(Error::Builder { file: root.join(entry.file()), output: finished.output });
+    }
+    if !finished.output.trim().is_empty() {
+        options.note(&finished.output);
+    }
+    cached.store(&outputs, started)
+}
+
+impl Package {
+    fn open(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Result<Self, Error> {
+        let (root, entry) = entry.locate(dir)?;
+        let lock = BuildLock::on_directory(&root, options)?;
+        let manifest = root.join(entry.ecosystem.manifest());
+        let text = std::fs::read(&manifest)
+            .and_then(logmill_model::decode_text)
+            .map_err(|error| Error::io("failed to read", &manifest, error))?;
+        let environment: Box<dyn Environment> = match entry.ecosystem {
+            Ecosystem::Python => Box::new(python::VirtualEnvironment::new(&root, &text)?),
+            Ecosystem::Node => Box::new(node::NodeModules::new(&root, &text)?),
+        };
+        install::update(&root, environment.as_ref(), options)?;
+        Ok(Self { root, entry, environment, _lock: lock })
+    }
+}
+
+/// A command that runs in the package root.
+fn command(program: impl AsRef<Path>, root: &Path, options: &Options<'_>) -> Command {
+    let mut command = process::command(program.as_ref());
+    command.current_dir(root);
+    if let Some(path) = &options.search_path {
+        command.env("PATH", path);
+    }
+    command
+}

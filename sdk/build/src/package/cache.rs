@@ -1,0 +1,165 @@
+//! The last component of each entry point, with a record of what it was built from.
+//!
+//! The builder names its inputs only when it has finished, so their digests are taken afterwards. **They are recorded
+//! only if no input has changed since the build started**; otherwise the next build runs the builder again.
+
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::digest::{Digests, digest, digests};
+use crate::{Built, EntryPoint, Error, World, component, target_dir};
+
+/// The file whose change time tells the time of its file system.
+const CLOCK: &str = ".logmill-clock";
+/// Maximum writes while waiting for a tick of that clock, which usually takes up to 10 ms.
+const CLOCK_WRITES_MAX: u32 = 50_000;
+
+/// The place of an entry point in the cache. Its user holds the lock of the package.
+pub(super) struct CachedBuild {
+    root: PathBuf,
+    entry_file: PathBuf,
+    dependencies: Digests,
+    component: PathBuf,
+    record: PathBuf,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    /// The manifests, the lock files and the records of the package manager.
+    dependencies: Digests,
+    inputs: Digests,
+    digest: String,
+    /// Saves decoding the component.
+    worlds: Vec<World>,
+}
+
+/// The temporary files that a builder writes, which are removed when this is dropped.
+pub(super) struct Outputs {
+    pub(super) component: PathBuf,
+    pub(super) inputs: PathBuf,
+}
+
+/// The change time of a file, in seconds and nanoseconds. Unlike the modification time, no program can set it back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FileTime(i64, i64);
+
+impl CachedBuild {
+    pub(super) fn new(
+        dir: &Path,
+        root: &Path,
+        entry: &EntryPoint,
+        dependencies: Digests,
+    ) -> Result<Self, Error> {
+        fs::create_dir_all(dir).map_err(|error| Error::io("failed to create", dir, error))?;
+        let hash = Sha256::digest(root.join(entry.to_string()).as_os_str().as_encoded_bytes());
+        let name = root.file_name().unwrap_or_default().display();
+        let component = dir.join(format!("{name}-{hash:.16x}.wasm"));
+        let record = component.with_extension("json");
+        let entry_file = root.join(entry.file());
+        Ok(Self { root: root.to_owned(), entry_file, dependencies, component, record })
+    }
+
+    /// The component, if it is intact and was built from the current files.
+    pub(super) fn load(&self) -> Option<Built> {
+        let record: Record = serde_json::from_slice(&fs::read(&self.record).ok()?).ok()?;
+        let is_current = record.dependencies == self.dependencies
+            && record.inputs == digests(&self.root, record.inputs.keys())
+            && digest(&self.component)? == record.digest;
+        if !is_current {
+            return None;
+        }
+        for file in [&self.record, &self.component] {
+            // If this fails, the file is only evicted earlier.
+            let _ = mark_used(file);
+        }
+        let bytes = fs::metadata(&self.component).ok()?.len();
+        let Record { digest, worlds, .. } = record;
+        Some(Built { path: self.component.clone(), bytes, digest, worlds })
+    }
+
+    /// The names differ between processes, because the builder of a killed one may still be running.
+    pub(super) fn outputs(&self) -> Outputs {
+        let path = |extension: &str| {
+            self.component.with_extension(format!("{}.{extension}", std::process::id()))
+        };
+        Outputs { component: path("wasm"), inputs: path("inputs") }
+    }
+
+    /// Takes over the component of a builder that has succeeded.
+    pub(super) fn store(self, outputs: &Outputs, started: FileTime) -> Result<Built, Error> {
+        let listed = fs::read_to_string(&outputs.inputs)
+            .map_err(|error| Error::io("failed to read", &outputs.inputs, error))?;
+        let listed = listed.lines().filter(|line| !line.is_empty());
+        let files = listed.map(|line| self.root.join(line)).chain([self.entry_file.clone()]);
+        let inputs = digests(&self.root, files);
+        fs::rename(&outputs.component, &self.component)
+            .map_err(|error| Error::io("failed to rename", &outputs.component, error))?;
+        let built = component::read(&self.component)?;
+        // An earlier record may stay: it has the digest of its own component.
+        if inputs.keys().all(|file| is_unchanged_since(file, started)) {
+            let Built { digest, worlds, .. } = built.clone();
+            let record = Record { dependencies: self.dependencies, inputs, digest, worlds };
+            let json = serde_json::to_vec(&record).map_err(|error| {
+                Error::io("failed to write", &self.record, io::Error::from(error))
+            })?;
+            component::write(&self.record, &json)?;
+        }
+        target_dir::limit_components(&built.path)?;
+        Ok(built)
+    }
+}
+
+impl Drop for Outputs {
+    fn drop(&mut self) {
+        for file in [&self.component, &self.inputs] {
+            // Usually it is gone already. One that remains is evicted like a component.
+            let _ = fs::remove_file(file);
+        }
+    }
+}
+
+impl FileTime {
+    /// The time of the file system of `dir`. Files that are changed later don't have an earlier time. Those that were
+    /// changed before do, unless the clock is too coarse to wait for.
+    pub(super) fn now(dir: &Path) -> io::Result<Self> {
+        let file = File::create(dir.join(CLOCK))?;
+        let read = || -> io::Result<Self> {
+            file.write_all_at(b"\n", 0)?;
+            Ok(Self::from(&file.metadata()?))
+        };
+        let first = read()?;
+        for _ in 0..CLOCK_WRITES_MAX {
+            let next = read()?;
+            if next > first {
+                return Ok(next);
+            }
+        }
+        Ok(first)
+    }
+}
+
+impl From<&Metadata> for FileTime {
+    fn from(metadata: &Metadata) -> Self {
+        Self(metadata.ctime(), metadata.ctime_nsec())
+    }
+}
+
+/// A link counts with its target. For a missing file, the directory that it may have been removed from counts.
+fn is_unchanged_since(file: &Path, time: FileTime) -> bool {
+    let existing = file.ancestors().find(|path| path.exists()).unwrap_or(file);
+    [fs::metadata(existing), fs::symlink_metadata(existing)]
+        .into_iter()
+        .all(|metadata| metadata.is_ok_and(|metadata| FileTime::from(&metadata) < time))
+}
+
+/// The modification time orders the files for eviction.
+#[expect(clippy::disallowed_methods, reason = "file times are those of the system clock")]
+fn mark_used(file: &Path) -> io::Result<()> {
+    File::open(file)?.set_modified(SystemTime::now())
+}

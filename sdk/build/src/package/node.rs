@@ -1,0 +1,109 @@
+//! The `node_modules` of a TypeScript or JavaScript package, which npm installs.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde::Deserialize;
+
+use super::install::Reason;
+use super::version::Required;
+use super::{Environment, command};
+use crate::entry_point::Ecosystem;
+use crate::{Error, Options};
+
+const DIR: &str = "node_modules";
+const SDK: &str = "@logmill/module";
+const BUILDER: &str = "node_modules/@logmill/module/bin/build.mjs";
+const NODE: Required = Required { name: "Node.js", version: (20, 0) };
+const NPM: Required = Required { name: "npm", version: (7, 0) };
+
+pub(super) struct NodeModules {
+    root: PathBuf,
+    /// The paths of its `file:` dependencies.
+    local: Vec<PathBuf>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Manifest {
+    dependencies: BTreeMap<String, String>,
+    dev_dependencies: BTreeMap<String, String>,
+}
+
+impl NodeModules {
+    /// `text` is that of the package.json in `root`.
+    pub(super) fn new(root: &Path, text: &str) -> Result<Self, Error> {
+        let invalid = |what: String| Error::not_module(root.join(Ecosystem::Node.manifest()), what);
+        let Manifest { mut dependencies, dev_dependencies } =
+            serde_json::from_str(text).map_err(|error| invalid(format!("is invalid: {error}")))?;
+        dependencies.extend(dev_dependencies);
+        if !dependencies.contains_key(SDK) {
+            return Err(invalid(format!(
+                "does not depend on {SDK}; declare it as in a project that `logmill module new` creates"
+            )));
+        }
+        let local = dependencies.values().filter_map(|source| source.strip_prefix("file:"));
+        Ok(Self { root: root.to_owned(), local: local.map(PathBuf::from).collect() })
+    }
+}
+
+impl Environment for NodeModules {
+    fn dir(&self) -> &'static str {
+        DIR
+    }
+
+    fn manifests(&self) -> Vec<PathBuf> {
+        let manifest = Ecosystem::Node.manifest();
+        // A local dependency is an archive or a directory.
+        let local = self.local.iter().flat_map(|path| [path.clone(), path.join(manifest)]);
+        local.chain([manifest.into()]).collect()
+    }
+
+    fn lock_files(&self) -> &'static [&'static str] {
+        &["package-lock.json", "npm-shrinkwrap.json", "yarn.lock"]
+    }
+
+    fn records(&self) -> Vec<PathBuf> {
+        vec![Path::new(DIR).join(".package-lock.json")]
+    }
+
+    /// npm's links are relative.
+    fn location(&self) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    fn is_usable(&self) -> bool {
+        self.root.join(BUILDER).is_file()
+    }
+
+    fn prepare(&self, reason: Reason, options: &Options<'_>) -> Result<Command, Error> {
+        NODE.check(command("node", &self.root, options))?;
+        NPM.check(command("npm", &self.root, options))?;
+        // npm would keep a package that is partly unpacked.
+        let dir = self.root.join(DIR);
+        if reason == Reason::Unfinished
+            && let Err(error) = fs::remove_dir_all(&dir)
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(Error::io("failed to remove", dir, error));
+        }
+        let mut npm = command("npm", &self.root, options);
+        // The toolchain is a development dependency, which NODE_ENV=production would omit.
+        npm.args(["install", "--no-audit", "--no-fund", "--include=dev"]);
+        Ok(npm)
+    }
+
+    fn builder(&self, options: &Options<'_>) -> Result<Command, Error> {
+        NODE.check(command("node", &self.root, options))?;
+        if !self.is_usable() {
+            let what = format!("is missing; check the source of {SDK} in package.json");
+            return Err(Error::not_module(self.root.join(BUILDER), what));
+        }
+        let mut node = command("node", &self.root, options);
+        node.arg(BUILDER);
+        Ok(node)
+    }
+}

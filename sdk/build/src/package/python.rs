@@ -1,0 +1,160 @@
+//! The virtual environment of a Python package, which pip installs.
+
+mod requirements;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::install::{self, Reason};
+use super::version::Required;
+use super::{Environment, command};
+use crate::entry_point::Ecosystem;
+use crate::{Error, Options};
+use requirements::Requirements;
+
+const DIR: &str = ".venv";
+const INTERPRETER: &str = ".venv/bin/python";
+const CONFIGURATION: &str = ".venv/pyvenv.cfg";
+const PYTHON: Required = Required { name: "Python", version: (3, 10) };
+/// Systems whose `python3` is too old often have a newer one under these names.
+const ALTERNATIVES: [&str; 5] =
+    ["python3.14", "python3.13", "python3.12", "python3.11", "python3.10"];
+
+pub(super) struct VirtualEnvironment {
+    root: PathBuf,
+    requirements: Requirements,
+}
+
+impl VirtualEnvironment {
+    /// `text` is that of the pyproject.toml in `root`.
+    pub(super) fn new(root: &Path, text: &str) -> Result<Self, Error> {
+        let requirements = Requirements::parse(text).map_err(|invalid| {
+            Error::not_module(root.join(Ecosystem::Python.manifest()), invalid.to_string())
+        })?;
+        Ok(Self { root: root.to_owned(), requirements })
+    }
+
+    fn python(&self, options: &Options<'_>) -> Command {
+        command(self.root.join(INTERPRETER), &self.root, options)
+    }
+
+    /// Creates the environment, or replaces it.
+    fn create(&self, options: &Options<'_>) -> Result<(), Error> {
+        let python = |program: &str| command(program, &self.root, options);
+        let program = match PYTHON.check(python("python3")) {
+            Ok(()) => "python3",
+            Err(error) => ALTERNATIVES
+                .into_iter()
+                .find(|program| PYTHON.check(python(program)).is_ok())
+                .ok_or(error)?,
+        };
+        require_ensurepip(python(program))?;
+        let mut venv = module(python(program), "venv");
+        // Never empty a directory that is not a virtual environment.
+        if self.root.join(CONFIGURATION).is_file() {
+            venv.arg("--clear");
+        }
+        venv.arg(DIR);
+        install::run(venv, &self.root.join(DIR), options)
+    }
+
+    /// uv creates environments without pip.
+    fn add_pip_if_missing(&self, options: &Options<'_>) -> Result<(), Error> {
+        if succeeds(module(self.python(options), "pip").arg("--version")) {
+            return Ok(());
+        }
+        require_ensurepip(self.python(options))?;
+        install::run(module(self.python(options), "ensurepip"), &self.root.join(DIR), options)
+    }
+}
+
+impl Environment for VirtualEnvironment {
+    fn dir(&self) -> &'static str {
+        DIR
+    }
+
+    fn manifests(&self) -> Vec<PathBuf> {
+        let manifest = Ecosystem::Python.manifest();
+        // A local dependency is an archive or a directory.
+        let local = self.requirements.local.values();
+        let local = local.flat_map(|local| [local.path.clone(), local.path.join(manifest)]);
+        local.chain([manifest.into()]).collect()
+    }
+
+    fn lock_files(&self) -> &'static [&'static str] {
+        &["uv.lock", "pylock.toml"]
+    }
+
+    fn records(&self) -> Vec<PathBuf> {
+        let children = |dir: PathBuf| {
+            fs::read_dir(dir).into_iter().flatten().flatten().map(|child| child.path())
+        };
+        children(self.root.join(DIR).join("lib"))
+            .flat_map(|version| children(version.join("site-packages")))
+            .filter(|path| path.extension().is_some_and(|extension| extension == "dist-info"))
+            .map(|path| path.join("RECORD"))
+            .collect()
+    }
+
+    /// Scripts and editable packages contain absolute paths, and packages belong to one version of Python.
+    fn location(&self) -> Vec<PathBuf> {
+        let interpreter = self.root.join(INTERPRETER).canonicalize();
+        [self.root.clone()].into_iter().chain(interpreter).collect()
+    }
+
+    fn is_usable(&self) -> bool {
+        self.root.join(INTERPRETER).is_file()
+    }
+
+    fn prepare(&self, reason: Reason, options: &Options<'_>) -> Result<Command, Error> {
+        let is_new = reason == Reason::Moved
+            || match PYTHON.check(self.python(options)) {
+                Err(Error::NoInterpreter { .. }) => true,
+                checked => checked.map(|()| false)?,
+            };
+        if is_new {
+            self.create(options)?;
+        }
+        self.add_pip_if_missing(options)?;
+        let mut pip = module(self.python(options), "pip");
+        pip.args(["install", "--disable-pip-version-check", "--no-input"]);
+        if reason == Reason::Unfinished && !is_new {
+            pip.arg("--force-reinstall");
+        }
+        for local in self.requirements.local.values() {
+            if self.root.join(&local.path).is_dir() {
+                pip.arg("--editable");
+            }
+            pip.arg(local.argument());
+        }
+        pip.args(&self.requirements.indexed);
+        Ok(pip)
+    }
+
+    fn builder(&self, options: &Options<'_>) -> Result<Command, Error> {
+        let mut python = self.python(options);
+        // The component must not depend on the environment that is active in the user's shell.
+        python.env_remove("PYTHONPATH").env_remove("PYTHONHOME");
+        python.env("VIRTUAL_ENV", self.root.join(DIR)).env("PYTHONDONTWRITEBYTECODE", "1");
+        python.args(["-m", "logmill.build"]);
+        Ok(python)
+    }
+}
+
+/// Runs a module in isolated mode, in which no file of the project can shadow the standard library.
+fn module(mut python: Command, name: &str) -> Command {
+    python.args(["-I", "-m", name]);
+    python
+}
+
+fn require_ensurepip(mut python: Command) -> Result<(), Error> {
+    if succeeds(python.args(["-I", "-c", "import ensurepip, venv"])) {
+        return Ok(());
+    }
+    Err(Error::NoEnsurepip { program: python.get_program().into() })
+}
+
+fn succeeds(command: &mut Command) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
+}
