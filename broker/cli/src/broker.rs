@@ -106,6 +106,7 @@ fn options(
         create_topics: settings.create_topics,
         topics_on_demand: missing_topics == MissingTopics::Create,
         compile_in_subprocess: true,
+        shared_code_cache: hooks.shared_code_cache.clone(),
         clock: hooks.clock.clone().unwrap_or_else(Clock::machine),
         retention_interval: Duration::from_millis(settings.retention_interval_ms),
         state_history: Duration::from_secs(u64::from(settings.state_history_days) * 24 * 3600),

@@ -1,5 +1,6 @@
-//! Injection points for tests and benchmarks.
+//! Injection points for tests, benchmarks and the development broker.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use logmill_engine::BeforeCall;
@@ -16,6 +17,8 @@ pub struct Hooks {
     pub(crate) clock: Option<Clock>,
     pub(crate) before_call: Option<BeforeCall>,
     pub(crate) before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
+    /// Replaces the cache of compiled modules in the data directory.
+    pub(crate) shared_code_cache: Option<PathBuf>,
 }
 
 impl Hooks {

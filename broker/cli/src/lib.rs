@@ -9,6 +9,7 @@
 mod broker;
 mod cli;
 mod cluster;
+mod code_cache;
 mod codec;
 mod commands;
 mod confirm;

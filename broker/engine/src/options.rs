@@ -25,6 +25,8 @@ pub struct Options {
     /// Whether modules are compiled in separate processes. The program must then begin with
     /// `logmill_wasm::run_if_compiler_process`.
     pub compile_in_subprocess: bool,
+    /// A cache of compiled modules that other processes of this user share. If `None`, it is in the data directory.
+    pub shared_code_cache: Option<PathBuf>,
     /// The clock.
     pub clock: Clock,
     /// How often retention runs.
@@ -58,6 +60,7 @@ impl Options {
             create_topics: true,
             topics_on_demand: false,
             compile_in_subprocess: false,
+            shared_code_cache: None,
             clock: Clock::machine(),
             retention_interval: Duration::from_secs(1),
             state_history: Duration::from_secs(3600),
@@ -75,10 +78,12 @@ impl Options {
     }
 }
 
-/// Creates the Wasm runtime, with its compilation cache in the data directory.
+/// Creates the Wasm runtime, with its compilation cache.
 pub(crate) fn runtime_of(options: &Options) -> Result<Runtime, Error> {
+    let shared = options.shared_code_cache.clone();
     Runtime::new(logmill_wasm::Settings {
-        cache: Some(options.data_dir.join("cache")),
+        is_cache_shared: shared.is_some(),
+        cache: Some(shared.unwrap_or_else(|| options.data_dir.join("cache"))),
         compile_in_subprocess: options.compile_in_subprocess,
         between_ticks: Some(pool::yield_if_preempted),
         ..logmill_wasm::Settings::default()

@@ -11,6 +11,9 @@
 //!
 //! The cache is disposable: missing, torn or outdated files are recompiled. Nothing is synced, and
 //! I/O errors after startup never stop the broker.
+//!
+//! Processes may share the directory. **They write and remove files only while they hold its lock**, so
+//! an unfinished file that the holder finds is left from a crash. Reading needs no lock.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -75,7 +78,7 @@ impl Cache {
     /// large.
     pub(crate) fn store(&self, digest: ModuleDigest, code: &[u8]) {
         let path = self.path(digest);
-        if let Err(error) = write_atomically(&path, code) {
+        if let Err(error) = self.locked(|| write_atomically(&path, code)) {
             tracing::warn!(path = %path.display(), "failed to cache compiled code: {error}");
         }
         self.evict();
@@ -83,7 +86,7 @@ impl Cache {
 
     /// Removes the code of all modules but these.
     pub(crate) fn keep_only(&self, kept: &HashSet<ModuleDigest>) {
-        if let Err(error) = remove_others(&self.dir, kept) {
+        if let Err(error) = self.locked(|| remove_others(&self.dir, kept)) {
             tracing::warn!(dir = %self.dir.display(), "failed to remove unused code: {error}");
         }
     }
@@ -92,8 +95,14 @@ impl Cache {
         self.dir.join(format!("{digest}-{}.{EXTENSION}", self.compiler))
     }
 
+    fn locked(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let dir = File::open(&self.dir)?;
+        dir.lock()?;
+        change()
+    }
+
     fn evict(&self) {
-        if let Err(error) = remove_oldest(&self.dir, self.bytes_max) {
+        if let Err(error) = self.locked(|| remove_oldest(&self.dir, self.bytes_max)) {
             tracing::warn!(dir = %self.dir.display(), "failed to evict cached code: {error}");
         }
     }

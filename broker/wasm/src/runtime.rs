@@ -21,9 +21,12 @@ const STACK_BYTES_MAX: usize = 512 << 10;
 /// The settings of the runtime.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The directory for compiled code, which must be private to the broker; None compiles each
+    /// The directory for compiled code, which must be private to this user; None compiles each
     /// time.
     pub cache: Option<PathBuf>,
+    /// Whether other processes keep their modules in the directory too, so that [`Runtime::keep_only`]
+    /// removes nothing.
+    pub is_cache_shared: bool,
     /// Maximum size of the directory, in bytes; the least recently used files are removed first.
     pub cache_bytes_max: u64,
     /// Whether to compile modules in a separate process with limits on memory and time, so that
@@ -37,9 +40,13 @@ pub struct Settings {
 impl Default for Settings {
     /// No cache, 1 GiB, compiled in this process, never paused.
     fn default() -> Self {
-        let cache = None;
-        let between_ticks = None;
-        Self { cache, cache_bytes_max: 1 << 30, compile_in_subprocess: false, between_ticks }
+        Self {
+            cache: None,
+            is_cache_shared: false,
+            cache_bytes_max: 1 << 30,
+            compile_in_subprocess: false,
+            between_ticks: None,
+        }
     }
 }
 
@@ -48,6 +55,7 @@ impl Default for Settings {
 #[debug("Runtime({:?})", shared.compiler)]
 pub struct Runtime {
     shared: Arc<Shared>,
+    is_cache_shared: bool,
 }
 
 /// State shared by the runtime, its modules and their instances.
@@ -85,7 +93,7 @@ impl Runtime {
         let compiler = Compiler::new(cache, settings.compile_in_subprocess);
         let between_ticks = settings.between_ticks;
         let shared = Shared { engine, ticker, compiler, plain, with_wasi, between_ticks };
-        Ok(Self { shared: Arc::new(shared) })
+        Ok(Self { shared: Arc::new(shared), is_cache_shared: settings.is_cache_shared })
     }
 
     /// Checks and compiles a component, or loads its code from the cache. Takes seconds for a large
@@ -99,9 +107,11 @@ impl Runtime {
         Ok(Module::new(code, Arc::clone(&self.shared)))
     }
 
-    /// Removes all other modules from the cache.
+    /// Removes all other modules from the cache, unless it is shared.
     pub fn keep_only(&self, kept: &HashSet<ModuleDigest>) {
-        self.shared.compiler.keep_only(kept);
+        if !self.is_cache_shared {
+            self.shared.compiler.keep_only(kept);
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use logmill_server::{Config, Server, Settings};
 use crate::broker::{self, MissingTopics, Stop};
 use crate::connection_file::ConnectionFileGuard;
 use crate::project::EnvironmentFlag;
-use crate::{Result, Session, usage};
+use crate::{Hooks, Result, Session, code_cache, usage};
 use development::Development;
 
 /// Small, since a journal takes the space of at least three files.
@@ -91,7 +91,8 @@ impl Args {
         config.listen.set_port(0);
         config.journal_file_bytes = JOURNAL_FILE_BYTES;
         let settings = Settings::check(config)?;
-        let server = broker::start(settings, MissingTopics::Create, &session.hooks).await?;
+        let hooks = Hooks { shared_code_cache: code_cache::dir(), ..session.hooks.clone() };
+        let server = broker::start(settings, MissingTopics::Create, &hooks).await?;
         server.engine().tokens().allow_anonymous();
         let connection_file = ConnectionFileGuard::in_project(&here, server.connection())?;
         let result = tokio::select! {

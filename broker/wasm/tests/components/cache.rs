@@ -1,5 +1,6 @@
 //! Compiled code survives a restart, is compiled again if damaged, and is limited in size.
 
+use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -76,6 +77,35 @@ fn unfinished_files_of_a_crash_are_removed() {
     fs::write(dir.path().join("unrelated.txt"), "keep").unwrap();
     runtime(dir.path(), 1 << 30);
     assert_eq!(files(dir.path()), [dir.path().join("unrelated.txt")]);
+}
+
+#[test]
+fn opening_the_cache_does_not_disturb_a_writer() {
+    let dir = tempfile::tempdir().unwrap();
+    let unfinished = dir.path().join("x.unfinished");
+    let lock = fs::File::open(dir.path()).unwrap();
+    lock.lock().unwrap();
+    fs::write(&unfinished, "code").unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| runtime(dir.path(), 1 << 30));
+        // This takes longer than opening a cache.
+        Runtime::new(Settings::default()).unwrap().compile(&consumer("(i32.const 0)")).unwrap();
+        let renamed = fs::rename(&unfinished, dir.path().join("x.code"));
+        lock.unlock().unwrap();
+        renamed.unwrap();
+    });
+}
+
+#[test]
+fn a_shared_cache_keeps_the_modules_of_others() {
+    let dir = tempfile::tempdir().unwrap();
+    runtime(dir.path(), 1 << 30).compile(&consumer("(i32.const 0)")).unwrap();
+    for (is_cache_shared, kept) in [(true, 1), (false, 0)] {
+        let cache = Some(dir.path().to_owned());
+        let settings = Settings { cache, is_cache_shared, ..Settings::default() };
+        Runtime::new(settings).unwrap().keep_only(&HashSet::new());
+        assert_eq!(files(dir.path()).len(), kept);
+    }
 }
 
 #[test]

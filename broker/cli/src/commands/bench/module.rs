@@ -15,7 +15,7 @@ use logmill_model::{
     DeploymentName, DeploymentPatch, Message, ModuleLimits, Offset, OutputGrant, StartPosition,
     Timestamp, TopicName, TopicPolicy, Verdict, World,
 };
-use logmill_wasm::{CallContext, Called, CancelFlag, InstanceOptions, Limits, Runtime, Seed};
+use logmill_wasm::{CallContext, Called, CancelFlag, InstanceOptions, Limits, Seed};
 use logmill_wire::DeployRequest;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -239,7 +239,7 @@ fn measure_baseline(
     batch: u32,
     task: Task,
 ) -> Result<(f64, f64)> {
-    let module = Runtime::new(logmill_wasm::Settings::default())?.compile(component)?;
+    let module = crate::code_cache::runtime()?.compile(component)?;
     let config = task.config();
     let limits = Limits::from(ModuleLimits::default());
     let cancel = CancelFlag::default();

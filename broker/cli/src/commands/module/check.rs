@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use itertools::Itertools as _;
 use logmill_model::{World, is_default};
-use logmill_wasm::{Runtime, Settings};
+use logmill_wasm::Runtime;
 use serde::Serialize;
 
 use crate::project::{self, Component};
 use crate::quantity::format_bytes;
-use crate::{Failure, Result, Session};
+use crate::{Failure, Result, Session, code_cache};
 
 /// Check whether the broker would accept a module
 #[derive(Debug, clap::Args)]
@@ -36,6 +36,7 @@ struct Finding {
     #[serde(skip_serializing_if = "is_default")]
     is_stream: bool,
     imports: Vec<String>,
+    /// 0 if the compiled code was cached.
     #[serde(skip_serializing_if = "Option::is_none")]
     compile_ms: Option<u64>,
 }
@@ -43,12 +44,14 @@ struct Finding {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let mut rejection = None;
+        let runtime = code_cache::runtime()?;
         let mut builds = project::Builds::default();
         for module in project::load(&self.path)?.modules {
             let component = builds.component(&module).await?;
-            let finding = tokio::task::spawn_blocking(move || examine(module.name, component))
-                .await
-                .context("the check was canceled")?;
+            let runtime = runtime.clone();
+            let work = move || examine(&runtime, module.name, component);
+            let finding =
+                tokio::task::spawn_blocking(work).await.context("the check was canceled")?;
             session.output.json(&finding)?;
             show(session, &finding)?;
             let Finding { name, reason, .. } = finding;
@@ -60,10 +63,8 @@ impl Args {
     }
 }
 
-/// Compiles without a cache, like a first deploy.
-fn examine(name: String, component: Component) -> Finding {
-    let runtime = Runtime::new(Settings::default());
-    let (module, reason) = match runtime.and_then(|runtime| runtime.compile(&component.bytes)) {
+fn examine(runtime: &Runtime, name: String, component: Component) -> Finding {
+    let (module, reason) = match runtime.compile(&component.bytes) {
         Ok(module) => (Some(module), None),
         Err(error) => (None, Some(error.to_string())),
     };
@@ -93,5 +94,8 @@ fn show(session: &mut Session, finding: &Finding) -> Result<()> {
     output.text(format_args!("  digest    {}", finding.digest))?;
     output.text(format_args!("  exports   {}{timers}", finding.exports.iter().join(", ")))?;
     output.text(format_args!("  imports   {imports}"))?;
-    output.text(format_args!("  compiled  in {compile_ms} ms"))
+    match compile_ms {
+        0 => output.text("  compiled  earlier (cached)"),
+        _ => output.text(format_args!("  compiled  in {compile_ms} ms")),
+    }
 }

@@ -12,16 +12,14 @@ use itertools::Itertools as _;
 use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestedRecord, TestedTimer};
 use logmill_model::{FailureReason, TimeDomain, Timestamp};
-use logmill_wasm::{Runtime, Settings};
 use logmill_wire::{BytesJson, StateJson, TracedVerdict};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::deploy::Flags;
-use crate::project;
 use crate::quantity::{counted, format_bytes};
 use crate::record_json::OutputJson;
-use crate::{Failure, Output, Result, Session, usage};
+use crate::{Failure, Output, Result, Session, code_cache, project, usage};
 use run::{LineResult, Tested};
 use steps::Steps;
 
@@ -64,8 +62,11 @@ impl Args {
             modules.push((module, component.bytes));
         }
         let work = move || -> Result<_> {
-            let runtime = Runtime::new(Settings::default())?;
-            let prepare = |(module, bytes): &(Module, Vec<u8>)| prepare(&runtime, module, bytes);
+            let runtime = code_cache::runtime()?;
+            let modules = modules
+                .into_iter()
+                .map(|(module, bytes)| Ok((module, runtime.compile(&bytes)?)))
+                .collect::<Result<Vec<_>>>()?;
             let mut used = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
             let mut fresh = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
             let outcome = run::run(&mut used, &steps, false)
@@ -102,10 +103,9 @@ impl Args {
     }
 }
 
-fn prepare(runtime: &Runtime, module: &Module, bytes: &[u8]) -> Result<Tested> {
-    let compiled = runtime.compile(bytes)?;
+fn prepare((module, compiled): &(Module, logmill_wasm::Module)) -> Result<Tested> {
     let request = Flags::default().request(module, compiled.description().digest)?;
-    Ok(Tested::new(module.clone(), ModuleTest::new(&request, compiled)?))
+    Ok(Tested::new(module.clone(), ModuleTest::new(&request, compiled.clone())?))
 }
 
 /// Compares the results of a module with the expected ones, or stores them. Returns how many lines differ.
