@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use logmill_build::Project;
-use logmill_build::project::Declarations;
+use logmill_build::project::{Declarations, Source};
 use logmill_client::{Admin, Client};
 use logmill_engine::clock::Clock;
 use logmill_model::{DeploymentName, EnvironmentName, StartPosition, Timestamp, World};
@@ -62,6 +62,17 @@ impl Development {
         Ok(Declarations::load(&self.dir, self.environment.as_str())?)
     }
 
+    /// The directories of the sources: the project's, and the packages of its entry points, which may be above it.
+    fn source_dirs(&self) -> Result<Vec<PathBuf>> {
+        let mut dirs = vec![self.dir.canonicalize()?];
+        for module in Project::new(&self.dir, &self.load()?).modules {
+            if let Source::Entry(entry) = &module.source {
+                dirs.push(entry.package_root(&module.dir)?);
+            }
+        }
+        Ok(dirs)
+    }
+
     /// Applies the project as it is now. Returns the names of its modules, and its input.
     async fn apply(
         &self,
@@ -81,11 +92,13 @@ impl Development {
 pub(super) async fn run(session: &mut Session, project: Development) -> Result<()> {
     let client = session.client().await?;
     let started = Clock::machine().now();
+    // Before the first build, so that an edit during it is noticed.
+    let watched = Watched::new(project.source_dirs()?);
     let (mut names, mut input) = project.apply(session).await?;
     let (sender, mut events) = mpsc::channel(EVENTS_MAX);
     let mut sources = JoinSet::new();
     sources.spawn(poll_counts(client.admin(), sender.clone()));
-    sources.spawn(watch_files(Watched::new(project.dir.clone()), sender.clone()));
+    sources.spawn(watch_files(watched, sender.clone()));
     let keys = sender.clone();
     tokio::task::spawn_blocking(move || read_keys(&keys));
     let mut followed = HashSet::new();
