@@ -1,75 +1,28 @@
 //! The files of the repository that the binary carries, so that it works without a checkout.
 //!
-//! Each is a pair of its path from the root of the repository, and its content.
+//! Each is a pair of its path from the root of the repository, and its content. The build script lists them with
+//! `embedded/walk.rs`.
 
+type Files = &'static [(&'static str, &'static str)];
+
+/// The build script writes calls of this.
 macro_rules! embedded {
-    ($($path:literal),+ $(,)?) => {
-        &[$(($path, include_str!(concat!("../../../", $path)))),+]
+    ($($path:literal),+) => {
+        &[$(($path, include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../", $path)))),+]
     };
 }
 
-/// The module SDK and the WIT package.
-pub(crate) const SDK: &[(&str, &str)] = embedded![
-    "sdk/module/Cargo.toml",
-    "sdk/module/LICENSE",
-    "sdk/module/README.md",
-    "sdk/module/src/batch.rs",
-    "sdk/module/src/bindings.rs",
-    "sdk/module/src/clock.rs",
-    "sdk/module/src/config.rs",
-    "sdk/module/src/consumer.rs",
-    "sdk/module/src/error.rs",
-    "sdk/module/src/filter.rs",
-    "sdk/module/src/guest.rs",
-    "sdk/module/src/http.rs",
-    "sdk/module/src/idempotency.rs",
-    "sdk/module/src/json.rs",
-    "sdk/module/src/lib.rs",
-    "sdk/module/src/log.rs",
-    "sdk/module/src/message.rs",
-    "sdk/module/src/output.rs",
-    "sdk/module/src/random.rs",
-    "sdk/module/src/router.rs",
-    "sdk/module/src/state.rs",
-    "sdk/module/src/stream.rs",
-    "sdk/module/src/stream/codec.rs",
-    "sdk/module/src/stream/join.rs",
-    "sdk/module/src/stream/keyed.rs",
-    "sdk/module/src/stream/name.rs",
-    "sdk/module/src/stream/tables.rs",
-    "sdk/module/src/stream/tests.rs",
-    "sdk/module/src/stream/typed.rs",
-    "sdk/module/src/stream/window.rs",
-    "sdk/module/src/testing.rs",
-    "sdk/module/src/testing/driver.rs",
-    "sdk/module/src/testing/entries.rs",
-    "sdk/module/src/testing/reply.rs",
-    "sdk/module/src/verdict.rs",
-    "sdk/module/wit/module.wit",
-    "wit/module.wit",
-];
+/// The directory of the Rust SDK.
+pub(crate) const RUST_SDK: &str = "sdk/module";
+
+/// The module SDKs of all languages, and the WIT package.
+const SDK: Files = include!(concat!(env!("OUT_DIR"), "/SDK.rs"));
 
 /// The example that the demo runs, without [`DEMO_INPUT`].
-pub(crate) const DEMO: &[(&str, &str)] = embedded![
-    "examples/data/LICENSE-MIT",
-    "examples/data/README.md",
-    "examples/github-triage/README.md",
-    "examples/github-triage/consumer/Cargo.toml",
-    "examples/github-triage/consumer/src/alert.rs",
-    "examples/github-triage/consumer/src/event.rs",
-    "examples/github-triage/consumer/src/lib.rs",
-    "examples/github-triage/consumer/src/tests.rs",
-    "examples/github-triage/consumer/src/triaged.rs",
-    "examples/github-triage/expected-ghosts.ndjson",
-    "examples/github-triage/expected.ndjson",
-    "examples/github-triage/filter/Cargo.toml",
-    "examples/github-triage/filter/src/lib.rs",
-    "examples/github-triage/ghosts.ndjson",
-    "examples/github-triage/logmill.toml",
-    "examples/github-triage/malformed.ndjson",
-    "examples/github-triage/router/Cargo.toml",
-    "examples/github-triage/router/src/lib.rs",
-];
+pub(crate) const DEMO: Files = include!(concat!(env!("OUT_DIR"), "/DEMO.rs"));
+
+/// The templates of `logmill module new`.
+const TEMPLATES: Files = include!(concat!(env!("OUT_DIR"), "/TEMPLATES.rs"));
 
 /// The example's input, compressed with gzip by the build script.
 pub(crate) const DEMO_INPUT: (&str, &[u8]) = (
@@ -77,38 +30,61 @@ pub(crate) const DEMO_INPUT: (&str, &[u8]) = (
     include_bytes!(concat!(env!("OUT_DIR"), "/demo-input.gz")),
 );
 
+/// The SDK in a directory, such as [`RUST_SDK`], and the WIT package.
+pub(crate) fn sdk(dir: &str) -> Vec<(&'static str, &'static str)> {
+    let prefix = format!("{dir}/");
+    let files = SDK.iter().copied();
+    files.filter(|(path, _)| path.starts_with(&prefix) || path.starts_with("wit/")).collect()
+}
+
+/// The files in a directory of `broker/cli/templates`, with their paths from there.
+pub(crate) fn templates(dir: &str) -> Vec<(&'static str, &'static str)> {
+    let prefix = format!("broker/cli/templates/{dir}/");
+    TEMPLATES.iter().filter_map(|&(path, text)| Some((path.strip_prefix(&prefix)?, text))).collect()
+}
+
+#[cfg(test)]
+mod walk;
+
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::path::{Path, PathBuf};
+    use std::path::Path;
 
     use super::*;
 
-    fn files_under(root: &Path, dir: &str, found: &mut Vec<String>) {
-        for entry in fs::read_dir(root.join(dir)).unwrap() {
-            let entry = entry.unwrap();
-            let path = format!("{dir}/{}", entry.file_name().to_str().unwrap());
-            if entry.path().is_dir() {
-                files_under(root, &path, found);
-            } else {
-                found.push(path);
-            }
+    #[test]
+    fn the_embedded_files_are_those_of_the_repository() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        for ((_, dirs), embedded) in walk::GROUPS.into_iter().zip([SDK, DEMO, TEMPLATES]) {
+            let embedded: Vec<&str> = embedded.iter().map(|(path, _)| *path).collect();
+            let existing = walk::walk(&root, dirs).unwrap().files;
+            assert_eq!(existing, embedded, "run `touch broker/cli/build.rs`");
         }
+        assert_eq!(DEMO_INPUT.0, walk::DEMO_INPUT);
     }
 
     #[test]
-    fn all_files_of_the_sdk_and_the_demo_are_embedded() {
-        let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let mut existing = Vec::new();
-        for dir in ["sdk/module", "wit", "examples/data", "examples/github-triage"] {
-            files_under(&root, dir, &mut existing);
+    fn tests_and_outputs_are_neither_embedded_nor_watched() {
+        let root = tempfile::tempdir().unwrap();
+        let sources = ["sdk/bin/build.mjs", "sdk/src/build/main.py", "sdk/src/index.test.ts"];
+        let others = [
+            "sdk/.gitignore",
+            "sdk/build/lib.py",
+            "sdk/dist/index.js",
+            "sdk/node_modules/a/index.js",
+            "sdk/package-lock.json",
+            "sdk/src/__pycache__/a.pyc",
+            "sdk/src/a.egg-info/PKG-INFO",
+            "sdk/tests/test_a.py",
+        ];
+        for file in sources.iter().chain(&others) {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
         }
-        // Such as the `.logmill` of a development broker.
-        existing.retain(|path| !path.contains("/."));
-        existing.sort();
-        let paths = SDK.iter().chain(DEMO).map(|(path, _)| *path);
-        let mut embedded: Vec<&str> = paths.chain([DEMO_INPUT.0]).collect();
-        embedded.sort_unstable();
-        assert_eq!(existing, embedded);
+        let found = walk::walk(root.path(), &["sdk"]).unwrap();
+        assert_eq!(found.files, sources);
+        assert_eq!(found.source_dirs, ["sdk/bin"]);
     }
 }

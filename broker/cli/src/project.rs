@@ -151,17 +151,31 @@ pub(crate) async fn component(module: &Module) -> Result<Component> {
 }
 
 fn build(module: &Module) -> Result<Built> {
-    let spinner = terminal::spinner("{spinner} building {prefix} {wide_msg:.dim}");
-    spinner.set_prefix(module.name.clone());
+    let title = format!("building {}", module.name);
+    with_progress(title, |options| logmill_build::build_module(module, options))
+}
+
+/// Installs what a module in Python, TypeScript or JavaScript needs, and shows the progress on a terminal.
+pub(crate) fn install_dependencies(module: &Module) -> Result<()> {
+    let title = format!("preparing {}", module.name);
+    with_progress(title, |options| logmill_build::install_dependencies(module, options))
+}
+
+fn with_progress<T>(
+    title: String,
+    work: impl FnOnce(&Options<'_>) -> Result<T, logmill_build::Error>,
+) -> Result<T> {
+    let spinner = terminal::spinner("{spinner} {prefix} {wide_msg:.dim}");
+    spinner.set_prefix(title);
     let may_install = |command: &str| spinner.suspend(|| may_install(command));
     let progress = |progress: Progress<'_>| match progress {
         Progress::Note(text) => spinner.suspend(|| terminal::note(text)),
         Progress::Output(line) => spinner.set_message(line.trim().to_owned()),
     };
     let options = Options { may_install: &may_install, progress: &progress, ..Options::default() };
-    let built = logmill_build::build_module(module, &options);
+    let result = work(&options);
     spinner.finish_and_clear();
-    built.map_err(failure)
+    result.map_err(failure)
 }
 
 /// Announces an installation, and prompts for confirmation on a terminal.
@@ -181,6 +195,12 @@ fn failure(error: logmill_build::Error) -> anyhow::Error {
         }
         logmill_build::Error::BuildCommand { module, command, output } => {
             (format!("the module {module} does not build: `{command}` failed"), output)
+        }
+        logmill_build::Error::Builder { file, output } => {
+            (format!("{} does not build", file.display()), output)
+        }
+        logmill_build::Error::Install { dir, output } => {
+            (format!("cannot install the dependencies into {}", dir.display()), output)
         }
         _ => return error.into(),
     };

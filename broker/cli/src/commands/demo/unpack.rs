@@ -22,7 +22,8 @@ pub(super) fn unpack(root: &Path) -> Result<()> {
         .read_to_string(&mut input)
         .context("cannot decompress the demo's input")?;
     let generated = [("Cargo.toml", workspace.as_str()), (input_path, input.as_str())];
-    for (path, text) in generated.iter().chain(embedded::SDK).chain(embedded::DEMO) {
+    let sdk = embedded::sdk(embedded::RUST_SDK);
+    for (path, text) in generated.iter().chain(&sdk).chain(embedded::DEMO) {
         let path = root.join(path);
         update(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }

@@ -1,7 +1,7 @@
 //! `logmill module new`: creates a project ready to build, test and deploy.
 //!
 //! The project includes the module SDK and the WIT package in `vendor/logmill`, so it needs neither
-//! the repository nor a published crate. The manifest of a Rust project is a workspace root, so it may
+//! the repository nor a published package. The manifest of a Rust project is a workspace root, so it may
 //! be inside another workspace.
 
 use std::fs;
@@ -10,19 +10,18 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::{Context as _, ensure};
+use itertools::Itertools as _;
 use logmill_log::storage::is_unused;
 
-use crate::{Result, Session, embedded, usage};
+use crate::error::message;
+use crate::{Result, Session, embedded, project, terminal, usage};
 
 /// The directory of the SDK and the WIT package in a project.
 const VENDOR_DIR: &str = "vendor/logmill";
-const STREAM_TEST: &str = include_str!("../../../templates/stream.test.in");
-const MANIFEST: &str = include_str!("../../../templates/Cargo.toml.in");
-const BUILD_PYTHON: &str = include_str!("../../../templates/build.sh.in");
-const ENTRY_PYTHON: &str = include_str!("../../../templates/entry.py");
-const PACKAGE_JSON: &str = include_str!("../../../templates/package.json.in");
 
 /// Create a module project ready to build, test and deploy
+///
+/// For Python, TypeScript and JavaScript, it also installs the toolchain into the project's `.venv` or `node_modules`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  logmill module new greeter --world consumer\n  logmill dev greeter"
@@ -41,8 +40,36 @@ pub(crate) struct Args {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Lang {
     Rust,
+    #[value(alias = "py")]
     Python,
+    #[value(alias = "typescript")]
+    Ts,
+    #[value(alias = "javascript")]
     Js,
+}
+
+/// What differs between the projects of the languages.
+struct Layout {
+    /// The directory in `templates`. It has `common`, and a directory for each kind.
+    templates: &'static str,
+    /// The directory of the SDK in the repository.
+    sdk: &'static str,
+    /// The `entry` of the project file.
+    entry: Option<&'static str>,
+    /// The command that runs the unit tests in the project's directory.
+    unit_tests: &'static str,
+}
+
+impl Lang {
+    fn layout(self) -> Layout {
+        let (templates, sdk, entry, unit_tests) = match self {
+            Self::Rust => ("rust", embedded::RUST_SDK, None, "cargo test"),
+            Self::Python => ("python", "sdk/python", Some("app.py"), ".venv/bin/pytest"),
+            Self::Ts => ("typescript", "sdk/typescript", Some("src/index.ts"), "npm test"),
+            Self::Js => ("javascript", "sdk/typescript", Some("src/index.js"), "npm test"),
+        };
+        Layout { templates, sdk, entry, unit_tests }
+    }
 }
 
 /// The kind of module that a template has. A stream module is a consumer that also exports timers.
@@ -61,7 +88,6 @@ struct InvalidKind(String);
 impl Kind {
     const ALL: [Self; 4] = [Self::Consumer, Self::Stream, Self::Router, Self::Filter];
 
-    /// With `-module`, this is its world in the WIT package.
     fn as_str(self) -> &'static str {
         match self {
             Self::Consumer => "consumer",
@@ -81,37 +107,6 @@ impl FromStr for Kind {
     }
 }
 
-/// The files that differ between the kinds.
-struct Template {
-    rust: &'static str,
-    python: &'static str,
-    js: &'static str,
-    project: &'static str,
-    input: &'static str,
-    expected: &'static str,
-}
-
-fn template(kind: Kind) -> Template {
-    macro_rules! template {
-        ($world:literal) => {
-            Template {
-                rust: include_str!(concat!("../../../templates/", $world, ".rs")),
-                python: include_str!(concat!("../../../templates/", $world, ".py")),
-                js: include_str!(concat!("../../../templates/", $world, ".js")),
-                project: include_str!(concat!("../../../templates/", $world, ".toml.in")),
-                input: include_str!(concat!("../../../templates/", $world, ".ndjson")),
-                expected: include_str!(concat!("../../../templates/", $world, ".expected.in")),
-            }
-        };
-    }
-    match kind {
-        Kind::Consumer => template!("consumer"),
-        Kind::Stream => template!("stream"),
-        Kind::Router => template!("router"),
-        Kind::Filter => template!("filter"),
-    }
-}
-
 impl Args {
     pub(super) fn run(self, session: &mut Session) -> Result<()> {
         let name = project_name(&self.dir)?;
@@ -119,15 +114,33 @@ impl Args {
         for (path, content) in files(&name, self.world, self.lang) {
             write(&self.dir.join(path), &content)?;
         }
-        let shown = self.dir.display();
+        // Now, so that the unit tests and the editor's type checks work at once.
+        let installed = project::install_dependencies(&project::load(&self.dir)?.modules[0]);
+        if let Err(error) = &installed {
+            terminal::note(&format!("warning: {}", message(error).unwrap_or_default()));
+        }
+        let shown = self.dir.display().to_string();
         let kind = self.world.as_str();
         let noun = if self.world == Kind::Stream { "stream module" } else { kind };
         let created = serde_json::json!({"dir": self.dir, "name": name, "world": kind});
         session.output.json(&created)?;
-        session.output.lines(format_args!(
-            "created {shown}, a {noun}. Next:\n  logmill module test {shown}     to run it on its input\n  logmill module deploy {shown}   to deploy it to the running broker, or\n  logmill dev {shown}             to run it on a development broker"
-        ))
+        let steps = next_steps(&shown, self.lang, installed.is_ok());
+        session.output.lines(format_args!("created {shown}, a {noun}. Next:\n{steps}"))
     }
+}
+
+/// The commands to type next, one on each line.
+fn next_steps(dir: &str, lang: Lang, is_installed: bool) -> String {
+    let install = (format!("logmill module build {dir}"), "to install its dependencies");
+    let others = [
+        (format!("(cd {dir} && {})", lang.layout().unit_tests), "to run its unit tests"),
+        (format!("logmill module test {dir}"), "to run it on its input"),
+        (format!("logmill module deploy {dir}"), "to deploy it to the running broker, or"),
+        (format!("logmill dev {dir}"), "to run it on a development broker"),
+    ];
+    let steps: Vec<_> = (!is_installed).then_some(install).into_iter().chain(others).collect();
+    let width = steps.iter().map(|(command, _)| command.chars().count()).max().unwrap_or_default();
+    steps.iter().map(|(command, purpose)| format!("  {command:width$}   {purpose}")).join("\n")
 }
 
 /// The directory's name, which must be valid for a crate and a deployment.
@@ -157,45 +170,25 @@ fn require_empty(dir: &Path) -> Result<()> {
 }
 
 fn files(name: &str, kind: Kind, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
-    let template = template(kind);
-    let build = match lang {
-        Lang::Rust => "",
-        Lang::Python => "build = \"sh build.sh\"\ncomponent = \"module.wasm\"\n",
-        Lang::Js => {
-            "build = \"[ -d node_modules ] || npm install; npm run build\"\ncomponent = \"module.wasm\"\n"
-        }
-    };
-    let named = |text: &str| {
-        let text = text.replace("{{name}}", name).replace("{{world}}", kind.as_str());
-        text.replace("{{build}}", build).into_bytes()
-    };
-    let mut files: Vec<(PathBuf, Vec<u8>)> = vec![
-        ("logmill.toml".into(), named(template.project)),
-        ("input.ndjson".into(), template.input.into()),
-        ("expected.ndjson".into(), named(template.expected)),
-    ];
-    if kind == Kind::Stream {
-        files.push(("test.ndjson".into(), named(STREAM_TEST)));
-    }
-    let (lang_files, ignored): (&[(&str, &str)], &str) = match lang {
-        Lang::Rust => (&[("Cargo.toml", MANIFEST), ("src/lib.rs", template.rust)], "/target\n"),
-        Lang::Python => (
-            &[("build.sh", BUILD_PYTHON), ("entry.py", ENTRY_PYTHON), ("app.py", template.python)],
-            "/.venv\n__pycache__\n/module.wasm\n",
-        ),
-        Lang::Js => (
-            &[("package.json", PACKAGE_JSON), ("app.js", template.js)],
-            "/node_modules\n/package-lock.json\n/module.wasm\n",
-        ),
-    };
-    files.extend(lang_files.iter().map(|(path, text)| ((*path).into(), named(text))));
-    files.push((".gitignore".into(), format!("{ignored}/.logmill\n").into()));
-    // Other languages only need the interface.
+    let Layout { templates, sdk, entry, .. } = lang.layout();
+    let kind = kind.as_str();
+    let entry = entry.map(|file| format!("entry = \"{file}\"\n")).unwrap_or_default();
+    let dirs =
+        [format!("shared/{kind}"), format!("{templates}/common"), format!("{templates}/{kind}")];
+    let own = dirs.iter().flat_map(|dir| embedded::templates(dir)).map(|(path, text)| {
+        let text = text.replace("{{name}}", name).replace("{{entry}}", &entry);
+        (project_path(path), text.into_bytes())
+    });
+    let vendored = embedded::sdk(sdk).into_iter();
     let vendored =
-        embedded::SDK.iter().filter(|(path, _)| lang == Lang::Rust || path.starts_with("wit/"));
-    let dir = Path::new(VENDOR_DIR);
-    files.extend(vendored.map(|(path, text)| (dir.join(path), (*text).into())));
-    files
+        vendored.map(|(path, text)| (Path::new(VENDOR_DIR).join(path), text.as_bytes().to_vec()));
+    own.chain(vendored).collect()
+}
+
+/// The path that a template gets in a project. Its own name keeps tools from acting on it in the repository.
+fn project_path(template: &str) -> PathBuf {
+    let path = Path::new(template.strip_suffix(".in").unwrap_or(template));
+    if path.ends_with("gitignore") { path.with_file_name(".gitignore") } else { path.to_owned() }
 }
 
 /// Writes a Rust project with this source, and with dependencies besides the SDK.
@@ -234,23 +227,58 @@ mod tests {
 
     #[test]
     fn a_project_includes_everything_that_its_build_needs() {
-        for kind in Kind::ALL {
-            let files = files("greeter", kind, Lang::Rust);
-            for expected in [
-                "Cargo.toml",
-                "src/lib.rs",
-                "vendor/logmill/sdk/module/Cargo.toml",
-                "vendor/logmill/sdk/module/src/lib.rs",
-                "vendor/logmill/sdk/module/wit/module.wit",
-                "vendor/logmill/wit/module.wit",
-            ] {
-                assert!(files.iter().any(|(path, _)| path == Path::new(expected)), "{expected}");
-            }
-            for (path, content) in &files {
-                let text = String::from_utf8_lossy(content);
-                assert!(!text.contains("{{"), "a name is missing in {}", path.display());
+        for (lang, manifest, source) in [
+            (Lang::Rust, "Cargo.toml", "src/lib.rs"),
+            (Lang::Python, "pyproject.toml", "app.py"),
+            (Lang::Ts, "package.json", "src/index.ts"),
+            (Lang::Js, "package.json", "src/index.js"),
+        ] {
+            let sdk = format!("{VENDOR_DIR}/{}", lang.layout().sdk);
+            for kind in Kind::ALL {
+                let files = files("greeter", kind, lang);
+                for expected in [
+                    manifest,
+                    source,
+                    ".gitignore",
+                    "logmill.toml",
+                    "input.ndjson",
+                    "expected.ndjson",
+                    format!("{sdk}/{manifest}").as_str(),
+                    format!("{sdk}/README.md").as_str(),
+                    format!("{sdk}/wit/module.wit").as_str(),
+                    "vendor/logmill/wit/module.wit",
+                ] {
+                    let count =
+                        files.iter().filter(|(path, _)| path == Path::new(expected)).count();
+                    assert_eq!(count, 1, "{expected} in {lang:?} {kind:?}");
+                }
+                for (path, content) in files.iter().filter(|(path, _)| !path.starts_with("vendor"))
+                {
+                    let text = String::from_utf8_lossy(content);
+                    assert!(!text.contains("{{"), "a name is missing in {}", path.display());
+                }
             }
         }
+    }
+
+    #[test]
+    fn languages_have_short_and_long_names() {
+        for (names, lang) in [
+            (["python", "py"], Lang::Python),
+            (["ts", "typescript"], Lang::Ts),
+            (["js", "javascript"], Lang::Js),
+        ] {
+            for name in names {
+                assert_eq!(<Lang as clap::ValueEnum>::from_str(name, false), Ok(lang));
+            }
+        }
+    }
+
+    #[test]
+    fn a_missing_installation_precedes_the_unit_tests() {
+        let first = |is_installed| next_steps("m", Lang::Python, is_installed);
+        assert!(first(true).starts_with("  (cd m && .venv/bin/pytest)   to run"));
+        assert!(first(false).starts_with("  logmill module build m "));
     }
 
     #[test]
