@@ -18,6 +18,10 @@ async fn run_without_checkout(dir: &Path, args: &[impl AsRef<OsStr>]) -> Command
     // The harness and Cargo add directories of the checkout to these.
     command.env("PATH", std::env::var_os("PATH").unwrap()).env_remove("LD_LIBRARY_PATH");
     command.env_remove("PWD").env_remove("OLDPWD");
+    // `languages.rs` installs the toolchains of the other languages.
+    if args.iter().any(|arg| arg.as_ref() == "--lang") {
+        command.env("LOGMILL_NO_INSTALL", "1");
+    }
     let result = CommandResult::run(command.args(args).current_dir(dir), b"").await.ok();
 
     let calls = std::fs::read_to_string(trace.path()).unwrap();
@@ -44,8 +48,7 @@ async fn the_demo_needs_no_checkout() {
 async fn a_new_module_needs_no_checkout() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
-    // `languages.rs` builds the other two, with tools that are installed in the checkout.
-    for lang in ["rust", "python", "js"] {
+    for lang in ["rust", "python", "ts", "js"] {
         let name = format!("in-{lang}");
         run_without_checkout(dir, &["module", "new", name.as_str(), "--lang", lang]).await;
         assert!(dir.join(name).join("vendor/logmill/wit/module.wit").is_file());

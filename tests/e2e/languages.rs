@@ -1,22 +1,220 @@
-//! Examples in other languages, built and deployed from their project files.
+//! Modules in Python, TypeScript and JavaScript: new projects, and examples with their own build commands.
+//!
+//! A component takes about a minute to build and compile, so each language builds one, unless `LOGMILL_SOAK` is set.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 use logmill_tests::expected::{Expected, outputs};
-use logmill_tests::{Broker, example, require};
+use logmill_tests::{Broker, CommandResult, example, read_all, require, search_path, soaks, text};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::process::Command;
 
 use crate::PROGRAM;
 
+/// Extends the consumer template. For the value `probe`, it outputs the time and two random values.
+const PYTHON_PROBE: &str = r#"
+import csv, random, time, uuid
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import app
+import logmill
+
+[template] = [
+    value for value in vars(app).values()
+    if isinstance(value, type) and issubclass(value, logmill.Consumer) and value.__module__ == "app"
+]
+
+class Probe(template):
+    def handle(self, message):
+        if message.value != b"probe":
+            return super().handle(message)
+        # These import modules or read files on first use.
+        summer = datetime.strptime("1 Jul 2024", "%d %b %Y").replace(tzinfo=ZoneInfo("Europe/Prague"))
+        assert summer.utcoffset() == timedelta(hours=2)
+        assert "\u010d".encode("cp1250") == b"\xe8"
+        assert list(csv.reader(['a,"b,c"'])) == [["a", "b,c"]]
+        print("handled")
+        value = f"{time.time_ns() // 1000000} {uuid.uuid4()} {random.random()}"
+        return logmill.Done(logmill.Output(value=value))
+"#;
+
+/// Like [`PYTHON_PROBE`], for both TypeScript and JavaScript.
+const NODE_PROBE: &str = r#"
+import { Verdict } from "@logmill/module";
+import Template from "./index.js";
+
+export class Probe extends Template {
+  handle(message) {
+    if (new TextDecoder().decode(message.value) !== "probe") return super.handle(message);
+    console.log("handled");
+    return Verdict.done({ value: `${Date.now()} ${crypto.randomUUID()} ${Math.random()}` });
+  }
+}
+"#;
+
 #[tokio::test]
-#[ignore = "needs componentize-py"]
-async fn the_python_example_has_its_expected_outputs() {
-    require("componentize-py");
-    assert_expected_outputs("python-scorer", "score", "payments.ndjson --key-from /card").await;
+#[ignore = "needs python3"]
+async fn new_python_projects_pass_their_tests_and_deploy() {
+    require("python3");
+    let project = Project::new("python").await;
+    project.check_kinds(&[".venv/bin/pytest", ".venv/bin/mypy --strict app.py test_app.py"]).await;
+    project.check_probe("app.py", "probe.py", PYTHON_PROBE).await;
+
+    project.edit("pyproject.toml", "dependencies = [", r#"dependencies = ["pydantic==2.11.7", "#);
+    project.edit("probe.py", "import app", "import app, pydantic");
+    let failed = project.logmill("module build .").await;
+    assert_eq!(failed.code, Some(1), "{failed}");
+    for part in ["pydantic", "native", "probe.py does not build"] {
+        assert!(failed.stderr.contains(part), "{part}: {failed}");
+    }
 }
 
 #[tokio::test]
-#[ignore = "needs componentize-js"]
-async fn the_javascript_example_has_its_expected_outputs() {
-    require("componentize-js");
-    assert_expected_outputs("js-redactor", "redact", "tickets.ndjson").await;
+#[ignore = "needs npm"]
+async fn new_typescript_projects_pass_their_tests_and_deploy() {
+    require("npm");
+    let project = Project::new("ts").await;
+    project.check_kinds(&["npm test", "node_modules/.bin/tsc --noEmit"]).await;
+    project.check_probe("src/index.ts", "src/probe.ts", NODE_PROBE).await;
+}
+
+#[tokio::test]
+#[ignore = "needs npm"]
+async fn new_javascript_projects_pass_their_tests_and_deploy() {
+    require("npm");
+    let project = Project::new("js").await;
+    project.check_kinds(&["npm test", "npm run --if-present typecheck"]).await;
+    project.check_probe("src/index.js", "src/probe.js", NODE_PROBE).await;
+}
+
+/// A new project named `m`, with a cache of its own.
+struct Project {
+    lang: &'static str,
+    dir: PathBuf,
+    cache: PathBuf,
+    _parent: TempDir,
+}
+
+impl Project {
+    async fn new(lang: &'static str) -> Self {
+        let parent = tempfile::tempdir().unwrap();
+        let created = PROGRAM.run_in(parent.path(), &["module", "new", "m", "--lang", lang]).await;
+        let created = created.ok();
+        assert!(created.stderr.contains("installing the toolchain"), "{created}");
+        assert!(!created.stderr.contains("warning"), "{created}");
+        let dir = parent.path().join("m");
+        Self { lang, dir, cache: parent.path().join("cache"), _parent: parent }
+    }
+
+    async fn logmill(&self, line: &str) -> CommandResult {
+        let mut command = PROGRAM.command();
+        command.args(line.split(' ')).current_dir(&self.dir).env("XDG_CACHE_HOME", &self.cache);
+        CommandResult::run(&mut command, b"").await
+    }
+
+    fn edit(&self, file: &str, from: &str, to: &str) {
+        let text = fs::read_to_string(self.dir.join(file)).unwrap();
+        assert!(text.contains(from), "{file} has no {from:?}");
+        fs::write(self.dir.join(file), text.replacen(from, to, 1)).unwrap();
+    }
+
+    /// Runs the commands on the template of each kind, in one installation. The consumer's files remain.
+    async fn check_kinds(&self, commands: &[&str]) {
+        for kind in ["stream", "router", "filter", "consumer"] {
+            let other = tempfile::tempdir().unwrap();
+            let mut new = PROGRAM.command();
+            new.args(["module", "new", "m", "--lang", self.lang, "--world", kind]);
+            new.current_dir(other.path()).env("LOGMILL_NO_INSTALL", "1");
+            CommandResult::run(&mut new, b"").await.ok();
+            let mut copy = Command::new("cp");
+            copy.arg("-R").arg(other.path().join("m/.")).arg(&self.dir);
+            CommandResult::run(&mut copy, b"").await.ok();
+
+            for line in commands {
+                let mut command = Command::new("sh");
+                command.args(["-c", line]).current_dir(&self.dir).env("PATH", search_path());
+                // Python would take a file of the same size and second for the one that it has compiled.
+                command.env("PYTHONDONTWRITEBYTECODE", "1").kill_on_drop(true);
+                CommandResult::run(&mut command, b"").await.ok();
+            }
+            if soaks() {
+                self.logmill("module test .").await.ok();
+                let broker = Broker::start(PROGRAM).await;
+                self.deploy(&broker).await;
+            }
+        }
+    }
+
+    async fn deploy(&self, broker: &Broker) {
+        let data = broker.data().path().display();
+        self.logmill(&format!("module deploy . --connect {data}")).await.ok();
+        broker.running("m").await;
+    }
+
+    /// Tests and deploys the consumer as the base class of a probe.
+    async fn check_probe(&self, template: &str, file: &str, source: &str) {
+        fs::write(self.dir.join(file), source).unwrap();
+        self.edit("logmill.toml", template, &format!("{file}:Probe"));
+        let tested = self.logmill("module test .").await.ok();
+        assert!(tested.stdout.contains("3 results as expected"), "{tested}");
+        assert!(!tested.stderr.contains("updating"), "{tested}");
+
+        // A build or a compilation replaces its file in the cache.
+        let cached = || {
+            ["guests/packages", "compiled"].map(|dir| inodes(&self.cache.join("logmill").join(dir)))
+        };
+        let before = cached();
+        assert!(before.iter().all(|files| !files.is_empty()), "{before:?}");
+        assert_eq!(self.logmill("module test .").await.ok().stderr, "");
+        let checked: Value = self.logmill("module check . -o json").await.ok().json_line();
+        assert_eq!(checked["compile_ms"], 0);
+        assert_eq!(cached(), before);
+
+        let broker = Broker::start(PROGRAM).await;
+        self.deploy(&broker).await;
+        assert_host_functions_work(&broker).await;
+    }
+}
+
+fn inodes(dir: &Path) -> BTreeMap<PathBuf, u64> {
+    let files = fs::read_dir(dir).unwrap().map(Result::unwrap);
+    files.map(|file| (file.path(), file.metadata().unwrap().ino())).collect()
+}
+
+/// The deployed probe has a clock, random numbers and a log.
+async fn assert_host_functions_work(broker: &Broker) {
+    for _instance in 0..2 {
+        broker.run("module resume m").await.ok();
+        broker.produce("m.in", &["probe", "probe"]).await;
+        let counts = broker.settled("m").await.counts;
+        assert_eq!(counts.dead_lettered, 0, "{}", broker.run("module logs m").await);
+        broker.run("module pause m").await.ok();
+    }
+    let mut random = BTreeSet::new();
+    for output in read_all(&broker.client().await, "m.out").await {
+        let mut words = text(&output.record).split(' ').map(str::to_owned);
+        assert_eq!(words.next().unwrap(), output.record.create_ts.0.to_string());
+        random.extend(words);
+    }
+    assert_eq!(random.len(), 8, "{random:?}");
+    assert!(broker.run("module logs m").await.ok().stdout.contains("handled"));
+    assert_eq!(broker.json::<Value>("replay m --from earliest").await["differences"], 0);
+}
+
+#[tokio::test]
+#[ignore = "needs componentize-py"]
+async fn examples_with_a_build_command_have_their_expected_outputs() {
+    require("componentize-py");
+    assert_expected_outputs("python-scorer", "score", "payments.ndjson --key-from /card").await;
+    if soaks() {
+        require("npm");
+        assert_expected_outputs("js-redactor", "redact", "tickets.ndjson").await;
+    }
 }
 
 async fn assert_expected_outputs(dir: &str, deployment: &str, input: &str) {

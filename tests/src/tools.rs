@@ -10,11 +10,10 @@ use std::path::PathBuf;
 use crate::repository;
 
 /// Where `tests/tools/install` puts programs, relative to the repository.
-const DIRECTORIES: [&str; 4] = [
+const DIRECTORIES: [&str; 3] = [
     "target/tools/python/bin",
     "target/tools/node/node_modules/.bin",
     "target/tools/seaweedfs/bin",
-    "examples/js-redactor/node_modules/.bin",
 ];
 
 /// Returns the path of an external program, preferring the pinned version.
