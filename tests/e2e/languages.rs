@@ -62,6 +62,7 @@ export class Probe extends Template {
 async fn new_python_projects_pass_their_tests_and_deploy() {
     require("python3");
     let project = Project::new("python").await;
+    project.shell(".venv/bin/python -m pip install --quiet mypy==2.5.0").await;
     project.check_kinds(&[".venv/bin/pytest", ".venv/bin/mypy --strict app.py test_app.py"]).await;
     project.check_probe("app.py", "probe.py", PYTHON_PROBE).await;
 
@@ -117,6 +118,14 @@ impl Project {
         CommandResult::run(&mut command, b"").await
     }
 
+    async fn shell(&self, line: &str) {
+        let mut command = Command::new("sh");
+        command.args(["-c", line]).current_dir(&self.dir).env("PATH", search_path());
+        // Python would use the cached bytecode of a file with the same size and time in seconds.
+        command.env("PYTHONDONTWRITEBYTECODE", "1").kill_on_drop(true);
+        CommandResult::run(&mut command, b"").await.ok();
+    }
+
     fn edit(&self, file: &str, from: &str, to: &str) {
         let text = fs::read_to_string(self.dir.join(file)).unwrap();
         assert!(text.contains(from), "{file} has no {from:?}");
@@ -136,11 +145,7 @@ impl Project {
             CommandResult::run(&mut copy, b"").await.ok();
 
             for line in commands {
-                let mut command = Command::new("sh");
-                command.args(["-c", line]).current_dir(&self.dir).env("PATH", search_path());
-                // Python would take a file of the same size and second for the one that it has compiled.
-                command.env("PYTHONDONTWRITEBYTECODE", "1").kill_on_drop(true);
-                CommandResult::run(&mut command, b"").await.ok();
+                self.shell(line).await;
             }
             if soaks() {
                 self.logmill("module test .").await.ok();
