@@ -1,0 +1,61 @@
+"""Write Logmill modules in Python.
+
+A module is a subclass of `Consumer`, `StreamModule`, `Router` or `Filter`. `logmill.testing` runs
+it in unit tests, and `logmill module deploy` builds it into a WebAssembly component.
+"""
+
+from . import clock, http, idempotency, json, keyed, log, random, state
+from ._codec import Codec
+from ._config import Config, ConfigError
+from ._join import IntervalJoin, Pair
+from ._message import Message, Output
+from ._module import Consumer, Filter, Router, StreamModule
+from ._table import Table
+from ._typed import MapState, ValueState
+from ._verdict import DeadLetter, Done, Drop, Retry, Verdict
+from ._window import Hopping, Late, Sessions, Tumbling, Window
+from .idempotency import Claim, Position
+from .json import DecodeError
+from .keyed import Due, Entry, TimeDomain, Timer
+
+__all__ = [
+    "Claim",
+    "Codec",
+    "Config",
+    "ConfigError",
+    "Consumer",
+    "DeadLetter",
+    "DecodeError",
+    "Done",
+    "Drop",
+    "Due",
+    "Entry",
+    "Filter",
+    "Hopping",
+    "IntervalJoin",
+    "Late",
+    "MapState",
+    "Message",
+    "Output",
+    "Pair",
+    "Position",
+    "Retry",
+    "Router",
+    "Sessions",
+    "StreamModule",
+    "Table",
+    "TimeDomain",
+    "Timer",
+    "Tumbling",
+    "ValueState",
+    "Verdict",
+    "Window",
+    "clock",
+    "http",
+    "idempotency",
+    "json",
+    "keyed",
+    "log",
+    "random",
+    "state",
+]

@@ -1,0 +1,55 @@
+"""Calls a module's methods and checks their results, in a component and in tests alike."""
+
+from collections.abc import Callable, Iterable
+from types import CoroutineType
+from typing import Any
+
+from . import _host, _trace
+from ._convert import wrong_type
+from ._message import Message, Output
+from ._module import Filter, Router
+from ._verdict import DeadLetter, Done, Drop, Retry, Verdict
+from .log import Level
+
+_VERDICTS = (Done, Retry, DeadLetter, Drop)
+
+
+def decide(handler: Callable[[Any], object], argument: object) -> Verdict:
+    """Calls `handle` or `on_timer`."""
+    verdict = handler(argument)
+    if isinstance(verdict, _VERDICTS):
+        return verdict
+    raise _wrong_result(handler, "Done, Retry, DeadLetter or Drop", verdict)
+
+
+def route(router: Router, message: Message) -> list[Output]:
+    result: object = router.route(message)
+    if not isinstance(result, Iterable):
+        raise _wrong_result(router.route, "a list of Outputs", result)
+    outputs = list(result)
+    for output in outputs:
+        if not isinstance(output, Output):
+            raise _wrong_result(router.route, "a list of Outputs only", output)
+    return outputs
+
+
+def matches(module: Filter, message: Message) -> bool:
+    result: object = module.matches(message)
+    if isinstance(result, bool):
+        return result
+    raise _wrong_result(module.matches, "True or False", result)
+
+
+def report(error: BaseException, handler: object) -> str:
+    """Logs the complete trace of an exception, and returns the text of the failed attempt."""
+    trace = _trace.Trace(error, handler)
+    _host.current.write_log(Level.ERROR, trace.complete())
+    return trace.brief()
+
+
+def _wrong_result(handler: object, expected: str, result: object) -> TypeError:
+    name = getattr(handler, "__name__", "the handler")
+    if isinstance(result, CoroutineType):
+        result.close()
+        return TypeError(f"{name} must not be async")
+    return wrong_type(f"the result of {name}", expected, result)

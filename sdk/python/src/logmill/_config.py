@@ -1,0 +1,67 @@
+"""The deployment's configuration for the module."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeVar, overload
+
+from ._convert import to_text
+from ._message import UNSET
+
+T = TypeVar("T")
+D = TypeVar("D")
+
+
+class ConfigError(KeyError):
+    """A setting is missing or invalid."""
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+class Config(Mapping[str, str]):
+    """The settings from `[deploy.config]` or `--config NAME=VALUE`. All values are text.
+
+    `config[name]` raises `ConfigError` if the setting is missing, which fails the deployment.
+    """
+
+    def __init__(self, settings: Mapping[str, str] | Iterable[tuple[str, str]] = ()) -> None:
+        self._settings: dict[str, str] = {}
+        for name, value in settings.items() if isinstance(settings, Mapping) else settings:
+            self._settings.setdefault(name, to_text(f"config {name}", value))
+
+    def __getitem__(self, name: str) -> str:
+        if name not in self._settings:
+            raise ConfigError(
+                f'the module needs the config "{name}"; deploy with --config {name}=VALUE'
+            )
+        return self._settings[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._settings)
+
+    def __len__(self) -> int:
+        return len(self._settings)
+
+    def __repr__(self) -> str:
+        return f"Config({self._settings!r})"
+
+    @overload
+    def parse(self, name: str, parser: Callable[[str], T]) -> T: ...
+    @overload
+    def parse(self, name: str, parser: Callable[[str], T], default: D) -> T | D: ...
+    def parse(self, name: str, parser: Callable[[str], Any], default: object = UNSET) -> Any:
+        """Converts a setting with `int`, `Decimal` or any other function; `bool` reads `true`
+        and `false`. Raises `ConfigError` if it is invalid, or missing without a default.
+        """
+        if default is not UNSET and name not in self._settings:
+            return default
+        text = self[name]
+        try:
+            return _parse_bool(text) if parser is bool else parser(text)
+        except (ValueError, ArithmeticError) as error:
+            raise ConfigError(f"invalid config {name}={text}: {error}") from None
+
+
+def _parse_bool(text: str) -> bool:
+    if text not in ("true", "false"):
+        raise ValueError("expected true or false")
+    return text == "true"

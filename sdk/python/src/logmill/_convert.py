@@ -1,0 +1,89 @@
+"""Checks and converts the author's values.
+
+The bindings trap on a value of the wrong type, so each is checked where the author passes it.
+"""
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta, timezone
+from typing import TypeAlias
+
+Data: TypeAlias = str | bytes | bytearray | memoryview
+"""Bytes, or text that is stored as UTF-8."""
+
+Headers: TypeAlias = Mapping[str, Data] | Iterable[tuple[str, Data]]
+
+U64_MAX = (1 << 64) - 1
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_MILLISECOND = timedelta(milliseconds=1)
+_DATETIME_MS_MAX = (datetime.max.replace(tzinfo=timezone.utc) - _EPOCH) // _MILLISECOND
+
+
+def wrong_type(what: str, expected: str, value: object) -> TypeError:
+    found = "None" if value is None else type(value).__name__
+    return TypeError(f"{what} must be {expected}, got {found}")
+
+
+def to_bytes(what: str, value: object) -> bytes:
+    if type(value) is bytes:
+        return value
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    raise wrong_type(what, "str or bytes", value)
+
+
+def to_text(what: str, value: object) -> str:
+    if not isinstance(value, str):
+        raise wrong_type(what, "str", value)
+    value.encode()  # Rejects lone surrogates.
+    return value
+
+
+def printable(text: str) -> str:
+    """Escapes lone surrogates, which UTF-8 cannot encode."""
+    return text if text.isascii() else text.encode(errors="backslashreplace").decode()
+
+
+def to_unsigned(what: str, value: object, bits: int = 64) -> int:
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise wrong_type(what, "int", value)
+    if not 0 <= value < 1 << bits:
+        raise ValueError(f"{what} must be between 0 and {(1 << bits) - 1}, got {value}")
+    return value
+
+
+def to_headers(headers: Headers) -> tuple[tuple[str, bytes], ...]:
+    if not headers:
+        return ()
+    pairs = headers.items() if isinstance(headers, Mapping) else headers
+    return tuple(
+        (to_text("a header name", name), to_bytes(f"header {name!r}", value))
+        for name, value in pairs
+    )
+
+
+def duration_ms(what: str, value: object) -> int:
+    if not isinstance(value, timedelta):
+        raise wrong_type(what, "a timedelta", value)
+    if value.days < 0:
+        raise ValueError(f"{what} must not be negative, got {value.total_seconds()} s")
+    return value // _MILLISECOND
+
+
+def time_ms(what: str, value: object) -> int:
+    """Converts an aware datetime, or milliseconds since the Unix epoch."""
+    if isinstance(value, int):
+        return to_unsigned(what, value)
+    if not isinstance(value, datetime):
+        raise wrong_type(what, "a datetime or int milliseconds", value)
+    if value.utcoffset() is None:
+        raise ValueError(f"{what} must have a time zone, got {value}")
+    if value < _EPOCH:
+        raise ValueError(f"{what} must not be before 1970, got {value}")
+    return (value - _EPOCH) // _MILLISECOND
+
+
+def to_datetime(ms: int) -> datetime:
+    """In UTC. Saturates at the end of the year 9999."""
+    return _EPOCH + _MILLISECOND * min(ms, _DATETIME_MS_MAX)

@@ -1,0 +1,41 @@
+"""Makes the standard library's random numbers and UUIDs depend on the current call alone."""
+
+import os
+import random
+import uuid
+from collections.abc import Callable
+from contextlib import ExitStack
+
+_seed = random.Random.seed
+# `uuid` remembers these to keep its results ascending. Not all exist before Python 3.14.
+_UUID_HISTORY = {
+    "_node": None,
+    "_last_timestamp": None,
+    "_last_timestamp_v6": None,
+    "_last_timestamp_v7": None,
+    "_last_counter_v7": 0,
+}
+
+
+def redirect(urandom: Callable[[int], bytes]) -> ExitStack:
+    """Makes `urandom` the source of all entropy, until the result is closed."""
+
+    def seed(self: random.Random, a: int | None = None, version: int = 2) -> None:
+        _seed(self, int.from_bytes(urandom(32), "big") if a is None else a, version)
+
+    undo = ExitStack()
+    for owner, name, value in [
+        (os, "urandom", urandom),
+        (random, "_urandom", urandom),
+        (random.Random, "seed", seed),
+        # Without a way to find a MAC address, `uuid1` uses a random node.
+        (uuid, "_GETTERS", []),
+    ]:
+        undo.callback(setattr, owner, name, getattr(owner, name))
+        setattr(owner, name, value)
+    return undo
+
+
+def forget_uuids() -> None:
+    """Call it before each call of the module."""
+    vars(uuid).update(_UUID_HISTORY)

@@ -1,0 +1,155 @@
+"""Connects `random`, `logging` and `print` to the current call."""
+
+import io
+import logging
+import random
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from .. import _entropy, _host, log
+from .._convert import to_unsigned
+from ..log import Level
+
+_LINE_CHARACTERS_MAX = 64 << 10
+
+
+class _CallRandom(random.Random):
+    """The generator behind the functions of `random`. It is seeded at its first use in a call,
+    since seeding takes as long as a small call.
+    """
+
+    is_stale = True
+    gauss_next: float | None
+
+    def seed(self, a: Any = None, version: int = 2) -> None:
+        # componentize-py calls this without a seed before `init`, when there is no broker yet.
+        self.is_stale = a is None
+        self.gauss_next = None
+        if a is not None:
+            super().seed(a, version)
+
+    def setstate(self, state: tuple[Any, ...]) -> None:
+        self.is_stale = False
+        super().setstate(state)
+
+    def getstate(self) -> tuple[Any, ...]:
+        self._refresh()
+        return super().getstate()
+
+    def random(self) -> float:
+        self._refresh()
+        return super().random()
+
+    def getrandbits(self, k: int, /) -> int:
+        self._refresh()
+        return super().getrandbits(k)
+
+    def _refresh(self) -> None:
+        if self.is_stale:
+            self.seed(int.from_bytes(_urandom(32), "big"))
+
+
+class _Lines(io.TextIOBase):
+    """Writes each line to the module's log."""
+
+    encoding = "utf-8"
+
+    def __init__(self, level: Level) -> None:
+        self._level = level
+        self.rest = ""
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, text: str) -> int:
+        *lines, self.rest = (self.rest + text).split("\n")
+        for line in lines:
+            self._log(line)
+        if len(self.rest) > _LINE_CHARACTERS_MAX:
+            self.end_line()
+        return len(text)
+
+    def end_line(self) -> None:
+        line, self.rest = self.rest, ""
+        self._log(line)
+
+    def _log(self, line: str) -> None:
+        # The builder has shown what the module prints at import.
+        if _is_running:
+            log.write(self._level, line)
+
+
+_generator = _CallRandom(0)
+_streams = (_Lines(Level.INFO), _Lines(Level.WARN))
+_import_sources: list[random.Random] = []
+_is_running = False
+
+
+def install() -> None:
+    """Call it before the author's code is imported."""
+    _entropy.redirect(_urandom)
+    for name in random.__all__:
+        if isinstance(getattr(getattr(random, name), "__self__", None), random.Random):
+            setattr(random, name, getattr(_generator, name))
+    sys.stdout, sys.stderr = _streams
+    logging.root.setLevel(logging.INFO)
+    logging.lastResort = log.Handler()
+
+
+def start() -> None:
+    """Call it once the broker is available."""
+    global _is_running
+    _is_running = True
+
+
+def adopt_logging() -> None:
+    """Replaces the root logger's handlers for standard streams, so that lines keep their level.
+
+    Call it after the module's `__init__`: `logging.basicConfig` does nothing if there is a handler.
+    """
+    handler = log.Handler()
+    for old in list(logging.root.handlers):
+        if isinstance(old, logging.StreamHandler) and old.stream in _streams:
+            logging.root.removeHandler(old)
+            handler.setLevel(old.level)
+            handler.filters = old.filters
+            if old.formatter and old.formatter._fmt != logging.BASIC_FORMAT:
+                handler.setFormatter(old.formatter)
+    logging.root.addHandler(handler)
+
+
+def end_call() -> None:
+    """Forgets what a call, or the import, has left behind."""
+    _generator.seed()
+    _entropy.forget_uuids()
+    for stream in _streams:
+        if stream.rest:
+            stream.end_line()
+
+
+@contextmanager
+def importing(name: str) -> Iterator[None]:
+    """Gives a module fixed random numbers while it is imported.
+
+    Otherwise they would differ between builds, and a lazy import would shift the numbers of the
+    one call in which it happens.
+    """
+    state = random.Random.getstate(_generator)
+    was_stale = _generator.is_stale
+    _generator.seed()
+    _import_sources.append(random.Random(name))
+    try:
+        yield
+    finally:
+        _import_sources.pop()
+        _generator.setstate(state)
+        _generator.is_stale = was_stale
+
+
+def _urandom(size: int, /) -> bytes:
+    size = to_unsigned("size", size, 32)
+    if _import_sources:
+        return _import_sources[-1].randbytes(size)
+    return _host.current.random_bytes(size)

@@ -1,0 +1,56 @@
+"""The functions of the broker. A component and `logmill.testing` each implement them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NoReturn, Protocol, cast
+
+if TYPE_CHECKING:
+    from .http import Request
+    from .idempotency import Position
+    from .keyed import Due, Entry
+    from .log import Level
+
+
+class Host(Protocol):
+    """The imports of the WIT package. Callers have checked all arguments."""
+
+    def write_log(self, level: Level, text: str, /) -> None: ...
+    def now_ms(self) -> int: ...
+    def random_bytes(self, count: int, /) -> bytes: ...
+    def state_get(self, key: str, /) -> bytes | None: ...
+    def state_set(self, key: str, value: bytes, /) -> None: ...
+    def state_delete(self, key: str, /) -> None: ...
+    def claim_key(self, key: str, /) -> Position | None: ...
+    def http_send(self, request: Request, /) -> None: ...
+    def keyed_get(self, name: str, /) -> bytes | None: ...
+    def keyed_set(self, name: str, value: bytes, due: Due | None, /) -> None: ...
+    def keyed_delete(self, name: str, /) -> None: ...
+    def keyed_scan(self, prefix: str, after: str | None, limit: int, /) -> list[Entry]: ...
+    def event_time_ms(self) -> int: ...
+    def watermark_ms(self) -> int: ...
+    def processing_time_ms(self) -> int: ...
+    def table_get(self, topic: str, key: bytes, /) -> bytes | None: ...
+
+
+class _Absent:
+    """The host outside of calls. It only accepts log lines, and prints them."""
+
+    def write_log(self, level: Level, text: str) -> None:
+        print(f"{level.name}: {text}")
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise RuntimeError(
+            "the broker is only available during a call of the module, not at import; "
+            "in a test, use TestDriver or `with TestHost():` from logmill.testing"
+        )
+
+
+def unavailable(interface: str) -> RuntimeError:
+    """The error for an interface that the module's world lacks."""
+    kinds = "StreamModule" if interface in ("keyed", "tables") else "Consumer or StreamModule"
+    return RuntimeError(f"only a {kinds} can use {interface}")
+
+
+current = cast(Host, _Absent())

@@ -1,0 +1,184 @@
+"""Interval joins, with the entries of the Rust SDK.
+
+Each record is stored as `NAME/SIDE/TIME/TOPIC/PARTITION/OFFSET`, and scans the other side. If one
+call cannot finish the scan, the timer `NAME/resume/SIDE/...` continues it, and the stored record
+notes the last name that its scan has passed. Of two records, the one whose scan passes the other
+second emits their pair. So each pair is emitted once, even if records arrive during a scan.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Generic, TypeVar
+
+from . import keyed
+from ._codec import Codec, codec_for, decode, join_fields, split_fields
+from ._convert import U64_MAX, duration_ms, to_datetime, wrong_type
+from ._message import Message, Output, size_of
+from ._owner import Owner
+from ._verdict import Done, Verdict
+from ._window import REJECTIONS, Late
+from .keyed import Due, TimeDomain, Timer
+
+L = TypeVar("L")
+R = TypeVar("R")
+
+_STEP_RECORDS_MAX = 1000
+# A call stops once it has read and produced this much; the broker allows 4 MiB of outputs.
+_STEP_BYTES_MAX = 1 << 20
+# How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While
+# they are in the past, they fire before any record is handled or expires.
+_RESUME_LEAD_MS = 10_000
+_ID = tuple[int, str]
+
+
+@dataclass(frozen=True)
+class Pair(Generic[L, R]):
+    """Two records with the same key that an `IntervalJoin` has matched."""
+
+    key: bytes
+    left: L
+    right: R
+    left_time_ms: int
+    right_time_ms: int
+    is_late: bool
+    """Whether the record that caused the pair was late; see `Late.EMIT`."""
+
+    @property
+    def left_time(self) -> datetime:
+        """The event time of the left record."""
+        return to_datetime(self.left_time_ms)
+
+    @property
+    def right_time(self) -> datetime:
+        """The event time of the right record."""
+        return to_datetime(self.right_time_ms)
+
+
+@dataclass(frozen=True)
+class _Side:
+    section: str
+    codec: Codec[Any]
+    reach_ms: int
+    """How much later than its records their partners may be."""
+
+
+@dataclass(frozen=True)
+class _Scan:
+    """A record that scans the other side."""
+
+    own: _Side
+    other: _Side
+    key: bytes
+    id: tuple[int, str]
+    """Its event time and its position."""
+    data: bytes
+    is_late: bool
+
+
+class IntervalJoin(Owner, Generic[L, R]):
+    """An inner join by key: pairs each left record with the right records from `before` earlier to
+    `after` later in event time, inclusive. A bound of None keeps that side's partners forever.
+
+    `emit` returns the output for a pair, or None to skip it. One call pairs at most 1,000 records
+    or about 1 MiB. The rest follows in timers, so pass the join's timers to `resume`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        left: type[L] | Codec[L],
+        right: type[R] | Codec[R],
+        *,
+        before: timedelta | None,
+        after: timedelta | None,
+        emit: Callable[[Pair[L, R]], Output | None],
+        late: Late = Late.DEAD_LETTER,
+    ) -> None:
+        super().__init__(name)
+        before_ms = U64_MAX if before is None else duration_ms("before", before)
+        after_ms = U64_MAX if after is None else duration_ms("after", after)
+        self._left = _Side("left/", codec_for(left), after_ms)
+        self._right = _Side("right/", codec_for(right), before_ms)
+        self._emit = emit
+        self._rejection = REJECTIONS.get(Late(late))
+
+    def left(self, message: Message, value: L) -> Verdict:
+        """Stores a value for the current record on the left side. Returns `Done` with the outputs
+        of its pairs, or the verdict of the `Late` policy. Call it at most once for each record.
+        """
+        return self._begin(self._left, self._right, message, value)
+
+    def right(self, message: Message, value: R) -> Verdict:
+        """Like `left`, for the right side."""
+        return self._begin(self._right, self._left, message, value)
+
+    def resume(self, timer: Timer) -> Verdict:
+        """Continues with the pairs of a record. Raises `ValueError` for another owner's timer."""
+        is_left = timer.name.startswith(f"{self.name}/resume/left/")
+        own, other = (self._left, self._right) if is_left else (self._right, self._left)
+        id = self._key(f"resume/{own.section}", _ID, timer.name)
+        is_late, cursor, data = split_fields(timer.name, timer.value, 3)
+        scan = _Scan(own, other, timer.key, id, data, is_late == b"true")
+        return self._step(scan, cursor.decode(), timer)
+
+    def _begin(self, own: _Side, other: _Side, message: Message, value: object) -> Verdict:
+        time_ms = keyed.event_time_ms()
+        if message.offset is None:
+            raise ValueError("the record has no offset")
+        is_late = other.reach_ms != U64_MAX and time_ms < keyed.watermark_ms()
+        if is_late and self._rejection:
+            return self._rejection
+        id = (time_ms, f"{message.topic}/{message.partition}/{message.offset}")
+        # Without a key, the broker fails the attempt at the first access to an entry.
+        scan = _Scan(own, other, message.key or b"", id, own.codec.encode(value), is_late)
+        # A time alone sorts before all names with that time.
+        cursor = self._entry(other.section, int, max(time_ms - other.reach_ms, 0))
+        return self._step(scan, cursor, None)
+
+    def _step(self, scan: _Scan, cursor: str, timer: Timer | None) -> Verdict:
+        """Pairs a record with as many of the other side as one call may, and stores it."""
+        own, other = scan.own, scan.other
+        name = self._entry(own.section, _ID, scan.id)
+        value = decode(own.codec, scan.data, name)
+        last_ms = scan.id[0] + own.reach_ms
+        expiry = Due.expiry(last_ms, TimeDomain.EVENT) if last_ms < U64_MAX else None
+        outputs: list[Output] = []
+        size = 0
+        entries = keyed.entries(f"{self.name}/{other.section}", after=cursor)
+        for count, entry in enumerate(entries):
+            other_ms, _ = self._key(other.section, _ID, entry.name)
+            if other_ms > last_ms:
+                break
+            if count == _STEP_RECORDS_MAX or size >= _STEP_BYTES_MAX:
+                stored = join_fields(cursor.encode(), scan.data)
+                keyed.set(name, stored, expiry)
+                self._set_timer(scan, stored, timer)
+                return Done(*outputs)
+            passed, data = split_fields(entry.name, entry.value, 2)
+            if not passed or passed.decode() >= name:
+                partner = decode(other.codec, data, entry.name)
+                if output := self._pair(scan, value, partner, other_ms):
+                    size += size_of(output)
+                    outputs.append(output)
+            size += len(entry.value)
+            cursor = entry.name
+        keyed.set(name, join_fields(b"", scan.data), expiry)
+        return Done(*outputs)
+
+    def _pair(self, scan: _Scan, value: Any, partner: Any, other_ms: int) -> Output | None:
+        if scan.own is self._left:
+            pair = Pair(scan.key, value, partner, scan.id[0], other_ms, scan.is_late)
+        else:
+            pair = Pair(scan.key, partner, value, other_ms, scan.id[0], scan.is_late)
+        output = self._emit(pair)
+        if output is not None and not isinstance(output, Output):
+            raise wrong_type("the result of emit", "an Output or None", output)
+        return output
+
+    def _set_timer(self, scan: _Scan, stored: bytes, last: Timer | None) -> None:
+        at_ms = last.at_ms + 1 if last else max(keyed.processing_time_ms() - _RESUME_LEAD_MS, 0)
+        name = self._entry(f"resume/{scan.own.section}", _ID, scan.id)
+        keyed.set(
+            name, join_fields(b"true" if scan.is_late else b"false", stored), Due.timer(at_ms)
+        )

@@ -1,0 +1,168 @@
+"""Formats an exception as the text of a failed attempt. No absolute path appears in it."""
+
+import inspect
+import linecache
+import os
+import traceback
+from dataclasses import dataclass
+from itertools import groupby
+
+from ._convert import printable
+
+BRIEF_BYTES_MAX = 1024
+"""The broker keeps this much of a failed attempt's text."""
+_MESSAGE_BYTES_MAX = 400
+_LINE_BYTES_MAX = 200
+# A call may log 64 KiB, so a trace is bounded too.
+_COMPLETE_MESSAGE_BYTES_MAX = 8 << 10
+_COMPLETE_BYTES_MAX = 48 << 10
+_CAUSES_MAX = 16
+
+_SDK = os.path.dirname(__file__) + os.sep
+_STDLIB = os.path.dirname(traceback.__file__) + os.sep
+
+
+@dataclass(frozen=True)
+class Frame:
+    file: str
+    line: int
+    function: str
+    source: str
+    is_authors: bool
+
+    def __str__(self) -> str:
+        text = f'  File "{self.file}", line {self.line}, in {self.function}'
+        return f"{text}: {self.source}" if self.source else text
+
+
+class Trace:
+    """An exception and its causes. Without a frame of the author, the location is `handler`."""
+
+    def __init__(self, error: BaseException, handler: object = None, root: str = os.curdir) -> None:
+        self._root = root
+        self._errors = [(each, self._frames(each)) for each in chain(error)]
+        frames = self._errors[0][1]
+        if not any(frame.is_authors for frame in frames):
+            code = getattr(inspect.unwrap(handler) if callable(handler) else None, "__code__", None)
+            if code and (frame := self._frame(code.co_filename, code.co_firstlineno, code.co_name)):
+                frames.insert(0, frame)
+
+    @property
+    def frames(self) -> list[Frame]:
+        """Those of the exception itself, innermost last."""
+        return self._errors[0][1]
+
+    def complete(self) -> str:
+        """The exception and then each cause, with their frames."""
+        lines = []
+        for index, (error, frames) in enumerate(self._errors):
+            heading = _heading(error, frames, _COMPLETE_MESSAGE_BYTES_MAX)
+            lines.append(f"Caused by {heading}" if index else heading)
+            notes = getattr(error, "__notes__", ())
+            lines += [f"  Note: {_one_line(note)}" for note in notes if isinstance(note, str)]
+            lines += _fit(_stack(frames), _COMPLETE_BYTES_MAX // len(self._errors))
+        return _shorten("\n".join(lines), _COMPLETE_BYTES_MAX + _COMPLETE_MESSAGE_BYTES_MAX)
+
+    def brief(self) -> str:
+        """At most 1 KiB: the exception, its outer and inner frames, and its root cause."""
+        heading = _heading(*self._errors[0], _MESSAGE_BYTES_MAX)
+        causes = [
+            f"Caused by {_heading(error, frames, _LINE_BYTES_MAX // 2)}"
+            for error, frames in self._errors[1:][-1:]
+        ]
+        room = BRIEF_BYTES_MAX - _size([heading, *causes])
+        lines = [heading, *_fit(_stack(self.frames), room), *causes]
+        return _shorten("\n".join(lines), BRIEF_BYTES_MAX)
+
+    def _frames(self, error: BaseException) -> list[Frame]:
+        frames = (
+            self._frame(frame.f_code.co_filename, line or 0, frame.f_code.co_name)
+            for frame, line in traceback.walk_tb(error.__traceback__)
+        )
+        found = [frame for frame in frames if frame]
+        if isinstance(error, SyntaxError) and error.filename and error.lineno:
+            found += filter(None, [self._frame(error.filename, error.lineno, "<module>")])
+        return found
+
+    def _frame(self, path: str, line: int, function: str) -> Frame | None:
+        if path.startswith((_SDK, "<")):
+            return None
+        _, packages, inside = path.rpartition(f"site-packages{os.sep}")
+        if packages:
+            return Frame(f"<site-packages>/{_slashes(inside)}", line, function, "", False)
+        if path.startswith(_STDLIB):
+            return Frame(f"<stdlib>/{_slashes(path[len(_STDLIB) :])}", line, function, "", False)
+        source = linecache.getline(path, line).strip()
+        if os.path.isabs(path):
+            inside = path.removeprefix(os.path.abspath(self._root) + os.sep)
+            path = os.path.basename(path) if inside == path else inside
+        return Frame(_slashes(path), line, function, source, True)
+
+
+def chain(error: BaseException) -> list[BaseException]:
+    """An exception and its causes. The members of an exception group count as causes."""
+    found = [error]
+    for each in found:
+        context = None if each.__suppress_context__ else each.__context__
+        members = getattr(each, "exceptions", ())
+        causes = [*(members if isinstance(members, tuple) else ()), each.__cause__ or context]
+        for cause in causes:
+            is_new = all(cause is not seen for seen in found)
+            if isinstance(cause, BaseException) and is_new and len(found) <= _CAUSES_MAX:
+                found.append(cause)
+    return found
+
+
+def _heading(error: BaseException, frames: list[Frame], message_bytes_max: int) -> str:
+    try:
+        message = str(error.msg) if isinstance(error, SyntaxError) else str(error)
+    except BaseException:
+        message = "<str() failed>"
+    if isinstance(error, ImportError) and error.path:
+        message = message.replace(f" ({error.path})", "")
+    text = type(error).__name__ + (f": {_one_line(message)}" if message else "")
+    text = _shorten(text, message_bytes_max)
+    own = [frame for frame in frames if frame.is_authors]
+    return f"{text} ({printable(own[-1].file)}:{own[-1].line})" if own else text
+
+
+def _stack(frames: list[Frame]) -> list[str]:
+    lines = []
+    for frame, run in groupby(frames):
+        lines.append(_shorten(str(frame), _LINE_BYTES_MAX))
+        if repeats := len(list(run)) - 1:
+            lines.append(f"  [Previous line repeated {repeats} more times]")
+    return lines
+
+
+def _fit(lines: list[str], room: int) -> list[str]:
+    """Omits lines from the middle until the rest has at most `room` bytes."""
+    if _size(lines) <= room:
+        return lines
+    room -= _size([f"  [{len(lines)} lines omitted]"])
+    start, end = 0, len(lines)
+    while True:
+        takes_inner = len(lines) - end <= start
+        room -= _size([lines[end - 1 if takes_inner else start]])
+        if room < 0:
+            return [*lines[:start], f"  [{end - start} lines omitted]", *lines[end:]]
+        start, end = (start, end - 1) if takes_inner else (start + 1, end)
+
+
+def _size(lines: list[str]) -> int:
+    return sum(len(line.encode()) + 1 for line in lines)
+
+
+def _shorten(text: str, bytes_max: int) -> str:
+    data = printable(text[: bytes_max + 1]).encode()
+    if len(data) <= bytes_max:
+        return data.decode()
+    return data[: bytes_max - 3].decode(errors="ignore") + "..."
+
+
+def _one_line(text: str) -> str:
+    return " ".join(line.strip() for line in text.splitlines() if line.strip())
+
+
+def _slashes(path: str) -> str:
+    return path.replace(os.sep, "/")

@@ -1,0 +1,159 @@
+"""Typed state per key: a value, or a sorted map."""
+
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from itertools import chain
+from typing import Any, Generic, TypeVar, overload
+
+from . import keyed
+from ._codec import Codec, codec_for, decode
+from ._convert import U64_MAX, duration_ms, wrong_type
+from ._owner import Owner, check_key_type, clock_ms, current_ms
+from .keyed import Due, Entry, TimeDomain, Timer
+
+T = TypeVar("T")
+K = TypeVar("K")
+D = TypeVar("D")
+
+
+class _State(Owner, Generic[T]):
+    def __init__(
+        self,
+        name: str,
+        type: type[T] | Codec[T],
+        *,
+        ttl: timedelta | None = None,
+        domain: TimeDomain = TimeDomain.PROCESSING,
+    ) -> None:
+        super().__init__(name)
+        if not isinstance(domain, TimeDomain):
+            raise wrong_type("domain", "a TimeDomain", domain)
+        self._codec = codec_for(type)
+        self._ttl_ms = None if ttl is None else duration_ms("ttl", ttl)
+        self._domain = domain
+
+    def _load(self, name: str, default: D) -> T | D:
+        data = keyed.get(name)
+        return default if data is None else decode(self._codec, data, name)
+
+    def _store(self, name: str, value: T, due: Due | None) -> T:
+        if due is None and self._ttl_ms is not None:
+            # An out-of-order record must not write an entry that has already expired.
+            from_ms = max(current_ms(self._domain), clock_ms(self._domain))
+            due = Due.expiry(min(from_ms + self._ttl_ms, U64_MAX), self._domain)
+        keyed.set(name, self._codec.encode(value), due)
+        return value
+
+
+class ValueState(_State[T]):
+    """One value for each record key: `ValueState("balance", int)`.
+
+    With `ttl`, the value expires that long after it was last written, in the time of `domain`. In
+    event time, that counts from the record's time, or from the watermark if that is later.
+    """
+
+    @overload
+    def get(self) -> T | None: ...
+    @overload
+    def get(self, default: T) -> T: ...
+    def get(self, default: Any = None) -> Any:
+        """Returns a copy of the value, or `default`. To change the value, call `set`."""
+        return self._load(self.name, default)
+
+    def set(self, value: T, due: Due | None = None) -> None:
+        """Replaces the value. `due` is a timer or expiry that replaces the time to live."""
+        self._store(self.name, value, due)
+
+    def update(self, change: Callable[[T], T], default: T) -> T:
+        """Sets and returns the result of `change` for the value, or for `default`."""
+        return self._store(self.name, change(self._load(self.name, default)), None)
+
+    def delete(self) -> None:
+        """Removes the value, which cancels its timer."""
+        keyed.delete(self.name)
+
+    def fired(self, timer: Timer) -> T:
+        """Returns the value of a timer. Raises `ValueError` if this state does not own it."""
+        if timer.name != self.name:
+            raise self._foreign(timer.name)
+        return decode(self._codec, timer.value, timer.name)
+
+
+class MapState(_State[T], Generic[K, T]):
+    """A sorted map for each record key: `MapState("cart", str, int)`.
+
+    Keys are `str`, non-negative `int`, or pairs of an `int` and another key. Each value is an entry
+    with its own due time, so the cost of an access does not depend on the map's size. `ttl` and
+    `domain` apply to each value as in `ValueState`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        key_type: type[K],
+        type: type[T] | Codec[T],
+        *,
+        ttl: timedelta | None = None,
+        domain: TimeDomain = TimeDomain.PROCESSING,
+    ) -> None:
+        super().__init__(name, type, ttl=ttl, domain=domain)
+        check_key_type(key_type)
+        self._key_type = key_type
+
+    @overload
+    def get(self, key: K) -> T | None: ...
+    @overload
+    def get(self, key: K, default: T) -> T: ...
+    def get(self, key: K, default: Any = None) -> Any:
+        """Returns a copy of the value of a key, or `default`."""
+        return self._load(self._name(key), default)
+
+    def set(self, key: K, value: T, due: Due | None = None) -> None:
+        """Replaces the value of a key. `due` is a timer or expiry instead of the time to live."""
+        self._store(self._name(key), value, due)
+
+    def set_if_absent(self, key: K, value: T) -> bool:
+        """Sets a key unless it has a value, and returns whether it did."""
+        if key in self:
+            return False
+        self.set(key, value)
+        return True
+
+    def update(self, key: K, change: Callable[[T], T], default: T) -> T:
+        """Sets and returns the result of `change` for the value of a key, or for `default`."""
+        name = self._name(key)
+        return self._store(name, change(self._load(name, default)), None)
+
+    def delete(self, key: K) -> None:
+        """Removes a key, if it exists, which cancels its timer."""
+        keyed.delete(self._name(key))
+
+    def items(self, start: K | None = None, stop: K | None = None) -> Iterator[tuple[K, T]]:
+        """Iterates over the keys from `start` up to but not including `stop`, in ascending order.
+        It reads pages as it goes.
+        """
+        after = None if start is None else self._name(start)
+        end = None if stop is None else self._name(stop)
+        first = []
+        if after is not None and (data := keyed.get(after)) is not None:
+            first.append(Entry(after, data))
+        for name, data in chain(first, keyed.entries(f"{self.name}/", after=after)):
+            if end is not None and name >= end:
+                return
+            yield self._pair(name, data)
+
+    def fired(self, timer: Timer) -> tuple[K, T]:
+        """Returns the key and value of a timer. Raises `ValueError` if this map does not own it."""
+        return self._pair(timer.name, timer.value)
+
+    def __contains__(self, key: K) -> bool:
+        return keyed.get(self._name(key)) is not None
+
+    def __iter__(self) -> Iterator[K]:
+        return (key for key, _ in self.items())
+
+    def _name(self, key: K) -> str:
+        return self._entry("", self._key_type, key)
+
+    def _pair(self, name: str, data: bytes) -> tuple[K, T]:
+        return self._key("", self._key_type, name), decode(self._codec, data, name)

@@ -1,0 +1,50 @@
+"""The command line of the builder. The working directory is the package root."""
+
+import argparse
+import sys
+import tempfile
+from importlib.util import find_spec
+from pathlib import Path
+
+from . import BuildError
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m logmill.build", description="Build a module into a WebAssembly component."
+    )
+    parser.add_argument("entry", help="the module's file, such as app.py or app.py:Ledger")
+    parser.add_argument("--out", type=Path, required=True, help="where to write the component")
+    parser.add_argument("--inputs", type=Path, help="where to list the files that it depends on")
+    arguments = parser.parse_args()
+    sys.dont_write_bytecode = True
+    try:
+        _build(arguments.entry, arguments.out.absolute(), arguments.inputs)
+    except (BuildError, OSError) as error:
+        print(error, file=sys.stderr)
+        return 1
+    return 0
+
+
+def _build(entry: str, out: Path, inputs_file: Path | None) -> None:
+    root = Path.cwd()
+    # `python -m` searches the working directory first, where a file could shadow the builder's.
+    sys.path[:] = [path for path in sys.path if Path(path).absolute() != root]
+    if not find_spec("componentize_py") or not find_spec("packaging"):
+        raise BuildError(
+            'the build tools are missing; add "logmill-module[build]" to the dependency group '
+            "`dev` in pyproject.toml"
+        )
+    from ._component import componentize
+    from ._stage import prepare
+
+    with tempfile.TemporaryDirectory(prefix="logmill-build-") as directory:
+        stage = prepare(root, entry, Path(directory).resolve())
+        componentize(stage, out)
+    if inputs_file:
+        lines = "".join(f"{path}\n" for path in sorted(stage.inputs))
+        (root / inputs_file).write_text(lines, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

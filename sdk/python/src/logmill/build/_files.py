@@ -1,0 +1,33 @@
+"""Selects and copies the files of a package."""
+
+import shutil
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+
+def walk(path: Path) -> Iterator[Path]:
+    """A file, or the files below a directory except for tests, caches and environments."""
+    if path.is_file():
+        yield path
+    elif path.is_dir() and not (path / "pyvenv.cfg").exists():
+        for child in sorted(path.iterdir()):
+            is_hidden = child.name.startswith(".") or child.name in ("__pycache__", "node_modules")
+            if not is_hidden and not is_test(child) and child.suffix != ".wasm":
+                yield from walk(child)
+
+
+def is_test(path: Path) -> bool:
+    name = path.name
+    is_module = path.suffix == ".py" and (name.startswith("test_") or name.endswith("_test.py"))
+    return is_module or name in ("tests", "conftest.py")
+
+
+def is_native(path: Path) -> bool:
+    return not {".so", ".pyd", ".dylib", ".dll"}.isdisjoint(path.suffixes)
+
+
+def copy(files: Mapping[str, Path], to: Path) -> None:
+    for inside, source in files.items():
+        target = to / inside
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, target)

@@ -1,0 +1,44 @@
+"""Lets a consumer do something only once."""
+
+from dataclasses import dataclass
+
+from . import _host
+from ._convert import to_text
+
+__all__ = ["Claim", "Position", "claim_key"]
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Position:
+    """The position of a record."""
+
+    topic: str
+    partition: int
+    offset: int
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """The result of `claim_key`. It is true if this record has claimed the key."""
+
+    seen: Position | None
+    """The record that claimed the key earlier, within the deployment's window."""
+
+    @property
+    def is_first(self) -> bool:
+        """Whether the key is new."""
+        return self.seen is None
+
+    def __bool__(self) -> bool:
+        return self.seen is None
+
+
+def claim_key(key: str) -> Claim:
+    """Claims a key of 1 to 1,024 bytes for this record.
+
+    The claim is committed if the verdict is `Done` or `Drop`; any other verdict releases the key.
+    Keys are shared by all topics and partitions of the deployment. If another record in flight
+    claims the same key, this does not return: the broker aborts the call, without counting an
+    attempt, and repeats it once that record has its outcome.
+    """
+    return Claim(_host.current.claim_key(to_text("an idempotency key", key)))

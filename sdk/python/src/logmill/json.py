@@ -1,0 +1,397 @@
+"""Converts between JSON and typed values.
+
+| type | JSON |
+|---|---|
+| `None`, `bool`, `int`, `float`, `str` | the same; `1` is a `float`, but `1.0` is no `int` |
+| dataclass, `TypedDict` | object; unknown members are ignored |
+| `list`, `tuple`, `NamedTuple`, `set`, `frozenset` | array |
+| `dict` | object; keys may also be `int`, `UUID`, `date` or an enum |
+| `datetime`, `date` | RFC 3339 string; a `datetime` needs an offset |
+| `Decimal` | string; a number is read exactly too |
+| `UUID` | string |
+| enum, `Literal` | the value |
+| union | the first member that fits |
+| `Any` | anything |
+"""
+
+import dataclasses
+import json
+import math
+import re
+import sys
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from itertools import accumulate
+from types import NoneType, UnionType
+from typing import Any, NoReturn, TypeVar, overload
+from uuid import UUID
+
+__all__ = ["DecodeError", "decode", "encode"]
+
+T = TypeVar("T")
+_Reader = Callable[[Any], Any]
+
+
+class DecodeError(ValueError):
+    """Data does not have the expected form. Reads like `items[0].cents: expected an integer`."""
+
+    def __init__(self, problem: str, path: str = "") -> None:
+        super().__init__(problem)
+        self.problem = problem
+        self.path = path
+        """Where in a JSON document the problem is, such as `.items[0].cents`."""
+
+    def __str__(self) -> str:
+        return f"{self.path.removeprefix('.')}: {self.problem}" if self.path else self.problem
+
+
+@overload
+def decode(data: str | bytes) -> Any: ...
+@overload
+def decode(data: str | bytes, type: type[T]) -> T: ...
+@overload
+def decode(data: str | bytes, type: object) -> Any: ...
+def decode(data: str | bytes, type: Any = Any) -> Any:
+    """Parses JSON as a `type`. Raises `DecodeError` if it is not one or has more than 128 levels
+    of nesting, and `TypeError` if the type has no JSON form.
+    """
+    parser = _UNTYPED if type is Any else _TYPED
+    try:
+        text = data if isinstance(data, str) else data.decode()
+        _check_depth(text)
+        plain = parser.decode(text)
+    except ValueError as error:
+        raise DecodeError(f"invalid JSON: {error}") from None
+    return _reader(type)(plain)
+
+
+def encode(value: object, type: object = Any) -> bytes:
+    """Returns compact JSON in UTF-8.
+
+    Raises `TypeError` or `ValueError` if the value has no JSON form, or if `decode` could not read
+    the result as a `type`.
+    """
+    plain = _to_plain(value)
+    try:
+        _reader(type)(plain)
+    except DecodeError as error:
+        raise TypeError(f"the value is not a valid {_name(type)}: {error}") from None
+    return _ENCODER.encode(plain).encode()
+
+
+class _Number(float):
+    """A number with a fraction, which keeps its digits in case it is read as a `Decimal`."""
+
+    __slots__ = ("text",)
+    text: str
+
+
+def _parse_number(text: str) -> _Number:
+    number = _Number(text)
+    number.text = text
+    return number
+
+
+def _check_depth(text: str) -> None:
+    """The parser recurses in C, where a stack overflow is a trap instead of a `RecursionError`."""
+    if text.count("[") + text.count("{") <= _DEPTH_MAX:
+        return
+    steps = (1 if bracket in "[{" else -1 for bracket in _NOT_BRACKETS.sub("", text))
+    if max(accumulate(steps), default=0) > _DEPTH_MAX:
+        raise ValueError(f"more than {_DEPTH_MAX} levels of nesting")
+
+
+def _reject_constant(text: str) -> NoReturn:
+    raise ValueError(f"{text} is not a number")
+
+
+_UNTYPED = json.JSONDecoder(parse_constant=_reject_constant)
+_TYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_number)
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+_DEPTH_MAX = 128
+_NOT_BRACKETS = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"?|[^][{}"]+', re.DOTALL)
+_SCALARS = frozenset((NoneType, bool, int, float, str))
+_RFC_3339 = re.compile(r"(\d{4}-\d\d-\d\d)[Tt ](\d\d:\d\d:\d\d)(?:\.(\d+))?([Zz]|[+-]\d\d:\d\d)")
+
+
+def _to_plain(value: Any) -> Any:
+    if type(value) in _SCALARS:
+        return value
+    if hasattr(type(value), "__dataclass_fields__"):
+        fields = dataclasses.fields(value)
+        return {field.name: _to_plain(getattr(value, field.name)) for field in fields}
+    if isinstance(value, (list, tuple)):
+        return [_to_plain(item) for item in value]
+    if isinstance(value, Mapping):
+        return {_to_key(key): _to_plain(item) for key, item in value.items()}
+    if isinstance(value, Enum):
+        return _to_plain(value.value)
+    if isinstance(value, datetime) and value.utcoffset() is None:
+        raise ValueError(f"a datetime must have a time zone, got {value}")
+    if isinstance(value, date):
+        return value.isoformat().replace("+00:00", "Z")
+    if isinstance(value, (Decimal, UUID)):
+        return str(value)
+    if isinstance(value, (set, frozenset)):
+        return sorted(map(_to_plain, value), key=_ENCODER.encode)
+    if isinstance(value, (str, int, float)):
+        return value
+    raise TypeError(f"{type(value).__name__} has no JSON form")
+
+
+def _to_key(key: object) -> str:
+    plain = _to_plain(key)
+    if isinstance(plain, bool) or not isinstance(plain, (str, int)):
+        raise TypeError(f"{type(key).__name__} cannot be the key of a JSON object")
+    return str(plain)
+
+
+# One for each type that the module's source names.
+_readers: dict[object, _Reader] = {}
+
+
+def _reader(hint: Any) -> _Reader:
+    # Unions are equal regardless of the order of their members, which matters here.
+    key = hint if hint is Any or isinstance(hint, type) else (hint, repr(hint))
+    if key not in _readers:
+        _readers[key] = _new_reader(hint)
+    return _readers[key]
+
+
+def _new_reader(hint: Any) -> _Reader:
+    origin = typing.get_origin(hint) or hint
+    arguments = typing.get_args(hint)
+    if hint is Any or hint is object:
+        return lambda value: value
+    if hint in _SIMPLE:
+        return _SIMPLE[hint]
+    if origin is typing.Annotated or _name(origin) in ("Required", "NotRequired", "ReadOnly"):
+        return _reader(arguments[0])
+    if isinstance(hint, typing.NewType):
+        return _reader(hint.__supertype__)
+    if type(hint).__name__ == "TypeAliasType":
+        return lambda value: _reader(hint.__value__)(value)
+    if origin in (typing.Union, UnionType):
+        return _union_reader(arguments)
+    if origin is typing.Literal:
+        return _choice_reader(arguments)
+    if origin is tuple and arguments and arguments[-1] is not ...:
+        return _tuple_reader(arguments, lambda *items: items)
+    if origin in (list, tuple, set, frozenset, Sequence):
+        return _array_reader(arguments[0] if arguments else Any, origin)
+    if origin in (dict, Mapping):
+        return _dict_reader(*arguments or (str, Any))
+    if isinstance(hint, type):
+        if issubclass(hint, Enum):
+            return _choice_reader(tuple(hint))
+        if dataclasses.is_dataclass(hint) or hasattr(hint, "__required_keys__"):
+            return _object_reader(hint)
+        if issubclass(hint, tuple) and hasattr(hint, "_fields"):
+            return _tuple_reader(tuple(typing.get_type_hints(hint).values()), hint)
+    raise TypeError(f"{_name(hint)} has no JSON form")
+
+
+def _name(hint: Any) -> str:
+    name = None if typing.get_args(hint) else getattr(hint, "__name__", None)
+    return name or str(hint)
+
+
+def _expected(what: str, value: object) -> DecodeError:
+    containers: dict[type, str] = {list: "an array", dict: "an object"}
+    found = containers.get(type(value)) or json.dumps(value)
+    return DecodeError(f"expected {what}, got {found if len(found) <= 40 else found[:37] + '...'}")
+
+
+def _at(step: str | int, read: _Reader, value: object) -> Any:
+    try:
+        return read(value)
+    except DecodeError as error:
+        error.path = (f"[{step}]" if isinstance(step, int) else f".{step}") + error.path
+        raise
+
+
+def _exact_reader(kind: type, what: str) -> _Reader:
+    def read(value: object) -> object:
+        if type(value) is kind or (isinstance(value, kind) and not isinstance(value, bool)):
+            return value
+        raise _expected(what, value)
+
+    return read
+
+
+def _parsing_reader(kinds: tuple[type, ...], what: str, parse: _Reader) -> _Reader:
+    def read(value: object) -> object:
+        try:
+            if isinstance(value, kinds) and not isinstance(value, bool):
+                return parse(value)
+        except (ValueError, ArithmeticError):
+            pass
+        raise _expected(what, value)
+
+    return read
+
+
+def _parse_float(value: float) -> float:
+    if not math.isfinite(value):
+        raise ValueError(value)
+    return float(value)
+
+
+def _parse_decimal(value: object) -> Decimal:
+    number = Decimal(value.text if isinstance(value, _Number) else str(value))
+    if not number.is_finite():
+        raise ValueError(value)
+    return number
+
+
+def _parse_datetime(text: str) -> datetime:
+    # `fromisoformat` accepts different forms in each version of Python.
+    match = _RFC_3339.fullmatch(text)
+    if not match:
+        raise ValueError(text)
+    day, time, fraction, offset = match.groups("")
+    offset = offset.upper().replace("Z", "+00:00")
+    return datetime.fromisoformat(f"{day}T{time}.{fraction:0<6.6}{offset}")
+
+
+_SIMPLE: dict[object, _Reader] = {
+    None: _exact_reader(NoneType, "null"),
+    NoneType: _exact_reader(NoneType, "null"),
+    bool: _exact_reader(bool, "true or false"),
+    int: _exact_reader(int, "an integer"),
+    str: _exact_reader(str, "a string"),
+    float: _parsing_reader((int, float), "a number", _parse_float),
+    Decimal: _parsing_reader((str, int, float), "a decimal number", _parse_decimal),
+    datetime: _parsing_reader((str,), "a time such as 2030-01-31T12:00:00Z", _parse_datetime),
+    date: _parsing_reader((str,), "a date such as 2030-01-31", date.fromisoformat),
+    UUID: _parsing_reader((str,), "a UUID", UUID),
+}
+
+
+def _choice_reader(choices: tuple[object, ...]) -> _Reader:
+    pairs = [(_to_plain(choice), choice) for choice in choices]
+
+    def read(value: object) -> object:
+        for plain, choice in pairs:
+            if plain == value and isinstance(plain, bool) == isinstance(value, bool):
+                return choice
+        raise _expected(" or ".join(json.dumps(plain) for plain, _ in pairs), value)
+
+    return read
+
+
+def _union_reader(members: tuple[object, ...]) -> _Reader:
+    readers = [(_name(member), _reader(member)) for member in members if member is not NoneType]
+    is_optional = len(readers) < len(members)
+
+    def read(value: object) -> object:
+        if value is None and is_optional:
+            return None
+        if len(readers) == 1:
+            return readers[0][1](value)
+        problems = []
+        for name, read_member in readers:
+            try:
+                return read_member(value)
+            except DecodeError as error:
+                problems.append(f"{name} ({error})")
+        raise DecodeError(f"is neither {' nor '.join(problems)}")
+
+    return read
+
+
+def _array_reader(item_hint: object, kind: Any) -> _Reader:
+    read_item = _reader(item_hint)
+    collect = list if kind is Sequence else kind
+
+    def read(value: object) -> object:
+        if not isinstance(value, list):
+            raise _expected("an array", value)
+        return collect([_at(index, read_item, item) for index, item in enumerate(value)])
+
+    return read
+
+
+def _tuple_reader(hints: tuple[object, ...], create: Callable[..., object]) -> _Reader:
+    def read(value: object) -> object:
+        if not isinstance(value, list) or len(value) != len(hints):
+            raise _expected(f"an array of {len(hints)} items", value)
+        return create(
+            *[_at(index, _reader(hints[index]), item) for index, item in enumerate(value)]
+        )
+
+    return read
+
+
+def _dict_reader(key_hint: Any, item_hint: object) -> _Reader:
+    read_text = _reader(key_hint)
+    read_item = _reader(item_hint)
+
+    def read_key(key: str) -> object:
+        try:
+            return read_text(key)
+        except DecodeError:
+            if not re.fullmatch(r"-?[0-9]{1,100}", key):
+                raise
+            return read_text(int(key))
+
+    def read(value: object) -> object:
+        if not isinstance(value, dict):
+            raise _expected("an object", value)
+        return {_at(key, read_key, key): _at(key, read_item, item) for key, item in value.items()}
+
+    return read
+
+
+def _object_reader(kind: Any) -> _Reader:
+    # Resolved at the first value, since a class may refer to itself or to a later one.
+    members: list[tuple[str, _Reader, bool]] = []
+
+    def read(value: object) -> object:
+        if not isinstance(value, dict):
+            raise _expected("an object", value)
+        if not members:
+            members.extend(_members(kind))
+        found = {}
+        for name, read_member, is_required in members:
+            if name in value:
+                found[name] = _at(name, read_member, value[name])
+            elif is_required:
+                raise DecodeError("is missing", f".{name}")
+        try:
+            return kind(**found)
+        except ValueError as error:  # From `__post_init__`.
+            raise DecodeError(str(error)) from error
+
+    return read
+
+
+def _members(kind: Any) -> list[tuple[str, _Reader, bool]]:
+    """The name and reader of each member of a class, and whether it is required."""
+    scope = getattr(sys.modules.get(kind.__module__), "__dict__", {})
+    own = None if scope.get(kind.__name__) is kind else {kind.__name__: kind}
+    hints = typing.get_type_hints(kind, localns=own, include_extras=True)
+    if dataclasses.is_dataclass(kind):
+        missing = dataclasses.MISSING
+        return [
+            (
+                field.name,
+                _reader(hints[field.name]),
+                field.default is missing and field.default_factory is missing,
+            )
+            for field in dataclasses.fields(kind)
+            if field.init
+        ]
+    # `__required_keys__` overlooks markers in annotations that are strings.
+    markers = {"Required": True, "NotRequired": False}
+    return [
+        (
+            name,
+            _reader(hint),
+            markers.get(_name(typing.get_origin(hint)), name in kind.__required_keys__),
+        )
+        for name, hint in hints.items()
+    ]

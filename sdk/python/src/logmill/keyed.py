@@ -1,0 +1,187 @@
+"""The entries of the key of the record or timer being handled, and the clocks of its lane.
+
+Only a `StreamModule` has them. If the record has no key, accessing an entry fails the attempt as
+`missing-key`. It fails as `state-limit` if the key has more than 4 KiB, a name more than 1 KiB, a
+value more than 1 MiB, or the changes of one call more than 2 MiB.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import datetime
+from enum import Enum
+from typing import NamedTuple
+
+from . import _host
+from ._convert import Data, time_ms, to_bytes, to_datetime, to_text, to_unsigned, wrong_type
+
+__all__ = [
+    "SCAN_ENTRIES_MAX",
+    "Due",
+    "Entry",
+    "TimeDomain",
+    "Timer",
+    "delete",
+    "entries",
+    "event_time",
+    "event_time_ms",
+    "get",
+    "processing_time",
+    "processing_time_ms",
+    "scan",
+    "set",
+    "watermark",
+    "watermark_ms",
+]
+
+SCAN_ENTRIES_MAX = 1000
+"""The most entries that a `scan` returns."""
+# Pages grow, so that a short range reads little past its end.
+_FIRST_PAGE = 8
+
+
+class TimeDomain(Enum):
+    """The clock that a due time refers to: `processing_time` or `watermark`."""
+
+    PROCESSING = "processing"
+    EVENT = "event"
+
+
+@dataclass(frozen=True, slots=True)
+class Due:
+    """When an entry is removed: once its clock is later than `at`, before the next record."""
+
+    domain: TimeDomain
+    at_ms: int
+    is_timer: bool
+    """Whether `on_timer` gets the entry then."""
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.domain, TimeDomain):
+            raise wrong_type("domain", "a TimeDomain", self.domain)
+        to_unsigned("a due time", self.at_ms)
+
+    @staticmethod
+    def timer(at: datetime | int, domain: TimeDomain = TimeDomain.PROCESSING) -> "Due":
+        """A timer. One that sets itself again on the same clock must choose a later time."""
+        return Due(domain, time_ms("a due time", at), True)
+
+    @staticmethod
+    def expiry(at: datetime | int, domain: TimeDomain = TimeDomain.PROCESSING) -> "Due":
+        """The end of a time to live: the entry is removed without a call."""
+        return Due(domain, time_ms("a due time", at), False)
+
+    @property
+    def at(self) -> datetime:
+        """The last millisecond of the entry."""
+        return to_datetime(self.at_ms)
+
+
+class Entry(NamedTuple):
+    """A named value of a record key."""
+
+    name: str
+    value: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Timer:
+    """An entry whose due time has passed."""
+
+    key: bytes
+    """The record key that the entry belonged to."""
+    name: str
+    value: bytes
+    domain: TimeDomain
+    at_ms: int
+    attempt: int = 1
+
+    @property
+    def at(self) -> datetime:
+        """The due time."""
+        return to_datetime(self.at_ms)
+
+    @property
+    def owner(self) -> str:
+        """The name up to its first `/`: that of the state, window or join that set the timer."""
+        return self.name.partition("/")[0]
+
+
+def get(name: str) -> bytes | None:
+    """Returns the value of an entry, including changes of this call."""
+    return _host.current.keyed_get(to_text("an entry name", name))
+
+
+def set(name: str, value: Data, due: Due | None = None) -> None:
+    """Replaces an entry and its due time."""
+    if due is not None and not isinstance(due, Due):
+        raise wrong_type("due", "Due.timer(...) or Due.expiry(...)", due)
+    _host.current.keyed_set(to_text("an entry name", name), to_bytes("an entry value", value), due)
+
+
+def delete(name: str) -> None:
+    """Removes an entry, which cancels its timer."""
+    _host.current.keyed_delete(to_text("an entry name", name))
+
+
+def scan(
+    prefix: str = "", *, after: str | None = None, limit: int = SCAN_ENTRIES_MAX
+) -> list[Entry]:
+    """Returns entries whose names begin with `prefix` and are greater than `after`, by name: at
+    most `limit`, `SCAN_ENTRIES_MAX` or about 1 MiB. An empty list is the end.
+    """
+    if to_unsigned("limit", limit, 32) == 0:
+        raise ValueError("limit must be at least 1, got 0")
+    after = None if after is None else to_text("after", after)
+    return _host.current.keyed_scan(to_text("prefix", prefix), after, limit)
+
+
+def entries(prefix: str = "", *, after: str | None = None) -> Iterator[Entry]:
+    """Iterates over all entries that `scan` would return, page by page. A change to an entry that
+    the iterator has not reached may or may not be seen.
+    """
+    limit = _FIRST_PAGE
+    while page := scan(prefix, after=after, limit=limit):
+        yield from page
+        # A short page is the last if it is far from the limit in bytes. The margin covers the
+        # record's key, which the broker may count for each entry.
+        if len(page) < limit and sum(len(value) + (17 << 10) for _, value in page) < 512 << 10:
+            return
+        after = page[-1].name
+        limit = min(limit * 4, SCAN_ENTRIES_MAX)
+
+
+def event_time() -> datetime:
+    """The event time of the record, the due time of an event-time timer, or the watermark for any
+    other timer. In a deployment without `event_time`, this is the processing time.
+    """
+    return to_datetime(event_time_ms())
+
+
+def watermark() -> datetime:
+    """Records with an earlier event time are late. In a deployment without `event_time`, this is
+    the processing time.
+    """
+    return to_datetime(watermark_ms())
+
+
+def processing_time() -> datetime:
+    """The append time of the lane's oldest unread record, or the wall clock if there is none.
+
+    Compute timeouts from it: unlike `clock.now`, it stays with the records during a backlog.
+    """
+    return to_datetime(processing_time_ms())
+
+
+def event_time_ms() -> int:
+    """`event_time` in milliseconds since the Unix epoch."""
+    return _host.current.event_time_ms()
+
+
+def watermark_ms() -> int:
+    """`watermark` in milliseconds since the Unix epoch."""
+    return _host.current.watermark_ms()
+
+
+def processing_time_ms() -> int:
+    """`processing_time` in milliseconds since the Unix epoch."""
+    return _host.current.processing_time_ms()

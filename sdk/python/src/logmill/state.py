@@ -1,0 +1,51 @@
+"""A consumer's state: keys and values, kept from record to record.
+
+Changes are committed together with the outputs if the verdict is `Done`, and discarded otherwise.
+Each partition of each source topic has its own state. A key has at most 1 KiB and a value at most
+1 MiB; an attempt that exceeds a limit fails as `state-limit`.
+"""
+
+from typing import Any, TypeVar, overload
+
+from . import _host, json
+from ._convert import Data, to_bytes, to_text
+
+__all__ = ["delete", "get", "get_json", "get_text", "set", "set_json"]
+
+T = TypeVar("T")
+
+
+def get(key: str) -> bytes | None:
+    """Returns the value of a key, including changes of this call."""
+    return _host.current.state_get(to_text("a state key", key))
+
+
+def get_text(key: str) -> str | None:
+    """Returns the value of a key as text. Raises `UnicodeDecodeError` if it is not UTF-8."""
+    value = get(key)
+    return None if value is None else value.decode()
+
+
+@overload
+def get_json(key: str) -> Any: ...
+@overload
+def get_json(key: str, type: type[T]) -> T | None: ...
+def get_json(key: str, type: Any = Any) -> Any:
+    """Returns the value of a key as by `logmill.json.decode`; None if there is none."""
+    value = get(key)
+    return None if value is None else json.decode(value, type)
+
+
+def set(key: str, value: Data) -> None:
+    """Sets a key."""
+    _host.current.state_set(to_text("a state key", key), to_bytes("a state value", value))
+
+
+def set_json(key: str, value: object) -> None:
+    """Sets a key to a value as by `logmill.json.encode`."""
+    set(key, json.encode(value))
+
+
+def delete(key: str) -> None:
+    """Deletes a key, if it exists."""
+    _host.current.state_delete(to_text("a state key", key))

@@ -1,0 +1,338 @@
+"""Calls a module as one lane of the broker would."""
+
+import copy
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta, timezone
+from typing import Generic, TypeVar
+
+from .. import _call
+from .._config import Config
+from .._convert import Data, duration_ms, time_ms, to_bytes, to_datetime
+from .._message import Message, Output, size_of
+from .._module import Consumer, Filter, Module, Router, StreamModule
+from .._verdict import Done, Drop, Verdict
+from ..http import Request
+from ..idempotency import Position
+from ..keyed import TimeDomain, Timer
+from ._host import TestHost
+from ._lane import Abort, Attempt, Failure
+from ._reply import Pending, Response
+from ._sources import EventTime, Sources, event_time_reader
+
+M = TypeVar("M", bound=Module)
+
+# Later than the event times of most tests, and the start of most windows.
+_START = datetime(2030, 1, 1, tzinfo=timezone.utc)
+_OUTPUT_BYTES_MAX = 4 << 20
+_TIMERS_TOPIC = "test.timers"
+
+
+@dataclass(frozen=True)
+class Call:
+    """An attempt at a record or timer."""
+
+    input: Message | Timer
+    result: Verdict | Failure
+    requests: tuple[Request, ...] = ()
+    """The HTTP requests that it has sent, if it is done."""
+
+
+class TestDriver(Generic[M]):
+    """Runs a module of any kind with the broker's rules for verdicts, clocks, timers and limits.
+
+    `on`, `out`, `tables`, `config`, `event_time`, `grace` and `idle` are the settings of
+    `[deploy]`. Without `out`, all outputs are granted. `event_time` may also be a function.
+
+    - Each source has one partition, and all are read by one lane.
+    - Time passes only in `advance`. It starts at `now`, by default 2030-01-01T00:00:00Z.
+    - Due timers fire before a method returns: those in processing time first, then by time, key
+      and name.
+    - A record or timer that is not done changes nothing, and is not retried until you call `retry`.
+    - The module reads the replies to its requests, but not its outputs.
+    - A router's result is `Done` with its outputs; a filter's is `Done()` or a `Drop`.
+    """
+
+    __test__ = False
+
+    def __init__(
+        self,
+        module: type[M],
+        *,
+        on: Iterable[str],
+        out: Iterable[str] | None = None,
+        tables: Iterable[str] = (),
+        config: Mapping[str, str] | None = None,
+        event_time: EventTime | None = None,
+        grace: timedelta = timedelta(0),
+        idle: timedelta = timedelta(0),
+        now: datetime | int = _START,
+        seed: int = 0,
+    ) -> None:
+        if any(isinstance(topics, str) for topics in (on, out, tables)):
+            raise TypeError("on, out and tables must be lists of topics, got str")
+        if not isinstance(module, type) or not issubclass(module, (Consumer, Router, Filter)):
+            raise TypeError(f"module must be the class of a module, got {module!r}")
+        self.host = TestHost(now=now, seed=seed)
+        """Has the log, the claims and the state; for a consumer, that of the source last read."""
+        self._imports = self.host._imports
+        self._imports.kind = module
+        self._lane = self._imports.lane
+        self._lane.tables = {topic: {} for topic in tables}
+        self._lane.watermark_ms = None if event_time is None else 0
+        self._read_event_time = None if event_time is None else event_time_reader(event_time)
+        self._sources = Sources(
+            on, self._lane.now_ms, duration_ms("grace", grace), duration_ms("idle", idle)
+        )
+        self._granted = None
+        if out is not None:
+            self._granted = {each.partition("=")[0]: each.rpartition("=")[2] for each in out}
+        self._states: dict[str, dict[str, bytes]] = {}
+        self._timers_fired = 0
+        self._pending: deque[Pending] = deque()
+        self._outputs: list[Output] = []
+        self._calls: list[Call] = []
+        with self.host:
+            self.module: M = module(Config(config or {}))
+            """The module's instance."""
+
+    def send(self, topic: str, message: Message) -> Verdict | Failure:
+        """Appends a record to a source or table, with the next offset and the current time as its
+        append time. Returns the result of the record's attempt; for a table, `Done()`.
+        """
+        table = self._lane.tables.get(topic)
+        if table is None and topic not in self._sources:
+            raise ValueError(f"{topic!r} is neither a source nor a table of the driver")
+        if table is not None:
+            if message.key is None:
+                raise ValueError("a record of a table must have a key")
+            if message.value is None:
+                table.pop(message.key, None)
+            else:
+                table[message.key] = message.value
+        if topic not in self._sources:
+            return Done()
+        message = copy.copy(message)
+        message.topic = topic
+        message.partition = 0
+        message.offset = self._sources.append(topic, self._lane.now_ms)
+        message.append_time_ms = self._lane.now_ms
+        if isinstance(self.module, Router):
+            message.offset = message.append_time_ms = None
+        return self._run(message)
+
+    def advance(self, by: timedelta) -> None:
+        """Lets time pass, and fires each timer 1 ms after its due time. With event time, the
+        watermark stays unless a source becomes idle.
+        """
+        until_ms = self._lane.now_ms + duration_ms("by", by)
+        while self._lane.now_ms < until_ms:
+            self._lane.now_ms = min([until_ms, *self._wakeups_ms()])
+            self._raise_watermark(self._sources.watermark_ms(self._lane.now_ms))
+            self._fire_timers()
+
+    def advance_watermark(self, to: datetime | int) -> None:
+        """Moves the watermark forward to this time, and fires the timers before it."""
+        if self._read_event_time is None:
+            raise ValueError("the driver has no event_time; call `advance` instead")
+        self._raise_watermark(time_ms("to", to))
+        self._fire_timers()
+
+    def retry(self, input: Message | Timer | None = None) -> Verdict | Failure:
+        """Makes the next attempt at the input of an earlier call, by default the latest that was
+        not done. It sees the current clocks, like a redriven dead letter.
+        """
+        if input is None:
+            inputs = [call.input for call in self._calls if not isinstance(call.result, Done)]
+            if not inputs:
+                raise ValueError("all calls since `take_calls` are done")
+            input = inputs[-1]
+        if isinstance(input, Timer):
+            return self._run(replace(input, attempt=input.attempt + 1))
+        message = copy.copy(input)
+        message.attempt += 1
+        if message.first_failed_time_ms is None:
+            message.first_failed_time_ms = message.append_time_ms
+        return self._run(message)
+
+    def respond(self, response: Response) -> None:
+        """Responds to the oldest pending request.
+
+        A success becomes an output to its `reply_to`, which the module also handles if that is one
+        of its sources. After a status that the broker retries, the request is still pending; after
+        any other, it has no reply.
+        """
+        if not self._pending:
+            raise ValueError("no HTTP request awaits a response")
+        if response.is_retried or not (reply := self._pending.popleft().reply(response)):
+            return
+        self._outputs.append(reply)
+        name = reply.topic or ""
+        topic = (self._granted or {}).get(name, name)
+        if topic in self._sources:
+            now_ms = self._lane.now_ms
+            message = Message(reply.value, key=reply.key, headers=reply.headers, create_time=now_ms)
+            self.send(topic, message)
+
+    @property
+    def pending_requests(self) -> list[Request]:
+        """The requests of done calls that await a response, oldest first."""
+        return [pending.request for pending in self._pending]
+
+    def take_outputs(self) -> list[Output]:
+        """Returns and clears the outputs of done calls, and the replies.
+
+        Raises `AssertionError` if an attempt has failed since the last `take_calls`, so that a test
+        cannot overlook it.
+        """
+        for call in self._calls:
+            if isinstance(failure := call.result, Failure):
+                message = f"an attempt has failed as {failure.reason}: {failure.detail}"
+                raise AssertionError(message) from failure.exception
+        outputs, self._outputs = self._outputs, []
+        return outputs
+
+    def take_calls(self) -> list[Call]:
+        """Returns and clears the calls so far, in order."""
+        calls, self._calls = self._calls, []
+        return calls
+
+    def entries(self, key: Data) -> dict[str, bytes]:
+        """The entries of a record key, sorted by name."""
+        return self._lane.entries_of(to_bytes("key", key))
+
+    @property
+    def now(self) -> datetime:
+        """The processing time."""
+        return self.host.now
+
+    @property
+    def watermark(self) -> datetime:
+        """The watermark; without event time, the processing time."""
+        return to_datetime(self._lane.clock_ms(TimeDomain.EVENT))
+
+    def _wakeups_ms(self) -> list[int]:
+        """The times at which a source becomes idle, or a clock passes its earliest due time."""
+        now_ms = self._lane.now_ms
+        due = [self._lane.first_due_ms(TimeDomain.PROCESSING)]
+        event_ms = self._lane.first_due_ms(TimeDomain.EVENT)
+        if self._read_event_time is None:
+            due.append(event_ms)
+        elif event_ms is not None:
+            from_ms = self._sources.idle_watermark_ms(now_ms)
+            due.append(None if from_ms is None else now_ms + event_ms - from_ms)
+        idle = [ms for ms in self._sources.idle_times_ms() if ms > now_ms]
+        return [max(ms, now_ms) + 1 for ms in due if ms is not None] + idle
+
+    def _raise_watermark(self, to_ms: int) -> None:
+        if self._lane.watermark_ms is not None:
+            self._lane.watermark_ms = max(self._lane.watermark_ms, to_ms)
+
+    def _run(self, input: Message | Timer) -> Verdict | Failure:
+        call = self._call_timer(input, 0) if isinstance(input, Timer) else self._call_record(input)
+        self._calls.append(call)
+        self._fire_timers()
+        return call.result
+
+    def _fire_timers(self) -> None:
+        while due := self._lane.take_timer():
+            self._calls.append(self._call_timer(*due))
+
+    def _call_record(self, message: Message) -> Call:
+        now_ms = self._lane.now_ms
+        try:
+            event_ms = self._read_event_time(message) if self._read_event_time else now_ms
+        except (ValueError, LookupError, TypeError) as error:
+            return Call(
+                message, Failure("invalid-record", f"the record has no event time: {error}")
+            )
+        if not isinstance(self.module, StreamModule):
+            first = {} if self._states else self.host.state
+            self.host.state = self._states.setdefault(message.topic, first)
+        position = Position(message.topic, 0, message.offset or 0)
+        call = self._attempt(message, Attempt(message.key, event_ms), position)
+        self._sources.observe(message.topic, event_ms, now_ms)
+        self._raise_watermark(self._sources.watermark_ms(now_ms))
+        return call
+
+    def _call_timer(self, timer: Timer, depth: int) -> Call:
+        is_event = timer.domain is TimeDomain.EVENT
+        event_ms = timer.at_ms if is_event else self._lane.clock_ms(TimeDomain.EVENT)
+        position = Position(_TIMERS_TOPIC, 0, self._timers_fired)
+        self._timers_fired += 1
+        return self._attempt(timer, Attempt(timer.key, event_ms, timer, depth), position)
+
+    def _attempt(self, input: Message | Timer, attempt: Attempt, position: Position) -> Call:
+        """Calls the module, and keeps or discards its effects."""
+        host = self.host
+        state = dict(host.state)
+        claims = len(host.claims)
+        first_request = len(host.requests)
+        result = self._call_module(input, attempt)
+        requests = tuple(host.requests[first_request:])
+        if isinstance(result, Done):
+            result = self._check(result, requests) or result
+        if not isinstance(result, (Done, Drop)):
+            del host.claims[claims:]
+        host.claimed.update(dict.fromkeys(host.claims[claims:], position))
+        if not isinstance(result, Done):
+            host.state.clear()
+            host.state.update(state)
+            del host.requests[first_request:]
+            self._lane.undo(attempt)
+            return Call(input, result)
+        self._outputs += result.outputs
+        for index, request in enumerate(requests):
+            number = first_request + index
+            self._pending.append(Pending(request, position, attempt.key, index, number))
+        return Call(input, result, requests)
+
+    def _call_module(self, input: Message | Timer, attempt: Attempt) -> Verdict | Failure:
+        handler, call = _method(self.module, copy.copy(input))
+        result: Verdict | Failure
+        self._imports.attempt = attempt
+        try:
+            with self.host:
+                try:
+                    result = call()
+                except KeyboardInterrupt:
+                    raise
+                except Abort as error:
+                    result = Failure("trap", str(error))
+                except BaseException as error:
+                    result = Failure("error", _call.report(error, handler), error)
+        finally:
+            self._imports.attempt = None
+        return attempt.failure or result
+
+    def _check(self, done: Done, requests: tuple[Request, ...]) -> Failure | None:
+        if self._granted is not None:
+            replies = [request.reply_to for request in requests if request.reply_to is not None]
+            for name in [*(output.topic for output in done.outputs), *replies]:
+                if name is None and len(self._granted) != 1:
+                    problem = "output without a topic needs exactly one grant"
+                elif name is not None and name not in self._granted:
+                    problem = f'output to "{name}" is not granted'
+                else:
+                    continue
+                granted = ", ".join(self._granted)
+                return Failure("not-granted", f"{problem}; granted topics: {granted}")
+        if (size := sum(map(size_of, done.outputs))) > _OUTPUT_BYTES_MAX:
+            detail = f"outputs must have at most {_OUTPUT_BYTES_MAX} bytes, got {size}"
+            return Failure("output-limit", detail)
+        return None
+
+
+def _method(module: Module, input: Message | Timer) -> tuple[object, Callable[[], Verdict]]:
+    """The module's method for an input, and a function that calls it."""
+    if isinstance(input, Timer):
+        if not isinstance(module, StreamModule):
+            raise TypeError("only a StreamModule has timers")
+        return module.on_timer, lambda: _call.decide(module.on_timer, input)
+    if isinstance(module, Router):
+        return module.route, lambda: Done(*_call.route(module, input))
+    if isinstance(module, Filter):
+        return module.matches, lambda: Done() if _call.matches(module, input) else Drop("no match")
+    assert isinstance(module, Consumer)
+    return module.handle, lambda: _call.decide(module.handle, input)

@@ -1,0 +1,105 @@
+"""The offsets and event times of a driver's sources, and the watermark that follows from them."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TypeAlias
+
+from .. import json
+from .._convert import time_ms
+from .._message import Message
+
+EventTime: TypeAlias = str | Callable[[Message], datetime | int]
+
+# An event time that is further ahead of its record's append time moves no watermark.
+_FUTURE_MS_MAX = 60_000
+
+
+@dataclass
+class _Source:
+    active_ms: int
+    """The time of its last record, or of the start."""
+    next_offset: int = 0
+    highest_ms: int | None = None
+
+
+class Sources:
+    def __init__(self, topics: Iterable[str], now_ms: int, grace_ms: int, idle_ms: int) -> None:
+        """With an `idle_ms` of 0, no source is ever idle."""
+        self._sources = {topic: _Source(now_ms) for topic in topics}
+        self._grace_ms = grace_ms
+        self._idle_ms = idle_ms
+
+    def __contains__(self, topic: str) -> bool:
+        return topic in self._sources
+
+    def append(self, topic: str, now_ms: int) -> int:
+        """Returns the offset of a new record."""
+        source = self._sources[topic]
+        source.active_ms = now_ms
+        source.next_offset += 1
+        return source.next_offset - 1
+
+    def observe(self, topic: str, event_ms: int, now_ms: int) -> None:
+        source = self._sources.get(topic)
+        if source and event_ms <= now_ms + _FUTURE_MS_MAX:
+            source.highest_ms = max(source.highest_ms or 0, event_ms)
+
+    def watermark_ms(self, now_ms: int) -> int:
+        """The lowest of the sources that are not idle."""
+        busy = [
+            source.highest_ms or 0
+            for source in self._sources.values()
+            if not self._idle_ms or now_ms < source.active_ms + self._idle_ms
+        ]
+        return max(min(busy) - self._grace_ms, 0) if busy else self.idle_watermark_ms(now_ms) or 0
+
+    def idle_times_ms(self) -> list[int]:
+        """When each source becomes idle."""
+        sources = self._sources.values() if self._idle_ms else ()
+        return [source.active_ms + self._idle_ms for source in sources]
+
+    def idle_watermark_ms(self, now_ms: int) -> int | None:
+        """The watermark that follows the clock; None unless all are idle and one had a record."""
+        since_ms = max(self.idle_times_ms(), default=None)
+        highest = [
+            each.highest_ms for each in self._sources.values() if each.highest_ms is not None
+        ]
+        if since_ms is None or now_ms < since_ms or not highest:
+            return None
+        return max(max(highest) - self._grace_ms, 0) + now_ms - since_ms
+
+
+def event_time_reader(setting: EventTime) -> Callable[[Message], int]:
+    """The result raises `ValueError`, `LookupError` or `TypeError` for a record without a time."""
+    if callable(setting):
+        return lambda message: _to_ms(setting(message))
+    kind, _, argument = setting.partition(":")
+    if setting in ("create-time", "upstream"):
+        return lambda message: message.create_time_ms
+    if kind == "header" and argument:
+        return lambda message: _to_ms(message.header_text(argument))
+    if kind == "json" and argument.startswith("/"):
+        return lambda message: _to_ms(_follow(argument, message.json()))
+    raise ValueError(
+        f"event_time must be create-time, upstream, header:NAME or json:/POINTER, got {setting!r}"
+    )
+
+
+def _follow(pointer: str, value: object) -> object:
+    for token in pointer.split("/")[1:]:
+        if isinstance(value, list):
+            value = value[int(token)]
+        elif isinstance(value, dict):
+            value = value.get(token.replace("~1", "/").replace("~0", "~"))
+        else:
+            return None
+    return value
+
+
+def _to_ms(value: object) -> int:
+    if value is None:
+        raise LookupError("it is missing")
+    if isinstance(value, str):
+        value = int(value) if value.isdigit() else json.decode(json.encode(value), datetime)
+    return time_ms("it", value)

@@ -1,0 +1,1 @@
+"""Modules that the probe imports by a computed name."""

@@ -1,0 +1,6 @@
+"""Draws random numbers when it is imported."""
+
+import random
+import uuid
+
+NUMBERS = (random.random(), uuid.uuid4())

@@ -1,0 +1,37 @@
+"""A module that evaluates each record as a Python expression, so that tests share one build."""
+
+import importlib
+import logging
+import sys
+from pathlib import Path
+from typing import Any
+
+import logmill
+from logmill import Done, Message, Output, StreamModule, Verdict
+
+RULES = (Path(__file__).parent / "rules.txt").read_text()
+logging.basicConfig(level=logging.DEBUG)
+print("printed at import")
+
+
+class Probe(StreamModule):
+    def handle(self, message: Message) -> Verdict:
+        if message.value == b"echo":
+            return Done(Output(message.value, key=message.key, headers=message.headers))
+        result = eval(message.text, {**vars(logmill), **globals(), "use": importlib.import_module})
+        return result if isinstance(result, Verdict) else Done(Output(str(result)))
+
+
+def recurse() -> None:
+    recurse()
+
+
+def leave() -> None:
+    sys.exit(3)
+
+
+def wrap(order: dict[str, Any]) -> None:
+    try:
+        order["cents"]
+    except KeyError as error:
+        raise ValueError("invalid order") from error

@@ -1,0 +1,121 @@
+"""What the shared scenarios in `tests/scenarios` don't cover."""
+
+import operator
+from datetime import timedelta
+
+import pytest
+from logmill import (
+    Done,
+    Hopping,
+    IntervalJoin,
+    MapState,
+    Message,
+    Output,
+    Sessions,
+    Tumbling,
+    ValueState,
+    Verdict,
+    keyed,
+)
+
+from support import driver_for, failure_of
+
+SECOND = timedelta(seconds=1)
+
+
+class Hex:
+    def encode(self, value: int) -> bytes:
+        return b"%x" % value
+
+    def decode(self, data: bytes) -> int:
+        return int(data, 16)
+
+
+def test_entries_have_the_names_and_values_of_the_rust_sdk() -> None:
+    def handle(message: Message) -> Verdict:
+        ValueState("json", dict[str, bool]).set({"a": True})
+        ValueState("own", Hex()).set(255)
+        MapState("map", tuple[int, str], type(None)).set((7, "a/b"), None)
+        hopping = Hopping("hop", str, size=2 * SECOND, slide=SECOND, reduce=operator.add)
+        sessions = Sessions("visit", str, gap=SECOND, reduce=operator.add)
+        return hopping.add("a;|\\") & sessions.add("a|b")
+
+    driver = driver_for(
+        handle,
+        event_time="create-time",
+    )
+    driver.send("in", Message(key="k", create_time=5500))
+    driver.send("in", Message(key="k", create_time=5600))
+    assert driver.entries("k") == {
+        "hop/00000000000000006000": rb"7000|a\;|\\a\;|\\;",
+        "json": b'{"a":true}',
+        "map/00000000000000000007/a/b": b"",
+        "own": b"ff",
+        "visit/00000000000000006000": b"5500|6600|a|ba|b",
+    }
+
+
+def test_a_map_is_read_across_pages() -> None:
+    scores = MapState("scores", tuple[int, str], int)
+
+    def handle(message: Message) -> Verdict:
+        for number in range(100):
+            scores.set((number, "a"), number)
+        assert list(scores) == [(number, "a") for number in range(100)]
+        return Done(Output(json=[value for _, value in scores.items((9, "a"), (60, "a"))]))
+
+    driver = driver_for(handle)
+    driver.send("in", Message(key="k"))
+    assert driver.take_outputs()[0].json() == list(range(9, 60))
+
+
+def test_an_aggregate_starts_from_its_default() -> None:
+    names = Tumbling("names", set[str], size=SECOND, reduce=operator.or_)
+    driver = driver_for(
+        lambda message: names.aggregate(lambda seen: seen | {message.text}, set()),
+        lambda timer: Done(Output(json=names.close(timer).value)),
+    )
+    for name in "bab":
+        driver.send("in", Message(name, key="k"))
+    driver.advance(SECOND)
+    assert driver.take_outputs() == [Output('["a","b"]')]
+
+
+def test_a_large_join_continues_in_timers_and_emits_each_pair_once() -> None:
+    join = IntervalJoin(
+        "join", str, str, before=None, after=None, emit=lambda pair: Output(pair.left + pair.right)
+    )
+    driver = driver_for(
+        lambda message: (join.left if message.topic == "left" else join.right)(
+            message, message.text
+        ),
+        join.resume,
+        on=["left", "right"],
+    )
+    for number in range(1001):
+        driver.send("left", Message(str(number), key="k"))
+    driver.take_calls()
+    driver.send("right", Message("|", key="k"))
+    assert sorted(output.text for output in driver.take_outputs()) == sorted(
+        f"{number}|" for number in range(1001)
+    )
+    assert len(driver.take_calls()) == 2
+
+
+def test_an_invalid_value_is_reported_with_its_entry() -> None:
+    def handle(message: Message) -> None:
+        keyed.set("count", "many")
+        ValueState("count", int).get()
+
+    assert failure_of(handle).detail.startswith("DecodeError: invalid value in entry count")
+
+
+def test_invalid_declarations_are_rejected() -> None:
+    with pytest.raises(ValueError, match="must not contain `/`"):
+        ValueState("a/b", int)
+    with pytest.raises(TypeError, match="keys of a map"):
+        MapState("a", float, int)
+    with pytest.raises(ValueError, match="at least 1 ms"):
+        Tumbling("a", int, size=timedelta(0), reduce=max)
+    with pytest.raises(ValueError, match="must not exceed"):
+        Hopping("a", int, size=SECOND, slide=2 * SECOND, reduce=max)

@@ -1,0 +1,153 @@
+import contextlib
+import logging
+import os
+import random
+import secrets
+import time
+import uuid
+from collections.abc import Iterator
+from datetime import datetime, timedelta, timezone
+
+import logmill
+import pytest
+from logmill import (
+    Config,
+    ConfigError,
+    Consumer,
+    Done,
+    Drop,
+    Filter,
+    Message,
+    Output,
+    Position,
+    Retry,
+    Router,
+    Verdict,
+    clock,
+    http,
+    idempotency,
+    keyed,
+    state,
+)
+from logmill.log import Level
+from logmill.testing import Failure, Response, TestDriver, TestHost
+
+from support import driver_for, failure_of
+
+NOW = datetime(2030, 1, 31, 12, 0, 0, 123_000, tzinfo=timezone.utc)
+
+
+def test_the_clock_reaches_the_standard_library() -> None:
+    with TestHost(now=NOW) as host:
+        assert clock.now() == datetime.now(timezone.utc) == NOW
+        assert time.time_ns() == clock.now_ms() * 1_000_000
+        host.now += timedelta(days=1)
+        assert clock.now() == datetime.now(timezone.utc) == NOW + timedelta(days=1)
+    assert datetime.now(timezone.utc) != host.now
+
+
+def test_the_seed_reaches_the_standard_library() -> None:
+    def draw(seed: int) -> list[object]:
+        with TestHost(seed=seed):
+            own = [logmill.random.number(), logmill.random.uuid(), random.Random().random()]
+            return [*own, random.random(), uuid.uuid1(), uuid.uuid4(), secrets.token_hex()]
+
+    urandom = os.urandom
+    assert draw(1) == draw(1)
+    assert not set(draw(1)) & set(draw(2))
+    assert os.urandom is urandom
+
+
+def test_a_host_serves_direct_calls() -> None:
+    by = Position("orders", 0, 7)
+    with TestHost(state={"a": "1"}, claimed={"old": by}) as host:
+        state.set_json("b", [state.get_json("a", int)])
+        assert idempotency.claim_key("old").seen == by
+        assert not idempotency.claim_key("old")
+        assert idempotency.claim_key("new")
+        logging.getLogger("app").info("%d left", 3)
+    assert (host.state, host.claims) == ({"a": b"1", "b": b"[1]"}, ["new"])
+    assert host.take_log() == [(Level.INFO, "3 left")]
+    with pytest.raises(RuntimeError, match="TestHost"):
+        state.get("a")
+
+
+def test_a_consumer_has_state_for_each_source_and_no_entries() -> None:
+    class Counter(Consumer):
+        def handle(self, message: Message) -> Verdict:
+            if message.key:
+                keyed.get("a")
+            state.set_json("n", count := (state.get_json("n", int) or 0) + 1)
+            return (
+                Retry("busy")
+                if message.value and message.attempt == 1
+                else Done(Output(json=count))
+            )
+
+    driver = TestDriver(Counter, on=["a", "b"])
+    driver.send("a", Message())
+    driver.send("b", Message())
+    assert driver.send("a", Message("retry")) == Retry("busy")
+    driver.retry()
+    assert [output.text for output in driver.take_outputs()] == ["1", "1", "2"]
+    driver.send("a", Message(key="k"))
+    with pytest.raises(AssertionError, match="only a StreamModule can use keyed"):
+        driver.take_outputs()
+
+
+def test_routers_and_filters_run_on_a_driver() -> None:
+    class Copy(Router):
+        def route(self, message: Message) -> Iterator[Output]:
+            yield Output(json=message.offset, topic="copies")
+
+    class Keyed(Filter):
+        def matches(self, message: Message) -> bool:
+            return message.key is not None
+
+    assert TestDriver(Copy, on=["in"]).send("in", Message()) == Done(Output("null", topic="copies"))
+    driver = TestDriver(Keyed, on=["in"])
+    assert driver.send("in", Message(key="k")) == Done()
+    assert isinstance(driver.send("in", Message()), Drop)
+
+
+def test_a_module_cannot_catch_a_limit() -> None:
+    def handle(message: Message) -> Verdict:
+        with contextlib.suppress(BaseException):
+            keyed.set("a", bytes((1 << 20) + 1))
+        return Done()
+
+    assert failure_of(handle).reason == "state-limit"
+    assert failure_of(lambda _: Done(Output(bytes((4 << 20) + 1)))).reason == "output-limit"
+
+
+def test_a_record_without_an_event_time_is_invalid() -> None:
+    result = driver_for(lambda _: Done(), event_time="json:/at").send("in", Message("{}"))
+    assert result == Failure("invalid-record", "the record has no event time: it is missing")
+
+
+def test_a_request_has_json_and_secrets() -> None:
+    secret = http.Secret("token", prefix="Bearer ")
+
+    def handle(message: Message) -> Verdict:
+        http.post("https://shop", headers={"authorization": secret}, json=[1], reply_to="replies")
+        return Done()
+
+    driver = driver_for(handle)
+    driver.send("in", Message())
+    driver.respond(Response(503))
+    headers = (("authorization", secret), ("content-type", "application/json"))
+    assert driver.pending_requests == [
+        http.Request("POST", "https://shop", headers, b"[1]", "replies")
+    ]
+    driver.respond(Response(json={"ok": True}))
+    assert [output.json() for output in driver.take_outputs()] == [{"ok": True}]
+
+
+def test_settings_are_parsed_or_reported() -> None:
+    config = Config({"limit": "20", "strict": "false"})
+    assert (config.parse("limit", int), config.parse("strict", bool)) == (20, False)
+    assert (config.parse("pages", int, None), config.get("pages")) == (None, None)
+    with pytest.raises(ConfigError, match="deploy with --config pages=VALUE"):
+        config["pages"]
+    with pytest.raises(ConfigError, match="invalid config strict=false"):
+        config.parse("strict", int)
