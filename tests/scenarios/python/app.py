@@ -1,0 +1,237 @@
+"""The conformance module: runs the commands in each record. `../README.md` specifies them."""
+
+import operator
+import random
+import time
+import uuid
+from collections.abc import Iterable
+from datetime import timedelta
+from typing import Any
+
+from logmill import (
+    Config,
+    DeadLetter,
+    Done,
+    Drop,
+    Due,
+    Hopping,
+    IntervalJoin,
+    Late,
+    MapState,
+    Message,
+    Output,
+    Pair,
+    Retry,
+    Sessions,
+    StreamModule,
+    Table,
+    TimeDomain,
+    Timer,
+    Tumbling,
+    ValueState,
+    Verdict,
+    clock,
+    http,
+    idempotency,
+    json,
+    keyed,
+    state,
+)
+
+SECOND = timedelta(seconds=1)
+COUNT = ValueState("count", int)
+NOTE = ValueState("note", str, ttl=10 * SECOND)
+ALARM = ValueState("alarm", str)
+SCORES = MapState("scores", int, int)
+SEEN = MapState("seen", str, str, ttl=10 * SECOND, domain=TimeDomain.EVENT)
+
+
+class Conformance(StreamModule):
+    def __init__(self, config: Config) -> None:
+        late = config.parse("late", Late, Late.DEAD_LETTER)
+        add = operator.add
+        size = 10 * SECOND
+        self.config = config
+        self.windows: dict[str, Tumbling[int] | Hopping[int] | Sessions[int]] = {
+            "tumbling": Tumbling("tumbling", int, size=size, reduce=add, late=late),
+            "wall": Tumbling("wall", int, size=size, reduce=add, domain=TimeDomain.PROCESSING),
+            "hopping": Hopping("hopping", int, size=size, slide=5 * SECOND, reduce=add, late=late),
+            "session": Sessions("session", int, gap=size, reduce=add, late=late),
+        }
+        self.join = IntervalJoin(
+            "join", str, str, before=2 * SECOND, after=5 * SECOND, emit=emit, late=late
+        )
+        self.calls = 0
+
+    def handle(self, message: Message) -> Verdict:
+        self.calls += 1
+        if status := message.header_text("http-status"):
+            return report(message.key, f"{status} {message.text}")
+        header = message.header("commands")
+        return self.run(json.decode(message.text if header is None else header, list), message)
+
+    def on_timer(self, timer: Timer) -> Verdict:
+        if self.join.owns(timer):
+            return self.join.resume(timer)
+        if ALARM.owns(timer):
+            return report(timer.key, ALARM.fired(timer))
+        if timer.owner not in self.windows:
+            return self.run(json.decode(timer.value), timer)
+        window = self.windows[timer.owner].close(timer)
+        text = f"{window.start_ms}..{window.end_ms} {window.value}{mark(window.is_late)}"
+        return report(timer.key, text)
+
+    def run(self, commands: list[Any], input: Message | Timer) -> Verdict:
+        verdict: Verdict = Done()
+        answers = []
+        for command in commands:
+            result = self.command(command, input)
+            if isinstance(result, str):
+                answers.append(result)
+            elif result is not None:
+                verdict &= result
+                if not isinstance(verdict, Done):
+                    return verdict
+        return verdict & report(input.key, "; ".join(answers)) if answers else verdict
+
+    def command(self, command: Any, input: Message | Timer) -> Verdict | str | None:
+        match command:
+            case ["until", attempt, inner]:
+                return self.command(inner, input) if input.attempt < attempt else None
+            case ["fail", text]:
+                raise ValueError(text)
+            case ["retry", reason]:
+                return Retry(reason)
+            case ["retry", reason, ms]:
+                return Retry(reason, after=timedelta(milliseconds=ms))
+            case ["dead-letter", reason]:
+                return DeadLetter(reason)
+            case ["drop", reason]:
+                return Drop(reason)
+            case ["emit", topic, value]:
+                return Done(Output(value, topic=topic))
+            case [name, number] if name in self.windows:
+                return self.windows[name].add(number)
+            case ["echo" | "describe" | "header" | "left" | "right", *_]:
+                if not isinstance(input, Message):
+                    raise ValueError("the command needs a record")
+                return self.use_record(command, input)
+        answer = self.answer(command)
+        if answer is None:
+            self.change(command)
+        return answer
+
+    def use_record(self, command: Any, message: Message) -> Verdict | str:
+        match command:
+            case ["echo"]:
+                headers = [header for header in message.headers if header[0] != "commands"]
+                return Done(Output(message.value, topic="out", key=message.key, headers=headers))
+            case ["header", name]:
+                return or_none(message.header_text(name))
+            case ["left", text]:
+                return self.join.left(message, text)
+            case ["right", text]:
+                return self.join.right(message, text)
+        times = (message.create_time_ms, message.append_time_ms, message.first_failed_time_ms)
+        position = f"{message.topic}/{message.partition}/{message.offset}"
+        return " ".join([position, str(message.attempt), *map(or_none, times)])
+
+    def answer(self, command: Any) -> str | None:
+        """Runs a command that has an answer. Returns None for any other."""
+        match command:
+            case ["config", name]:
+                return or_none(self.config.get(name))
+            case ["now"]:
+                return str(clock.now_ms())
+            case ["processing-time"]:
+                return str(keyed.processing_time_ms())
+            case ["event-time"]:
+                return str(keyed.event_time_ms())
+            case ["watermark"]:
+                return str(keyed.watermark_ms())
+            case ["claim", key]:
+                by = idempotency.claim_key(key).seen
+                return "first" if by is None else f"seen {by.topic}/{by.partition}/{by.offset}"
+            case ["state.get", key]:
+                return or_none(state.get_text(key))
+            case ["get", name]:
+                return or_none(keyed.get(name))
+            case ["scan", prefix, after, limit]:
+                page = keyed.scan(prefix, after=after, limit=limit)
+                return listed(f"{name}={value.decode()}" for name, value in page)
+            case ["names", prefix]:
+                return listed(entry.name for entry in keyed.entries(prefix))
+            case ["table", topic, key]:
+                return or_none(Table(topic, str).get(key))
+            case ["count.add", number]:
+                return str(COUNT.update(lambda count: count + number, default=0))
+            case ["note.get"]:
+                return or_none(NOTE.get())
+            case ["scores.range", start, stop]:
+                return listed(f"{key}={value}" for key, value in SCORES.items(start, stop))
+            case ["seen.add", key]:
+                return str(SEEN.set_if_absent(key, "yes")).lower()
+            case ["random"]:
+                return f"{time.time_ns() // 1_000_000} {uuid.uuid4()} {random.random()}"
+            case ["calls"]:
+                return str(self.calls)
+        return None
+
+    def change(self, command: Any) -> None:
+        """Runs a command that only has a side effect."""
+        match command:
+            case ["state.set", key, value]:
+                state.set(key, value)
+            case ["state.delete", key]:
+                state.delete(key)
+            case ["set", name, value]:
+                keyed.set(name, value)
+            case ["expire", name, value, domain, ms]:
+                keyed.set(name, value, Due.expiry(time_of(domain) + ms, TimeDomain(domain)))
+            case ["timer", name, commands, domain, ms]:
+                due = Due.timer(time_of(domain) + ms, TimeDomain(domain))
+                keyed.set(name, json.encode(commands), due)
+            case ["delete", name]:
+                keyed.delete(name)
+            case ["count.delete"]:
+                COUNT.delete()
+            case ["note.set", text]:
+                NOTE.set(text)
+            case ["alarm.set", text, ms]:
+                ALARM.set(text, Due.timer(keyed.processing_time() + timedelta(milliseconds=ms)))
+            case ["scores.set", key, number]:
+                SCORES.set(key, number)
+            case ["scores.delete", key]:
+                SCORES.delete(key)
+            case ["http", method, path, body, reply_to]:
+                url = self.config["url"] + path
+                http.send(method, url, headers={"x-test": "yes"}, body=body, reply_to=reply_to)
+            case _:
+                raise ValueError(f"unknown command {command}")
+
+
+def emit(pair: Pair[str, str]) -> Output | None:
+    text = f"{pair.left}@{pair.left_time_ms} {pair.right}@{pair.right_time_ms}{mark(pair.is_late)}"
+    return None if pair.right == "skip" else Output(text, topic="out", key=pair.key)
+
+
+def time_of(domain: str) -> int:
+    return keyed.event_time_ms() if domain == "event" else keyed.processing_time_ms()
+
+
+def report(key: bytes | None, text: str) -> Verdict:
+    return Done(Output(text, topic="out", key=key))
+
+
+def or_none(value: object) -> str:
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    return "none" if value is None else str(value)
+
+
+def listed(items: Iterable[str]) -> str:
+    return f"[{' '.join(items)}]"
+
+
+def mark(is_late: bool) -> str:
+    return " late" if is_late else ""
