@@ -1,0 +1,59 @@
+#!/usr/bin/env node
+/**
+ * Builds a module as a WebAssembly component. The working directory is the package root.
+ *
+ * It bundles the entry, loads the bundle in Node to find the kind of module, and puts it into a
+ * component together with a JavaScript engine. It does not check types.
+ */
+
+import { mkdir, writeFile } from "node:fs/promises";
+import { dirname } from "node:path";
+import { parseArgs } from "node:util";
+
+import { bundle } from "./bundle.mjs";
+import { componentize } from "./componentize.mjs";
+import { inspect } from "./inspect.mjs";
+import { BuildError, ownFiles } from "./project.mjs";
+
+const USAGE = "usage: build.mjs ENTRY[:EXPORT] --out FILE [--inputs FILE]";
+
+function parseArguments() {
+  try {
+    const { positionals, values } = parseArgs({
+      allowPositionals: true,
+      options: { out: { type: "string" }, inputs: { type: "string" } },
+    });
+    const [, file, name = "default"] = /^(.+?)(?::([^:/\\]+))?$/.exec(positionals[0] ?? "") ?? [];
+    if (!file || positionals.length > 1 || !values.out)
+      throw new Error("expected one entry and --out");
+    return { file, name, out: values.out, inputs: values.inputs };
+  } catch (error) {
+    throw new BuildError(`${/** @type {Error} */ (error).message}\n${USAGE}`);
+  }
+}
+
+/**
+ * @param {string} path
+ * @param {string | Uint8Array} content
+ */
+async function write(path, content) {
+  await mkdir(dirname(path), { recursive: true });
+  await writeFile(path, content);
+}
+
+try {
+  const { file, name, out, inputs } = parseArguments();
+  const bundled = await bundle(file, name);
+  const kind = await inspect(
+    bundled.code,
+    name === "default" ? `the default export of ${file}` : `${file}:${name}`,
+  );
+  await write(out, await componentize(bundled, kind));
+  if (inputs) {
+    const paths = [...new Set([...bundled.inputs, ...ownFiles()])].sort();
+    await write(inputs, paths.map((path) => `${path}\n`).join(""));
+  }
+} catch (error) {
+  console.error(error instanceof BuildError ? `error: ${error.message}` : error);
+  process.exitCode = 1;
+}

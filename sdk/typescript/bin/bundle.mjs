@@ -1,0 +1,242 @@
+/** Bundles the entry, its dependencies and the SDK's runtime into one script. */
+
+import { existsSync, readFileSync } from "node:fs";
+import { isBuiltin } from "node:module";
+import { dirname, join, relative, resolve } from "node:path";
+
+import { createLineMap } from "./lines.mjs";
+import { BuildError, ROOT, SDK, SDK_CODE, ancestors, importTool, isInstalled } from "./project.mjs";
+
+/** @import * as Esbuild from "esbuild" */
+/** @typedef {Awaited<ReturnType<typeof bundle>>} Bundle */
+
+export const BUNDLE = "logmill-bundle.js";
+const GENERATED = "logmill-entry";
+const ERRORS_MAX = 5;
+
+/** @type {[RegExp, string][]} */
+const ALTERNATIVES = [
+  [/^crypto/, "use the global crypto (crypto.subtle, crypto.randomUUID), or @noble/hashes"],
+  [/^(fs|path)/, "a module has no files; import the data as JSON, or use the config or a table"],
+  [/^(http|net|tls|dns|dgram)/, "a module has no sockets; use http from @logmill/module"],
+  [/^(buffer|string_decoder)/, "use Uint8Array, TextEncoder, TextDecoder, atob and btoa"],
+  [/^(url|querystring)/, "use the globals URL and URLSearchParams"],
+  [/^zlib/, "use fflate"],
+  [/^stream/, "use the globals ReadableStream and TransformStream"],
+  [/^(process|os)/, "a module has no environment; use this.config"],
+  [/^timers/, "use Verdict.retry, deliverAtMs or the timers of a StreamModule"],
+];
+const PORTABLE = "use a package that runs in browsers";
+const ADDON_LOADERS = /^(bindings|node-gyp-build(-optional-packages)?|(@mapbox\/)?node-pre-gyp)$/;
+
+/** @type {Record<string, string>} */
+const ADDON_ALTERNATIVES = {
+  bcrypt: "use bcryptjs",
+  argon2: "use @noble/hashes",
+  re2: "use RegExp or re2js",
+  "better-sqlite3": "use state or a table",
+  sqlite3: "use state or a table",
+};
+
+/**
+ * The installed package that a file belongs to.
+ *
+ * @param {string} path
+ */
+function packageOf(path) {
+  const match = /^(.*node_modules\/((?:@[^/]+\/)?[^/]+))\//.exec(path.replaceAll("\\", "/"));
+  return match ? { directory: String(match[1]), name: String(match[2]) } : undefined;
+}
+
+/**
+ * Marks what only Node can run as external, and collects the reasons. The metafile then shows which of
+ * the author's files leads to it.
+ *
+ * @param {Map<string, { text: string, isAddon: boolean }>} rejected by importing file
+ * @returns {Esbuild.Plugin}
+ */
+function rejectNodeOnly(rejected) {
+  return {
+    name: "node-only",
+    setup(build) {
+      // One copy of the SDK, even if a linked package has its own.
+      build.onResolve({ filter: /^@logmill\/module$/ }, () =>
+        build.resolve("./index.js", { resolveDir: SDK_CODE, kind: "import-statement" }),
+      );
+      build.onResolve(
+        { filter: /^[^.]|\.node$/ },
+        async ({ path, importer, resolveDir, kind, pluginData }) => {
+          const isAddon = path.endsWith(".node") || ADDON_LOADERS.test(path);
+          if (pluginData || !(isAddon || isBuiltin(path))) return undefined;
+          // The `browser` field of a package, or a package of the same name, can replace a built-in.
+          if (!isAddon && !path.startsWith("node:")) {
+            const found = await build.resolve(path, {
+              importer,
+              resolveDir,
+              kind,
+              pluginData: true,
+            });
+            if (found.errors.length === 0) return undefined;
+          }
+          const owner = packageOf(importer);
+          const who = owner ? `the package ${owner.name}` : relative(ROOT, importer);
+          const alternative = ALTERNATIVES.find(([pattern]) =>
+            pattern.test(path.replace("node:", "")),
+          );
+          if (isAddon || (owner && existsSync(join(owner.directory, "binding.gyp")))) {
+            const advice =
+              ADDON_ALTERNATIVES[owner?.name ?? ""] ?? "use a package in pure JavaScript";
+            const text = `${who} loads a native addon${path.endsWith(".node") ? ` (${path})` : ""}, which a module cannot run; ${advice}`;
+            rejected.set(importer, { text, isAddon: true });
+          } else if (!rejected.has(importer)) {
+            const advice = owner
+              ? [PORTABLE, alternative?.[1]].filter(Boolean).join(", or: ")
+              : (alternative?.[1] ?? PORTABLE);
+            const text = `${who} imports the Node built-in "${path}", which a module does not have; ${advice}`;
+            rejected.set(importer, { text, isAddon: false });
+          }
+          return { path, external: true };
+        },
+      );
+    },
+  };
+}
+
+/**
+ * Adds the nearest file of the author's that imports an installed file, directly or not.
+ *
+ * @param {string} text
+ * @param {string} path
+ * @param {Esbuild.Metafile} metafile
+ */
+function withImporter(text, path, metafile) {
+  if (!isInstalled(path)) return text;
+  const inputs = Object.entries(metafile.inputs);
+  const queue = new Set([path]);
+  for (const imported of queue) {
+    for (const [importer, { imports }] of inputs) {
+      if (!imports.some((edge) => resolve(ROOT, edge.path) === imported)) continue;
+      if (!isInstalled(resolve(ROOT, importer)))
+        return `${text}\n    ${importer} imports ${packageOf(imported)?.name}`;
+      queue.add(resolve(ROOT, importer));
+    }
+  }
+  return text;
+}
+
+/** @param {Esbuild.Message} message */
+function formatMessage({ text, location }) {
+  if (!location || location.file === GENERATED) return text;
+  return `${location.file}:${location.line}:${location.column + 1}: ${text}\n    ${location.lineText.trim().slice(0, 120)}`;
+}
+
+/** @param {string[]} texts */
+function toError(texts) {
+  const more = texts.length > ERRORS_MAX ? `\n${texts.length - ERRORS_MAX} more errors` : "";
+  return new BuildError(texts.slice(0, ERRORS_MAX).join("\nerror: ") + more);
+}
+
+/**
+ * The files that configure how a source file is resolved and compiled.
+ *
+ * @param {string[]} sources
+ */
+function settingsOf(sources) {
+  const directories = new Set(sources.flatMap((source) => ancestors(dirname(source))));
+  const names = ["package.json", "tsconfig.json", "jsconfig.json"];
+  const files = new Set(
+    [...directories]
+      .flatMap((directory) => names.map((name) => join(directory, name)))
+      .filter(existsSync),
+  );
+  for (const file of files) {
+    const bases =
+      /"extends"\s*:\s*("[^"]*"|\[[^\]]*\])/.exec(readFileSync(file, "utf8"))?.[1] ?? "";
+    for (const [, base] of bases.matchAll(/"(\.[^"]*)"/g)) {
+      const path = resolve(dirname(file), String(base));
+      const found = [`${path}.json`, path].find(existsSync);
+      if (found) files.add(found);
+    }
+  }
+  return [...files];
+}
+
+/**
+ * Returns a script without imports or exports, which sets `$logmill.runtime` and `$logmill.module`.
+ *
+ * @param {string} file relative to the package root
+ * @param {string} name of the export
+ */
+export async function bundle(file, name) {
+  if (!existsSync(resolve(ROOT, file))) throw new BuildError(`the entry ${file} does not exist`);
+  /** @type {typeof Esbuild} */
+  const esbuild = await importTool("esbuild");
+  /** @type {Parameters<typeof rejectNodeOnly>[0]} */
+  const rejected = new Map();
+  const contents = `
+    import ${JSON.stringify(join(SDK_CODE, "runtime", "start.js"))};
+    import { ${JSON.stringify(name)} as Module } from ${JSON.stringify(resolve(ROOT, file))};
+    $logmill.module = Module;`;
+  const result = await esbuild
+    .build({
+      stdin: { contents, resolveDir: ROOT, sourcefile: GENERATED },
+      absWorkingDir: ROOT,
+      outfile: BUNDLE,
+      write: false,
+      bundle: true,
+      format: "esm",
+      // The engine has the APIs of a web worker, but no DOM.
+      platform: "browser",
+      conditions: ["worker", "module"],
+      target: "es2022",
+      define: { "process.env.NODE_ENV": '"production"', "import.meta": "{}" },
+      keepNames: true,
+      legalComments: "none",
+      sourcemap: "external",
+      sourcesContent: false,
+      metafile: true,
+      logLevel: "silent",
+      plugins: [rejectNodeOnly(rejected)],
+    })
+    .catch((/** @type {Esbuild.BuildFailure} */ failure) => {
+      if (!failure.errors) throw failure;
+      const addons = [...rejected.values()]
+        .filter(({ isAddon }) => isAddon)
+        .map(({ text }) => text);
+      throw toError(addons.length > 0 ? addons : failure.errors.map(formatMessage));
+    });
+
+  // A native addon also imports built-ins, but replacing those would not help.
+  const hasAddon = [...rejected.values()].some(({ isAddon }) => isAddon);
+  const reasons = [...rejected].filter(([, { isAddon }]) => isAddon === hasAddon);
+  const texts = reasons.map(([path, { text }]) => withImporter(text, path, result.metafile));
+  if (texts.length > 0) throw toError([...new Set(texts)].sort());
+  for (const warning of result.warnings) console.error(`warning: ${formatMessage(warning)}`);
+
+  const [sourceMap = "", script = ""] = [".map", ".js"].map(
+    (end) => result.outputFiles.find(({ path }) => path.endsWith(end))?.text,
+  );
+  const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
+  const sources = Object.keys(result.metafile.inputs)
+    .map((path) => resolve(ROOT, path))
+    .filter((path) => !isInstalled(path) && existsSync(path));
+  return {
+    code: `const $logmill = { map: ${JSON.stringify(map)} };\n${script}`,
+    map,
+    inputs: [...sources, ...settingsOf(sources)],
+  };
+}
+
+/**
+ * The name of a source in a trace, which must not depend on the machine. Empty for the SDK.
+ *
+ * @param {string} source relative to the package root
+ */
+function sourceName(source) {
+  const path = resolve(ROOT, decodeURI(source));
+  const isSdk = ["src", "dist"].some((directory) => ancestors(path).includes(join(SDK, directory)));
+  if (isSdk || source === GENERATED) return "";
+  return relative(ROOT, path)
+    .replaceAll("\\", "/")
+    .replace(/^.*node_modules\//, "node_modules/");
+}

@@ -1,0 +1,90 @@
+/** Puts a bundle and a JavaScript engine into a component of the module's world. */
+
+import { mkdtemp, readFile, realpath, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+
+import { BUNDLE } from "./bundle.mjs";
+import { BuildError, WIT, importTool } from "./project.mjs";
+
+/** @import { Bundle } from "./bundle.mjs" */
+/** @import { Kind } from "./inspect.mjs" */
+
+const COMMON = ["log", "clock", "random"];
+const CONSUMER = [...COMMON, "state", "idempotency", "http"];
+
+/** The interfaces that each world imports and exports. */
+const WORLDS = {
+  consumer: { imports: CONSUMER, exports: ["consumer"] },
+  stream: { imports: [...CONSUMER, "keyed", "tables"], exports: ["consumer", "timers"] },
+  router: { imports: COMMON, exports: ["router"] },
+  filter: { imports: COMMON, exports: ["filter"] },
+};
+
+/**
+ * The code that connects a bundle to the bindings. It follows the bundle, whose lines must not move.
+ *
+ * @param {Kind} kind
+ */
+async function connect(kind) {
+  const version = /^package logmill:module@(.+);/m.exec(
+    await readFile(join(WIT, "module.wit"), "utf8"),
+  )?.[1];
+  const { imports, exports } = WORLDS[kind];
+  return [
+    ...imports.map(
+      (name) => `import * as $logmill_${name} from "logmill:module/${name}@${version}";`,
+    ),
+    `const $logmill_exports = $logmill.runtime.createExports($logmill.module, {`,
+    ...imports.map((name) => `  ${name}: $logmill_${name},`),
+    `});`,
+    ...exports.map((name) => `export { $logmill_exports as ${name} };`),
+  ].join("\n");
+}
+
+/**
+ * Shortens an error of the engine, and maps its positions to the sources.
+ *
+ * @param {string} message
+ * @param {Bundle["map"]} map
+ */
+function explain(message, map) {
+  const lines = map.lines.split(";");
+  const mapped = message.split("\n").flatMap((text) => {
+    const position = new RegExp(`[^\\s@]*${BUNDLE}:(\\d+):\\d+`).exec(text);
+    if (!position) return text.trim() === "" || text.includes("initializer.js") ? [] : [text];
+    const [, file = -1, line] = (lines[Number(position[1]) - 1] ?? "").split(/[, ]/).map(Number);
+    return [
+      text.replace(position[0], map.files[file] ? `${map.files[file]}:${line}` : "@logmill/module"),
+    ];
+  });
+  return mapped
+    .slice(0, 12)
+    .join("\n")
+    .replace(/^Failed to initialize component.*\n/, "the module fails to load: ");
+}
+
+/**
+ * @param {Bundle} bundle
+ * @param {Kind} kind
+ * @returns {Promise<Uint8Array>}
+ */
+export async function componentize({ code, map }, kind) {
+  const tool = await importTool("@bytecodealliance/componentize-js");
+  const directory = await realpath(await mkdtemp(join(tmpdir(), "logmill-")));
+  try {
+    const sourcePath = join(directory, BUNDLE);
+    await writeFile(sourcePath, `${code}\n${await connect(kind)}\n`);
+    const { component } = await tool.componentize({
+      sourcePath,
+      witPath: await realpath(WIT),
+      worldName: `${kind}-module`,
+      disableFeatures: ["http", "fetch-event"],
+    });
+    return component;
+  } catch (error) {
+    throw new BuildError(explain(error instanceof Error ? error.message : String(error), map));
+  } finally {
+    await rm(directory, { recursive: true, force: true });
+  }
+}

@@ -1,0 +1,75 @@
+/** Loads a bundle in a worker thread, to find its kind of module and errors at its top level. */
+
+import { once } from "node:events";
+import { runInThisContext } from "node:vm";
+import { Worker, isMainThread, parentPort, workerData } from "node:worker_threads";
+
+import { BUNDLE } from "./bundle.mjs";
+import { BuildError } from "./project.mjs";
+
+/** @typedef {"consumer" | "stream" | "router" | "filter"} Kind */
+
+const LOAD_MS_MAX = 60_000;
+/** The globals of Node that the engine lacks. */
+const NODE_ONLY = [
+  "process",
+  "Buffer",
+  "global",
+  "setImmediate",
+  "Intl",
+  "WebAssembly",
+  "navigator",
+];
+
+/**
+ * @param {string} code
+ * @param {string} what describes the export
+ * @returns {Promise<Kind>}
+ */
+export async function inspect(code, what) {
+  const worker = new Worker(new URL(import.meta.url), { workerData: { code, what } });
+  const timer = setTimeout(() => worker.terminate(), LOAD_MS_MAX);
+  try {
+    const exited = once(worker, "exit").then(() => [
+      { error: "the top level of the module does not finish" },
+    ]);
+    const [{ kind, error }] = await Promise.race([once(worker, "message"), exited]);
+    if (error !== undefined) throw new BuildError(error);
+    return kind;
+  } finally {
+    clearTimeout(timer);
+    await worker.terminate();
+  }
+}
+
+/** @param {{ code: string, what: string }} task */
+async function load({ code, what }) {
+  /** @type {any} */
+  let shared;
+  /** @param {unknown} thrown */
+  const report = (thrown) =>
+    parentPort?.postMessage({
+      error: `the module fails to load: ${shared?.runtime?.describe(thrown).detail ?? thrown}`,
+    });
+  process.on("unhandledRejection", report);
+  // Node loads these on first use, with the globals that are deleted next.
+  void [crypto.subtle, performance, Headers, Blob];
+  for (const name of NODE_ONLY) Reflect.deleteProperty(globalThis, name);
+  Error.stackTraceLimit = 100;
+  try {
+    // The wrapper adds no line, so that the line map applies.
+    const source = `async ($share) => { "use strict"; ${code.replace("\n", " $share($logmill);\n")}\n}`;
+    await runInThisContext(source, { filename: BUNDLE })(
+      (/** @type {unknown} */ value) => (shared = value),
+    );
+  } catch (thrown) {
+    return report(thrown);
+  }
+  try {
+    parentPort?.postMessage({ kind: shared.runtime.kindOf(what, shared.module) });
+  } catch (error) {
+    parentPort?.postMessage({ error: /** @type {Error} */ (error).message });
+  }
+}
+
+if (!isMainThread) void load(workerData);

@@ -1,0 +1,61 @@
+/** Finds the project's tools and the SDK's own files. */
+
+import { existsSync, readFileSync, readdirSync, realpathSync } from "node:fs";
+import { dirname, join, sep } from "node:path";
+import { fileURLToPath, pathToFileURL } from "node:url";
+
+/** An error whose message is all that the author needs. */
+export class BuildError extends Error {}
+
+export const ROOT = realpathSync(process.cwd());
+export const SDK = realpathSync(fileURLToPath(new URL("..", import.meta.url)));
+/** The tarball has compiled files instead of the sources. */
+export const SDK_CODE = join(SDK, existsSync(join(SDK, "src")) ? "src" : "dist");
+export const WIT = join(SDK, "wit");
+
+/** The versions that the SDK is tested with. */
+const TOOLS = { esbuild: "0.28.2", "@bytecodealliance/componentize-js": "0.23.0" };
+
+/**
+ * Returns a directory and its ancestors.
+ *
+ * @param {string} directory
+ * @returns {string[]}
+ */
+export function ancestors(directory) {
+  return dirname(directory) === directory
+    ? [directory]
+    : [directory, ...ancestors(dirname(directory))];
+}
+
+/**
+ * Imports a tool from the project. A plain import would search from the SDK, which may be a link to a
+ * directory outside the project.
+ *
+ * @param {keyof typeof TOOLS} name
+ */
+export async function importTool(name) {
+  const directory = ancestors(ROOT)
+    .map((parent) => join(parent, "node_modules", name))
+    .find((candidate) => existsSync(join(candidate, "package.json")));
+  if (!directory) {
+    throw new BuildError(
+      `${name} is not installed; run: npm install --save-dev --save-exact ${name}@${TOOLS[name]}`,
+    );
+  }
+  const manifest = JSON.parse(readFileSync(join(directory, "package.json"), "utf8"));
+  return import(pathToFileURL(join(directory, manifest.exports?.import ?? manifest.main)).href);
+}
+
+/** @param {string} path */
+export function isInstalled(path) {
+  return path.split(sep).includes("node_modules");
+}
+
+/** The builder's files and the WIT, which are not part of the bundle. */
+export function ownFiles() {
+  const files = [join(SDK, "bin"), WIT].flatMap((directory) =>
+    readdirSync(directory).map((name) => realpathSync(join(directory, name))),
+  );
+  return files.filter((path) => !isInstalled(path));
+}

@@ -1,0 +1,54 @@
+/** Checks arguments, since JavaScript callers and `any` bypass the types. */
+
+/** Describes an unexpected value for an error message. */
+export function show(value: unknown): string {
+  if (typeof value === "string") {
+    return JSON.stringify(value.length > 40 ? `${value.slice(0, 40)}...` : value);
+  }
+  if (typeof value === "bigint") return `${value}n`;
+  if (typeof value === "function") return "a function";
+  if (typeof value !== "object" || value === null) return String(value);
+  if (Array.isArray(value)) return "an array";
+  const type = value.constructor?.name;
+  return type && type !== "Object" ? `an instance of ${type}` : "an object";
+}
+
+export function mismatch(what: string, expected: string, value: unknown): TypeError {
+  return new TypeError(`${what} must be ${expected}, got ${show(value)}`);
+}
+
+export function checkString(what: string, value: unknown): string {
+  if (typeof value !== "string") throw mismatch(what, "a string", value);
+  return value;
+}
+
+export function checkInteger(what: string, value: unknown, min = 0): number {
+  if (!Number.isSafeInteger(value) || (value as number) < min) {
+    throw mismatch(what, `an integer of at least ${min}`, value);
+  }
+  return value as number;
+}
+
+export function checkChoice<T extends string>(what: string, value: T, choices: readonly T[]): T {
+  if (!choices.includes(value)) throw mismatch(what, `one of ${choices.join(", ")}`, value);
+  return value;
+}
+
+/** Rejects anything but an object with these fields, so that a misspelled one is not ignored. */
+export function checkFields(what: string, value: unknown, fields: readonly string[]): void {
+  if (typeof value !== "object" || value === null || Array.isArray(value) || isPromise(value)) {
+    throw mismatch(what, "an object", value);
+  }
+  const names = Object.keys(value);
+  for (let index = 0; index < names.length; index++) {
+    if (!fields.includes(names[index]!)) {
+      throw new TypeError(
+        `unknown field ${show(names[index])} in ${what}; expected ${fields.join(", ")}`,
+      );
+    }
+  }
+}
+
+export function isPromise(value: unknown): value is PromiseLike<unknown> {
+  return typeof (value as PromiseLike<unknown> | undefined)?.then === "function";
+}

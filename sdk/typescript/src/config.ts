@@ -1,0 +1,44 @@
+/** The deployment's configuration for the module. */
+
+import { checkString } from "./check.js";
+import { type Schema, validate } from "./json.js";
+
+/** The settings from `logmill module deploy --config K=V` or `[deploy.config]`, as text. */
+export class Config implements Iterable<[string, string]> {
+  readonly #settings: Map<string, string>;
+
+  constructor(settings: Record<string, string> | Iterable<readonly [string, string]> = []) {
+    this.#settings = new Map(Symbol.iterator in settings ? settings : Object.entries(settings));
+    for (const [name, value] of this.#settings) checkString(`the config ${name}`, value);
+  }
+
+  /** Returns a setting, or undefined if it is not set. */
+  get(name: string): string | undefined {
+    return this.#settings.get(name);
+  }
+
+  /** Returns a setting. Throws if it is not set. */
+  require(name: string): string {
+    const value = this.get(name);
+    if (value !== undefined) return value;
+    throw new Error(`the module needs the config "${name}"; deploy with --config ${name}=VALUE`);
+  }
+
+  /** Returns a setting as a number, or undefined if it is not set. Throws if it is not a number. */
+  number(name: string): number | undefined {
+    const text = this.get(name);
+    if (text === undefined) return undefined;
+    if (text.trim() !== "" && Number.isFinite(Number(text))) return Number(text);
+    throw new Error(`invalid config ${name}=${text}: expected a number`);
+  }
+
+  /** Validates all settings as one object of strings. Throws a `ValidationError`. */
+  parse<T>(schema: Schema<T>): T {
+    return validate(Object.fromEntries(this.#settings), schema);
+  }
+
+  /** Iterates over the settings, in the deployment's order. */
+  [Symbol.iterator](): Iterator<[string, string]> {
+    return this.#settings.entries();
+  }
+}

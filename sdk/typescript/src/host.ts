@@ -1,0 +1,74 @@
+/** The interface to the broker, implemented by the component's imports and by the test host. */
+
+import type { Bytes } from "./bytes.js";
+import type { HttpRequest } from "./http.js";
+import type { Claim, Level } from "./services.js";
+import type { Due, Entry } from "./stream/keyed.js";
+
+/** Callers have checked all arguments. A part is missing where the module cannot use it. */
+export interface Host {
+  log(level: Level, text: string): void;
+  readonly call?: CallHost | undefined;
+  readonly consumer?: ConsumerHost | undefined;
+  readonly stream?: StreamHost | undefined;
+  /** Called with the text of the error if the module uses a missing part. */
+  readonly onMissing?: (text: string) => void;
+}
+
+export interface CallHost {
+  nowMs(): number;
+  randomBytes(count: number): Bytes;
+}
+
+export interface ConsumerHost {
+  get(key: string): Bytes | undefined;
+  set(key: string, value: Bytes): void;
+  delete(key: string): void;
+  claimKey(key: string): Claim;
+  send(request: HttpRequest): void;
+}
+
+export interface StreamHost {
+  get(name: string): Bytes | undefined;
+  set(name: string, value: Bytes, due: Due | undefined): void;
+  delete(name: string): void;
+  scan(prefix: string, after: string | undefined, max: number): Entry[];
+  lookUp(topic: string, key: Bytes): Bytes | undefined;
+  eventTimeMs(): number;
+  watermarkMs(): number;
+  processingTimeMs(): number;
+}
+
+let current: Host = { log() {} };
+
+export function host(): Host {
+  return current;
+}
+
+/** Returns the previous host. */
+export function replaceHost(next: Host): Host {
+  const previous = current;
+  current = next;
+  return previous;
+}
+
+export function callHost(what: string): CallHost {
+  return current.call ?? missing(what, "a handler");
+}
+
+export function consumerHost(what: string): ConsumerHost {
+  return current.consumer ?? missing(what, "a Consumer or StreamModule");
+}
+
+export function streamHost(what: string): StreamHost {
+  return current.stream ?? missing(what, "a StreamModule");
+}
+
+function missing(what: string, user: string): never {
+  const text = current.call
+    ? `only ${user} can use ${what}`
+    : `cannot use ${what} outside a handler: at the top level, in a constructor, in a promise ` +
+      "that the handler does not await, or in a test without a TestDriver or TestHost";
+  current.onMissing?.(text);
+  throw new Error(text);
+}

@@ -1,0 +1,34 @@
+/** Write Logmill modules in TypeScript or JavaScript. The package's README is the manual. */
+
+export type { Data } from "./bytes.js";
+export { Config } from "./config.js";
+export { type HttpRequest, type RequestOptions, type Secret, http } from "./http.js";
+export { type Schema, ValidationError } from "./json.js";
+export { type Header, type HeadersInit, Message, type MessageInit } from "./message.js";
+export { Consumer, Filter, type ModuleClass, Router, StreamModule } from "./module.js";
+export type { Output } from "./output.js";
+export {
+  type Claim,
+  type Level,
+  type Position,
+  clock,
+  idempotency,
+  log,
+  random,
+  state,
+} from "./services.js";
+export { Codec, type CodecOptions } from "./stream/codec.js";
+export { IntervalJoin, type JoinOptions, type Pair } from "./stream/join.js";
+export { Due, type Entry, type TimeDomain, Timer, keyed } from "./stream/keyed.js";
+export { MapKey } from "./stream/name.js";
+export { Table } from "./stream/table.js";
+export { type KeyRange, MapState, type StateOptions, ValueState } from "./stream/typed.js";
+export {
+  Hopping,
+  type Late,
+  Sessions,
+  Tumbling,
+  type Window,
+  type WindowOptions,
+} from "./stream/window.js";
+export { Verdict } from "./verdict.js";

@@ -1,0 +1,64 @@
+/** Reads and writes JSON, optionally with a validator. */
+
+import { isPromise, mismatch, show } from "./check.js";
+
+/** A validator that implements https://standardschema.dev, such as one of Zod or Valibot. */
+export interface Schema<T> {
+  readonly "~standard": {
+    readonly validate: (value: unknown) => Validation<T> | Promise<Validation<T>>;
+    readonly types?: { readonly output: T } | undefined;
+  };
+}
+
+type Validation<T> =
+  { readonly value: T; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
+
+interface Issue {
+  readonly message: string;
+  readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
+}
+
+/** A value does not match its schema. */
+export class ValidationError extends Error {
+  override readonly name = "ValidationError";
+  /** The validator's findings. */
+  readonly issues: readonly Issue[];
+
+  constructor(issues: readonly Issue[]) {
+    super(issues.map(describeIssue).join("; "));
+    this.issues = issues;
+  }
+}
+
+function describeIssue({ message, path = [] }: Issue): string {
+  const keys = Array.from(path, (part) => String(typeof part === "object" ? part.key : part));
+  return keys.length > 0 ? `${keys.join(".")}: ${message}` : message;
+}
+
+export function validate<T>(value: unknown, schema: Schema<T> | undefined): T {
+  if (schema === undefined) return value as T;
+  if (!schema?.["~standard"]) throw mismatch("a schema", "a Standard Schema validator", schema);
+  const result = schema["~standard"].validate(value);
+  if (isPromise(result)) throw new TypeError("a schema must validate synchronously");
+  if (result.issues) throw new ValidationError(result.issues);
+  return result.value;
+}
+
+/** Like `JSON.stringify`, but rejects the values that it would silently lose. */
+export function stringify(value: unknown): string {
+  const text = JSON.stringify(value) as string | undefined;
+  if (text === undefined) throw new TypeError(`${show(value)} has no JSON form`);
+  // A replacer is slow, so it only runs if the text has what a lost value turns into.
+  if (text.includes("{}") || text.includes("null")) JSON.stringify(value, rejectLossy);
+  return text;
+}
+
+function rejectLossy(key: string, value: unknown): unknown {
+  const isLossy =
+    typeof value === "number"
+      ? !Number.isFinite(value)
+      : value instanceof Map || value instanceof Set || value instanceof Promise;
+  if (isLossy)
+    throw new TypeError(`${show(value)}${key && ` in field ${show(key)}`} has no JSON form`);
+  return value;
+}

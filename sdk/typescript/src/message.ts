@@ -1,0 +1,139 @@
+/** A record as passed to a module. */
+
+import { type Bytes, type Data, toBytes, toText, tryText } from "./bytes.js";
+import { checkFields, mismatch } from "./check.js";
+import { type Schema, stringify, validate } from "./json.js";
+
+/** A name and its value. Names can repeat and keep their order. */
+export type Header = readonly [name: string, value: Bytes];
+
+/** Headers by name, or as pairs if a name repeats. */
+export type HeadersInit<V = Data> = Readonly<Record<string, V>> | Iterable<readonly [string, V]>;
+
+/** The fields of a record in a test. By default, it is the first of the topic `test`, at time 0. */
+export interface MessageInit {
+  topic?: string | undefined;
+  partition?: number | undefined;
+  offset?: number | undefined;
+  key?: Data | undefined;
+  /** Without this and `json`, the record is a tombstone. */
+  value?: Data | undefined;
+  /** The value, to be written as JSON. */
+  json?: unknown;
+  headers?: HeadersInit | undefined;
+  createTimeMs?: number | undefined;
+  appendTimeMs?: number | undefined;
+  attempt?: number | undefined;
+  firstFailedTimeMs?: number | undefined;
+}
+
+const FIELDS = [
+  "topic",
+  "partition",
+  "offset",
+  "key",
+  "value",
+  "json",
+  "headers",
+  "createTimeMs",
+  "appendTimeMs",
+  "attempt",
+  "firstFailedTimeMs",
+];
+
+/** A record as passed to a module. Times are milliseconds since the Unix epoch. */
+export class Message {
+  declare readonly topic: string;
+  declare readonly partition: number;
+  /** Undefined for a router, which is called before the record has an offset. */
+  declare readonly offset: number | undefined;
+  declare readonly key: Bytes | undefined;
+  /** Undefined in a tombstone. */
+  declare readonly value: Bytes | undefined;
+  declare readonly headers: readonly Header[];
+  /** When the producer created the record. */
+  declare readonly createTimeMs: number;
+  /** When the broker appended the record; undefined for a router. */
+  declare readonly appendTimeMs: number | undefined;
+  /** 1 for the first attempt. */
+  declare readonly attempt: number;
+  /** When the first attempt failed; undefined in the first. */
+  declare readonly firstFailedTimeMs: number | undefined;
+
+  /** Creates a record for a test. */
+  constructor(init: MessageInit = {}) {
+    checkFields("a message", init, FIELDS);
+    const value = valueOrJson("value", init.value, init.json);
+    this.topic = init.topic ?? "test";
+    this.partition = init.partition ?? 0;
+    this.offset = "offset" in init ? init.offset : 0;
+    this.key = init.key === undefined ? undefined : toBytes("a key", init.key);
+    this.value = value === undefined ? undefined : toBytes("a value", value);
+    this.headers = headerPairs(init.headers).map(([name, data]) => [
+      name,
+      toBytes(`header ${name}`, data),
+    ]);
+    this.createTimeMs = init.createTimeMs ?? 0;
+    this.appendTimeMs = "appendTimeMs" in init ? init.appendTimeMs : 0;
+    this.attempt = init.attempt ?? 1;
+    this.firstFailedTimeMs =
+      init.firstFailedTimeMs ?? (this.attempt > 1 ? this.createTimeMs : undefined);
+  }
+
+  /** Returns the value. Throws in a tombstone. */
+  bytes(): Bytes {
+    if (this.value === undefined) throw new TypeError("the record has no value");
+    return this.value;
+  }
+
+  /** Returns the value as text. Throws in a tombstone, or if it is not UTF-8. */
+  text(): string {
+    return toText("the value", this.bytes());
+  }
+
+  /**
+   * Parses the value as JSON. Throws as `text` does, a `SyntaxError`, or a `ValidationError` if it
+   * does not match the schema. Without a schema, nothing checks that it is a `T`.
+   */
+  json<T = unknown>(schema?: Schema<T>): T {
+    return validate(JSON.parse(this.text()), schema);
+  }
+
+  /** Returns the key as text; undefined if there is none, or it is not UTF-8. */
+  keyText(): string | undefined {
+    return tryText(this.key);
+  }
+
+  /** Returns the first header of this name as text; undefined if there is none, or it is not UTF-8. */
+  header(name: string): string | undefined {
+    return tryText(this.headerBytes(name));
+  }
+
+  /** Returns the first header of this name. */
+  headerBytes(name: string): Bytes | undefined {
+    return this.headers.find((header) => header[0] === name)?.[1];
+  }
+}
+
+export function headerPairs<V>(headers: HeadersInit<V> | undefined): (readonly [string, V])[] {
+  if (headers === undefined) return [];
+  const expected = "an object, or pairs of a name and a value";
+  if (typeof headers !== "object" || headers === null) throw mismatch("headers", expected, headers);
+  if (!(Symbol.iterator in headers)) return Object.entries(headers);
+  const pairs = Array.from(headers);
+  for (const pair of pairs) {
+    if (!Array.isArray(pair) || typeof pair[0] !== "string")
+      throw mismatch("headers", expected, pair);
+  }
+  return pairs;
+}
+
+export function valueOrJson(
+  field: string,
+  value: Data | undefined,
+  json: unknown,
+): Data | undefined {
+  if (json === undefined) return value;
+  if (value !== undefined) throw new TypeError(`set either ${field} or json, not both`);
+  return stringify(json);
+}

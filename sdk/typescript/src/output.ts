@@ -1,0 +1,61 @@
+/** A record that a module produces. */
+
+import { type Data, byteLength, checkData } from "./bytes.js";
+import { checkFields, checkInteger, checkString, mismatch } from "./check.js";
+import { type HeadersInit, headerPairs, valueOrJson } from "./message.js";
+
+/** A record that a module produces, committed together with the outcome of its input. */
+export interface Output {
+  /** An alias or topic that the deployment grants. Omit it for the deployment's only output. */
+  topic?: string | undefined;
+  key?: Data | undefined;
+  /** Without this and `json`, the record is a tombstone. */
+  value?: Data | undefined;
+  /** The value, to be written as JSON. */
+  json?: unknown;
+  /** Names that begin with `dlq-` or `logmill-` are reserved for the broker, and rejected. */
+  headers?: HeadersInit | undefined;
+  /** Delays delivery until this Unix time, at most 365 days after the call. */
+  deliverAtMs?: number | undefined;
+}
+
+/** An output whose fields are valid, with `json` in its value and `deliverAtMs` in its headers. */
+export interface CheckedOutput {
+  readonly topic: string | undefined;
+  readonly key: Data | undefined;
+  readonly value: Data | undefined;
+  readonly headers: readonly (readonly [string, Data])[];
+}
+
+const FIELDS = ["topic", "key", "value", "json", "headers", "deliverAtMs"];
+
+export function checkOutput(output: Output): CheckedOutput {
+  checkFields("an output", output, FIELDS);
+  const { topic, key, deliverAtMs } = output;
+  const value = valueOrJson("value", output.value, output.json);
+  const headers = headerPairs(output.headers);
+  for (let index = 0; index < headers.length; index++) {
+    checkData(`header ${headers[index]![0]}`, headers[index]![1]);
+  }
+  if (deliverAtMs !== undefined) {
+    headers.push(["deliver-at", String(checkInteger("deliverAtMs", deliverAtMs))]);
+  }
+  return {
+    topic: topic === undefined ? topic : checkString("the topic of an output", topic),
+    key: key === undefined ? key : checkData("the key of an output", key),
+    value: value === undefined ? value : checkData("the value of an output", value),
+    headers,
+  };
+}
+
+/** Checks the result of a router. */
+export function checkRoutes(outputs: unknown): CheckedOutput[] {
+  if (!Array.isArray(outputs))
+    throw mismatch("the result of route", "an array of outputs", outputs);
+  return Array.from(outputs, checkOutput);
+}
+
+/** The size that counts toward the limit for the outputs of a call. */
+export function outputBytes({ topic, key, value, headers }: CheckedOutput): number {
+  return [topic, key, value, ...headers.flat()].reduce((sum, data) => sum + byteLength(data), 0);
+}

@@ -1,0 +1,189 @@
+/** Converts between the generated bindings of `wit/module.wit` and the SDK's types. No other file knows them. */
+
+import { type Bytes, type Data, toBytes } from "../bytes.js";
+import type { Host } from "../host.js";
+import { type Header, Message } from "../message.js";
+import type { CheckedOutput } from "../output.js";
+import type { Level } from "../services.js";
+import { type Entry, type TimeDomain, Timer } from "../stream/keyed.js";
+import type { Verdict } from "../verdict.js";
+
+interface RawDue {
+  time: TimeDomain;
+  at: bigint;
+  call: boolean;
+}
+
+export interface RawMessage {
+  topic: string;
+  partition: number;
+  offset?: bigint;
+  key?: Bytes;
+  value?: Bytes;
+  headers: Header[];
+  createTime: bigint;
+  appendTime?: bigint;
+  attempt: number;
+  firstFailedTime?: bigint;
+}
+
+export interface RawTimer {
+  key: Bytes;
+  entry: Entry;
+  due: RawDue;
+  attempt: number;
+}
+
+/** The interfaces that the module's world imports. */
+export interface Imports {
+  log: { write(level: Level, text: string): void };
+  clock: { now(): bigint };
+  random: { bytes(count: number): Bytes };
+  state?: {
+    get(key: string): Bytes | undefined;
+    set(key: string, value: Bytes): void;
+    delete(key: string): void;
+  };
+  idempotency?: {
+    claimKey(
+      key: string,
+    ):
+      { tag: "first" } | { tag: "seen"; val: { topic: string; partition: number; offset: bigint } };
+  };
+  http?: { send(request: object): void };
+  keyed?: {
+    get(name: string): Bytes | undefined;
+    set(name: string, value: Bytes, due: RawDue | undefined): void;
+    delete(name: string): void;
+    scan(prefix: string, after: string | undefined, max: number): Entry[];
+    eventTime(): bigint;
+    watermark(): bigint;
+    processingTime(): bigint;
+  };
+  tables?: { get(topic: string, key: Bytes): Bytes | undefined };
+}
+
+/**
+ * The bindings run in a realm of their own, so their arrays would fail `instanceof` in the author's code
+ * and in libraries. All bytes and arrays from them are copied.
+ */
+function adopt(bytes: Bytes | undefined): Bytes | undefined {
+  return bytes && new Uint8Array(bytes);
+}
+
+function adoptEntry({ name, value }: Entry): Entry {
+  return { name, value: new Uint8Array(value) };
+}
+
+function adoptHeader(header: Header): Header {
+  return [header[0], new Uint8Array(header[1])];
+}
+
+export function toHost({
+  log,
+  clock,
+  random,
+  state,
+  idempotency,
+  http,
+  keyed,
+  tables,
+}: Imports): Host {
+  return {
+    log: log.write,
+    call: {
+      nowMs: () => Number(clock.now()),
+      randomBytes: (count) => new Uint8Array(random.bytes(count)),
+    },
+    consumer: state &&
+      idempotency &&
+      http && {
+        get: (key) => adopt(state.get(key)),
+        set: state.set,
+        delete: state.delete,
+        claimKey(key) {
+          const claim = idempotency.claimKey(key);
+          if (claim.tag === "first") return { isFirst: true };
+          return { isFirst: false, by: { ...claim.val, offset: Number(claim.val.offset) } };
+        },
+        send(request) {
+          const headers = request.headers.map(([name, value]) => [
+            name,
+            typeof value === "string"
+              ? { tag: "text", val: value }
+              : { tag: "secret", val: [value.prefix, value.secret] },
+          ]);
+          http.send({ ...request, headers, body: toBytes("a body", request.body) });
+        },
+      },
+    stream: keyed &&
+      tables && {
+        get: (name) => adopt(keyed.get(name)),
+        set: (name, value, due) =>
+          keyed.set(
+            name,
+            value,
+            due && { time: due.domain, at: BigInt(due.atMs), call: due.isTimer },
+          ),
+        delete: keyed.delete,
+        scan: (prefix, after, max) => Array.from(keyed.scan(prefix, after, max), adoptEntry),
+        lookUp: (topic, key) => adopt(tables.get(topic, key)),
+        eventTimeMs: () => Number(keyed.eventTime()),
+        watermarkMs: () => Number(keyed.watermark()),
+        processingTimeMs: () => Number(keyed.processingTime()),
+      },
+  };
+}
+
+function toNumber(value: bigint | undefined): number | undefined {
+  return value === undefined ? value : Number(value);
+}
+
+export function toMessage(raw: RawMessage): Message {
+  // This runs for each record, so it skips the checks of the constructor.
+  return {
+    __proto__: Message.prototype,
+    topic: raw.topic,
+    partition: raw.partition,
+    offset: toNumber(raw.offset),
+    key: adopt(raw.key),
+    value: adopt(raw.value),
+    headers: raw.headers.length === 0 ? [] : Array.from(raw.headers, adoptHeader),
+    createTimeMs: Number(raw.createTime),
+    appendTimeMs: toNumber(raw.appendTime),
+    attempt: raw.attempt,
+    firstFailedTimeMs: toNumber(raw.firstFailedTime),
+  } as unknown as Message;
+}
+
+export function toTimer({ key, entry, due, attempt }: RawTimer): Timer {
+  return new Timer({
+    key: new Uint8Array(key),
+    ...adoptEntry(entry),
+    domain: due.time,
+    atMs: Number(due.at),
+    attempt,
+  });
+}
+
+function fromData(data: Data | undefined): Bytes | undefined {
+  return data === undefined ? data : toBytes("an output", data);
+}
+
+export function fromOutput({ topic, key, value, headers }: CheckedOutput): object {
+  return { topic, key: fromData(key), value: fromData(value), headers: headers.map(fromHeader) };
+}
+
+function fromHeader(header: readonly [string, Data]): unknown {
+  return [header[0], fromData(header[1])];
+}
+
+export function fromVerdict(verdict: Verdict): object {
+  if (verdict.kind === "done") return { tag: "done", val: verdict.outputs.map(fromOutput) };
+  if (verdict.kind !== "retry") return { tag: verdict.kind, val: verdict.reason };
+  const { afterMs, reason } = verdict;
+  return {
+    tag: "retry",
+    val: { afterMs: afterMs === undefined ? afterMs : BigInt(afterMs), reason },
+  };
+}

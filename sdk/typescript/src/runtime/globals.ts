@@ -1,0 +1,88 @@
+/**
+ * Replaces the globals that would make a call depend on the instance's history or on the build. A
+ * component has the replacements from its start, and a test during each call.
+ */
+
+import { mismatch } from "../check.js";
+import { host } from "../host.js";
+import { log, random } from "../services.js";
+
+type Replacement = [target: object, name: string, value: unknown];
+
+/** Outside a handler, the time is 0: libraries read it while they load. */
+function nowMs(): number {
+  return host().call?.nowMs() ?? 0;
+}
+
+function replaceDate(): Replacement[] {
+  const Native = Date;
+  const replacement = function Date(...args: unknown[]): unknown {
+    if (!new.target) return new Native(nowMs()).toString();
+    return Reflect.construct(Native, args.length > 0 ? args : [nowMs()], new.target);
+  };
+  Object.assign(replacement, {
+    prototype: Native.prototype,
+    now: nowMs,
+    parse: Native.parse,
+    UTC: Native.UTC,
+  });
+  return [
+    [globalThis, "Date", replacement],
+    [Native.prototype, "constructor", replacement],
+  ];
+}
+
+/** Outside a handler, `Math.random` is a fixed sequence: libraries call it while they load. */
+function createMathRandom(): () => number {
+  let seed = 1;
+  return () =>
+    host().call ? random.number() : (seed = (seed * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;
+}
+
+function getRandomValues<T>(array: T): T {
+  if (!ArrayBuffer.isView(array) || !/Int|Uint/.test(Object.prototype.toString.call(array))) {
+    throw mismatch("the argument of getRandomValues", "a typed array of integers", array);
+  }
+  new Uint8Array(array.buffer, array.byteOffset, array.byteLength).set(
+    random.bytes(array.byteLength),
+  );
+  return array;
+}
+
+function unavailable(name: string, alternative: string): Replacement {
+  const reject = () => {
+    throw new Error(`${name} is not available in a module; ${alternative}`);
+  };
+  return [globalThis, name, reject];
+}
+
+/** Returns a function that restores the globals. */
+export function replaceGlobals(): () => void {
+  const wait = "use Verdict.retry, deliverAtMs or the timers of a StreamModule";
+  const replacements: Replacement[] = [
+    ...replaceDate(),
+    [performance, "now", nowMs],
+    [performance, "timeOrigin", 0],
+    [Math, "random", createMathRandom()],
+    [crypto, "getRandomValues", getRandomValues],
+    [crypto, "randomUUID", random.uuid],
+    [console, "log", log.info],
+    [console, "dir", log.info],
+    [console, "table", log.info],
+    ...Object.entries(log).map(([level, write]): Replacement => [console, level, write]),
+    unavailable("fetch", "use http.get or http.post with replyTo"),
+    unavailable("setTimeout", wait),
+    unavailable("setInterval", wait),
+  ];
+  const originals = replacements.map(([target, name, value]) => {
+    const original = Object.getOwnPropertyDescriptor(target, name);
+    Object.defineProperty(target, name, { value, writable: true, configurable: true });
+    return { target, name, original };
+  });
+  return () => {
+    for (const { target, name, original } of originals) {
+      if (original) Object.defineProperty(target, name, original);
+      else Reflect.deleteProperty(target, name);
+    }
+  };
+}

@@ -1,0 +1,45 @@
+/** Calls the methods of a module and checks their results, for a component and for a test alike. */
+
+import { mismatch } from "../check.js";
+import type { Message } from "../message.js";
+import type { Consumer, Filter, Router, StreamModule } from "../module.js";
+import { type CheckedOutput, checkRoutes } from "../output.js";
+import type { Timer } from "../stream/keyed.js";
+import { type Verdict, checkVerdict } from "../verdict.js";
+
+export interface Handler<Input, Result> {
+  call(module: object, input: Input): unknown;
+  /** Gets the result of `call`, or the value of its promise. */
+  check(result: unknown): Result;
+}
+
+export const handle: Handler<Message, Verdict> = {
+  call: (module, message) => (module as Consumer).handle(message),
+  check: (result) => checkVerdict("the result of handle", result),
+};
+
+export const onTimer: Handler<Timer, Verdict> = {
+  call: (module, timer) => (module as StreamModule).onTimer(timer),
+  check: (result) => checkVerdict("the result of onTimer", result),
+};
+
+export const route: Handler<Message, CheckedOutput[]> = {
+  call: (module, message) => (module as Router).route(message),
+  check: checkRoutes,
+};
+
+export const matches: Handler<Message, boolean> = {
+  call: (module, message) => (module as Filter).matches(message),
+  check(result) {
+    if (typeof result !== "boolean") throw mismatch("the result of matches", "a boolean", result);
+    return result;
+  },
+};
+
+const METHODS = { consumer: "handle", stream: "handle", router: "route", filter: "matches" };
+
+/** Throws unless an instance has the method of its kind. It may be a field, which the class lacks. */
+export function checkInstance<M extends object>(kind: keyof typeof METHODS, module: M): M {
+  if (typeof Reflect.get(module, METHODS[kind]) === "function") return module;
+  throw new TypeError(`${module.constructor.name} must have the method ${METHODS[kind]}`);
+}

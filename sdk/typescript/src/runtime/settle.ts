@@ -1,0 +1,25 @@
+/** Waits for the promise of a handler. */
+
+// These are read before `replaceGlobals`, or a test's fake timers, can replace them.
+const startTimer = setTimeout.bind(globalThis);
+const stopTimer = clearTimeout.bind(globalThis);
+
+/** Rejects if the promise is still pending after `waitMs`; the engine would trap on it. */
+export function settle(promise: PromiseLike<unknown>, waitMs: number): Promise<unknown> {
+  return new Promise((resolve, reject) => {
+    const timer = startTimer(
+      () => reject(new Error("the handler's promise never settled")),
+      waitMs,
+    );
+    promise.then(
+      (value) => {
+        stopTimer(timer);
+        resolve(value);
+      },
+      (error: unknown) => {
+        stopTimer(timer);
+        reject(error);
+      },
+    );
+  });
+}

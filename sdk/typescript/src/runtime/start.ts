@@ -1,0 +1,32 @@
+/**
+ * The first file of a bundle: prepares the globals before the author's code loads, and offers the
+ * runtime to the code that the builder puts around the bundle.
+ */
+
+import { kindOf } from "../module.js";
+import { createExports } from "./component.js";
+import { replaceGlobals } from "./globals.js";
+import { type LineMap, createLocator } from "./lines.js";
+import { describe, parseStack, setLocator } from "./trace.js";
+
+/** Defined by the builder, on the first line of the bundle. */
+declare const $logmill: { map: LineMap; runtime?: object };
+
+setLocator(createLocator($logmill.map));
+replaceGlobals();
+mapStacks();
+$logmill.runtime = { createExports, describe, kindOf };
+
+/** Makes `error.stack` show source lines, rather than the bundle and the build's temporary files. */
+function mapStacks(): void {
+  const { get, set } = Object.getOwnPropertyDescriptor(Error.prototype, "stack") ?? {};
+  // V8, in which the builder inspects the bundle, has no such accessor.
+  if (!get || !set) return;
+  Object.defineProperty(Error.prototype, "stack", {
+    set,
+    get(this: Error) {
+      const frames = parseStack(String(get.call(this))).map((frame) => frame.text);
+      return [`${this.name}: ${this.message}`, ...frames].join("\n");
+    },
+  });
+}

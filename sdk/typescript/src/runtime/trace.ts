@@ -1,0 +1,169 @@
+/** Describes a thrown value: its type, message, location, stack and causes. */
+
+import { byteLength } from "../bytes.js";
+import { inspect } from "../format.js";
+
+/** The broker keeps this much of an error. */
+const DETAIL_BYTES_MAX = 1024;
+const MESSAGE_BYTES_MAX = 400;
+const CAUSE_BYTES_MAX = 150;
+const TYPE_BYTES_MAX = 80;
+/** Also stops at a cycle of causes. */
+const CAUSES_MAX = 8;
+
+/** A line of a source file, whose path is relative to the package root. */
+export interface Location {
+  readonly file: string;
+  readonly line: number;
+}
+
+/** Maps a position in a stack to its source. Returns undefined for the SDK and the engine. */
+export type Locator = (file: string, line: number, column: number) => Location | undefined;
+
+let locate: Locator = () => undefined;
+
+export function setLocator(locator: Locator): void {
+  locate = locator;
+}
+
+interface Frame extends Location {
+  /** Of the function. */
+  readonly name: string;
+  readonly text: string;
+}
+
+/** An error, or one of its causes. */
+interface Section {
+  readonly type: string;
+  readonly message: string;
+  /** Empty, or the innermost frame of the author's code in parentheses. */
+  readonly where: string;
+  readonly frames: string[];
+}
+
+const V8_FRAME = /^\s+at (?:async )?(?:(.*?) \()?(.+?):(\d+)(?::(\d+))?\)?$/;
+const SPIDERMONKEY_FRAME = /^(?:async\*)?([^@]*)@(.+):(\d+):(\d+)$/;
+
+/** Returns the frames of a stack that have a source, innermost first. */
+export function parseStack(stack: string): Frame[] {
+  return stack.split("\n").flatMap((text) => {
+    const match = V8_FRAME.exec(text) ?? SPIDERMONKEY_FRAME.exec(text);
+    const location = match && locate(match[2]!, Number(match[3]), Number(match[4] ?? 1));
+    if (!location) return [];
+    // The bundler names the wrapper of a CommonJS file by its path, and SpiderMonkey a closure by its parents.
+    const name = match[1]?.replace(/[/<]+$/, "") ?? "";
+    const place = `${location.file}:${location.line}`;
+    return [
+      {
+        ...location,
+        name,
+        text: /^[^/]+$/.test(name) ? `    at ${name} (${place})` : `    at ${place}`,
+      },
+    ];
+  });
+}
+
+function toSection(thrown: unknown): Section {
+  const error = thrown as Partial<Error> | null | undefined;
+  if (typeof error?.message !== "string") {
+    const message = typeof thrown === "string" ? thrown : inspect(thrown);
+    return {
+      type: `Thrown ${thrown === null ? "null" : typeof thrown}`,
+      message,
+      where: "",
+      frames: [],
+    };
+  }
+  const frames = parseStack(String(error.stack ?? ""));
+  // Unlike V8, SpiderMonkey begins the stack in the constructors of the error's own classes.
+  while (frames[0] && isConstructorOf(error, frames[0].name)) frames.shift();
+  const first = frames.find((frame) => !frame.file.includes("node_modules/")) ?? frames[0];
+  // Most subclasses of Error don't set a name.
+  const type = error.name && error.name !== "Error" ? error.name : error.constructor?.name;
+  return {
+    type: String(type || "Error"),
+    message: error.message,
+    where: first ? ` (${first.file}:${first.line})` : "",
+    frames: frames.map((frame) => frame.text),
+  };
+}
+
+function isConstructorOf(error: object, name: string): boolean {
+  for (let parent = Object.getPrototypeOf(error); parent; parent = Object.getPrototypeOf(parent)) {
+    // The bundler may have renamed `Name` to `_Name` or `Name2`.
+    const own = parent.constructor?.name;
+    if (own && (own === name || own === name.replace(/^_|\d+$/g, ""))) return true;
+  }
+  return false;
+}
+
+function toSections(thrown: unknown): Section[] {
+  const sections = [];
+  try {
+    do {
+      sections.push(toSection(thrown));
+      const error = thrown as Partial<AggregateError> | null | undefined;
+      thrown = error?.cause ?? (error instanceof AggregateError ? error.errors[0] : undefined);
+    } while (thrown !== undefined && sections.length <= CAUSES_MAX);
+  } catch {
+    // A getter or proxy has thrown.
+    sections.push({
+      type: "Error",
+      message: "the thrown value cannot be read",
+      where: "",
+      frames: [],
+    });
+  }
+  return sections;
+}
+
+function render(sections: Section[]): string {
+  const texts = sections.map(({ type, message, where, frames }) =>
+    [`${type}${message && ": "}${message}${where}`, ...frames].join("\n"),
+  );
+  return texts.join("\nCaused by: ");
+}
+
+/** Puts a text on one line of at most `bytesMax` bytes. */
+function shorten(text: string, bytesMax: number): string {
+  const line = text.slice(0, 8 * bytesMax).replace(/\s*[\r\n]\s*/g, " ");
+  if (text.length <= 8 * bytesMax && byteLength(line) <= bytesMax) return line;
+  const { read } = new TextEncoder().encodeInto(line, new Uint8Array(bytesMax - 3));
+  return `${line.slice(0, read)}...`;
+}
+
+function omitMiddle(frames: string[], kept: number): string[] {
+  if (frames.length <= kept + 1) return frames;
+  const outer = Math.floor(kept / 3);
+  const omitted = `    ... ${frames.length - kept} frames omitted`;
+  return [...frames.slice(0, kept - outer), omitted, ...frames.slice(frames.length - outer)];
+}
+
+function fit(complete: Section[]): string {
+  const sections = complete.map((section, index) => ({
+    ...section,
+    type: shorten(section.type, TYPE_BYTES_MAX),
+    message: shorten(section.message, index === 0 ? MESSAGE_BYTES_MAX : CAUSE_BYTES_MAX),
+  }));
+  for (;;) {
+    for (const kept of [30, 18, 12, 9, 6, 3, 1, 0]) {
+      const text = render(
+        sections.map((section) => ({ ...section, frames: omitMiddle(section.frames, kept) })),
+      );
+      if (byteLength(text) <= DETAIL_BYTES_MAX) return text;
+    }
+    if (sections.length === 1) return render([{ ...sections[0]!, frames: [] }]);
+    // The root cause is the last to go.
+    sections.splice(1, 1);
+  }
+}
+
+export function completeTrace(thrown: unknown): string {
+  return render(toSections(thrown));
+}
+
+/** Returns the complete trace for the log, and at most 1 KiB of it for the failed attempt. */
+export function describe(thrown: unknown): { complete: string; detail: string } {
+  const sections = toSections(thrown);
+  return { complete: render(sections), detail: fit(sections) };
+}

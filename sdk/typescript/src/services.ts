@@ -1,0 +1,126 @@
+/** The log, the clock, random numbers, state and claims. */
+
+import { type Bytes, type Data, toBytes, toText } from "./bytes.js";
+import { checkInteger, checkString } from "./check.js";
+import { format } from "./format.js";
+import { callHost, consumerHost, host } from "./host.js";
+import { type Schema, stringify, validate } from "./json.js";
+
+/** The level of a line in the log. */
+export type Level = "trace" | "debug" | "info" | "warn" | "error";
+
+function writer(level: Level): (...values: unknown[]) => void {
+  return (...values) => host().log(level, format(values));
+}
+
+/** The module's log, shown by `logmill module logs`. `console` writes to it too. A call may write 64 KiB. */
+export const log = {
+  trace: writer("trace"),
+  debug: writer("debug"),
+  info: writer("info"),
+  warn: writer("warn"),
+  error: writer("error"),
+};
+
+/** The time of the call. `Date` shows it too. */
+export const clock = {
+  /** Returns milliseconds since the Unix epoch. The time does not advance during a call. */
+  nowMs(): number {
+    return callHost("the clock").nowMs();
+  },
+};
+
+const RANDOM_BYTES_MAX = 1 << 20;
+
+/** Random numbers, which are the same if the broker repeats an attempt. `Math.random` and `crypto` use them. */
+export const random = {
+  /** Returns at most 1 MiB of random bytes. */
+  bytes(count: number): Bytes {
+    if (checkInteger("the count of random bytes", count) > RANDOM_BYTES_MAX) {
+      throw new RangeError(
+        `the count of random bytes must be at most ${RANDOM_BYTES_MAX}, got ${count}`,
+      );
+    }
+    return callHost("random numbers").randomBytes(count);
+  },
+
+  /** Returns a uniformly distributed number from 0 up to, but not including, 1. */
+  number(): number {
+    const view = new DataView(random.bytes(8).buffer);
+    return (view.getUint32(0) * 2 ** 21 + (view.getUint32(4) >>> 11)) / 2 ** 53;
+  },
+
+  /** Returns a random UUID (version 4) as 36 characters: lowercase hexadecimal digits and hyphens. */
+  uuid(): string {
+    const bytes = random.bytes(16);
+    bytes[6] = (bytes[6]! & 0x0f) | 0x40;
+    bytes[8] = (bytes[8]! & 0x3f) | 0x80;
+    const hex = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+    return hex.replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
+  },
+};
+
+/**
+ * A consumer's keys and values; each lane has its own. Changes are committed with the verdict done,
+ * and discarded otherwise. A key has at most 1 KiB and a value at most 1 MiB.
+ */
+export const state = {
+  /** Returns the value of a key, including changes of this call. */
+  get(key: string): Bytes | undefined {
+    return consumerHost("state").get(checkString("a state key", key));
+  },
+
+  /** Returns the value of a key as text. Throws if it is not UTF-8. */
+  getText(key: string): string | undefined {
+    const value = state.get(key);
+    return value && toText("the state value", value);
+  },
+
+  /** Parses the value of a key, as `Message.json` does. */
+  getJson<T = unknown>(key: string, schema?: Schema<T>): T | undefined {
+    const text = state.getText(key);
+    return text === undefined ? text : validate(JSON.parse(text), schema);
+  },
+
+  /** Sets a key. */
+  set(key: string, value: Data): void {
+    consumerHost("state").set(checkString("a state key", key), toBytes("a state value", value));
+  },
+
+  /** Sets a key to the JSON form of a value. */
+  setJson(key: string, value: unknown): void {
+    state.set(key, stringify(value));
+  },
+
+  /** Deletes a key. */
+  delete(key: string): void {
+    consumerHost("state").delete(checkString("a state key", key));
+  },
+};
+
+/** The position of a record. */
+export interface Position {
+  readonly topic: string;
+  readonly partition: number;
+  readonly offset: number;
+}
+
+/** Whether an idempotency key is new, or else the record that claimed it within the deployment's window. */
+export type Claim = { readonly isFirst: true } | { readonly isFirst: false; readonly by: Position };
+
+/** Lets a consumer do something only once. */
+export const idempotency = {
+  /**
+   * Claims a key of 1 byte to 1 KiB for this record. The claim is committed with the verdict done or
+   * drop. Keys are shared by all topics and partitions of the deployment.
+   *
+   * If another record in flight claims the same key, the broker aborts the call without counting an
+   * attempt, and repeats it once that record has its outcome.
+   */
+  claimKey(key: string): Claim {
+    if (checkString("an idempotency key", key) === "") {
+      throw new TypeError("an idempotency key must not be empty");
+    }
+    return consumerHost("claims").claimKey(key);
+  },
+};

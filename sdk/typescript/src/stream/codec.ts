@@ -1,0 +1,106 @@
+/** Converts typed values to the bytes of entries, and back. */
+
+import { type Bytes, type Data, toText } from "../bytes.js";
+import { checkString } from "../check.js";
+import { type Schema, stringify, validate } from "../json.js";
+import { type Due, keyed } from "./keyed.js";
+
+/** Stores values of a type in entries, or reads them from a table. */
+export interface Codec<T> {
+  encode(value: T): Data;
+  /** Throws if the bytes are not the encoding of a value. */
+  decode(bytes: Bytes): T;
+}
+
+/**
+ * How values are stored. The default is JSON, except that a string is stored without quotes unless
+ * it would then read as JSON.
+ */
+export interface CodecOptions<T> {
+  /** Validates each value that is read. */
+  schema?: Schema<T> | undefined;
+  /** Replaces the default encoding. */
+  codec?: Codec<T> | undefined;
+}
+
+/** The provided codecs. */
+export const Codec = {
+  /** A string as its UTF-8. */
+  text: {
+    encode: (value) => checkString("the value", value),
+    decode: (bytes) => toText("the value", bytes),
+  } satisfies Codec<string> as Codec<string>,
+
+  /** Bytes as they are. */
+  bytes: {
+    encode: (value) => value,
+    decode: (bytes) => bytes,
+  } satisfies Codec<Uint8Array> as Codec<Uint8Array>,
+
+  /** An integer of any size in decimal. */
+  bigint: {
+    encode: (value) => BigInt(value).toString(),
+    decode: (bytes) => BigInt(toText("the value", bytes)),
+  } satisfies Codec<bigint> as Codec<bigint>,
+
+  /** JSON, in which a string has quotes. */
+  json<T>(): Codec<T> {
+    return { encode: stringify, decode: (bytes) => JSON.parse(toText("the value", bytes)) as T };
+  },
+};
+
+/** How each JSON text begins. Most other strings need no attempt to parse them. */
+const JSON_START = /^\s*(?:[-\d"[{]|true|false|null)/;
+
+function parseOrKeep(text: string): unknown {
+  try {
+    return JSON_START.test(text) ? JSON.parse(text) : text;
+  } catch {
+    return text;
+  }
+}
+
+const DEFAULT: Codec<unknown> = {
+  encode: (value) =>
+    typeof value === "string" && parseOrKeep(value) === value ? value : stringify(value),
+  decode: (bytes) => parseOrKeep(toText("the value", bytes)),
+};
+
+export const CODEC_FIELDS = ["schema", "codec"];
+
+export function chooseCodec<T>(options: CodecOptions<T>, fallback = DEFAULT as Codec<T>): Codec<T> {
+  const { schema, codec = fallback } = options;
+  if (schema === undefined) return codec;
+  return {
+    encode: (value) => codec.encode(value),
+    decode: (bytes) => validate(codec.decode(bytes), schema),
+  };
+}
+
+/** Decodes a value, and names its entry or table in an error. */
+export function decode<T>(codec: Codec<T>, name: string, bytes: Bytes, place = "entry"): T {
+  try {
+    return codec.decode(bytes);
+  } catch (cause) {
+    throw withContext(`invalid value in ${place} ${name}`, cause);
+  }
+}
+
+export function load<T>(codec: Codec<T>, name: string): T | undefined {
+  const bytes = keyed.get(name);
+  return bytes && decode(codec, name, bytes);
+}
+
+export function store<T>(codec: Codec<T>, name: string, value: T, due: Due | undefined): void {
+  let data;
+  try {
+    data = codec.encode(value);
+  } catch (cause) {
+    throw withContext(`cannot encode entry ${name}`, cause);
+  }
+  keyed.set(name, data, due);
+}
+
+function withContext(context: string, cause: unknown): Error {
+  return new Error(cause instanceof Error ? `${context}: ${cause.message}` : context, { cause });
+}

@@ -1,0 +1,249 @@
+/**
+ * Interval joins, stored as in the Rust SDK.
+ *
+ * Each record is stored as `NAME/SIDE/TIME/TOPIC/PARTITION/OFFSET`, and scans the other side. If one
+ * call cannot finish the scan, the timer `NAME/resume/SIDE/…` continues it, and the stored record notes
+ * the last name that its scan has passed. **Of two records, the one whose scan passes the other second
+ * emits their pair.** So each pair is emitted once, even if records arrive between the steps of a scan.
+ */
+
+import type { Bytes } from "../bytes.js";
+import { checkFields, checkInteger, mismatch } from "../check.js";
+import type { Message } from "../message.js";
+import { type CheckedOutput, type Output, checkOutput, outputBytes } from "../output.js";
+import { Verdict } from "../verdict.js";
+import { CODEC_FIELDS, Codec, type CodecOptions, chooseCodec, decode, store } from "./codec.js";
+import { tuple } from "./composite.js";
+import { Due, type Timer, keyed } from "./keyed.js";
+import { MapKey, Owner, requireKey } from "./name.js";
+import { type Late, checkLate, rejectLate } from "./window.js";
+
+/** The most stored records that one call pairs. */
+const STEP_RECORDS_MAX = 1000;
+/** A call stops once it has read and produced this many bytes; the broker allows 4 MiB of outputs. */
+const STEP_BYTES_MAX = 1 << 20;
+/**
+ * How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While they
+ * are in the past, they fire before any record is handled or expires.
+ */
+const RESUME_LEAD_MS = 10_000;
+
+/** The event time and the position of a record. */
+const ID = MapKey.pair(MapKey.string);
+
+/** Two records with the same key that an `IntervalJoin` has matched. */
+export interface Pair<L, R> {
+  readonly key: Bytes;
+  readonly left: L;
+  readonly right: R;
+  /** The event time of the left record, in milliseconds since the Unix epoch. */
+  readonly leftTimeMs: number;
+  readonly rightTimeMs: number;
+  /** Whether the record that caused the pair was late. */
+  readonly isLate: boolean;
+}
+
+/** The options of an `IntervalJoin`. */
+export interface JoinOptions<L, R> {
+  /** How much earlier than a left record its partners may be. With `Infinity`, right records never expire. */
+  beforeMs: number;
+  /** How much later than a left record its partners may be. With `Infinity`, left records never expire. */
+  afterMs: number;
+  /** Returns the output for a pair, or undefined to skip it. */
+  emit: (pair: Pair<L, R>) => Output | undefined;
+  /**
+   * The default is `dead-letter`. A record is late if it is behind the watermark, unless the other side
+   * never expires. With `emit`, it is paired with the records that are still stored.
+   */
+  late?: Late | undefined;
+  left?: CodecOptions<L> | undefined;
+  right?: CodecOptions<R> | undefined;
+}
+
+interface Side {
+  /** The prefixes of the names of its records, and of the timers that continue their scans. */
+  readonly records: string;
+  readonly timers: string;
+  /** How much later than its records their partners may be. */
+  readonly reachMs: number;
+  /** The cursor of a record's scan, which is empty once that is complete, and its value. */
+  readonly record: Codec<[cursor: string, value: unknown]>;
+  readonly timer: Codec<[isLate: boolean, cursor: string, value: unknown]>;
+}
+
+/** A record that scans the other side. */
+interface Scan {
+  readonly key: Bytes;
+  readonly id: [timeMs: number, position: string];
+  readonly value: unknown;
+  readonly isLate: boolean;
+  /** The last name that the scan has passed. */
+  readonly cursor: string;
+  /** The due time of the timer that continues the scan. */
+  readonly resumedAtMs?: number;
+}
+
+function createSide(
+  name: string,
+  side: string,
+  reachMs: number,
+  options: CodecOptions<unknown> = {},
+): Side {
+  checkFields(`the ${side} side of ${name}`, options, CODEC_FIELDS);
+  const codec = chooseCodec(options);
+  return {
+    records: `${name}/${side}/`,
+    timers: `${name}/resume/${side}/`,
+    reachMs,
+    record: tuple(Codec.text, codec),
+    timer: tuple(Codec.json<boolean>(), Codec.text, codec),
+  };
+}
+
+function checkReach(what: string, ms: number): number {
+  return ms === Infinity ? ms : checkInteger(what, ms);
+}
+
+/**
+ * An inner join of two sides by key: pairs each left record with the right records from `beforeMs`
+ * earlier to `afterMs` later in event time, inclusive. Records are stored until the watermark has
+ * passed the last time that they can match.
+ *
+ * One call pairs at most 1,000 records or about 1 MiB. The rest follows in timers, before the next
+ * record, so **pass the join's timers to `resume`**.
+ */
+export class IntervalJoin<L, R> extends Owner {
+  readonly #left: Side;
+  readonly #right: Side;
+  readonly #late: Late;
+  readonly #emit: JoinOptions<L, R>["emit"];
+
+  constructor(name: string, options: JoinOptions<L, R>) {
+    super(name);
+    checkFields(`the options of ${name}`, options, [
+      "beforeMs",
+      "afterMs",
+      "emit",
+      "late",
+      "left",
+      "right",
+    ]);
+    if (typeof options.emit !== "function") throw mismatch("emit", "a function", options.emit);
+    this.#left = createSide(name, "left", checkReach("afterMs", options.afterMs), options.left);
+    this.#right = createSide(
+      name,
+      "right",
+      checkReach("beforeMs", options.beforeMs),
+      options.right,
+    );
+    this.#late = checkLate(options.late);
+    this.#emit = options.emit;
+  }
+
+  /**
+   * Stores a value for the current record on the left side. Returns done with the outputs of its pairs,
+   * or the verdict of the late policy. Call it at most once for each record.
+   */
+  left(message: Message, value: L): Verdict {
+    return this.#begin(this.#left, message, value);
+  }
+
+  /** Like `left`, for the right side. */
+  right(message: Message, value: R): Verdict {
+    return this.#begin(this.#right, message, value);
+  }
+
+  /** Continues with the pairs of a record, and returns done with their outputs. */
+  resume(timer: Timer): Verdict {
+    const own = timer.name.startsWith(this.#left.timers) ? this.#left : this.#right;
+    const id = requireKey(ID, own.timers, timer.name);
+    const [isLate, cursor, value] = decode(own.timer, timer.name, timer.value);
+    return this.#step(own, { key: timer.key, id, value, isLate, cursor, resumedAtMs: timer.atMs });
+  }
+
+  #opposite(side: Side): Side {
+    return side === this.#left ? this.#right : this.#left;
+  }
+
+  #begin(own: Side, message: Message, value: unknown): Verdict {
+    const other = this.#opposite(own);
+    const timeMs = keyed.eventTimeMs();
+    const isLate = other.reachMs !== Infinity && timeMs < keyed.watermarkMs();
+    if (isLate && this.#late !== "emit") return rejectLate(this.#late);
+    return this.#step(own, {
+      // Without a key, the broker fails the attempt at the first access to an entry.
+      key: message.key ?? new Uint8Array(),
+      id: [timeMs, `${message.topic}/${message.partition}/${message.offset}`],
+      value,
+      isLate,
+      // A time alone sorts before all names with that time.
+      cursor: other.records + MapKey.integer.format(Math.max(timeMs - other.reachMs, 0)),
+    });
+  }
+
+  /** Pairs a record with as many of the other side as one call may, and stores it. */
+  #step(own: Side, scan: Scan): Verdict {
+    const other = this.#opposite(own);
+    const name = own.records + ID.format(scan.id);
+    const lastMs = scan.id[0] + own.reachMs;
+    const expiry = Number.isSafeInteger(lastMs) ? Due.expiry("event", lastMs) : undefined;
+    const outputs: CheckedOutput[] = [];
+    let { cursor } = scan;
+    let count = 0;
+    let bytes = 0;
+    for (const entry of keyed.entries(other.records, { after: cursor })) {
+      const [otherMs] = requireKey(ID, other.records, entry.name);
+      if (otherMs > lastMs) break;
+      if (count++ === STEP_RECORDS_MAX || bytes >= STEP_BYTES_MAX) {
+        const atMs =
+          scan.resumedAtMs === undefined
+            ? Math.max(keyed.processingTimeMs() - RESUME_LEAD_MS, 0)
+            : scan.resumedAtMs + 1;
+        store(own.record, name, [cursor, scan.value], expiry);
+        store(
+          own.timer,
+          own.timers + ID.format(scan.id),
+          [scan.isLate, cursor, scan.value],
+          Due.timer("processing", atMs),
+        );
+        return Verdict.done(outputs);
+      }
+      const [passed, partner] = decode(other.record, entry.name, entry.value);
+      const output =
+        passed === "" || passed >= name ? this.#pair(own, scan, partner, otherMs) : undefined;
+      if (output) outputs.push(output);
+      bytes += entry.value.length + (output ? outputBytes(output) : 0);
+      cursor = entry.name;
+    }
+    store(own.record, name, ["", scan.value], expiry);
+    return Verdict.done(outputs);
+  }
+
+  #pair(
+    own: Side,
+    { key, id, value, isLate }: Scan,
+    partner: unknown,
+    partnerMs: number,
+  ): CheckedOutput | undefined {
+    const output = this.#emit(
+      own === this.#left
+        ? {
+            key,
+            left: value as L,
+            right: partner as R,
+            leftTimeMs: id[0],
+            rightTimeMs: partnerMs,
+            isLate,
+          }
+        : {
+            key,
+            left: partner as L,
+            right: value as R,
+            leftTimeMs: partnerMs,
+            rightTimeMs: id[0],
+            isLate,
+          },
+    );
+    return output === undefined ? output : checkOutput(output);
+  }
+}

@@ -1,0 +1,192 @@
+/** The entries of the key of the record or timer being handled, and the clocks of its lane. */
+
+import { type Bytes, type Data, toBytes, toText, tryText } from "../bytes.js";
+import { checkChoice, checkFields, checkInteger, checkString } from "../check.js";
+import { streamHost } from "../host.js";
+
+/** The clock that a due time refers to: the processing time or the watermark. */
+export type TimeDomain = "processing" | "event";
+
+export function checkDomain(domain: TimeDomain): TimeDomain {
+  return checkChoice("a time domain", domain, ["processing", "event"]);
+}
+
+/** When an entry is removed: once its clock is later than `atMs`, before the next record is handled. */
+export interface Due {
+  readonly domain: TimeDomain;
+  /** The last millisecond of the entry. */
+  readonly atMs: number;
+  /** Whether `onTimer` gets the entry then. */
+  readonly isTimer: boolean;
+}
+
+function checkDue({ domain, atMs, isTimer }: Due): Due {
+  return { domain: checkDomain(domain), atMs: checkInteger("a due time", atMs), isTimer };
+}
+
+/** Creates due times. */
+export const Due = {
+  /** A timer. One that sets itself again on the same clock must choose a later time. */
+  timer(domain: TimeDomain, atMs: number): Due {
+    return { domain, atMs, isTimer: true };
+  },
+
+  /** The end of a time to live: the entry is removed without a call. */
+  expiry(domain: TimeDomain, atMs: number): Due {
+    return { domain, atMs, isTimer: false };
+  },
+};
+
+/** A named value of a record key. */
+export interface Entry {
+  readonly name: string;
+  readonly value: Bytes;
+}
+
+/** An entry whose due time has passed. */
+export class Timer {
+  /** The record key that the entry belonged to. */
+  readonly key: Bytes;
+  readonly name: string;
+  readonly value: Bytes;
+  readonly domain: TimeDomain;
+  /** The due time, in milliseconds since the Unix epoch. */
+  readonly atMs: number;
+  /** 1 for the first attempt. */
+  readonly attempt: number;
+
+  constructor(init: {
+    key: Data;
+    name: string;
+    value: Data;
+    domain: TimeDomain;
+    atMs: number;
+    attempt?: number;
+  }) {
+    this.key = toBytes("a key", init.key);
+    this.name = init.name;
+    this.value = toBytes("a value", init.value);
+    this.domain = init.domain;
+    this.atMs = init.atMs;
+    this.attempt = init.attempt ?? 1;
+  }
+
+  /** The name up to its first `/`: that of the state, window or join that set the timer. */
+  get owner(): string {
+    return this.name.split("/", 1)[0]!;
+  }
+
+  /** Returns the key as text; undefined if it is not UTF-8. */
+  keyText(): string | undefined {
+    return tryText(this.key);
+  }
+
+  /** Returns the value as text. Throws if it is not UTF-8. */
+  text(): string {
+    return toText("the value", this.value);
+  }
+}
+
+export const SCAN_ENTRIES_MAX = 1000;
+/** Pages grow, so that a short range reads little past its end. */
+const FIRST_PAGE = 8;
+const ENTRIES = "the entries of a key";
+
+/**
+ * The entries of the current key, shared by all source topics. Changes are committed with the verdict
+ * done. Without a key, an access fails the attempt as `missing-key`. It fails as `state-limit` if the
+ * key has more than 4 KiB, a name more than 1 KiB, a value more than 1 MiB, or the changes of one call
+ * more than 2 MiB. Times are milliseconds since the Unix epoch.
+ */
+export const keyed = {
+  /** Returns the value of an entry, including changes of this call. */
+  get(name: string): Bytes | undefined {
+    return streamHost(ENTRIES).get(checkString("a name", name));
+  },
+
+  /** Replaces an entry and its due time. */
+  set(name: string, value: Data, due?: Due): void {
+    const checked = due === undefined ? due : checkDue(due);
+    streamHost(ENTRIES).set(checkString("a name", name), toBytes("a value", value), checked);
+  },
+
+  /** Removes an entry, which cancels its timer. */
+  delete(name: string): void {
+    streamHost(ENTRIES).delete(checkString("a name", name));
+  },
+
+  /**
+   * Returns entries whose names begin with `prefix` and are greater than `after`, sorted by name: at
+   * most `max`, 1,000 or about 1 MiB. An empty array is the end.
+   */
+  scan(
+    prefix = "",
+    options: { after?: string | undefined; max?: number | undefined } = {},
+  ): Entry[] {
+    checkFields("the options of a scan", options, ["after", "max"]);
+    const { after, max = SCAN_ENTRIES_MAX } = options;
+    return streamHost(ENTRIES).scan(
+      checkString("a prefix", prefix),
+      after === undefined ? after : checkString("after", after),
+      Math.min(checkInteger("max", max, 1), SCAN_ENTRIES_MAX),
+    );
+  },
+
+  /**
+   * Iterates over all entries that `scan` would return, page by page. A change to an entry that the
+   * iterator has not reached may or may not be seen.
+   */
+  *entries(prefix = "", options: { after?: string | undefined } = {}): Generator<Entry, void> {
+    checkFields("the options of entries", options, ["after"]);
+    let { after } = options;
+    for (let max = FIRST_PAGE; ; max = Math.min(max * 4, SCAN_ENTRIES_MAX)) {
+      const page = keyed.scan(prefix, { after, max });
+      yield* page;
+      if (isLastPage(page, max)) return;
+      after = page.at(-1)!.name;
+    }
+  },
+
+  /**
+   * Returns the event time of the record, the due time of an event-time timer, or the watermark for
+   * any other timer. In a deployment without `event_time`, this is the processing time.
+   */
+  eventTimeMs(): number {
+    return streamHost("event time").eventTimeMs();
+  },
+
+  /** Records with an earlier event time are late. Without `event_time`, this is the processing time. */
+  watermarkMs(): number {
+    return streamHost("the watermark").watermarkMs();
+  },
+
+  /**
+   * Returns the append time of the lane's oldest unread record, or the wall clock if there is none.
+   * Compute timeouts from it: unlike `Date.now()`, it stays with the records during a backlog.
+   */
+  processingTimeMs(): number {
+    return streamHost("processing time").processingTimeMs();
+  },
+};
+
+/**
+ * Whether a page is short and far from the limit in bytes, which saves the scan for an empty one. The
+ * margin covers the record's key, which the broker may count for each entry.
+ */
+function isLastPage(page: Entry[], max: number): boolean {
+  const bytes = page.reduce(
+    (sum, entry) => sum + entry.name.length + entry.value.length + (16 << 10),
+    0,
+  );
+  return page.length < max && bytes < 512 << 10;
+}
+
+/** The time of the current record or timer in a domain. */
+export function timeMs(domain: TimeDomain): number {
+  return domain === "event" ? keyed.eventTimeMs() : keyed.processingTimeMs();
+}
+
+/** The clock that makes the entries of a domain due. */
+export function clockMs(domain: TimeDomain): number {
+  return domain === "event" ? keyed.watermarkMs() : keyed.processingTimeMs();
+}

@@ -1,0 +1,27 @@
+/** Looks up the topics that the deployment lists in `tables`. */
+
+import { type Data, toBytes } from "../bytes.js";
+import { checkFields, checkString } from "../check.js";
+import { streamHost } from "../host.js";
+import { CODEC_FIELDS, Codec, type CodecOptions, chooseCodec, decode } from "./codec.js";
+
+/** The latest value of each key of a topic. Values are JSON unless the options have a codec. */
+export class Table<T = unknown> {
+  readonly topic: string;
+  readonly #codec: Codec<T>;
+
+  constructor(topic: string, options: CodecOptions<T> = {}) {
+    checkFields("the options of a table", options, CODEC_FIELDS);
+    this.topic = checkString("a topic", topic);
+    this.#codec = chooseCodec(options, Codec.json());
+  }
+
+  /**
+   * Returns the latest value of a key of at most 4 KiB; undefined after a tombstone. If the topic is
+   * not one of the deployment's tables, the attempt fails as `not-granted`.
+   */
+  get(key: Data): T | undefined {
+    const bytes = streamHost("tables").lookUp(this.topic, toBytes("a key", key));
+    return bytes && decode(this.#codec, this.topic, bytes, "table");
+  }
+}

@@ -1,0 +1,189 @@
+/** Typed state per key: a value, or a sorted map. */
+
+import { compareText } from "../bytes.js";
+import { checkFields, checkInteger } from "../check.js";
+import {
+  CODEC_FIELDS,
+  type Codec,
+  type CodecOptions,
+  chooseCodec,
+  decode,
+  load,
+  store,
+} from "./codec.js";
+import {
+  Due,
+  type Entry,
+  type TimeDomain,
+  type Timer,
+  checkDomain,
+  clockMs,
+  keyed,
+  timeMs,
+} from "./keyed.js";
+import { MapKey, Owner, foreignEntry, requireKey } from "./name.js";
+
+/** The options of a `ValueState` or `MapState`. */
+export interface StateOptions<T> extends CodecOptions<T> {
+  /**
+   * Makes a value expire this long after it was last written. In event time, that counts from the
+   * time of the record that wrote it, or from the watermark if that is later.
+   */
+  ttl?: { domain: TimeDomain; ms: number } | undefined;
+}
+
+type Ttl = StateOptions<unknown>["ttl"];
+
+function checkTtl(ttl: Ttl): Ttl {
+  if (ttl === undefined) return ttl;
+  checkFields("ttl", ttl, ["domain", "ms"]);
+  return { domain: checkDomain(ttl.domain), ms: checkInteger("ttl.ms", ttl.ms) };
+}
+
+/** The due time of an entry that is written now. */
+function expiry(ttl: Ttl): Due | undefined {
+  if (ttl === undefined) return ttl;
+  // An out-of-order record must not write an entry that has already expired.
+  const fromMs = Math.max(timeMs(ttl.domain), clockMs(ttl.domain));
+  return Due.expiry(ttl.domain, Math.min(fromMs + ttl.ms, Number.MAX_SAFE_INTEGER));
+}
+
+/** One value for each record key. */
+export class ValueState<T> extends Owner {
+  readonly #codec: Codec<T>;
+  readonly #ttl: Ttl;
+
+  constructor(name: string, options: StateOptions<T> = {}) {
+    super(name);
+    checkFields(`the options of ${name}`, options, [...CODEC_FIELDS, "ttl"]);
+    this.#codec = chooseCodec(options);
+    this.#ttl = checkTtl(options.ttl);
+  }
+
+  /** Returns a copy of the value. To store a change, call `set`. */
+  get(): T | undefined {
+    return load(this.#codec, this.name);
+  }
+
+  /** Replaces the value and its due time, which defaults to the time to live. */
+  set(value: T, due?: Due): void {
+    store(this.#codec, this.name, value, due ?? expiry(this.#ttl));
+  }
+
+  /** Sets the value to the result of `change`, and returns that. */
+  update(change: (value: T | undefined) => T): T {
+    const value = change(this.get());
+    this.set(value);
+    return value;
+  }
+
+  /** Removes the value, which cancels its timer. */
+  delete(): void {
+    keyed.delete(this.name);
+  }
+
+  /** Returns the value of a timer. Throws if this state did not set it. */
+  fired(timer: Timer): T {
+    if (timer.name !== this.name) throw foreignEntry(this.name, timer.name);
+    return decode(this.#codec, timer.name, timer.value);
+  }
+}
+
+/** Bounds on the keys of a map: at most one of `gt` and `gte`, and one of `lt` and `lte`. */
+export interface KeyRange<K> {
+  gt?: K;
+  gte?: K;
+  lt?: K;
+  lte?: K;
+}
+
+/**
+ * A sorted map for each record key. Each value is an entry with its own due time, so the cost of an
+ * access does not depend on the map's size. Keys are strings unless the options have a `key`.
+ */
+export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
+  readonly #prefix = `${this.name}/`;
+  readonly #key: MapKey<K>;
+  readonly #codec: Codec<V>;
+  readonly #ttl: Ttl;
+
+  constructor(name: string, options: StateOptions<V> & { key?: MapKey<K> | undefined } = {}) {
+    super(name);
+    checkFields(`the options of ${name}`, options, [...CODEC_FIELDS, "ttl", "key"]);
+    this.#key = options.key ?? (MapKey.string as MapKey<unknown> as MapKey<K>);
+    this.#codec = chooseCodec(options);
+    this.#ttl = checkTtl(options.ttl);
+  }
+
+  /** Returns a copy of the value of a key. To store a change, call `set`. */
+  get(key: K): V | undefined {
+    return load(this.#codec, this.#nameOf(key));
+  }
+
+  /** Returns whether a key has a value. */
+  has(key: K): boolean {
+    return keyed.get(this.#nameOf(key)) !== undefined;
+  }
+
+  /** Replaces the value of a key and its due time, which defaults to the time to live. */
+  set(key: K, value: V, due?: Due): void {
+    store(this.#codec, this.#nameOf(key), value, due ?? expiry(this.#ttl));
+  }
+
+  /** Sets a key unless it has a value, and returns whether it did. */
+  setIfAbsent(key: K, value: V): boolean {
+    if (this.has(key)) return false;
+    this.set(key, value);
+    return true;
+  }
+
+  /** Sets a key to the result of `change`, and returns that. */
+  update(key: K, change: (value: V | undefined) => V): V {
+    const value = change(this.get(key));
+    this.set(key, value);
+    return value;
+  }
+
+  /** Removes a key, which cancels its timer. */
+  delete(key: K): void {
+    keyed.delete(this.#nameOf(key));
+  }
+
+  /** Iterates over a range of keys and their values, in ascending order. It reads pages as it goes. */
+  *entries(range: KeyRange<K> = {}): Generator<[K, V], void> {
+    checkFields("a range", range, ["gt", "gte", "lt", "lte"]);
+    const [gt, gte, lt, lte] = [range.gt, range.gte, range.lt, range.lte].map((key) =>
+      key === undefined ? undefined : this.#nameOf(key),
+    );
+    if ((gt && gte) || (lt && lte))
+      throw new TypeError("a range has at most one bound on each side");
+    for (const entry of this.#from(gte, gt ?? gte)) {
+      if ((lt && compareText(entry.name, lt) >= 0) || (lte && compareText(entry.name, lte) > 0))
+        return;
+      yield this.#decode(entry);
+    }
+  }
+
+  [Symbol.iterator](): Iterator<[K, V]> {
+    return this.entries();
+  }
+
+  /** Returns the key and value of a timer. Throws if this map did not set it. */
+  fired(timer: Timer): [K, V] {
+    return this.#decode(timer);
+  }
+
+  *#from(first: string | undefined, after: string | undefined): Generator<Entry, void> {
+    const value = first && keyed.get(first);
+    if (first && value) yield { name: first, value };
+    yield* keyed.entries(this.#prefix, { after });
+  }
+
+  #nameOf(key: K): string {
+    return this.#prefix + this.#key.format(key);
+  }
+
+  #decode({ name, value }: Entry): [K, V] {
+    return [requireKey(this.#key, this.#prefix, name), decode(this.#codec, name, value)];
+  }
+}

@@ -1,0 +1,305 @@
+/**
+ * Tumbling, hopping and session windows, stored as in the Rust SDK.
+ *
+ * An open window is a timer at its last millisecond, whose value is its aggregate.
+ *
+ * | kind     | name        | value                                                          |
+ * | -------- | ----------- | -------------------------------------------------------------- |
+ * | tumbling | `NAME/END`  | the aggregate                                                  |
+ * | hopping  | `NAME/END`  | a list of panes: the end of its last window, and its aggregate |
+ * | session  | `NAME/SLOT` | the start, the end and the aggregate                           |
+ *
+ * A late record that is emitted is such a timer under `NAME/late/END`, which is due at once.
+ */
+
+import { checkChoice, checkFields, checkInteger, mismatch } from "../check.js";
+import { Verdict } from "../verdict.js";
+import {
+  CODEC_FIELDS,
+  Codec,
+  type CodecOptions,
+  chooseCodec,
+  decode,
+  load,
+  store,
+} from "./codec.js";
+import { list, tuple } from "./composite.js";
+import { Due, type TimeDomain, type Timer, checkDomain, clockMs, keyed, timeMs } from "./keyed.js";
+import { MapKey, Owner, findKey, foreignEntry, requireKey } from "./name.js";
+
+/**
+ * The policy for a record that arrives after the watermark has closed its window, or has expired
+ * records that it could have joined: a dead letter or a drop with the reason `late`, or separate
+ * results that have `isLate` set.
+ */
+export type Late = "dead-letter" | "drop" | "emit";
+
+export function checkLate(late: Late = "dead-letter"): Late {
+  return checkChoice("late", late, ["dead-letter", "drop", "emit"]);
+}
+
+/** The verdict on a late record that is not emitted. */
+export function rejectLate(late: "dead-letter" | "drop"): Verdict {
+  return late === "drop" ? Verdict.drop("late") : Verdict.deadLetter("late");
+}
+
+/** A window that has closed. Times are milliseconds since the Unix epoch. */
+export interface Window<T> {
+  /** Its first millisecond. */
+  readonly startMs: number;
+  /** The millisecond after its last. */
+  readonly endMs: number;
+  /** The aggregate of its records. */
+  readonly value: T;
+  /** Whether this is a separate result of a late record. */
+  readonly isLate: boolean;
+}
+
+/** The options of all kinds of windows. */
+export interface WindowOptions<T> extends CodecOptions<T> {
+  /** Combines two aggregates. For hopping and session windows, it must be associative and commutative. */
+  reduce: (earlier: T, later: T) => T;
+  /** The default is `dead-letter`. */
+  late?: Late | undefined;
+  /** The default is `event`. In processing time, no record is late. */
+  domain?: TimeDomain | undefined;
+}
+
+const TIME = Codec.json<number>();
+
+/** The parts that all kinds of windows have. An entry's value is a `Stored`. */
+abstract class Windows<T, Stored> extends Owner {
+  protected readonly domain: TimeDomain;
+  protected readonly late: Late;
+  protected readonly reduce: (earlier: T, later: T) => T;
+  protected readonly codec: Codec<Stored>;
+  protected readonly openPrefix = `${this.name}/`;
+  protected readonly latePrefix = `${this.name}/late/`;
+
+  constructor(
+    name: string,
+    options: WindowOptions<T>,
+    lengths: string[],
+    wrap: (codec: Codec<T>) => Codec<Stored>,
+  ) {
+    super(name);
+    checkFields(`the options of ${name}`, options, [
+      ...lengths,
+      "reduce",
+      "late",
+      "domain",
+      ...CODEC_FIELDS,
+    ]);
+    if (typeof options.reduce !== "function")
+      throw mismatch("reduce", "a function", options.reduce);
+    this.domain = checkDomain(options.domain ?? "event");
+    this.late = checkLate(options.late);
+    this.reduce = options.reduce;
+    this.codec = wrap(chooseCodec(options));
+  }
+
+  protected merge(earlier: T | undefined, value: T): T {
+    return earlier === undefined ? value : this.reduce(earlier, value);
+  }
+
+  /** Sets the timer of the window that ends at `endMs`, and returns done. */
+  protected store(name: string, value: Stored, endMs: number): Verdict {
+    store(this.codec, name, value, Due.timer(this.domain, endMs - 1));
+    return Verdict.done();
+  }
+
+  protected fired(timer: Timer, sizeMs: number): Window<Stored> {
+    const isLate = timer.name.startsWith(this.latePrefix);
+    requireKey(MapKey.integer, isLate ? this.latePrefix : this.openPrefix, timer.name);
+    const endMs = timer.atMs + 1;
+    const value = decode(this.codec, timer.name, timer.value);
+    return { startMs: Math.max(endMs - sizeMs, 0), endMs, value, isLate };
+  }
+}
+
+function nameAt(prefix: string, ms: number): string {
+  return prefix + MapKey.integer.format(ms);
+}
+
+/** The end of the last window that contains a time, if one begins at each multiple of `slideMs`. */
+function lastEndMs(atMs: number, sizeMs: number, slideMs: number): number {
+  const endMs = atMs - (atMs % slideMs) + sizeMs;
+  if (!Number.isSafeInteger(endMs)) throw new RangeError(`time ${atMs} is too large for a window`);
+  return endMs;
+}
+
+/** Windows of a fixed size that don't overlap, aligned to the Unix epoch. */
+export class Tumbling<T> extends Windows<T, T> {
+  readonly #sizeMs: number;
+
+  constructor(name: string, options: WindowOptions<T> & { sizeMs: number }) {
+    super(name, options, ["sizeMs"], (codec) => codec);
+    this.#sizeMs = checkInteger("sizeMs", options.sizeMs, 1);
+  }
+
+  /**
+   * Adds a value to the window of the current record. Returns done without outputs, or the verdict of
+   * the late policy if the window has closed.
+   */
+  add(value: T): Verdict {
+    return this.aggregate((earlier) => this.merge(earlier, value));
+  }
+
+  /** Like `add`, but replaces the aggregate with the result of `change`. */
+  aggregate(change: (aggregate: T | undefined) => T): Verdict {
+    const endMs = lastEndMs(timeMs(this.domain), this.#sizeMs, this.#sizeMs);
+    let name = nameAt(this.openPrefix, endMs);
+    let aggregate = load(this.codec, name);
+    if (aggregate === undefined && endMs <= clockMs(this.domain)) {
+      if (this.late !== "emit") return rejectLate(this.late);
+      name = nameAt(this.latePrefix, endMs);
+      aggregate = load(this.codec, name);
+    }
+    return this.store(name, change(aggregate), endMs);
+  }
+
+  /** Returns the window that a timer closes. Throws if these windows did not set it. */
+  close(timer: Timer): Window<T> {
+    return this.fired(timer, this.#sizeMs);
+  }
+}
+
+/** Aggregates of records, each under the end of the last window that contains them, in ascending order. */
+type Panes<T> = [lastMs: number, value: T][];
+
+/**
+ * Windows of a fixed size that overlap: one begins at each multiple of the slide since the Unix epoch.
+ *
+ * A record costs one read and one write. It is added to a *pane* of its first open window, and each
+ * window passes its panes on to the next when it closes. So while a window's timer is a dead letter,
+ * the following windows lack its records; a redrive adds them.
+ */
+export class Hopping<T> extends Windows<T, Panes<T>> {
+  readonly #sizeMs: number;
+  readonly #slideMs: number;
+
+  constructor(name: string, options: WindowOptions<T> & { sizeMs: number; slideMs: number }) {
+    super(name, options, ["sizeMs", "slideMs"], (codec) => list(tuple(TIME, codec)));
+    this.#sizeMs = checkInteger("sizeMs", options.sizeMs, 1);
+    this.#slideMs = checkInteger("slideMs", options.slideMs, 1);
+    if (this.#slideMs > this.#sizeMs)
+      throw mismatch("slideMs", `at most the size, ${this.#sizeMs}`, this.#slideMs);
+  }
+
+  /**
+   * Adds a value to those windows of the current record that are open. Returns done without outputs,
+   * or the verdict of the late policy if all have closed. With `emit`, each closed window gets a
+   * separate result.
+   */
+  add(value: T): Verdict {
+    const atMs = timeMs(this.domain);
+    const lastMs = lastEndMs(atMs, this.#sizeMs, this.#slideMs);
+    let endMs = this.#firstEndAfter(atMs, lastMs);
+    const nowMs = clockMs(this.domain);
+    if (endMs <= nowMs && keyed.get(nameAt(this.openPrefix, endMs)) === undefined) {
+      if (this.late === "emit") {
+        for (; endMs <= Math.min(lastMs, nowMs); endMs += this.#slideMs) {
+          this.#addPanes(this.latePrefix, endMs, [[endMs, value]]);
+        }
+      }
+      if (lastMs <= nowMs) return this.late === "emit" ? Verdict.done() : rejectLate(this.late);
+      endMs = this.#firstEndAfter(nowMs, lastMs);
+    }
+    return this.#addPanes(this.openPrefix, endMs, [[lastMs, value]]);
+  }
+
+  /**
+   * Returns the window that a timer closes, and passes its panes on. Call it once for each timer and
+   * return done, even without outputs: any other verdict takes the panes from the following windows.
+   * Throws if these windows did not set the timer.
+   */
+  close(timer: Timer): Window<T> {
+    const window = this.fired(timer, this.#sizeMs);
+    if (window.value.length === 0) throw foreignEntry(this.name, timer.name);
+    const passed = window.value.filter((pane) => pane[0] > window.endMs);
+    if (passed.length > 0) this.#addPanes(this.openPrefix, window.endMs + this.#slideMs, passed);
+    const values = window.value.map((pane) => pane[1]);
+    return { ...window, value: values.reduce((earlier, later) => this.reduce(earlier, later)) };
+  }
+
+  #firstEndAfter(ms: number, lastMs: number): number {
+    return lastMs - Math.floor((lastMs - ms - 1) / this.#slideMs) * this.#slideMs;
+  }
+
+  #addPanes(prefix: string, endMs: number, added: Panes<T>): Verdict {
+    const name = nameAt(prefix, endMs);
+    const panes = new Map(load(this.codec, name));
+    for (const [lastMs, value] of added) panes.set(lastMs, this.merge(panes.get(lastMs), value));
+    return this.store(
+      name,
+      [...panes].sort((a, b) => a[0] - b[0]),
+      endMs,
+    );
+  }
+}
+
+type Session<T> = [startMs: number, endMs: number, value: T];
+
+/**
+ * Windows of activity: records that are less than a gap apart are in the same session, which lasts from
+ * its first record until the gap after its last. An out-of-order record extends a session, or merges
+ * two. A session that has closed is not reopened.
+ */
+export class Sessions<T> extends Windows<T, Session<T>> {
+  readonly #gapMs: number;
+
+  constructor(name: string, options: WindowOptions<T> & { gapMs: number }) {
+    super(name, options, ["gapMs"], (codec) => tuple(TIME, TIME, codec));
+    this.#gapMs = checkInteger("gapMs", options.gapMs, 1);
+  }
+
+  /**
+   * Adds a value to the session of the current record. Returns done without outputs, or the verdict of
+   * the late policy if that session would have closed.
+   */
+  add(value: T): Verdict {
+    const atMs = timeMs(this.domain);
+    const ownEndMs = lastEndMs(atMs, this.#gapMs, 1);
+    let startMs = atMs;
+    let endMs = ownEndMs;
+    let earlier: T | undefined;
+    let oldName: string | undefined;
+    // At most two open sessions overlap the record's own.
+    const slot = this.#slot(atMs);
+    const after = slot > 0 ? nameAt(this.openPrefix, slot - 1) : undefined;
+    for (const entry of keyed.entries(this.openPrefix, { after })) {
+      if (findKey(MapKey.integer, this.latePrefix, entry.name) !== undefined) break;
+      const session = decode(this.codec, entry.name, entry.value);
+      if (session[0] >= ownEndMs) break;
+      if (session[1] <= atMs) continue;
+      startMs = Math.min(startMs, session[0]);
+      endMs = Math.max(endMs, session[1]);
+      earlier = this.merge(earlier, session[2]);
+      if (oldName !== undefined) keyed.delete(oldName);
+      oldName = entry.name;
+    }
+    let name = nameAt(this.openPrefix, this.#slot(endMs));
+    if (oldName !== undefined) {
+      if (oldName !== name) keyed.delete(oldName);
+    } else if (endMs <= clockMs(this.domain)) {
+      if (this.late !== "emit") return rejectLate(this.late);
+      name = nameAt(this.latePrefix, endMs);
+      earlier = load(this.codec, name)?.[2];
+    }
+    return this.store(name, [startMs, endMs, this.merge(earlier, value)], endMs);
+  }
+
+  /** Returns the session that a timer closes. Throws if these sessions did not set it. */
+  close(timer: Timer): Window<T> {
+    const { value: session, isLate } = this.fired(timer, this.#gapMs);
+    return { startMs: session[0], endMs: session[1], value: session[2], isLate };
+  }
+
+  /**
+   * Names a session by its end. The ends of two sessions are at least a gap apart, so rounding keeps
+   * names unique and sorted, and most records don't rename their session.
+   */
+  #slot(endMs: number): number {
+    return endMs - (endMs % this.#gapMs);
+  }
+}

@@ -1,0 +1,14 @@
+/** Runs modules in unit tests, without WebAssembly and with any test runner. */
+
+export {
+  type Call,
+  type DriverOptions,
+  type Failure,
+  type Result,
+  type TestRecord,
+  TestDriver,
+} from "./testing/driver.js";
+export { type HostOptions, type LogLine, TestHost } from "./testing/host.js";
+export type { TestOutput } from "./testing/readable.js";
+export type { TestResponse } from "./testing/reply.js";
+export type { EventTime } from "./testing/sources.js";

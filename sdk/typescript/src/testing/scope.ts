@@ -1,0 +1,52 @@
+/** Gives a call its host and the globals of a component. */
+
+import { isPromise } from "../check.js";
+import { type Host, replaceHost } from "../host.js";
+import { replaceGlobals } from "../runtime/globals.js";
+import { settle } from "../runtime/settle.js";
+import { type Location, setLocator } from "../runtime/trace.js";
+
+/** A promise that is pending for this long counts as stuck, so that it cannot block later tests. */
+const WAIT_MS = 3000;
+const SDK_CODE = toPath(new URL("..", import.meta.url).href);
+
+let isBusy = false;
+
+/** Restores the host and the globals once `work` has returned, or its promise has settled. */
+export function withHost<T>(host: Host, work: () => T): T {
+  if (isBusy) throw new Error("another call of a module is in progress; await it first");
+  isBusy = true;
+  const previous = replaceHost(host);
+  const restoreGlobals = replaceGlobals();
+  function restore(): void {
+    restoreGlobals();
+    replaceHost(previous);
+    isBusy = false;
+  }
+  let isPending = false;
+  try {
+    const result = work();
+    if (!isPromise(result)) return result;
+    isPending = true;
+    return settle(result, WAIT_MS).finally(restore) as T;
+  } finally {
+    if (!isPending) restore();
+  }
+}
+
+function toPath(file: string): string {
+  const path = file.startsWith("file://") ? decodeURI(file.slice("file://".length)) : file;
+  return path.replaceAll("\\", "/").replace(/^\/(\w:)/, "$1");
+}
+
+/** The test runner has already applied its source maps. */
+function locate(file: string, line: number): Location | undefined {
+  const path = toPath(file);
+  if (path.startsWith(SDK_CODE) || /^node:|\/node_modules\/(@?vitest|tinypool)\//.test(path))
+    return undefined;
+  const root = `${toPath((globalThis as { process?: { cwd(): string } }).process?.cwd() ?? "")}/`;
+  const relative = path.startsWith(root) ? path.slice(root.length) : path;
+  return { file: relative.replace(/^.*node_modules\//, "node_modules/"), line };
+}
+
+setLocator(locate);

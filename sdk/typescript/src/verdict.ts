@@ -1,0 +1,74 @@
+/** A consumer's decision on a record or timer. */
+
+import { checkFields, checkInteger, checkString, mismatch } from "./check.js";
+import { type CheckedOutput, type Output, checkOutput } from "./output.js";
+
+declare const brand: unique symbol;
+
+type Decision =
+  | { readonly kind: "done"; readonly outputs: readonly CheckedOutput[] }
+  | { readonly kind: "retry"; readonly reason: string; readonly afterMs: number | undefined }
+  | { readonly kind: "dead-letter"; readonly reason: string }
+  | { readonly kind: "drop"; readonly reason: string };
+
+/** A consumer's decision on a record or timer. Create it with the functions of the same name. */
+export type Verdict = Decision & { readonly [brand]: true };
+
+/** The prototype of verdicts, whose fields were checked on the line that created them. */
+class Checked {}
+
+function create(decision: Decision): Verdict {
+  return Object.assign(new Checked(), decision) as Verdict;
+}
+
+export function checkVerdict(what: string, value: unknown): Verdict {
+  if (value instanceof Checked) return value as Verdict;
+  throw mismatch(what, "a verdict, such as Verdict.done()", value);
+}
+
+/** Creates verdicts. */
+export const Verdict = {
+  /** The record is handled. Its outputs, state changes and requests are committed together. */
+  done(...outputs: (Output | readonly Output[])[]): Verdict {
+    return create({ kind: "done", outputs: outputs.flat().map(checkOutput) });
+  },
+
+  /** Requests another attempt: after `afterMs`, at most 7 days, or else after the deployment's backoff. */
+  retry(reason: string, options: { afterMs?: number | undefined } = {}): Verdict {
+    checkFields("the options of a retry", options, ["afterMs"]);
+    const { afterMs } = options;
+    return create({
+      kind: "retry",
+      reason: checkString("a reason", reason),
+      // A computed backoff is rarely a whole number.
+      afterMs:
+        afterMs === undefined
+          ? afterMs
+          : checkInteger("afterMs", afterMs > 0 ? Math.ceil(afterMs) : afterMs),
+    });
+  },
+
+  /** The record cannot be processed, and becomes a dead letter. */
+  deadLetter(reason: string): Verdict {
+    return create({ kind: "dead-letter", reason: checkString("a reason", reason) });
+  },
+
+  /** The record is only counted. */
+  drop(reason: string): Verdict {
+    return create({ kind: "drop", reason: checkString("a reason", reason) });
+  },
+
+  /**
+   * Combines the verdicts of several steps: done with the outputs of all, or else the first verdict
+   * that is not done, which discards the changes of all.
+   */
+  all(...verdicts: Verdict[]): Verdict {
+    let outputs: CheckedOutput[] = [];
+    for (const verdict of verdicts) {
+      checkVerdict("an argument of Verdict.all", verdict);
+      if (verdict.kind !== "done") return verdict;
+      outputs = outputs.concat(verdict.outputs);
+    }
+    return create({ kind: "done", outputs });
+  },
+};

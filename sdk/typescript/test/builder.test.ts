@@ -1,0 +1,166 @@
+/** Runs the builder with a stand-in for componentize-js, whose "component" is its world and source. */
+
+import { execFileSync, spawnSync } from "node:child_process";
+import * as fs from "node:fs";
+import { tmpdir } from "node:os";
+import { dirname, join } from "node:path";
+import { fileURLToPath } from "node:url";
+
+import { expect, onTestFinished, test } from "vitest";
+
+const SDK = fileURLToPath(new URL("..", import.meta.url));
+const LINK = "node_modules/@logmill/module";
+const CONSUMER = `import { Consumer, Verdict } from "@logmill/module";
+export default class extends Consumer { handle() { return Verdict.done(); } }`;
+const COMPONENTIZE = {
+  "node_modules/@bytecodealliance/componentize-js/package.json": '{ "main": "index.mjs" }',
+  "node_modules/@bytecodealliance/componentize-js/index.mjs": `import { readFileSync } from "node:fs";
+    export const componentize = ({ worldName, sourcePath }) => ({ component: worldName + "\\n" + readFileSync(sourcePath) });`,
+};
+
+function link(target: string, path: string): void {
+  fs.mkdirSync(dirname(path), { recursive: true });
+  fs.symlinkSync(target, path);
+}
+
+function createProject(
+  files: Record<string, string>,
+  install = (root: string) => link(SDK, join(root, LINK)),
+): string {
+  const root = fs.realpathSync(fs.mkdtempSync(join(tmpdir(), "logmill test-")));
+  onTestFinished(() => fs.rmSync(root, { recursive: true }));
+  fs.writeFileSync(join(root, "package.json"), '{ "type": "module" }');
+  install(root);
+  for (const [name, text] of Object.entries({ ...COMPONENTIZE, ...files })) {
+    fs.mkdirSync(dirname(join(root, name)), { recursive: true });
+    fs.writeFileSync(join(root, name), text);
+  }
+  link(join(SDK, "test/node_modules/esbuild"), join(root, "node_modules/esbuild"));
+  return root;
+}
+
+function build(root: string, entry = "index.ts") {
+  const args = [`${LINK}/bin/build.mjs`, entry, "--out", "out/module", "--inputs", "out/inputs"];
+  const { status, stderr } = spawnSync(process.execPath, args, { cwd: root, encoding: "utf8" });
+  expect(status).toBe(stderr.startsWith("error: ") ? 1 : 0);
+  const read = (name: string) =>
+    status === 0 ? fs.readFileSync(join(root, "out", name), "utf8") : "";
+  return { stderr, component: read("module"), inputs: read("inputs").split("\n") };
+}
+
+test("a named export selects the world, and the inputs are the files outside node_modules", () => {
+  const root = createProject({
+    "index.ts": 'import "dep"; export { Ledger } from "./ledger.js";',
+    "ledger.ts":
+      'import { StreamModule } from "@logmill/module"; export class Ledger extends StreamModule {}',
+    "tsconfig.json": '{ "extends": "./base" }',
+    "base.json": "{}",
+    "node_modules/dep/index.js": "globalThis.dep = 1;",
+  });
+  const { component, inputs } = build(root, "index.ts:Ledger");
+  expect(component).toMatch(/^stream-module\n/);
+  expect(component).not.toContain(root);
+  const own = ["base.json", "index.ts", "ledger.ts", "package.json", "tsconfig.json"];
+  expect(inputs.filter((path) => path.startsWith(root))).toEqual(
+    own.map((name) => join(root, name)),
+  );
+  expect(inputs).toEqual(
+    expect.arrayContaining(
+      ["bin/build.mjs", "src/verdict.ts", "../../wit/module.wit"].map((name) => join(SDK, name)),
+    ),
+  );
+});
+
+test.each<[string, Record<string, string>, string | RegExp]>([
+  ["a syntax error", { "index.ts": "\nconst a = ;" }, /^error: index\.ts:2:11: Unexpected ";"/],
+  [
+    "a missing export",
+    { "index.ts": "export const a = 1;" },
+    'No matching export in "index.ts" for import "default"',
+  ],
+  [
+    "another export",
+    { "index.ts": "export default {};" },
+    "the default export of index.ts must be a class that extends Consumer",
+  ],
+  [
+    "a consumer with timers",
+    { "index.ts": CONSUMER.replace("handle", "onTimer") },
+    "must extend StreamModule",
+  ],
+  [
+    "an error at the top level",
+    {
+      "index.ts": `import { f } from "dep";\ntype A = 1;\nf();\n${CONSUMER}`,
+      "node_modules/dep/index.js": "\nexport const f = () => process.pid;",
+    },
+    /^error: the module fails to load: ReferenceError: process is not defined \(index\.ts:3\)\n {4}at f \(node_modules\/dep\/index\.js:2\)\n/,
+  ],
+  [
+    "random bytes at the top level",
+    { "index.ts": `crypto.randomUUID();\n${CONSUMER}` },
+    "cannot use random numbers outside a handler",
+  ],
+  [
+    "a built-in",
+    { "index.ts": `import { createHash } from "node:crypto"; createHash("md5");\n${CONSUMER}` },
+    /index\.ts imports the Node built-in "node:crypto".*crypto\.subtle/,
+  ],
+  [
+    "a built-in in a dependency",
+    {
+      "index.ts": `import "a";\n${CONSUMER}`,
+      "node_modules/a/index.js": 'require("b");',
+      "node_modules/b/index.js": 'require("fs");',
+    },
+    /the package b imports the Node built-in "fs".*\n {4}index\.ts imports a\n$/,
+  ],
+  [
+    "a native addon",
+    {
+      "index.ts": `import "bcrypt";\n${CONSUMER}`,
+      "node_modules/bcrypt/index.js": 'require("path"); require("node-gyp-build")(".");',
+    },
+    /^error: the package bcrypt loads a native addon.*use bcryptjs\n {4}index\.ts imports bcrypt\n$/,
+  ],
+])("%s is a short build error", (_, files, expected) => {
+  const root = createProject(files);
+  const { stderr } = build(root);
+  expect(stderr).toMatch(expected);
+  expect(stderr).not.toContain(root);
+  expect(stderr.split("\n").length).toBeLessThan(6);
+});
+
+test("a vendored SDK builds", () => {
+  const root = createProject({ "index.ts": CONSUMER }, (root) => {
+    for (const name of ["package.json", "bin", "src", "wit"]) {
+      fs.cpSync(fs.realpathSync(join(SDK, name)), join(root, "vendor", name), { recursive: true });
+    }
+    link(join(root, "vendor"), join(root, LINK));
+  });
+  expect(build(root).component).toMatch(/^consumer-module\n/);
+});
+
+test("the tarball installs, builds, has types and runs in plain Node", () => {
+  const check = `import { TestDriver } from "@logmill/module/testing"; import Module from "./index.js";
+    console.log((await new TestDriver(Module, { on: ["in"] }).send("in", {})).kind);`;
+  const root = createProject({ "index.js": CONSUMER, "check.js": check }, (root) => {
+    const tarball = execFileSync(process.execPath, [join(SDK, "test/pack.mjs"), root], {
+      encoding: "utf8",
+    });
+    execFileSync(
+      "npm",
+      ["install", "--offline", "--no-audit", "--no-fund", `./${tarball.trim()}`],
+      { cwd: root },
+    );
+  });
+  expect(build(root, "index.js").component).toMatch(/^consumer-module\n/);
+  expect(execFileSync(process.execPath, ["check.js"], { cwd: root, encoding: "utf8" })).toBe(
+    "done\n",
+  );
+  const tsc = "--strict --noEmit --checkJs --target es2022 --module nodenext check.js".split(" ");
+  execFileSync(process.execPath, [join(SDK, "test/node_modules/typescript/bin/tsc"), ...tsc], {
+    cwd: root,
+    stdio: "inherit",
+  });
+}, 180_000);

@@ -1,0 +1,161 @@
+import {
+  Config,
+  Consumer,
+  Filter,
+  Message,
+  Router,
+  Verdict,
+  http,
+  idempotency,
+  keyed,
+  random,
+  state,
+} from "@logmill/module";
+import { TestDriver, TestHost } from "@logmill/module/testing";
+import { expect, test } from "vitest";
+import { z } from "zod";
+
+import { drive, failure } from "./harness.js";
+
+test("the driver's clock and seed drive the standard library during a call, and only then", async () => {
+  const globals = () => [
+    Date,
+    Math.random,
+    performance.now,
+    crypto.randomUUID,
+    console.log,
+    setTimeout,
+  ];
+  const before = globals();
+  async function run(seed: number) {
+    const handle = async () => {
+      await crypto.subtle.digest("SHA-256", new Uint8Array());
+      const bytes = [...crypto.getRandomValues(new Uint8Array(4))];
+      return Verdict.done({
+        json: [
+          Date.now(),
+          +new Date(),
+          performance.now(),
+          Math.random(),
+          crypto.randomUUID(),
+          bytes,
+        ],
+      });
+    };
+    const driver = drive(handle, { nowMs: 1000, seed });
+    await driver.advance(500);
+    await driver.send("in", {});
+    return JSON.parse(driver.takeOutputs()[0]!.value as string);
+  }
+  const first = await run(1);
+  expect(first.slice(0, 3)).toEqual([1500, 1500, 1500]);
+  expect(first[4]).toMatch(/^\w{8}-\w{4}-4\w{3}-[89ab]\w{3}-\w{12}$/);
+  expect(await run(1)).toEqual(first);
+  expect(await run(2)).not.toEqual(first);
+  expect(globals()).toEqual(before);
+});
+
+test("a constructor sees no time and no random bytes, which would depend on the instance", () => {
+  class Started extends Consumer {
+    atMs = console.log(Date.now());
+    id = this.config.get("id") ?? crypto.randomUUID();
+    handle = () => Verdict.done();
+  }
+  const driver = new TestDriver(Started, { on: [], config: { id: "1" } });
+  expect(driver.takeLog()).toEqual([{ level: "info", text: "0" }]);
+  expect(() => new TestDriver(Started, { on: [] })).toThrow(
+    "cannot use random numbers outside a handler",
+  );
+});
+
+test("a host serves direct calls, and ignores verdicts", () => {
+  const by = { topic: "t", partition: 1, offset: 2 };
+  const host = new TestHost({ state: { a: "1" }, claimed: { old: by } });
+  host.run(() => {
+    state.setJson("b", [state.getJson("a")]);
+    state.delete("a");
+    expect(idempotency.claimKey("old")).toEqual({ isFirst: false, by });
+    expect(idempotency.claimKey("new")).toEqual({ isFirst: true });
+    http.post("https://example.com", { json: 1, headers: { authorization: { secret: "token" } } });
+    console.warn("%s of", 3, { n: [1] });
+    // The first outputs of SplitMix64 with seed 0 end in these bytes.
+    expect([...random.bytes(3)]).toEqual([0xaf, 0xf4, 0x4f]);
+  });
+  expect([host.state(), host.claims()]).toEqual([{ b: "[1]" }, ["new"]]);
+  expect(host.takeLog()).toEqual([{ level: "warn", text: "3 of { n: [1] }" }]);
+  expect(host.requests()[0]!.headers).toEqual([
+    ["authorization", { secret: "token", prefix: "" }],
+    ["content-type", "application/json"],
+  ]);
+  expect(() => state.get("b")).toThrow("without a TestDriver or TestHost");
+});
+
+test("a consumer has a state for each source, and no entries", async () => {
+  class Counter extends Consumer {
+    handle(message: Message) {
+      state.setJson("n", (state.getJson<number>("n") ?? 0) + 1);
+      if (message.key) keyed.get("");
+      return Verdict.done();
+    }
+  }
+  const driver = new TestDriver(Counter, { on: ["a", "b"] });
+  for (const topic of ["a", "b", "a"]) await driver.send(topic, {});
+  expect(await driver.send("a", { key: "k" })).toMatchObject({
+    detail: expect.stringContaining("only a StreamModule"),
+  });
+  expect([driver.state("a"), driver.state("b")]).toEqual([{ n: "2" }, { n: "1" }]);
+});
+
+test("routers and filters have verdicts too", async () => {
+  class Offsets extends Router {
+    route = (message: Message) => [{ json: [message.offset, message.appendTimeMs].join() }];
+  }
+  class Echo extends Filter {
+    matches = (message: Message) => message.json<boolean>();
+  }
+  expect(await new TestDriver(Offsets, { on: ["in"] }).send("in", {})).toEqual(
+    Verdict.done({ json: "," }),
+  );
+  const driver = new TestDriver(Echo, { on: ["in"] });
+  const kinds = [];
+  for (const json of [true, false, 1]) kinds.push((await driver.send("in", { json })).kind);
+  expect(kinds).toEqual(["done", "drop", "failed"]);
+});
+
+test("a module cannot catch a limit", async () => {
+  const result = await failure(() => {
+    try {
+      keyed.set("big", new Uint8Array((1 << 20) + 1));
+    } catch {}
+    return Verdict.done();
+  });
+  expect(result.reason).toBe("state-limit");
+  expect((await failure(() => Verdict.done({ value: new Uint8Array(5 << 20) }))).reason).toBe(
+    "output-limit",
+  );
+});
+
+test("a test cannot overlook a failure or a missing await", async () => {
+  const driver = drive((message) => message.json());
+  const sent = driver.send("in", { value: "{" });
+  expect(() => driver.takeCalls()).toThrow("await it first");
+  await sent;
+  expect(() => driver.takeOutputs()).toThrow("an attempt has failed as error: SyntaxError");
+});
+
+test("event time is read as the deployment specifies", async () => {
+  const driver = drive(() => Verdict.done(), { eventTime: "json:/at/0" });
+  await driver.send("in", { json: { at: ["1970-01-01T00:00:02Z"] } });
+  expect(driver.watermarkMs).toBe(2000);
+  expect(await driver.send("in", { json: {} })).toMatchObject({ reason: "invalid-record" });
+});
+
+test("values and settings are validated by a schema", () => {
+  const schema = z.object({ n: z.coerce.number() });
+  const { n }: { n: number } = new Message({ json: { n: "1" } }).json(schema);
+  expect(n).toBe(1);
+  expect(() => new Message({ json: { n: "x" } }).json(schema)).toThrow(/^n: Invalid input/);
+  expect(new Config({ n: "2" }).parse(schema)).toEqual({ n: 2 });
+  expect(() => new Config({ n: "" }).number("n")).toThrow("invalid config n=: expected a number");
+  expect(() => new Config().require("n")).toThrow("deploy with --config n=VALUE");
+});

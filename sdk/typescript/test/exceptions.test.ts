@@ -1,0 +1,79 @@
+import { Verdict, keyed, state } from "@logmill/module";
+import { expect, test } from "vitest";
+import { z } from "zod";
+
+import { drive, failure } from "./harness.js";
+
+const HERE = /\(exceptions\.test\.ts:\d+\)$/;
+
+function raise(thrown: unknown): never {
+  throw thrown;
+}
+
+test("the first line has the type, the message and the innermost line of the author's code", async () => {
+  class Declined extends Error {}
+  const line = Number(/:(\d+):\d+\)?\n/.exec(new Error().stack!)![1]) + 1;
+  const { reason, detail } = await failure(() => raise(new Declined("no\nfunds")));
+  expect(reason).toBe("error");
+  expect(detail.split("\n")[0]).toBe(`Declined: no funds (exceptions.test.ts:${line})`);
+  expect(detail).not.toContain("typescript/src");
+});
+
+test("an error in a dependency has the line that called it", async () => {
+  const { detail } = await failure(() => z.string().parse(1));
+  expect(detail.split("\n")[0]).toMatch(HERE);
+});
+
+test("a long trace is shortened to 1 KiB, and logged completely in one line", async () => {
+  const cause = new RangeError("ü".repeat(5000));
+  const driver = drive(() => raise(new Error("€".repeat(5000), { cause })));
+  const result = await driver.send("in", {});
+  const detail = result.kind === "failed" ? result.detail : "";
+  expect(Buffer.byteLength(detail)).toBeLessThanOrEqual(1024);
+  expect(detail.split("\n")[0]).toMatch(HERE);
+  expect(detail).toMatch(/\nCaused by: RangeError: ü+\.\.\. \(exceptions/);
+  expect(driver.takeLog()).toEqual([
+    { level: "error", text: expect.stringContaining(cause.message) },
+  ]);
+});
+
+test("a cycle of causes and a stack overflow are failed attempts", async () => {
+  const cycle = new Error("x".repeat(300));
+  cycle.cause = cycle;
+  expect((await failure(() => raise(cycle))).detail.length).toBeLessThanOrEqual(1024);
+  const recurse = (): number => recurse() + 1;
+  expect((await failure(recurse)).detail).toMatch(/^RangeError: Maximum call stack/);
+});
+
+test.each(
+  [
+    ["why", "Thrown string: why"],
+    [undefined, "Thrown undefined: undefined"],
+    [{ code: 7n }, "Thrown object: { code: 7 }"],
+    [new Proxy({}, { get: () => raise(1) }), "Error: the thrown value cannot be read"],
+  ].map(([thrown, detail]) => [detail, () => raise(thrown)] as [string, () => never]),
+)("any value can be thrown: %s", async (detail, handle) => {
+  expect((await failure(handle)).detail).toBe(detail);
+});
+
+test.each<[string, () => unknown]>([
+  ["must be a verdict, such as Verdict.done(), got undefined", () => {}],
+  ["must be a verdict, such as Verdict.done(), got an object", () => ({ kind: "done" })],
+  [
+    "the value of an output must be a string or a Uint8Array, got 5",
+    () => Verdict.done({ value: 5 as never }),
+  ],
+  ['unknown field "vaule" in an output', () => Verdict.done({ vaule: "" } as never)],
+  ["header n must be a string or a Uint8Array", () => Verdict.done({ headers: { n: 1 as never } })],
+  ["set either value or json", () => Verdict.done({ value: "", json: 1 })],
+  ['NaN in field "sum" has no JSON form', () => Verdict.done({ json: { sum: NaN } })],
+  ["an instance of Set has no JSON form", () => state.setJson("k", new Set([1]))],
+  ["afterMs must be an integer of at least 0, got -1", () => Verdict.retry("", { afterMs: -1 })],
+  ["a reason must be a string", () => Verdict.drop(undefined as never)],
+  ["max must be an integer of at least 1", () => keyed.scan("", { max: 0 })],
+  ["fetch is not available in a module", () => fetch("http://localhost")],
+  ["setTimeout is not available in a module", () => setTimeout(() => {})],
+  ["Error: later", async () => raise(new Error(await Promise.resolve("later")))],
+])("a mistake is a failed attempt: %s", async (text, handle) => {
+  expect((await failure(handle)).detail).toContain(text);
+});

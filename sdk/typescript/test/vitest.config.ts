@@ -1,0 +1,26 @@
+import { fileURLToPath } from "node:url";
+
+import { defineConfig } from "vitest/config";
+
+const path = (relative: string) => fileURLToPath(new URL(relative, import.meta.url));
+
+/** Runs the tests of the SDK, the templates and the scenarios against the SDK's sources. */
+export default defineConfig({
+  root: path("../../.."),
+  cacheDir: path("node_modules/.vite"),
+  resolve: {
+    alias: {
+      "@logmill/module/testing": path("../src/testing.ts"),
+      "@logmill/module": path("../src/index.ts"),
+    },
+  },
+  test: {
+    include: [
+      "sdk/typescript/test/*.test.ts",
+      "broker/cli/templates/{typescript,javascript}/*/src/*.test.{ts,js}",
+      "tests/scenarios/typescript/src/*.test.ts",
+    ],
+    isolate: false,
+    testTimeout: 60_000,
+  },
+});
