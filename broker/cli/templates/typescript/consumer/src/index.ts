@@ -1,0 +1,20 @@
+// A consumer: returns a verdict for each record of its topics.
+//
+// The broker commits the verdict's outputs atomically with the consumer's cursor. A record that
+// cannot be handled is retried, then dead-lettered.
+
+import { Consumer, type Message, Verdict } from "@logmill/module";
+
+/** Greets the person named in a record. */
+export default class Greeter extends Consumer {
+  greeting = this.config.get("greeting") ?? "hello";
+
+  handle(message: Message): Verdict {
+    const name = message.text(); // an exception fails the attempt, with its message and line
+    if (name.trim() === "") {
+      return Verdict.deadLetter("the name is blank");
+    }
+    console.log(`greeting ${name}`);
+    return Verdict.done({ value: `${this.greeting}, ${name}` });
+  }
+}
