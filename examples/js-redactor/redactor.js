@@ -1,8 +1,8 @@
 // Removes personal data from support tickets: a consumer in JavaScript.
 //
-// The broker calls `init` once, and `handle` for each record. `throw "why"` would be a failed attempt.
+// The broker creates one instance, and calls `handle` for each record. An exception is a failed attempt.
 
-import { write } from "logmill:module/log@0.1.1";
+import { Consumer, Verdict } from "@logmill/module";
 
 const PATTERNS = [
   ["email", /[\w.+-]+@[\w-]+(\.[\w-]+)+/g, () => true],
@@ -10,42 +10,35 @@ const PATTERNS = [
   ["phone", /\+\d(?:[ -]?\d){7,14}\b/g, () => true],
 ];
 
-const decoder = new TextDecoder();
-const encoder = new TextEncoder();
-
-/** The names of fields that are removed whatever they contain. */
-let secretFields = [];
-
-export const consumer = {
-  init(config) {
-    secretFields = (new Map(config).get("secret_fields") ?? "").split(",");
-  },
+export default class Redactor extends Consumer {
+  /** The names of fields that are removed whatever they contain. */
+  secretFields = this.config.get("secret_fields")?.split(",") ?? [];
 
   handle(message) {
     let ticket;
     try {
-      ticket = JSON.parse(decoder.decode(message.value));
+      ticket = message.json();
     } catch (error) {
-      return { tag: "dead-letter", val: `not JSON: ${error.message}` };
+      return Verdict.deadLetter(`not JSON: ${error.message}`);
     }
-    if (ticket.text === undefined) {
-      return { tag: "dead-letter", val: "it has no text" };
+    if (ticket?.text === undefined) {
+      return Verdict.deadLetter("it has no text");
     }
     if (ticket.spam) {
-      return { tag: "drop", val: "spam" };
+      return Verdict.drop("spam");
     }
 
     const removed = [];
-    const value = encoder.encode(JSON.stringify(redact(ticket, removed)));
+    const json = redact(ticket, this.secretFields, removed);
     if (removed.length > 0) {
-      write("info", `removed ${removed.join(", ")}`);
+      console.log(`removed ${removed.join(", ")}`);
     }
-    return { tag: "done", val: [{ key: message.key, value, headers: message.headers }] };
-  },
-};
+    return Verdict.done({ key: message.key, json, headers: message.headers });
+  }
+}
 
 /** A copy of a JSON value without personal data. The kind of each removed part is added to `removed`. */
-function redact(value, removed) {
+function redact(value, secretFields, removed) {
   if (typeof value === "string") {
     return PATTERNS.reduce((text, [kind, pattern, applies]) => {
       return text.replace(pattern, (found) => {
@@ -56,13 +49,13 @@ function redact(value, removed) {
     }, value);
   }
   if (Array.isArray(value)) {
-    return value.map((item) => redact(item, removed));
+    return value.map((item) => redact(item, secretFields, removed));
   }
   if (value === null || typeof value !== "object") {
     return value;
   }
   const fields = Object.entries(value).map(([name, field]) => {
-    if (!secretFields.includes(name)) return [name, redact(field, removed)];
+    if (!secretFields.includes(name)) return [name, redact(field, secretFields, removed)];
     removed.push(name);
     return [name, "[removed]"];
   });
@@ -71,7 +64,10 @@ function redact(value, removed) {
 
 /** Whether the last digit is the check digit of a card number (Luhn's algorithm). */
 function isCardNumber(text) {
-  const digits = [...text].filter((char) => char >= "0" && char <= "9").map(Number).reverse();
+  const digits = [...text]
+    .filter((char) => char >= "0" && char <= "9")
+    .map(Number)
+    .reverse();
   const sum = digits.reduce((sum, digit, index) => {
     const doubled = index % 2 === 0 ? digit : digit * 2;
     return sum + (doubled > 9 ? doubled - 9 : doubled);
