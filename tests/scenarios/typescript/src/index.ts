@@ -1,0 +1,251 @@
+/** The conformance module: runs the commands in each record. `../../README.md` specifies them. */
+
+import {
+  Codec,
+  Due,
+  Hopping,
+  IntervalJoin,
+  type Late,
+  MapKey,
+  MapState,
+  Message,
+  Sessions,
+  StreamModule,
+  Table,
+  type TimeDomain,
+  type Timer,
+  Tumbling,
+  ValueState,
+  Verdict,
+  clock,
+  http,
+  idempotency,
+  keyed,
+  state,
+} from "@logmill/module";
+
+const count = new ValueState<number>("count");
+const note = new ValueState<string>("note", { ttl: { domain: "processing", ms: 10_000 } });
+const alarm = new ValueState<string>("alarm");
+const scores = new MapState<number, number>("scores", { key: MapKey.integer });
+const seen = new MapState<string, string>("seen", { ttl: { domain: "event", ms: 10_000 } });
+const decoder = new TextDecoder();
+
+/** A name and its arguments. */
+type Command = [name: string, ...args: any[]];
+
+/** A verdict, an answer, or neither. */
+type Effect = Verdict | string | void;
+
+export default class Conformance extends StreamModule {
+  calls = 0;
+  late = this.config.get("late") as Late | undefined;
+  windows = {
+    tumbling: new Tumbling("tumbling", { sizeMs: 10_000, reduce, late: this.late }),
+    wall: new Tumbling("wall", { sizeMs: 10_000, reduce, domain: "processing" }),
+    hopping: new Hopping("hopping", { sizeMs: 10_000, slideMs: 5000, reduce, late: this.late }),
+    session: new Sessions("session", { gapMs: 10_000, reduce, late: this.late }),
+  };
+  join = new IntervalJoin<string, string>("join", {
+    beforeMs: 2000,
+    afterMs: 5000,
+    late: this.late,
+    emit({ key, left, right, leftTimeMs, rightTimeMs, isLate }) {
+      const value = `${left}@${leftTimeMs} ${right}@${rightTimeMs}${mark(isLate)}`;
+      return right === "skip" ? undefined : { topic: "out", key, value };
+    },
+  });
+
+  handle(message: Message): Verdict {
+    this.calls++;
+    const status = message.header("http-status");
+    if (status !== undefined) return report(message, `${status} ${message.text()}`);
+    return this.run(JSON.parse(message.header("commands") ?? message.text()), message);
+  }
+
+  override onTimer(timer: Timer): Verdict {
+    if (this.join.owns(timer)) return this.join.resume(timer);
+    if (alarm.owns(timer)) return report(timer, alarm.fired(timer));
+    const window = Object.values(this.windows)
+      .find((windows) => windows.owns(timer))
+      ?.close(timer);
+    if (!window) return this.run(JSON.parse(timer.text()), timer);
+    return report(
+      timer,
+      `${window.startMs}..${window.endMs} ${window.value}${mark(window.isLate)}`,
+    );
+  }
+
+  run(commands: Command[], input: Message | Timer): Verdict {
+    const verdicts = [];
+    const answers = [];
+    for (const command of commands) {
+      const effect = this.command(command, input);
+      if (typeof effect === "string") answers.push(effect);
+      else if (effect?.kind === "done") verdicts.push(effect);
+      else if (effect) return effect;
+    }
+    if (answers.length > 0) verdicts.push(report(input, answers.join("; ")));
+    return Verdict.all(...verdicts);
+  }
+
+  command([name, a, b, c, d]: Command, input: Message | Timer): Effect {
+    switch (name) {
+      case "until":
+        return input.attempt < a ? this.command(b, input) : undefined;
+      case "fail":
+        throw new Error(a);
+      case "retry":
+        return Verdict.retry(a, { afterMs: b });
+      case "dead-letter":
+        return Verdict.deadLetter(a);
+      case "drop":
+        return Verdict.drop(a);
+      case "emit":
+        return Verdict.done({ topic: a ?? undefined, value: b });
+      case "echo":
+        return echo(record(input));
+      case "describe":
+        return describe(record(input));
+      case "header":
+        return orNone(record(input).header(a));
+      case "config":
+        return orNone(this.config.get(a));
+      case "now":
+        return String(clock.nowMs());
+      case "processing-time":
+        return String(keyed.processingTimeMs());
+      case "event-time":
+        return String(keyed.eventTimeMs());
+      case "watermark":
+        return String(keyed.watermarkMs());
+      case "claim":
+        return claim(a);
+      case "http":
+        return http.send(a, this.config.require("url") + b, {
+          headers: { "x-test": "yes" },
+          body: c,
+          replyTo: d ?? undefined,
+        });
+      case "tumbling":
+      case "wall":
+      case "hopping":
+      case "session":
+        return this.windows[name].add(a);
+      case "left":
+      case "right":
+        return this.join[name](record(input), a);
+      case "random":
+        return `${Date.now()} ${crypto.randomUUID()} ${Math.random()}`;
+      case "calls":
+        return String(this.calls);
+      default:
+        return stateCommand([name, a, b, c, d]);
+    }
+  }
+}
+
+function stateCommand([name, a, b, c, d]: Command): Effect {
+  switch (name) {
+    case "state.get":
+      return orNone(state.getText(a));
+    case "state.set":
+      return state.set(a, b);
+    case "state.delete":
+      return state.delete(a);
+    case "get":
+      return text(keyed.get(a));
+    case "set":
+      return keyed.set(a, b);
+    case "delete":
+      return keyed.delete(a);
+    case "expire":
+      return keyed.set(a, b, Due.expiry(c, after(c, d)));
+    case "timer":
+      return keyed.set(a, JSON.stringify(b), Due.timer(c, after(c, d)));
+    case "scan":
+      return list(
+        keyed.scan(a, { after: b ?? undefined, max: c }),
+        (entry) => `${entry.name}=${text(entry.value)}`,
+      );
+    case "names":
+      return list(keyed.entries(a), (entry) => entry.name);
+    case "table":
+      return orNone(new Table(a, { codec: Codec.text }).get(b));
+    case "count.add":
+      return String(count.update((sum = 0) => sum + a));
+    case "count.delete":
+      return count.delete();
+    case "note.get":
+      return orNone(note.get());
+    case "note.set":
+      return note.set(a);
+    case "alarm.set":
+      return alarm.set(a, Due.timer("processing", after("processing", b)));
+    case "scores.set":
+      return scores.set(a, b);
+    case "scores.delete":
+      return scores.delete(a);
+    case "scores.range":
+      return list(scores.entries({ gte: a, lt: b }), (pair) => pair.join("="));
+    case "seen.add":
+      return String(seen.setIfAbsent(a, "yes"));
+    default:
+      throw new Error(`unknown command "${name}"`);
+  }
+}
+
+function record(input: Message | Timer): Message {
+  if (input instanceof Message) return input;
+  throw new Error("the command needs a record");
+}
+
+function echo({ key, value, headers }: Message): Verdict {
+  return Verdict.done({
+    topic: "out",
+    key,
+    value,
+    headers: headers.filter(([name]) => name !== "commands"),
+  });
+}
+
+function describe(message: Message): string {
+  const { topic, partition, offset, attempt, createTimeMs, appendTimeMs } = message;
+  const numbers = [attempt, createTimeMs, appendTimeMs, message.firstFailedTimeMs];
+  return `${topic}/${partition}/${offset} ${numbers.map(orNone).join(" ")}`;
+}
+
+function claim(key: string): string {
+  const claim = idempotency.claimKey(key);
+  return claim.isFirst
+    ? "first"
+    : `seen ${claim.by.topic}/${claim.by.partition}/${claim.by.offset}`;
+}
+
+function after(domain: TimeDomain, ms: number): number {
+  return (domain === "event" ? keyed.eventTimeMs() : keyed.processingTimeMs()) + ms;
+}
+
+function reduce(a: number, b: number): number {
+  return a + b;
+}
+
+function report({ key }: Message | Timer, value: string): Verdict {
+  return Verdict.done({ topic: "out", key, value });
+}
+
+function orNone(value: string | number | undefined): string {
+  return String(value ?? "none");
+}
+
+function text(bytes: Uint8Array | undefined): string {
+  return orNone(bytes && decoder.decode(bytes));
+}
+
+function list<T>(items: Iterable<T>, show: (item: T) => string): string {
+  return `[${Array.from(items, show).join(" ")}]`;
+}
+
+function mark(isLate: boolean): string {
+  return isLate ? " late" : "";
+}
