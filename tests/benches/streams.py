@@ -87,9 +87,13 @@ class Broker:
             self.process.kill()
             self.process.wait()
 
-    def peak_memory(self):
+    def memory(self, field):
+        """Returns a field of the process's status, such as `VmRSS`, in bytes."""
         status = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
-        return f"{int(status.partition('VmHWM:')[2].split()[0]) * 1024 / 1e6:,.0f} MB"
+        return int(status.partition(f"{field}:")[2].split()[0]) * 1024
+
+    def peak_memory(self):
+        return f"{self.memory('VmHWM') / 1e6:,.0f} MB"
 
     def produce(self, scripts, create_ts=None, is_live=False):
         """Produces a record for each index of a key and its script. If `is_live`, each is passed on at once."""
@@ -258,4 +262,5 @@ def main():
         benches[name](pathlib.Path(sys.argv[1]).resolve())
 
 
-main()
+if __name__ == "__main__":
+    main()
