@@ -23,6 +23,6 @@ def test_a_project_passes_its_tests(project: str) -> None:
 
 def test_the_projects_pass_mypy(tmp_path: Path) -> None:
     # One at a time, since their modules have the same names.
-    for project in PROJECTS:
+    for project in [*PROJECTS, "tests/benches/languages/python"]:
         command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", str(tmp_path), "."]
         subprocess.run(command, cwd=ROOT / project, check=True)

@@ -4,7 +4,7 @@ import { defineConfig } from "vitest/config";
 
 const path = (relative: string) => fileURLToPath(new URL(relative, import.meta.url));
 
-/** Runs the tests of the SDK, the templates and the scenarios against the SDK's sources. */
+/** Runs the tests of the SDK, the documents, the templates, the examples and the scenarios against the SDK's sources. */
 export default defineConfig({
   root: path("../../.."),
   cacheDir: path("node_modules/.vite"),
@@ -17,6 +17,8 @@ export default defineConfig({
   test: {
     include: [
       "sdk/typescript/test/*.test.ts",
+      "sdk/typescript/test/samples/*.test.ts",
+      "examples/js-redactor/*.test.js",
       "broker/cli/templates/{typescript,javascript}/*/src/*.test.{ts,js}",
       "tests/scenarios/typescript/src/*.test.ts",
     ],
