@@ -1,6 +1,7 @@
-//! Modules in Python, TypeScript and JavaScript: new projects, and examples with their own build commands.
+//! Modules in Python, TypeScript and JavaScript: new projects and the examples.
 //!
 //! A component takes about a minute to build and compile, so each language builds one, unless `LOGMILL_SOAK` is set.
+//! The unit tests of the examples run in `.ci/sdks`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,17 +22,13 @@ import csv, random, time, uuid
 from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo
 
-import app
-import logmill
+from logmill import Done, Output
 
-[template] = [
-    value for value in vars(app).values()
-    if isinstance(value, type) and issubclass(value, logmill.Consumer) and value.__module__ == "app"
-]
+from app import Greeter
 
-class Probe(template):
+class Probe(Greeter):
     def handle(self, message):
-        if message.value != b"probe":
+        if message.text != "probe":
             return super().handle(message)
         # These import modules or read files on first use.
         summer = datetime.strptime("1 Jul 2024", "%d %b %Y").replace(tzinfo=ZoneInfo("Europe/Prague"))
@@ -39,18 +36,17 @@ class Probe(template):
         assert "\u010d".encode("cp1250") == b"\xe8"
         assert list(csv.reader(['a,"b,c"'])) == [["a", "b,c"]]
         print("handled")
-        value = f"{time.time_ns() // 1000000} {uuid.uuid4()} {random.random()}"
-        return logmill.Done(logmill.Output(value=value))
+        return Done(Output(f"{time.time_ns() // 1000000} {uuid.uuid4()} {random.random()}"))
 "#;
 
 /// Like [`PYTHON_PROBE`], for both TypeScript and JavaScript.
 const NODE_PROBE: &str = r#"
 import { Verdict } from "@logmill/module";
-import Template from "./index.js";
+import Greeter from "./index.js";
 
-export class Probe extends Template {
+export class Probe extends Greeter {
   handle(message) {
-    if (new TextDecoder().decode(message.value) !== "probe") return super.handle(message);
+    if (message.text() !== "probe") return super.handle(message);
     console.log("handled");
     return Verdict.done({ value: `${Date.now()} ${crypto.randomUUID()} ${Math.random()}` });
   }
@@ -67,11 +63,15 @@ async fn new_python_projects_pass_their_tests_and_deploy() {
     project.check_probe("app.py", "probe.py", PYTHON_PROBE).await;
 
     project.edit("pyproject.toml", "dependencies = [", r#"dependencies = ["pydantic==2.11.7", "#);
-    project.edit("probe.py", "import app", "import app, pydantic");
+    project.edit("probe.py", "import csv", "import pydantic, csv");
     let failed = project.logmill("module build .").await;
     assert_eq!(failed.code, Some(1), "{failed}");
-    for part in ["pydantic", "native", "probe.py does not build"] {
+    for part in ["pydantic", "needs the native extension", "dataclass", "probe.py does not build"] {
         assert!(failed.stderr.contains(part), "{part}: {failed}");
+    }
+    if soaks() {
+        let input = "payments.ndjson --key-from /card";
+        Box::pin(assert_expected_outputs("python-scorer", "score", input)).await;
     }
 }
 
@@ -80,7 +80,7 @@ async fn new_python_projects_pass_their_tests_and_deploy() {
 async fn new_typescript_projects_pass_their_tests_and_deploy() {
     require("npm");
     let project = Project::new("ts").await;
-    project.check_kinds(&["npm test", "node_modules/.bin/tsc --noEmit"]).await;
+    project.check_kinds(&["npm test", "npm run typecheck"]).await;
     project.check_probe("src/index.ts", "src/probe.ts", NODE_PROBE).await;
 }
 
@@ -89,8 +89,11 @@ async fn new_typescript_projects_pass_their_tests_and_deploy() {
 async fn new_javascript_projects_pass_their_tests_and_deploy() {
     require("npm");
     let project = Project::new("js").await;
-    project.check_kinds(&["npm test", "npm run --if-present typecheck"]).await;
+    project.check_kinds(&["npm test"]).await;
     project.check_probe("src/index.js", "src/probe.js", NODE_PROBE).await;
+    if soaks() {
+        Box::pin(assert_expected_outputs("js-redactor", "redact", "tickets.ndjson")).await;
+    }
 }
 
 /// A new project named `m`, with a cache of its own.
@@ -211,17 +214,7 @@ async fn assert_host_functions_work(broker: &Broker) {
     assert_eq!(broker.json::<Value>("replay m --from earliest").await["differences"], 0);
 }
 
-#[tokio::test]
-#[ignore = "needs componentize-py"]
-async fn examples_with_a_build_command_have_their_expected_outputs() {
-    require("componentize-py");
-    assert_expected_outputs("python-scorer", "score", "payments.ndjson --key-from /card").await;
-    if soaks() {
-        require("npm");
-        assert_expected_outputs("js-redactor", "redact", "tickets.ndjson").await;
-    }
-}
-
+/// Deploys an example, and produces its input.
 async fn assert_expected_outputs(dir: &str, deployment: &str, input: &str) {
     let dir = example(dir);
     let broker = Broker::start(PROGRAM).await;
