@@ -110,6 +110,11 @@ fn the_readme_and_cargo_need_the_same_rust_version() {
 }
 
 #[test]
+fn the_sdk_packages_have_the_version_of_the_workspace() {
+    none(manifests::sdk_versions(&Repository::read()));
+}
+
+#[test]
 fn every_path_in_the_documents_exists() {
     none(documents::paths(&Repository::read()));
 }

@@ -37,3 +37,9 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run
+      # The release workflow publishes these.
+      - uses: actions/upload-artifact@v4
+        with:
+          name: sdks
+          path: target/sdks
+          if-no-files-found: error

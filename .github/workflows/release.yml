@@ -1,4 +1,4 @@
-# Builds the binaries and the image of a tag such as v0.1.0. CONTRIBUTING.md describes a release.
+# Builds the binaries, the SDK packages and the image of a tag such as v0.1.0. CONTRIBUTING.md describes a release.
 name: Release
 
 on:
@@ -105,7 +105,7 @@ jobs:
           docker push "$IMAGE"
 
   release:
-    needs: [version, binary, image]
+    needs: [version, ci, binary, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -119,12 +119,15 @@ jobs:
         with:
           pattern: binary-*
           merge-multiple: true
+      - uses: actions/download-artifact@v4
+        with:
+          name: sdks
       - name: Tag one image for both architectures
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$GH_TOKEN"
           docker buildx imagetools create --tag "$IMAGE" "$IMAGE-amd64" "$IMAGE-arm64"
       - name: Draft the release
         run: |
-          sha256sum logmill-*.tar.gz > SHA256SUMS
+          sha256sum logmill-*.tar.gz logmill_module-*.whl logmill-module-*.tgz > SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Logmill ${GITHUB_REF_NAME#v}" \
-            --notes "Image: \`$IMAGE\`" logmill-*.tar.gz SHA256SUMS
+            --notes "Image: \`$IMAGE\`" logmill-*.tar.gz logmill_module-*.whl logmill-module-*.tgz SHA256SUMS

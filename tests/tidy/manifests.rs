@@ -1,9 +1,11 @@
-//! Checks the dependencies of packages.
+//! Checks the dependencies and versions of packages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use cargo_metadata::DependencyKind;
+
+use super::repository::Repository;
 
 /// The dependencies of the workspace's packages, from `cargo metadata`.
 pub(crate) struct Metadata(cargo_metadata::Metadata);
@@ -138,6 +140,23 @@ pub(crate) fn feature_differences() -> Vec<String> {
     let tests = resolve("--workspace");
     let advice = "the tests enable more features; enable them in broker/cli/Cargo.toml too";
     binary.difference(&tests).map(|package| format!("{package}: {advice}")).collect()
+}
+
+/// The SDKs are released together with the broker.
+pub(crate) fn sdk_versions(repository: &Repository) -> Vec<String> {
+    let version = env!("CARGO_PKG_VERSION");
+    let expected = [
+        ("sdk/python/pyproject.toml", format!("version = \"{version}\"")),
+        ("sdk/typescript/package.json", format!("  \"version\": \"{version}\",")),
+    ];
+    let has_line = |path: &str, line: &str| {
+        repository.file(path).is_some_and(|file| file.text.lines().any(|found| found == line))
+    };
+    expected
+        .iter()
+        .filter(|(path, line)| !has_line(path, line))
+        .map(|(path, _)| format!("{path}: must have the workspace's version, {version}"))
+        .collect()
 }
 
 #[test]
