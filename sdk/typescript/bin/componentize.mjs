@@ -5,11 +5,13 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 
 import { BUNDLE } from "./bundle.mjs";
-import { BuildError, WIT, importTool } from "./project.mjs";
+import { lowerGcThresholds } from "./engine.mjs";
+import { BuildError, TOOLS, WIT, findTool, importTool } from "./project.mjs";
 
 /** @import { Bundle } from "./bundle.mjs" */
 /** @import { Kind } from "./inspect.mjs" */
 
+const TOOL = "@bytecodealliance/componentize-js";
 const COMMON = ["log", "clock", "random"];
 const CONSUMER = [...COMMON, "state", "idempotency", "http"];
 
@@ -70,13 +72,24 @@ function explain(message, map) {
  * @returns {Promise<Uint8Array>}
  */
 export async function componentize({ code, map }, kind) {
-  const tool = await importTool("@bytecodealliance/componentize-js");
+  const tool = await importTool(TOOL);
+  const engine = lowerGcThresholds(
+    await readFile(join(findTool(TOOL), "lib", "starlingmonkey_embedding.wasm")),
+  );
+  if (!engine) {
+    throw new BuildError(
+      `this version of ${TOOL} is not supported; run: npm install --save-dev --save-exact ${TOOL}@${TOOLS[TOOL]}`,
+    );
+  }
   const directory = await realpath(await mkdtemp(join(tmpdir(), "logmill-")));
   try {
     const sourcePath = join(directory, BUNDLE);
     await writeFile(sourcePath, `${code}\n${await connect(kind)}\n`);
+    const enginePath = join(directory, "engine.wasm");
+    await writeFile(enginePath, engine);
     const { component } = await tool.componentize({
       sourcePath,
+      engine: enginePath,
       witPath: await realpath(WIT),
       worldName: `${kind}-module`,
       disableFeatures: ["http", "fetch-event"],

@@ -14,7 +14,7 @@ export const SDK_CODE = join(SDK, existsSync(join(SDK, "src")) ? "src" : "dist")
 export const WIT = join(SDK, "wit");
 
 /** The versions that the SDK is tested with. */
-const TOOLS = { esbuild: "0.28.2", "@bytecodealliance/componentize-js": "0.23.0" };
+export const TOOLS = { esbuild: "0.28.2", "@bytecodealliance/componentize-js": "0.23.0" };
 
 /**
  * Returns a directory and its ancestors.
@@ -29,12 +29,12 @@ export function ancestors(directory) {
 }
 
 /**
- * Imports a tool from the project. A plain import would search from the SDK, which may be a link to a
+ * Finds a tool in the project. A plain import would search from the SDK, which may be a link to a
  * directory outside the project.
  *
  * @param {keyof typeof TOOLS} name
  */
-export async function importTool(name) {
+export function findTool(name) {
   const directory = ancestors(ROOT)
     .map((parent) => join(parent, "node_modules", name))
     .find((candidate) => existsSync(join(candidate, "package.json")));
@@ -43,6 +43,12 @@ export async function importTool(name) {
       `${name} is not installed; run: npm install --save-dev --save-exact ${name}@${TOOLS[name]}`,
     );
   }
+  return directory;
+}
+
+/** @param {keyof typeof TOOLS} name */
+export async function importTool(name) {
+  const directory = findTool(name);
   const manifest = JSON.parse(readFileSync(join(directory, "package.json"), "utf8"));
   return import(pathToFileURL(join(directory, manifest.exports?.import ?? manifest.main)).href);
 }

@@ -8,13 +8,16 @@ import { fileURLToPath } from "node:url";
 
 import { expect, onTestFinished, test } from "vitest";
 
+import { lowerGcThresholds } from "../bin/engine.mjs";
+
 const SDK = fileURLToPath(new URL("..", import.meta.url));
 const LINK = "node_modules/@logmill/module";
+const TOOL = "node_modules/@bytecodealliance/componentize-js";
 const CONSUMER = `import { Consumer, Verdict } from "@logmill/module";
 export default class extends Consumer { handle() { return Verdict.done(); } }`;
 const COMPONENTIZE = {
-  "node_modules/@bytecodealliance/componentize-js/package.json": '{ "main": "index.mjs" }',
-  "node_modules/@bytecodealliance/componentize-js/index.mjs": `import { readFileSync } from "node:fs";
+  [`${TOOL}/package.json`]: '{ "main": "index.mjs" }',
+  [`${TOOL}/index.mjs`]: `import { readFileSync } from "node:fs";
     export const componentize = ({ worldName, sourcePath }) => ({ component: worldName + "\\n" + readFileSync(sourcePath) });`,
 };
 
@@ -36,6 +39,7 @@ function createProject(
     fs.writeFileSync(join(root, name), text);
   }
   link(join(SDK, "test/node_modules/esbuild"), join(root, "node_modules/esbuild"));
+  link(join(SDK, "test", TOOL, "lib"), join(root, TOOL, "lib"));
   return root;
 }
 
@@ -129,6 +133,13 @@ test.each<[string, Record<string, string>, string | RegExp]>([
   expect(stderr).toMatch(expected);
   expect(stderr).not.toContain(root);
   expect(stderr.split("\n").length).toBeLessThan(6);
+});
+
+test("the thresholds of garbage collection are changed in the pinned engine, and in no other", () => {
+  const engine = fs.readFileSync(join(SDK, "test", TOOL, "lib/starlingmonkey_embedding.wasm"));
+  const changed = lowerGcThresholds(engine)!;
+  expect([changed.length, changed.equals(engine)]).toEqual([engine.length, false]);
+  expect(lowerGcThresholds(changed)).toBeUndefined();
 });
 
 test("a vendored SDK builds", () => {
