@@ -54,6 +54,7 @@ mod e2e {
     mod pages;
     mod panics;
     mod patterns;
+    mod payments;
     mod pointers;
     mod positions;
     mod python;
