@@ -346,8 +346,10 @@ async fn pages_escape_untrusted_markup() {
 async fn a_redriven_attempt_is_marked() {
     let (console, _) = console(false);
     let (_, page) = get(&console, "/topics/in/0/1").await;
+    // The record's log has a column of attempts too.
+    let attempts = page.split("<section").find(|section| section.contains("<h2>Attempts")).unwrap();
     for cell in ["\"attempt\">1</td>", "\"attempt\">1 (redriven)</td>"] {
-        assert_eq!(page.matches(cell).count(), 1, "{cell}: {page}");
+        assert_eq!(attempts.matches(cell).count(), 1, "{cell}: {page}");
     }
 }
 
