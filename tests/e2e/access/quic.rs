@@ -29,10 +29,6 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         parameters["name"] = "acme.worker".into();
         control(op, parameters)
     };
-    let group = |op: &str, mut parameters: Value| {
-        parameters["group"] = "acme.native".into();
-        control(op, parameters)
-    };
     let partition = TopicPartition { topic: "acme.in".parse().unwrap(), partition: 0 };
     let edit =
         DeadLetterEdit { name: "acme.worker".parse().unwrap(), partition: 0, offset: Offset(2) };
@@ -110,17 +106,25 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("module.delete", json!({"name": "acme.hook"})).audited(),
     ];
     rows.extend([queue_rows(), plan_rows(fixture), rebuild_rows()].into_iter().flatten());
-    rows.extend([
-        group("group.commit", json!({"offsets": [[partition, 1]]})),
-        group("group.poll", json!({"member": "m", "client": "test", "topics": ["acme.in"]})),
-        group("group.describe", none()).shows("acme.in"),
-        control("group.ls", none()).access(Authenticated).shows("acme.native"),
-        group("group.leave", json!({"member": "m"})),
-        group("group.reset", json!({"topic": "acme.in", "to": "latest"})).audited(),
-        group("group.delete", none()).audited(),
-    ]);
+    rows.extend(group_rows(&partition));
     rows.extend(schedule_rows(fixture).await);
     rows
+}
+
+fn group_rows(partition: &TopicPartition) -> Vec<Row> {
+    let group = |op: &str, mut parameters: Value| {
+        parameters["group"] = "acme.native".into();
+        control(op, parameters)
+    };
+    vec![
+        group("group.commit", json!({"offsets": [[partition, 1]]})),
+        group("group.poll", json!({"member": "m", "client": "test", "topics": ["acme.in"]})),
+        group("group.describe", json!({})).shows("acme.in"),
+        control("group.ls", json!({})).access(Authenticated).shows("acme.native"),
+        group("group.leave", json!({"member": "m"})),
+        group("group.reset", json!({"topic": "acme.in", "to": "latest"})).audited(),
+        group("group.delete", json!({})).audited(),
+    ]
 }
 
 async fn schedule_rows(fixture: &Fixture) -> Vec<Row> {
