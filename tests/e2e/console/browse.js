@@ -13,7 +13,7 @@ const PAGES = [
 ];
 const SEARCH = "/topics/orders/search?where=value.amount+>=+10";
 const STATE = "/deployments/users/state";
-PAGES.push(SEARCH, `${SEARCH}+=`, "/state", STATE, `${STATE}?key=anna`);
+PAGES.push(SEARCH, `${SEARCH}+=`, "/state", STATE, `${STATE}?key=anna`, "/timeline", "/timeline?key=anna");
 const problems = [];
 let where = "";
 const problem = text => problems.push(`${where}: ${text}`);
@@ -66,6 +66,13 @@ async function searchAndBrowseState(page) {
   await save("state");
   await page.getByRole("link", { name: "Show the complete value" }).click();
   await page.getByRole("heading", { name: "1 value, 4.9 KiB" }).waitFor();
+
+  where = "timeline of a key";
+  await page.getByRole("link", { name: "Timeline of this key" }).click();
+  await page.waitForURL("**/timeline?key=anna");
+  for (const text of ["clicks", "cart", "remind"]) await page.getByRole("listitem").filter({ hasText: text }).first().waitFor();
+  if (await page.locator("main[data-live]").count()) problem("the search is repeated");
+  await save("timeline");
 }
 
 async function followTopology(page) {
@@ -92,6 +99,7 @@ async function hoverChart(page) {
   await chart.locator(".u-over").hover({ timeout: 60_000 });
   const value = chart.locator("output").filter({ hasText: /^\d\d:\d\d:\d\d · [\d.,]+\/s$/ });
   await value.waitFor();
+  if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/overview.png` });
   const [times, rates] = await chart.evaluate(element => plots.get(element).axes.map(axis => axis._values));
   if (!/^\d\d:\d\d$/.test(times[0]) || rates[0] !== "0" || rates.length < 2) problem(`axes: ${times} and ${rates}`);
   const canvas = await chart.locator("canvas").elementHandle();
@@ -120,7 +128,7 @@ async function act(page) {
   await click(page, "/deployments/triage", "Switch to 1", "triage now runs version 1");
   await click(page, "/deployments/triage", "Switch to 2", "triage now runs version 2");
   await click(page, "/deployments/triage", "Update", "The limits of triage were updated");
-  await click(page, "/replays", "Replay", "has started");
+  await click(page, "/replays?name=triage", "Replay", "has started");
 
   await click(page, "/dead-letters/triage", "Preview redrive", "Nothing is changed");
   // The page follows the replay without a reload.
