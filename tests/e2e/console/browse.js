@@ -103,10 +103,18 @@ async function hoverChart(page) {
   const [times, rates] = await chart.evaluate(element => plots.get(element).axes.map(axis => axis._values));
   if (!/^\d\d:\d\d$/.test(times[0]) || rates[0] !== "0" || rates.length < 2) problem(`axes: ${times} and ${rates}`);
   const canvas = await chart.locator("canvas").elementHandle();
-  const end = await chart.getAttribute("data-end");
-  await page.locator(`#chart-produced:not([data-end="${end}"])`).waitFor({ timeout: 60_000 });
+  // Returns whether the value is still shown, or undefined if the chart has moved away from the pointer.
+  const hoverAcrossUpdate = async () => {
+    const { y } = await chart.boundingBox();
+    await chart.locator(".u-over").hover();
+    const end = await chart.getAttribute("data-end");
+    await page.locator(`#chart-produced:not([data-end="${end}"])`).waitFor({ timeout: 60_000 });
+    const isShown = await value.isVisible();
+    return (await chart.boundingBox()).y === y ? isShown : undefined;
+  };
+  // It moves once, when the queue's lack of a worker becomes a problem.
+  if (!(await hoverAcrossUpdate() ?? await hoverAcrossUpdate())) problem("an update removed the hover value");
   if (!await canvas.evaluate(element => element.isConnected)) problem("an update replaced the canvas");
-  if (!await value.isVisible()) problem("an update removed the hover value");
   await page.setViewportSize({ width: 1000, height: 900 });
   await page.waitForFunction(element => element.clientWidth === element.closest(".chart").clientWidth, canvas);
   await page.setViewportSize({ width: 1280, height: 900 });
