@@ -128,6 +128,25 @@ async fn a_lane_that_lost_records_of_a_table_is_halted_until_it_skips_them() {
 }
 
 #[tokio::test]
+async fn a_lane_that_lost_records_of_a_source_has_the_same_advice() {
+    let config = Some("retention_interval_ms = 20".to_owned());
+    let setup = Setup { config, ..Setup::default() };
+    let fixture = Fixture::start_with(setup, &[("in", 1), ("other", 1)]).await;
+    fixture.deploy_script("--on in --on other").await;
+    fixture.run("module pause s").await.ok();
+    fixture.send("other", record("k", "say lost")).await;
+    fixture.run("topic alter other --retention-time 1ms --yes").await.ok();
+    starts_at(&fixture, "other", 1).await;
+    fixture.run("module resume s").await.ok();
+    let has_halted =
+        |found: &DeploymentDescription| found.lanes.iter().all(|lane| lane.waiting.is_some());
+    fixture.described("s", has_halted).await;
+    let status = fixture.run("status").await.ok().stdout;
+    let problem = status.lines().find(|line| line.starts_with("lost: s: other/0: "));
+    assert!(problem.is_some_and(|line| line.contains("module resume s --skip-lost")), "{status}");
+}
+
+#[tokio::test]
 async fn a_lane_that_copies_a_table_anew_begins_at_its_start() {
     for is_reset in [true, false] {
         let fixture = lose_rows().await;

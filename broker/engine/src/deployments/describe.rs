@@ -98,22 +98,22 @@ impl Deployments {
             let status = partition_status(running.as_deref(), lane, timers);
             let lag = self.db.lag(lane, &cursor);
             let in_flight = status.in_flight + cursor.leased().count() as u64;
-            let waiting = status.waiting.as_ref().map(format).or_else(|| {
-                match (lost, cursor.first_failed()) {
-                    (Some(lost), _) => Some(lost_reason(name, lost)),
-                    _ if let Some(filter) = filter.as_ref().filter(|_| lag > 0)
-                        && let Err(error) = self.supervisor.filter_of(filter, topic) =>
-                    {
-                        Some(error.to_string())
-                    }
-                    (None, Some((offset, failed)))
-                        if order == Some(Order::Partition) && failed.attempts > 0 =>
-                    {
-                        Some(retry_reason(offset, failed, now))
-                    }
-                    _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
-                    _ => None,
+            // A loss has priority over the condition that a partition inherits from its lane.
+            let reported = status.waiting.as_ref().filter(|_| lost.is_none() || status.is_corrupt);
+            let waiting = reported.map(format).or_else(|| match (lost, cursor.first_failed()) {
+                (Some(lost), _) => Some(lost_reason(name, lost)),
+                _ if let Some(filter) = filter.as_ref().filter(|_| lag > 0)
+                    && let Err(error) = self.supervisor.filter_of(filter, topic) =>
+                {
+                    Some(error.to_string())
                 }
+                (None, Some((offset, failed)))
+                    if order == Some(Order::Partition) && failed.attempts > 0 =>
+                {
+                    Some(retry_reason(offset, failed, now))
+                }
+                _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
+                _ => None,
             });
             let lost_table = (lane.source.index as usize)
                 .checked_rem(stream_lanes.len())
