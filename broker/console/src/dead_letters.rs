@@ -3,13 +3,13 @@
 mod detail;
 mod search;
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentName, StartPosition, Timestamp, World};
+use logmill_model::{DeploymentName, Offset, StartPosition, Timestamp, World};
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, ReplayDescription, ReplayId, ReplayRequest,
     ReplayState, ops,
@@ -58,6 +58,9 @@ struct Selected {
     replay: String,
     /// Failure time of the newest dead letter that the user has seen. Actions ignore later ones.
     until: String,
+    /// The oldest dead letters that the user has seen, from [`format_oldest`]. Actions ignore earlier ones,
+    /// which the limited search finds once newer ones are closed.
+    oldest: String,
 }
 
 impl Selected {
@@ -66,6 +69,27 @@ impl Selected {
             || (self.reason == entry.cause.reason
                 && self.detail == failure::pattern(&entry.cause.detail))
     }
+}
+
+/// The lowest offset in each partition that has entries: `0:17,2:4`.
+fn format_oldest(entries: &[Entry]) -> String {
+    let mut oldest: BTreeMap<u32, u64> = BTreeMap::new();
+    for entry in entries {
+        let lowest = oldest.entry(entry.partition).or_insert(u64::MAX);
+        *lowest = entry.offset.0.min(*lowest);
+    }
+    let pairs = oldest.iter().map(|(partition, offset)| format!("{partition}:{offset}"));
+    pairs.collect::<Vec<_>>().join(",")
+}
+
+fn parse_oldest(field: &str) -> Result<BTreeMap<u32, Offset>, ErrorResponse> {
+    let mut oldest = BTreeMap::new();
+    for pair in field.split_terminator(',') {
+        let (partition, offset) = pair.split_once(':').unwrap_or((pair, ""));
+        let partition: u32 = form::required("partition", partition)?;
+        oldest.insert(partition, Offset(form::required("offset", offset)?));
+    }
+    Ok(oldest)
 }
 
 #[derive(Template)]
@@ -79,6 +103,8 @@ struct Show {
     selected: Selected,
     /// Failure time of the newest selected dead letter.
     until: Timestamp,
+    /// The positions of the oldest selected ones.
+    oldest: String,
     /// The number of selected dead letters.
     count: usize,
     /// The number of distinct keys among them.
@@ -108,6 +134,7 @@ async fn show(
     entries.retain(|entry| selected.matches(entry));
     let count = entries.len();
     let until = entries.iter().map(|entry| entry.cause.last_failed_ts).max().unwrap_or_default();
+    let oldest = format_oldest(&entries);
     let keys = entries.iter().map(|entry| &entry.key).collect::<HashSet<_>>().len() as u64;
     entries.truncate(ENTRIES_SHOWN);
     let replay = match form::parse::<ReplayId>("replay", &selected.replay)? {
@@ -122,6 +149,7 @@ async fn show(
         more_groups,
         selected,
         until,
+        oldest,
         count,
         keys,
         entries,
@@ -161,7 +189,12 @@ async fn change(
             "the request does not specify which dead letters were displayed; reload the page",
         )
     })?;
-    let is_seen = |entry: &&Entry| selected.matches(entry) && entry.cause.last_failed_ts <= until;
+    let oldest = parse_oldest(&selected.oldest)?;
+    let is_seen = |entry: &&Entry| {
+        selected.matches(entry)
+            && entry.cause.last_failed_ts <= until
+            && oldest.get(&entry.partition).is_some_and(|lowest| entry.offset >= *lowest)
+    };
     let entries: Vec<_> = found.iter().filter(is_seen).collect();
     let text = mark(&*broker, &deployment.name, &action, &entries).await?;
     done(&format!("/dead-letters/{name}"), &text)

@@ -504,7 +504,7 @@ async fn change_sends_request_and_redirects() {
         ),
         (
             "/dead-letters/triage/redrive",
-            "reason=&detail=&until=9",
+            "reason=&detail=&until=9&oldest=0:0",
             "/dead-letters/triage",
             "DlqRedrive",
         ),
@@ -538,7 +538,16 @@ async fn change_sends_request_and_redirects() {
 
 #[tokio::test]
 async fn only_displayed_dead_letters_are_purged() {
-    for (form, status) in [("reason=", 400), ("reason=&until=9", 303)] {
+    let (_, page) = get(&console(false).0, "/dead-letters/triage").await;
+    assert_eq!(page.matches(r#"name="oldest" value="0:0"#).count(), 2, "{page}");
+    for (form, status, is_purged) in [
+        ("reason=", 400, false),
+        ("reason=&until=9&oldest=0", 400, false),
+        ("reason=&until=9&oldest=0:0", 303, true),
+        // The page showed only newer dead letters, or those of another partition.
+        ("reason=&until=9&oldest=0:1", 303, false),
+        ("reason=&until=9&oldest=7:0", 303, false),
+    ] {
         let (console, broker) = console(false);
         let request = HttpRequest::post("/dead-letters/triage/purge")
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
@@ -546,7 +555,7 @@ async fn only_displayed_dead_letters_are_purged() {
             .unwrap();
         assert_eq!(console.oneshot(request).await.unwrap().status(), status, "{form}");
         let all = format!("{:?}", broker.requests.lock().unwrap());
-        assert_eq!(all.contains("DlqPurge"), status == 303, "{all}");
+        assert_eq!(all.contains("DlqPurge"), is_purged, "{form}: {all}");
     }
 }
 
