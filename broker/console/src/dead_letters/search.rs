@@ -35,7 +35,7 @@ pub(super) struct Group {
     pub(super) detail: String,
     /// The detail of the newest one.
     pub(super) example: String,
-    /// Whether the first line of another detail differs from that of the example.
+    /// Whether another detail differs from the example.
     pub(super) has_variants: bool,
     pub(super) count: u64,
     /// The first version that failed with this cause, and when.
@@ -111,7 +111,7 @@ pub(super) fn groups(entries: &[Entry]) -> Vec<Group> {
             since: *first_failed_ts,
         });
         group.count += 1;
-        group.has_variants |= detail.lines().next() != group.example.lines().next();
+        group.has_variants |= *detail != group.example;
         if *first_failed_ts < group.since {
             (group.version, group.since) = (*version, *first_failed_ts);
         }
@@ -227,6 +227,12 @@ mod tests {
             .map(|group| (group.example.as_str(), group.count, group.has_variants))
             .collect();
         assert_eq!(groups, [(details[0], 2, true), (details[2], 1, false)]);
+    }
+
+    #[test]
+    fn a_group_says_that_its_details_differ_after_the_first_line() {
+        let details = ["invalid order:\n  no amount", "invalid order:\n  fraud"];
+        assert!(groups(&details.map(|detail| entry(detail, 1, 1)))[0].has_variants);
     }
 
     #[test]
