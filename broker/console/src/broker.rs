@@ -22,6 +22,9 @@ pub trait Broker: Send + Sync {
     /// Runs a request on each local shard, of which there is at least one.
     async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse>;
 
+    /// Whether the cluster has non-empty shards that a broadcast does not reach.
+    fn has_remote_shards(&self) -> bool;
+
     /// Reads a partition's records starting at `from`, without waiting for new ones.
     async fn read(
         &self,

@@ -195,6 +195,10 @@ impl Broker for FakeBroker {
         Ok(serde_json::from_value(response).unwrap())
     }
 
+    fn has_remote_shards(&self) -> bool {
+        true
+    }
+
     async fn read(
         &self,
         topic: &TopicName,
@@ -403,6 +407,8 @@ async fn a_timeline_searches_once_and_says_that_it_is_partial() {
     ] {
         assert!(page.contains(text), "{text} is missing: {page}");
     }
+    assert!(!page.contains("other brokers"), "the selected topic is here: {page}");
+    assert!(get(&console, "/timeline?key=k").await.1.contains("shards of other brokers"));
     assert_eq!(get(&console, "/timeline?key=k&topics=in,other").await.0, StatusCode::NOT_FOUND);
     for path in ["/topics/in/0/2", "/dead-letters/triage/0/0", "/deployments/triage/state"] {
         assert!(get(&console, path).await.1.contains("/timeline?key=%3Cscript"), "{path}");

@@ -187,6 +187,12 @@ impl Caller {
         Ok(responses)
     }
 
+    /// Whether the cluster has non-empty shards that this broker does not serve.
+    pub fn has_remote_shards(&self) -> bool {
+        let service = &self.peer().service;
+        service.known_shards().into_iter().any(|shard| service.shard(shard).is_none())
+    }
+
     /// Restricts it to one shard, for clients that route their own requests.
     #[must_use]
     pub fn pinned(self, shard: Arc<Shard>) -> Self {

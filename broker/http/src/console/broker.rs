@@ -38,6 +38,10 @@ impl Broker for ConsoleBroker {
         self.caller.broadcast(request).await.map_err(rejection)
     }
 
+    fn has_remote_shards(&self) -> bool {
+        self.caller.has_remote_shards()
+    }
+
     async fn read(
         &self,
         topic: &TopicName,
