@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, render};
-use crate::{form, text};
+use crate::{failure, form, text};
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/timeline", get(show))
@@ -140,17 +140,18 @@ impl Row {
     fn new(TimelineEvent { ts, kind }: &TimelineEvent, now: Timestamp) -> Self {
         let (label, class) = marker(kind);
         let (before, after) = kind.values();
+        let shown = |value: &TimelineValue| failure::printable(&value.text());
         Self {
             label,
             class,
             time: format!("{}.{:03}", text::time(ts), ts.0 % 1000),
             ago: text::ago(ts, &now),
-            summary: kind.summary(),
+            summary: failure::printable(&kind.summary()),
             links: links(kind),
-            before: before.map(TimelineValue::text),
-            after: after.map(TimelineValue::text),
-            notes: kind.notes(),
-            detail: kind.detail().map(str::to_owned),
+            before: before.map(shown),
+            after: after.map(shown),
+            notes: kind.notes().iter().map(String::as_str).map(failure::printable).collect(),
+            detail: kind.detail().map(failure::printable),
         }
     }
 }
@@ -198,7 +199,26 @@ fn links(kind: &TimelineKind) -> Vec<Link> {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::Offset;
+
     use super::*;
+
+    #[test]
+    fn a_row_has_no_terminal_escapes() {
+        let record = RecordSource { topic: "in".into(), partition: 0, offset: Offset(0) };
+        let kind = TimelineKind::DeadLetter {
+            deployment: "m".parse().unwrap(),
+            record,
+            status: DeadLetterStatus::Open,
+            reason: "\u{1b}[2J".to_owned(),
+            detail: "\u{1b}[2J\n  at a".to_owned(),
+            http: false,
+            edited: false,
+        };
+        let row = Row::new(&TimelineEvent { ts: Timestamp(0), kind }, Timestamp(0));
+        assert_eq!(row.detail.as_deref(), Some("\\u{1b}[2J\n  at a"));
+        assert!(!row.summary.contains('\u{1b}'), "{}", row.summary);
+    }
 
     #[test]
     fn the_command_quotes_its_key_and_only_text_keys_have_a_link() {
