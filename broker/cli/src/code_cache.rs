@@ -1,10 +1,10 @@
 //! The user's cache of compiled modules, which local commands and development brokers share.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use logmill_wasm::{Runtime, Settings};
 
 use crate::{Result, terminal};
@@ -29,9 +29,39 @@ pub(crate) fn dir() -> Option<PathBuf> {
 }
 
 fn create() -> Result<PathBuf> {
-    let dir = logmill_build::cache_dir()?.join("compiled");
-    fs::create_dir_all(&dir)
-        .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o700)))
+    create_in(&logmill_build::cache_dir()?, rustix::process::geteuid().as_raw())
+}
+
+fn create_in(cache: &Path, user: u32) -> Result<PathBuf> {
+    let dir = create_owned(&create_owned(cache, user)?.join("compiled"), user)?;
+    fs::set_permissions(&dir, Permissions::from_mode(0o700))
         .with_context(|| format!("cannot use {}", dir.display()))?;
     Ok(dir)
+}
+
+/// Creates a directory, and returns its path without links. The cache holds machine code, so the owner of
+/// a directory could run code as this user, for example under `sudo`.
+fn create_owned(dir: &Path, user: u32) -> Result<PathBuf> {
+    let failed = || format!("cannot use {}", dir.display());
+    let real = fs::create_dir_all(dir).and_then(|()| dir.canonicalize()).with_context(failed)?;
+    let owner = fs::symlink_metadata(&real).with_context(failed)?.uid();
+    ensure!(owner == user, "{} belongs to another user", dir.display());
+    Ok(real)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cache_of_another_user_is_not_used() {
+        let top = tempfile::tempdir().unwrap();
+        let cache = top.path().join("logmill");
+        let user = rustix::process::geteuid().as_raw();
+        let error = create_in(&cache, user + 1).unwrap_err();
+        assert!(error.to_string().ends_with("belongs to another user"), "{error}");
+        assert!(!cache.join("compiled").exists());
+        let dir = create_in(&cache, user).unwrap();
+        assert_eq!(fs::metadata(dir).unwrap().mode() & 0o777, 0o700);
+    }
 }
