@@ -384,3 +384,17 @@ async fn the_printed_failures_are_distinct_and_limited() {
     assert_eq!(shown.matches("an attempt failed").count(), 10, "{shown}");
     assert!(shown.contains("m0: 2 more failures not shown"), "{shown}");
 }
+
+#[tokio::test]
+async fn a_verdict_of_the_module_is_not_printed_as_a_failure() {
+    let dir = project(&["0 reject", "1 retry"], "").await;
+    let path = dir.path().join("logmill.toml");
+    let text = std::fs::read_to_string(&path).unwrap();
+    let [stateful, scripted] = [guest("stateful").await, guest("scripted").await];
+    let text = text.replace(stateful.to_str().unwrap(), scripted.to_str().unwrap());
+    std::fs::write(path, format!("world = 'consumer'\n{text}")).unwrap();
+    let shown = test(dir.path(), &["--update"]).await.ok().stdout;
+    assert!(shown.contains("m, line 1: the module returned the verdict dead-letter:"), "{shown}");
+    assert!(shown.contains("m, line 2: the module returned the verdict retry:"), "{shown}");
+    assert!(!shown.contains("failed"), "{shown}");
+}

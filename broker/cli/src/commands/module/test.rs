@@ -176,8 +176,17 @@ fn show_failures(
         matches!(failure.reason, FailureReason::Rejected | FailureReason::Retry)
     });
     for (line, failure) in failures.iter().take(SHOWN_MAX) {
-        output.text(format_args!("{name}, line {line}: an attempt failed:"))?;
-        output.indented(|output| output.lines(failure))?;
+        let (event, text) = match failure.reason {
+            FailureReason::Rejected => {
+                ("the module returned the verdict dead-letter", failure.detail.clone())
+            }
+            FailureReason::Retry => {
+                ("the module returned the verdict retry", failure.detail.clone())
+            }
+            _ => ("an attempt failed", failure.to_string()),
+        };
+        output.text(format_args!("{name}, line {line}: {event}:"))?;
+        output.indented(|output| output.lines(&text))?;
     }
     match failures.len().saturating_sub(SHOWN_MAX) {
         0 => Ok(()),
