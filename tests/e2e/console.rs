@@ -133,7 +133,7 @@ async fn the_console_requires_a_session_and_rejects_cross_origin_requests() {
         .rejected(401, "requires a token");
 }
 
-async fn open(client: &Connector, path: &str) -> HttpResponse {
+pub(crate) async fn open(client: &Connector, path: &str) -> HttpResponse {
     let cookie = sign_in(client).await;
     http(client, &format!("GET {path}"), &[("cookie", cookie.as_str())], b"").await
 }

@@ -1,9 +1,14 @@
 //! `timeline` shows the events of one key, within the caller's rights and a page at a time.
+//!
+//! The tests of removed, corrupt and sharded records also cover the console's search.
 
 use logmill_client::{TimelineKind, TimelinePage, TimelineQuery, World};
-use logmill_tests::{Broker, Connector, guest, record, within};
+use logmill_tests::{Broker, Cluster, Connector, ObjectStore, Setup, guest, record, until, within};
 use serde_json::{Value, json};
 
+use super::console::open;
+use super::corrupt::damage;
+use super::retention::starts_at;
 use crate::PROGRAM;
 
 /// Produces a record, and waits until it is durable.
@@ -125,4 +130,89 @@ async fn a_token_sees_only_its_topics_and_no_texts_of_failures() {
     let page = timeline(&stranger, TimelineQuery { max: Some(1), ..TimelineQuery::new("k") }).await;
     assert_eq!((page.events.len(), page.next), (0, None));
     stranger.run("timeline k --topic work").await.rejected(1, "topic work");
+}
+
+/// The values of the records, newest first.
+fn values(page: &TimelinePage) -> Vec<String> {
+    let values = page.events.iter().filter_map(|event| event.kind.values().1);
+    values.map(|value| value.text()).collect()
+}
+
+#[tokio::test]
+async fn records_that_retention_removed_are_omitted_with_their_attempts() {
+    let config = Some("retention_interval_ms = 20".to_owned());
+    let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::default() }).await;
+    broker.create_topic("t", 1).await;
+    broker.deploy("m", World::Consumer, &guest("scripted").await, "--on t --from earliest").await;
+    for value in ["0 none", "1 none"] {
+        send(&broker, "t", "k", value).await;
+    }
+    broker.described("m", |module| module.counts.done == 2).await;
+    broker.run("topic alter t --retention-time 1ms --yes").await.ok();
+    starts_at(&broker, "t", 2).await;
+    broker.run("topic alter t --retention-time unlimited").await.ok();
+    send(&broker, "t", "k", "2 none").await;
+    broker.described("m", |module| module.counts.done == 3).await;
+
+    let page = timeline(&broker, TimelineQuery::new("k")).await;
+    assert_eq!(summaries(&page), ["record in t", "m v1 attempt 1: done"]);
+    assert_eq!(values(&page), ["2 none"]);
+    assert_eq!((page.next, page.gaps.len()), (None, 0));
+    let found = open(&broker, "/topics/t/search").await.body;
+    assert!(found.contains("1 matching record,") && found.contains("2 none"), "{found}");
+    let found = open(&broker, "/topics/t/search?cursor=1").await.body;
+    assert!(found.contains("0 more matching records"), "{found}");
+}
+
+#[tokio::test]
+async fn a_corrupt_batch_is_skipped_and_reported() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    for value in ["before it", "this one rots", "after it"] {
+        send(&broker, "t", "k", value).await;
+    }
+    let (_, _, data) = broker.terminate().await;
+    damage(data.path(), b"this one rots");
+    let broker = Broker::start_on(PROGRAM, &data).await;
+
+    let page = timeline(&broker, TimelineQuery::new("k")).await;
+    assert_eq!(values(&page), ["after it", "before it"]);
+    assert_eq!(page.gaps, ["corrupt data in t/0 was skipped"]);
+    let found = open(&broker, "/topics/t/search").await.body;
+    for text in ["2 matching records", "before it", "after it", "Skipped 1 corrupt offset"] {
+        assert!(found.contains(text), "{text} is missing: {found}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_merges_all_shards_and_the_console_says_that_it_cannot() {
+    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
+    let broker = &cluster.brokers[&cluster.owner_of(0).await];
+    for shard in 0..2 {
+        broker.run(&format!("topic create t{shard} --shard {shard}")).await.ok();
+    }
+    for (topic, value) in [("t0", "a"), ("t1", "b"), ("t0", "c"), ("t1", "d")] {
+        broker.logmill(&["produce", topic, value, "--key", "k"]).await.ok();
+    }
+    let mut found = Vec::new();
+    let mut next = Some(TimelineQuery { max: Some(1), ..TimelineQuery::new("k") });
+    for _ in 0..8 {
+        let Some(query) = next.take() else { break };
+        let page = timeline(broker, query.clone()).await;
+        next = query.after(&page);
+        found.extend(values(&page));
+    }
+    assert_eq!(next, None);
+    assert_eq!(found, ["d", "c", "b", "a"]);
+
+    let page = until("the console knows of the other shard", async || {
+        let page = open(broker, "/timeline?key=k").await.body;
+        page.contains("omits the shards of other brokers").then_some(page)
+    })
+    .await;
+    assert!(page.contains("record in t0") && !page.contains("record in t1"), "{page}");
+    let local = open(broker, "/topics/t0/search").await.body;
+    assert!(local.contains("2 matching records"), "{local}");
+    let remote = open(broker, "/topics/t1/search").await.body;
+    assert!(remote.contains("topic t1 is in shard 1"), "{remote}");
 }
