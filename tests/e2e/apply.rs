@@ -10,7 +10,7 @@ use logmill_client::{
 };
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, CountFrom, DataDir, KillAt, ObjectStore, Setup,
-    Step, guest, http, sqs, until, within,
+    Step, guest, http, repository, sqs, until, within,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -748,6 +748,44 @@ async fn dev_applies_an_edit_without_a_prompt_and_shows_new_secrets() {
     dev.wait_for_line(&["whsec_"]).await;
     run(dir, "logmill plan").await;
     assert!(dev.interrupt().await.success());
+}
+
+/// The fake builder concatenates the entry point, which is empty, and the file `imported`.
+#[tokio::test]
+async fn dev_rebuilds_an_entry_point_when_a_file_of_its_package_changes() {
+    let top = tempfile::tempdir().unwrap();
+    let [tools, package] = ["tools", "package"].map(|name| top.path().join(name));
+    std::fs::create_dir(&tools).unwrap();
+    let fake = repository().join("sdk/build/tests/tools/fake");
+    for tool in ["node", "npm"] {
+        std::os::unix::fs::symlink(&fake, tools.join(tool)).unwrap();
+    }
+    // The project is below its package, and does not contain the file that changes.
+    std::fs::create_dir_all(package.join("project")).unwrap();
+    let write = |file: &str, bytes: &[u8]| std::fs::write(package.join(file), bytes).unwrap();
+    write("package.json", br#"{"dependencies": {"@logmill/module": "file:sdk"}}"#);
+    write("app.ts", b"");
+    write(
+        "project/logmill.toml",
+        b"name = 'm'\nworld = 'consumer'\nentry = '../app.ts'\ndeploy.on = ['in']",
+    );
+    let mut component = std::fs::read(guest("scripted").await).unwrap();
+    write("imported", &component);
+
+    let mut command = PROGRAM.command();
+    command.args(["dev", "project"]).current_dir(&package);
+    command.env("PATH", &tools).env("XDG_CACHE_HOME", top.path().join("cache"));
+    let mut dev = Terminal::spawn(&mut command);
+    dev.wait_for_line(&["m: running"]).await;
+    // An empty custom section with the name `x`.
+    component.extend([0, 2, 1, b'x']);
+    write(".imported", &component);
+    std::fs::rename(package.join(".imported"), package.join("imported")).unwrap();
+    dev.wait_for_line(&["version 2"]).await;
+    assert!(dev.interrupt().await.success());
+    let calls = std::fs::read_to_string(top.path().join("calls")).unwrap();
+    let steps: Vec<&str> = calls.lines().filter(|call| *call != "version").collect();
+    assert_eq!(steps, ["npm", "build app.ts", "build app.ts"]);
 }
 
 #[tokio::test]

@@ -234,7 +234,10 @@ pub(crate) struct Terminal {
 
 impl Terminal {
     pub(crate) fn start(dir: &Path, line: &str) -> Self {
-        let mut command = logmill(dir, line);
+        Self::spawn(&mut logmill(dir, line))
+    }
+
+    pub(crate) fn spawn(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stdin(Stdio::piped()).spawn().unwrap();
         let stdin = child.stdin.take().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
