@@ -36,6 +36,15 @@ def test_the_text_names_the_authors_innermost_line() -> None:
     assert all(line.startswith('  File "<stdlib>/json/') for line in library)
 
 
+def test_a_lambda_does_not_repeat_the_line_of_its_caller() -> None:
+    def handle(message: Message) -> None:
+        ValueState("n", int).update(lambda n: 1 // n, 0)
+
+    heading, *frames = failure_of(handle).detail.splitlines()
+    assert heading.endswith(place(handle, 1))
+    assert ["in handle: ValueState" in frame for frame in frames] == [True]
+
+
 def test_a_long_trace_is_shortened_but_logged_completely() -> None:
     def ping(depth: int) -> None:
         if depth == 0:

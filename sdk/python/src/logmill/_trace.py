@@ -30,6 +30,13 @@ class Frame:
     source: str
     is_authors: bool
 
+    def is_part_of(self, caller: "Frame") -> bool:
+        """Whether this is a lambda or comprehension on its caller's line, which it would repeat."""
+        return self.function.startswith("<") and (self.file, self.line) == (
+            caller.file,
+            caller.line,
+        )
+
     def __str__(self) -> str:
         text = f'  File "{self.file}", line {self.line}, in {self.function}'
         return f"{text}: {self.source}" if self.source else text
@@ -79,7 +86,10 @@ class Trace:
             self._frame(frame.f_code.co_filename, line or 0, frame.f_code.co_name)
             for frame, line in traceback.walk_tb(error.__traceback__)
         )
-        found = [frame for frame in frames if frame]
+        found: list[Frame] = []
+        for frame in filter(None, frames):
+            if not (found and frame.is_part_of(found[-1])):
+                found.append(frame)
         if isinstance(error, SyntaxError) and error.filename and error.lineno:
             found += filter(None, [self._frame(error.filename, error.lineno, "<module>")])
         return found
