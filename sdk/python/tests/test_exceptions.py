@@ -71,6 +71,21 @@ class Unprintable(BaseException):
         raise RuntimeError
 
 
+class ApiError(Exception):
+    def __getattr__(self, name: str) -> object:
+        return {"status": 500}[name]
+
+
+class Unreadable(Exception):
+    def __getattribute__(self, name: str) -> object:
+        raise RuntimeError
+
+
+def test_an_unreadable_exception_is_a_failed_attempt() -> None:
+    detail = failure_of(lambda _: throw(Unreadable())).detail
+    assert detail == "Unreadable: <the exception cannot be read>"
+
+
 def throw(error: BaseException) -> None:
     raise error
 
@@ -88,6 +103,7 @@ async def asynchronous(message: Message) -> Done:
     [
         (lambda _: sys.exit(2), "SystemExit: 2"),
         (recurse, "RecursionError"),
+        (lambda _: throw(ApiError("declined")), "ApiError: declined"),
         (lambda _: throw(Unprintable()), "Unprintable: <str() failed>"),
         (lambda _: throw(ValueError("\ud800")), r"ValueError: \ud800"),
         (lambda _: None, "TypeError: the result of <lambda> must be Done, Retry, DeadLetter or"),

@@ -42,9 +42,14 @@ def matches(module: Filter, message: Message) -> bool:
 
 def report(error: BaseException, handler: object) -> str:
     """Logs the complete trace of an exception, and returns the text of the failed attempt."""
-    trace = _trace.Trace(error, handler)
-    _host.current.write_log(Level.ERROR, trace.complete())
-    return trace.brief()
+    try:
+        trace = _trace.Trace(error, handler)
+        complete, brief = trace.complete(), trace.brief()
+    except Exception:
+        # An exception from here would cost the instance.
+        complete = brief = f"{type(error).__name__}: <the exception cannot be read>"
+    _host.current.write_log(Level.ERROR, complete)
+    return brief
 
 
 def _wrong_result(handler: object, expected: str, result: object) -> TypeError:

@@ -5,7 +5,7 @@ import linecache
 import os
 import traceback
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, islice
 
 from ._convert import printable
 
@@ -17,6 +17,7 @@ _LINE_BYTES_MAX = 200
 _COMPLETE_MESSAGE_BYTES_MAX = 8 << 10
 _COMPLETE_BYTES_MAX = 48 << 10
 _CAUSES_MAX = 16
+_ITEMS_MAX = 100
 
 _SDK = os.path.dirname(__file__) + os.sep
 _STDLIB = os.path.dirname(traceback.__file__) + os.sep
@@ -65,7 +66,7 @@ class Trace:
         for index, (error, frames) in enumerate(self._errors):
             heading = _heading(error, frames, _COMPLETE_MESSAGE_BYTES_MAX)
             lines.append(f"Caused by {heading}" if index else heading)
-            notes = getattr(error, "__notes__", ())
+            notes = _items(error, "__notes__")
             lines += [f"  Note: {_one_line(note)}" for note in notes if isinstance(note, str)]
             lines += _fit(_stack(frames), _COMPLETE_BYTES_MAX // len(self._errors))
         return _shorten("\n".join(lines), _COMPLETE_BYTES_MAX + _COMPLETE_MESSAGE_BYTES_MAX)
@@ -114,13 +115,20 @@ def chain(error: BaseException) -> list[BaseException]:
     found = [error]
     for each in found:
         context = None if each.__suppress_context__ else each.__context__
-        members = getattr(each, "exceptions", ())
-        causes = [*(members if isinstance(members, tuple) else ()), each.__cause__ or context]
-        for cause in causes:
+        direct = context if each.__cause__ is None else each.__cause__
+        for cause in [*_items(each, "exceptions"), direct]:
             is_new = all(cause is not seen for seen in found)
             if isinstance(cause, BaseException) and is_new and len(found) <= _CAUSES_MAX:
                 found.append(cause)
     return found
+
+
+def _items(error: BaseException, name: str) -> list[object]:
+    """The items of an optional attribute. A class's own `__getattr__` may raise anything."""
+    try:
+        return list(islice(getattr(error, name), _ITEMS_MAX))
+    except Exception:
+        return []
 
 
 def _heading(error: BaseException, frames: list[Frame], message_bytes_max: int) -> str:
