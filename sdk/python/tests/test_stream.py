@@ -2,6 +2,7 @@
 
 import operator
 from datetime import timedelta
+from enum import Enum
 
 import pytest
 from logmill import (
@@ -53,6 +54,23 @@ def test_entries_have_the_names_and_values_of_the_rust_sdk() -> None:
         "own": b"ff",
         "visit/00000000000000006000": b"5500|6600|a|ba|b",
     }
+
+
+def test_an_enum_as_a_key_is_stored_as_its_value() -> None:
+    class Plan(str, Enum):
+        FREE = "free"
+
+    class Tier(int, Enum):
+        GOLD = 3
+
+    def handle(message: Message) -> Verdict:
+        MapState("plans", str, int).set(Plan.FREE, 1)
+        MapState("tiers", int, int).set(Tier.GOLD, 2)
+        return Done()
+
+    driver = driver_for(handle)
+    driver.send("in", Message(key="k"))
+    assert driver.entries("k") == {"plans/free": b"1", "tiers/00000000000000000003": b"2"}
 
 
 def test_a_map_is_read_across_pages() -> None:

@@ -36,8 +36,9 @@ def to_bytes(what: str, value: object) -> bytes:
 def to_text(what: str, value: object) -> str:
     if not isinstance(value, str):
         raise wrong_type(what, "str", value)
-    value.encode()  # Rejects lone surrogates.
-    return value
+    data = value.encode()  # Rejects lone surrogates.
+    # A subclass may be formatted as other text, as an enum is.
+    return value if type(value) is str else data.decode()
 
 
 def printable(text: str) -> str:
@@ -50,7 +51,7 @@ def to_unsigned(what: str, value: object, bits: int = 64) -> int:
         raise wrong_type(what, "int", value)
     if not 0 <= value < 1 << bits:
         raise ValueError(f"{what} must be between 0 and {(1 << bits) - 1}, got {value}")
-    return value
+    return int(value)
 
 
 def to_headers(headers: Headers) -> tuple[tuple[str, bytes], ...]:
