@@ -110,3 +110,42 @@ def test_an_error_names_its_place(text: str, hint: Any, error: str) -> None:
 def test_a_value_without_a_json_form_is_rejected(value: object) -> None:
     with pytest.raises((TypeError, ValueError)):
         json.encode(value)
+
+
+@dataclass
+class Deposit:
+    cents: int
+
+
+@dataclass
+class Withdrawal:
+    cents: int
+
+
+@dataclass
+class Refund(Deposit):
+    order: str
+
+
+@dataclass
+class Cart:
+    prices: list[int]
+    total: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.total = sum(self.prices)
+
+
+def test_a_value_that_would_be_read_as_another_is_rejected() -> None:
+    assert json.encode(Deposit(1), Deposit | Withdrawal) == b'{"cents":1}'
+    with pytest.raises(TypeError, match="a Withdrawal would be read as a Deposit"):
+        json.encode([Withdrawal(1)], list[Deposit | Withdrawal])
+    with pytest.raises(TypeError, match="the field order would be lost"):
+        json.encode(Refund(1, "o-1"), Deposit)
+    cart = Cart([1, 2])
+    assert json.decode(json.encode(cart, Cart), Cart) == cart
+    cart.total = 0
+    with pytest.raises(TypeError, match="the field total would be lost"):
+        json.encode(cart, Cart)
+    with pytest.raises(ValueError, match="two keys"):
+        json.encode({1: "a", "1": "b"})

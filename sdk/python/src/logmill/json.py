@@ -72,7 +72,7 @@ def encode(value: object, type: object = Any) -> bytes:
     """Returns compact JSON in UTF-8.
 
     Raises `TypeError` or `ValueError` if the value has no JSON form, or if `decode` could not read
-    the result as a `type`.
+    the result as a `type`, or would get another class or lose a field.
     """
     plain = _to_plain(value)
     try:
@@ -87,6 +87,13 @@ class _Number(float):
 
     __slots__ = ("text",)
     text: str
+
+
+class _Fields(dict[str, Any]):
+    """The fields of a dataclass that is being encoded."""
+
+    __slots__ = ("kind",)
+    kind: type
 
 
 def _parse_number(text: str) -> _Number:
@@ -121,12 +128,17 @@ def _to_plain(value: Any) -> Any:
     if type(value) in _SCALARS:
         return value
     if hasattr(type(value), "__dataclass_fields__"):
-        fields = dataclasses.fields(value)
-        return {field.name: _to_plain(getattr(value, field.name)) for field in fields}
+        names = (field.name for field in dataclasses.fields(value))
+        fields = _Fields({name: _to_plain(getattr(value, name)) for name in names})
+        fields.kind = type(value)
+        return fields
     if isinstance(value, (list, tuple)):
         return [_to_plain(item) for item in value]
     if isinstance(value, Mapping):
-        return {_to_key(key): _to_plain(item) for key, item in value.items()}
+        members = {_to_key(key): _to_plain(item) for key, item in value.items()}
+        if len(members) < len(value):
+            raise ValueError("two keys of a mapping have the same JSON form")
+        return members
     if isinstance(value, Enum):
         return _to_plain(value.value)
     if isinstance(value, datetime) and value.utcoffset() is None:
@@ -200,7 +212,7 @@ def _name(hint: Any) -> str:
 
 
 def _expected(what: str, value: object) -> DecodeError:
-    containers: dict[type, str] = {list: "an array", dict: "an object"}
+    containers: dict[type, str] = {list: "an array", dict: "an object", _Fields: "an object"}
     found = containers.get(type(value)) or json.dumps(value)
     return DecodeError(f"expected {what}, got {found if len(found) <= 40 else found[:37] + '...'}")
 
@@ -295,9 +307,16 @@ def _union_reader(members: tuple[object, ...]) -> _Reader:
         problems = []
         for name, read_member in readers:
             try:
-                return read_member(value)
+                result = read_member(value)
             except DecodeError as error:
                 problems.append(f"{name} ({error})")
+                continue
+            if type(value) is _Fields and type(result) is not value.kind and value.kind in members:
+                raise TypeError(
+                    f"a {value.kind.__name__} would be read as a {name}; "
+                    "give each class of the union a Literal field with its own value"
+                )
+            return result
         raise DecodeError(f"is neither {' nor '.join(problems)}")
 
     return read
@@ -362,11 +381,22 @@ def _object_reader(kind: Any) -> _Reader:
             elif is_required:
                 raise DecodeError("is missing", f".{name}")
         try:
-            return kind(**found)
+            result = kind(**found)
         except ValueError as error:  # From `__post_init__`.
             raise DecodeError(str(error)) from error
+        if type(value) is _Fields and len(found) < len(value):
+            _check_restored(result, {name: value[name] for name in value if name not in found})
+        return result
 
     return read
+
+
+def _check_restored(result: object, unread: dict[str, Any]) -> None:
+    """Rejects fields that decoding would lose: those of a subclass, or with `init=False`."""
+    for name, plain in unread.items():
+        if not hasattr(result, name) or _to_plain(getattr(result, name)) != plain:
+            kind = type(result).__name__
+            raise TypeError(f"the field {name} would be lost, since {kind}() does not take it")
 
 
 def _members(kind: Any) -> list[tuple[str, _Reader, bool]]:
