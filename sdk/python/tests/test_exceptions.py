@@ -1,4 +1,5 @@
 import json
+import os
 import re
 import sys
 from collections.abc import Callable
@@ -7,7 +8,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from logmill import Done, Drop, Due, Message, Output, Retry, ValueState, http, keyed, state
+from logmill import (
+    Done,
+    Drop,
+    Due,
+    Message,
+    Output,
+    Retry,
+    ValueState,
+    http,
+    idempotency,
+    keyed,
+    state,
+)
 from logmill.log import Level
 
 from support import driver_for, failure_of
@@ -112,6 +125,9 @@ async def asynchronous(message: Message) -> Done:
         (lambda _: Output(topic=WRONG), "TypeError: topic must be str, got int"),
         (lambda _: Output(headers={"a": WRONG}), "TypeError: header 'a' must be str or bytes"),
         (lambda _: Done(WRONG), "TypeError: an argument of Done must be an Output"),
+        (lambda _: os.urandom(2 << 20), "ValueError: the count of random bytes must be at most"),
+        (lambda _: idempotency.claim_key(""), "ValueError: an idempotency key must have 1 to"),
+        (lambda _: idempotency.claim_key("é" * 513), "ValueError: an idempotency key must have"),
         (lambda _: Drop(WRONG), "TypeError: reason must be str"),
         (lambda _: Retry("", timedelta(-1)), "ValueError: after must not be negative"),
         (lambda _: state.set("a", WRONG), "TypeError: a state value must be str or bytes"),

@@ -151,3 +151,7 @@ def test_settings_are_parsed_or_reported() -> None:
         config["pages"]
     with pytest.raises(ConfigError, match="invalid config strict=false"):
         config.parse("strict", int)
+
+
+def test_the_limit_of_a_state_key_applies_to_reads() -> None:
+    assert failure_of(lambda _: state.get("k" * 1025)).reason == "state-limit"

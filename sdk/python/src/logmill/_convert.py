@@ -13,6 +13,7 @@ Data: TypeAlias = str | bytes | bytearray | memoryview
 Headers: TypeAlias = Mapping[str, Data] | Iterable[tuple[str, Data]]
 
 U64_MAX = (1 << 64) - 1
+_RANDOM_BYTES_MAX = 1 << 20
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MILLISECOND = timedelta(milliseconds=1)
 _DATETIME_MS_MAX = (datetime.max.replace(tzinfo=timezone.utc) - _EPOCH) // _MILLISECOND
@@ -52,6 +53,16 @@ def to_unsigned(what: str, value: object, bits: int = 64) -> int:
     if not 0 <= value < 1 << bits:
         raise ValueError(f"{what} must be between 0 and {(1 << bits) - 1}, got {value}")
     return int(value)
+
+
+def to_random_count(count: object) -> int:
+    """The broker would end the instance at a larger count."""
+    checked = to_unsigned("the count of random bytes", count)
+    if checked > _RANDOM_BYTES_MAX:
+        raise ValueError(
+            f"the count of random bytes must be at most {_RANDOM_BYTES_MAX}, got {checked}"
+        )
+    return checked
 
 
 def to_headers(headers: Headers) -> tuple[tuple[str, bytes], ...]:

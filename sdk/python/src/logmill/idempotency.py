@@ -7,6 +7,8 @@ from ._convert import to_text
 
 __all__ = ["Claim", "Position", "claim_key"]
 
+_KEY_BYTES_MAX = 1 << 10
+
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
@@ -41,4 +43,7 @@ def claim_key(key: str) -> Claim:
     claims the same key, this does not return: the broker aborts the call, without counting an
     attempt, and repeats it once that record has its outcome.
     """
-    return Claim(_host.current.claim_key(to_text("an idempotency key", key)))
+    key = to_text("an idempotency key", key)
+    if not 0 < (size := len(key.encode())) <= _KEY_BYTES_MAX:
+        raise ValueError(f"an idempotency key must have 1 to {_KEY_BYTES_MAX} bytes, got {size}")
+    return Claim(_host.current.claim_key(key))

@@ -7,14 +7,14 @@ import builtins
 from uuid import UUID
 
 from . import _host
-from ._convert import to_unsigned
+from ._convert import to_random_count
 
 __all__ = ["bytes", "number", "uuid"]
 
 
 def bytes(count: int) -> builtins.bytes:
-    """Returns `count` random bytes."""
-    return _host.current.random_bytes(to_unsigned("count", count, 32))
+    """Returns `count` random bytes, at most 1 MiB."""
+    return _host.current.random_bytes(to_random_count(count))
 
 
 def uuid() -> UUID:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from .. import _entropy, _host, log
-from .._convert import to_unsigned
+from .._convert import to_random_count
 from ..log import Level
 
 _LINE_CHARACTERS_MAX = 64 << 10
@@ -149,7 +149,7 @@ def importing(name: str) -> Iterator[None]:
 
 
 def _urandom(size: int, /) -> bytes:
-    size = to_unsigned("size", size, 32)
+    size = to_random_count(size)
     if _import_sources:
         return _import_sources[-1].randbytes(size)
     return _host.current.random_bytes(size)

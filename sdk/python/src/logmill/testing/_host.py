@@ -9,7 +9,7 @@ from datetime import datetime
 import time_machine
 
 from .. import _entropy, _host
-from .._convert import U64_MAX, Data, time_ms, to_bytes, to_datetime
+from .._convert import U64_MAX, Data, time_ms, to_bytes, to_datetime, to_random_count
 from .._module import Consumer, Module, StreamModule
 from ..http import Request
 from ..idempotency import Position
@@ -110,7 +110,7 @@ class Imports:
     def random_bytes(self, count: int) -> bytes:
         """SplitMix64, one byte per step, as in the Rust SDK."""
         data = bytearray()
-        for _ in range(count):
+        for _ in range(to_random_count(count)):
             z = self._random = (self._random + 0x9E3779B97F4A7C15) & U64_MAX
             z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & U64_MAX
             z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & U64_MAX
@@ -118,7 +118,7 @@ class Imports:
         return bytes(data)
 
     def state_get(self, key: str) -> bytes | None:
-        self._require(Consumer, "state")
+        self._check_state_key(key)
         return self._host.state.get(key)
 
     def state_set(self, key: str, value: bytes) -> None:
@@ -131,11 +131,6 @@ class Imports:
 
     def claim_key(self, key: str) -> Position | None:
         self._require(Consumer, "idempotency")
-        if not 0 < len(key.encode()) <= NAME_BYTES_MAX:
-            problem = f"an idempotency key must have 1 to 1024 bytes, got {len(key.encode())}"
-            if self.attempt:
-                self.attempt.fail("invalid-output", problem)
-            raise ValueError(problem)
         if key not in self._host.claimed and key not in self._host.claims:
             self._host.claims.append(key)
         return self._host.claimed.get(key)
@@ -186,8 +181,12 @@ class Imports:
             raise RuntimeError("entries and tables need a record or timer of a TestDriver")
         return self.attempt
 
-    def _count_change(self, key: str, value: bytes) -> None:
+    def _check_state_key(self, key: str) -> None:
         self._require(Consumer, "state")
         if self.attempt:
             self.attempt.check_size("a key", len(key.encode()), NAME_BYTES_MAX)
+
+    def _count_change(self, key: str, value: bytes) -> None:
+        self._check_state_key(key)
+        if self.attempt:
             self.attempt.count_change(f"state {key}", len(key.encode()), value)
