@@ -90,6 +90,13 @@ def test_a_mistake_is_a_short_error(tmp_path: Path, source: str, error: str) -> 
     assert len(result.stderr.splitlines()) <= 4
 
 
+@pytest.mark.parametrize("name", [".env", "prod.env", ".secrets/token"])
+def test_a_private_file_that_is_read_at_import_is_rejected(tmp_path: Path, name: str) -> None:
+    files = {"app.py": f"open({name!r}).close()\n{MODULE}", name: "TOKEN=1"}
+    result = run(tmp_path, files, "-c", PREPARE, "app.py", str(tmp_path / "stage"))
+    assert f"the module reads {name} at import" in result.stderr
+
+
 def test_only_what_the_entry_may_use_is_staged(tmp_path: Path) -> None:
     used = {
         "src/shop/__init__.py": "",
@@ -101,6 +108,7 @@ def test_only_what_the_entry_may_use_is_staged(tmp_path: Path) -> None:
         "rules.txt": "",
     }
     unused = {"src/shop/test_app.py": "", "src/other.py": "(", "README.md": ""}
+    unused |= {"src/shop/.env": "", "src/shop/prod.env": ""}
     stage = tmp_path / "stage"
     result = run(tmp_path, used | unused, "-c", PREPARE, "src/shop/app.py:App", str(stage))
     assert result.returncode == 0, result.stderr

@@ -11,9 +11,14 @@ def walk(path: Path) -> Iterator[Path]:
         yield path
     elif path.is_dir() and not (path / "pyvenv.cfg").exists():
         for child in sorted(path.iterdir()):
-            is_hidden = child.name.startswith(".") or child.name in ("__pycache__", "node_modules")
-            if not is_hidden and not is_test(child) and child.suffix != ".wasm":
+            is_generated = child.name in ("__pycache__", "node_modules") or child.suffix == ".wasm"
+            if not (is_generated or is_private(child) or is_test(child)):
                 yield from walk(child)
+
+
+def is_private(path: Path) -> bool:
+    """Whether a file or directory is hidden, or has a name that is usual for one with secrets."""
+    return path.name.startswith(".") or path.suffix == ".env"
 
 
 def is_test(path: Path) -> bool:

@@ -16,7 +16,7 @@ from types import ModuleType
 from .._module import Module
 from .._trace import Trace, chain
 from . import BuildError
-from ._files import is_native, is_test, walk
+from ._files import is_native, is_private, is_test, walk
 
 _FOREIGN = ("vendor", "node_modules")
 
@@ -60,6 +60,7 @@ def load(root: Path, entry: str, site_packages: Path, native: dict[str, str]) ->
         with _explained(root, native):
             module = importlib.import_module(name)
         preload = _import_lazy_modules(root, native)
+    _reject_private(root, opened)
     class_name = _find_class(module, file_name, wanted)
     files = {file, *opened, *_reachable(paths, top), *map(_file_of, _own_modules(root))}
     return Project(paths, name, class_name, getattr(module, class_name), preload, files)
@@ -95,6 +96,15 @@ def _opened_files(root: Path) -> Iterator[set[Path]]:
     # A hook cannot be removed.
     found, names = map(Path, names or []), None
     opened.update(path for path in found if _is_own(root, path) and path.suffix != ".pyc")
+
+
+def _reject_private(root: Path, opened: set[Path]) -> None:
+    for file in sorted(path.relative_to(root) for path in opened):
+        if any(map(is_private, [file, *file.parents])):
+            raise BuildError(
+                f"the module reads {file.as_posix()} at import, which would put that file into the "
+                "component; pass settings as config and credentials as secrets, or rename the file"
+            )
 
 
 @contextmanager
