@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
@@ -9,12 +10,42 @@ use sha2::{Digest, Sha256};
 /// The digest of each file; `None` if it is missing.
 pub(crate) type Digests = BTreeMap<PathBuf, Option<String>>;
 
-/// SHA-256 of a file, in hex; `None` if it cannot be read.
+/// SHA-256 of a file, or of the names in a directory, in hex; `None` if it cannot be read.
 pub(crate) fn digest(file: &Path) -> Option<String> {
-    Some(format!("{:x}", Sha256::digest(fs::read(file).ok()?)))
+    let bytes = if file.is_dir() { listing(file) } else { fs::read(file) };
+    Some(format!("{:x}", Sha256::digest(bytes.ok()?)))
+}
+
+/// The sorted names in a directory, without those that editors and Python create beside source files.
+fn listing(dir: &Path) -> io::Result<Vec<u8>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name().into_encoded_bytes();
+        if !name.starts_with(b".") && name != b"__pycache__" {
+            names.push(name);
+        }
+    }
+    names.sort_unstable();
+    Ok(names.join(&b'/'))
 }
 
 /// The digests of files, by their paths as given. Relative ones are in `dir`.
 pub(crate) fn digests(dir: &Path, files: impl IntoIterator<Item = impl AsRef<Path>>) -> Digests {
     files.into_iter().map(|file| (file.as_ref().to_owned(), digest(&dir.join(file)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_changes_with_a_new_source_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let empty = digest(dir.path()).unwrap();
+        fs::create_dir(dir.path().join("__pycache__")).unwrap();
+        fs::write(dir.path().join(".app.py.swp"), "").unwrap();
+        assert_eq!(digest(dir.path()).unwrap(), empty);
+        fs::write(dir.path().join("plugin.py"), "").unwrap();
+        assert_ne!(digest(dir.path()).unwrap(), empty);
+    }
 }

@@ -113,10 +113,29 @@ def test_only_what_the_entry_may_use_is_staged(tmp_path: Path) -> None:
     result = run(tmp_path, used | unused, "-c", PREPARE, "src/shop/app.py:App", str(stage))
     assert result.returncode == 0, result.stderr
     inputs = {Path(line) for line in result.stdout.splitlines()}
-    own = {path for path in inputs if path.is_relative_to(tmp_path)}
+    own = {path for path in inputs if path.is_relative_to(tmp_path) and path.is_file()}
     assert own == {tmp_path / "app" / name for name in [*used, "pyproject.toml"]}
     assert {"module.wit", "_verdict.py"} <= {path.name for path in inputs}
     assert not list(stage.rglob("*.so"))
     plan = json.loads((stage / "plan.json").read_text())
     assert plan["module"] == "shop.app"
     assert {"shop.lazy", "csv"} <= set(plan["preload"])
+
+
+@pytest.mark.parametrize(
+    ("source", "watched"),
+    [
+        ("", set()),
+        ("import shop", {"shop", "shop/plugins"}),
+        ("try: import local\nexcept ImportError: pass", {"local", "local.py"}),
+        ("from importlib import import_module", {".", "shop", "shop/plugins"}),
+    ],
+)
+def test_the_inputs_cover_files_that_are_added_later(
+    tmp_path: Path, source: str, watched: set[str]
+) -> None:
+    files = {"app.py": f"{source}\n{MODULE}", "shop/__init__.py": "", "shop/plugins/a.py": ""}
+    result = run(tmp_path, files, "-c", PREPARE, "app.py", str(tmp_path / "stage"))
+    assert result.returncode == 0, result.stderr
+    others = {path for path in map(Path, result.stdout.splitlines()) if not path.is_file()}
+    assert others == {tmp_path / "app" / name for name in watched}

@@ -44,14 +44,15 @@ class Dependencies:
     native: dict[str, str] = field(default_factory=dict)
     """The error for each module that is a native extension."""
     editable: set[Path] = field(default_factory=set)
-    """The files that are outside of the virtual environment."""
+    """The files that are outside of the virtual environment, and their packages' directories."""
 
 
 def collect(manifest: Path) -> Dependencies:
     found = Dependencies()
     for name, (distribution, declared) in _resolve(manifest).items():
         editable = dict(_editable_files(distribution))
-        found.editable.update(editable.values())
+        for inside, path in editable.items():
+            found.editable.update([path, *path.parents[: inside.count("/")]])
         for inside, path in {**dict(_installed_files(distribution)), **editable}.items():
             if is_native(path):
                 module = inside.partition(".")[0].replace("/", ".")

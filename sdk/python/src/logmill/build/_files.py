@@ -1,7 +1,7 @@
 """Selects and copies the files of a package."""
 
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 
@@ -14,6 +14,11 @@ def walk(path: Path) -> Iterator[Path]:
             is_generated = child.name in ("__pycache__", "node_modules") or child.suffix == ".wasm"
             if not (is_generated or is_private(child) or is_test(child)):
                 yield from walk(child)
+
+
+def directories(files: Iterable[Path], root: Path) -> set[Path]:
+    """The directories below `root` that lead to the files."""
+    return {parent for file in files for parent in file.parents if root in parent.parents}
 
 
 def is_private(path: Path) -> bool:

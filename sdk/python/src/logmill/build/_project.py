@@ -16,7 +16,7 @@ from types import ModuleType
 from .._module import Module
 from .._trace import Trace, chain
 from . import BuildError
-from ._files import is_native, is_private, is_test, walk
+from ._files import directories, is_native, is_private, is_test, walk
 
 _FOREIGN = ("vendor", "node_modules")
 
@@ -31,6 +31,8 @@ class Project:
     preload: dict[str, str]
     """What its functions import unconditionally, each with the `file:line` of one import."""
     files: set[Path]
+    watched: set[Path]
+    """The directories and missing paths at which a new file would become part of the component."""
 
 
 @dataclass(frozen=True)
@@ -62,8 +64,10 @@ def load(root: Path, entry: str, site_packages: Path, native: dict[str, str]) ->
         preload = _import_lazy_modules(root, native)
     _reject_private(root, opened)
     class_name = _find_class(module, file_name, wanted)
-    files = {file, *opened, *_reachable(paths, top), *map(_file_of, _own_modules(root))}
-    return Project(paths, name, class_name, getattr(module, class_name), preload, files)
+    reachable, watched = _reachable(paths, top)
+    files = {file, *opened, *reachable, *map(_file_of, _own_modules(root))}
+    watched |= directories(files, root) - set(paths)
+    return Project(paths, name, class_name, getattr(module, class_name), preload, files, watched)
 
 
 def _isolate(paths: list[Path], site_packages: Path) -> None:
@@ -183,21 +187,29 @@ def _is_own(root: Path, path: Path) -> bool:
     return path.is_relative_to(root) and not is_installed and path.is_file()
 
 
-def _reachable(paths: list[Path], first: str) -> set[Path]:
-    """The files of the top-level modules and packages that the entry may import."""
+def _reachable(paths: list[Path], first: str) -> tuple[set[Path], set[Path]]:
+    """The files of the top-level modules and packages that the entry may import, and the paths at
+    which a further one could appear.
+    """
     files: set[Path] = set()
+    watched: set[Path] = set()
     names = [first]
     for name in names:
         tops = [top for path in paths for top in (path / name, path / f"{name}.py")]
         found = [file for top in tops if _is_code(top) for file in walk(top) if not is_native(file)]
         files.update(found)
         for file in (file for file in found if file.suffix == ".py"):
-            imported = {each.module.partition(".")[0] for each in _imports(file)}
+            imports = [(each.module.partition(".")[0], each) for each in _imports(file)]
+            imported = {stem for stem, _ in imports}
+            optional = {stem for stem, each in imports if stem and each.is_conditional}
+            for stem in optional - sys.stdlib_module_names:
+                watched.update(path / end for path in paths for end in (stem, f"{stem}.py"))
             if any(call in file.read_bytes() for call in (b"import_module", b"__import__")):
                 siblings = (top for path in paths for top in path.iterdir() if not is_test(top))
                 imported.update(top.stem for top in siblings if top.name not in _FOREIGN)
+                watched.update(paths)
             names += sorted(name for name in imported - set(names) if name.isidentifier())
-    return files
+    return files, watched
 
 
 def _is_code(top: Path) -> bool:

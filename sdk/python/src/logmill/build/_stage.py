@@ -25,7 +25,9 @@ _WIT = _SDK / "build/wit" if (_SDK / "build/wit").is_dir() else _SDK.parent.pare
 class Stage:
     directory: Path
     inputs: set[Path]
-    """The files outside of the virtual environment that the component depends on."""
+    """The paths outside of the virtual environment that the component depends on: files, which may
+    be missing, and directories, of which the names of their entries count.
+    """
 
 
 def prepare(root: Path, entry: str, directory: Path) -> Stage:
@@ -50,7 +52,7 @@ def prepare(root: Path, entry: str, directory: Path) -> Stage:
     includes = "".join(f"include {world}; " for world in _worlds(project.module_class))
     (directory / "wit/python.wit").write_text(f"world python-module {{ {includes}}}\n")
     inputs = {manifest, *project.files, *dependencies.editable, *sdk.values(), *walk(_WIT)}
-    inputs = {path for path in inputs if not path.is_relative_to(root / ".venv")}
+    inputs = {path for path in inputs | project.watched if not path.is_relative_to(root / ".venv")}
     return Stage(directory, inputs)
 
 
