@@ -1,4 +1,4 @@
-import { Verdict, keyed, state } from "@logmill/module";
+import { ValueState, Verdict, keyed, state } from "@logmill/module";
 import { expect, test } from "vitest";
 import { z } from "zod";
 
@@ -35,6 +35,18 @@ test("a long trace is shortened to 1 KiB, and logged completely in one line", as
   expect(driver.takeLog()).toEqual([
     { level: "error", text: expect.stringContaining(cause.message) },
   ]);
+});
+
+test("a cause has only the frames that its wrapper lacks", async () => {
+  const { detail } = await failure(() => new ValueState("v").set(NaN));
+  expect(detail).toMatch(/\n {4}at .*\nCaused by: TypeError: NaN has no JSON form \(.*\)$/);
+  function encode(): never {
+    throw new Error("no");
+  }
+  const own = await failure(() =>
+    new ValueState("v", { codec: { encode, decode: encode } }).set(1 as never),
+  );
+  expect(own.detail).toMatch(/\nCaused by: Error: no \(.*\)\n {4}at \S*encode \(.*\)$/);
 });
 
 test("a cycle of causes and a stack overflow are failed attempts", async () => {

@@ -98,7 +98,7 @@ function isConstructorOf(error: object, name: string): boolean {
 }
 
 function toSections(thrown: unknown): Section[] {
-  const sections = [];
+  const sections: Section[] = [];
   try {
     do {
       sections.push(toSection(thrown));
@@ -114,7 +114,15 @@ function toSections(thrown: unknown): Section[] {
       frames: [],
     });
   }
-  return sections;
+  return sections.map((section, index) => withoutFramesOf(sections[index - 1], section));
+}
+
+/** Omits the outer frames that a cause shares with the error that wraps it. */
+function withoutFramesOf(wrapper: Section | undefined, cause: Section): Section {
+  const shared = new Set(wrapper?.frames);
+  const frames = [...cause.frames];
+  while (frames.length > 0 && shared.has(frames.at(-1)!)) frames.pop();
+  return { ...cause, frames };
 }
 
 function render(sections: Section[]): string {
