@@ -49,6 +49,19 @@ test("a cause has only the frames that its wrapper lacks", async () => {
   expect(own.detail).toMatch(/\nCaused by: Error: no \(.*\)\n {4}at \S*encode \(.*\)$/);
 });
 
+test("a message is not mistaken for frames", async () => {
+  for (const message of ["no reply from db@10.0.0.1:5432:1", "remote:\n    at f (remote.js:1:2)"]) {
+    const { detail } = await failure(() => raise(new Error(message)));
+    expect(detail.split("\n")[0]).toMatch(HERE);
+  }
+});
+
+test("a huge message leaves room for the frames in the log", async () => {
+  const driver = drive(() => raise(new Error("x".repeat(100_000))));
+  await driver.send("in", {});
+  expect(driver.takeLog()[0]!.text.slice(0, 64 << 10)).toMatch(/\n {4}at .*exceptions\.test\.ts/);
+});
+
 test("a cycle of causes and a stack overflow are failed attempts", async () => {
   const cycle = new Error("x".repeat(300));
   cycle.cause = cycle;

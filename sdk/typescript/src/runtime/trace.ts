@@ -8,6 +8,8 @@ const DETAIL_BYTES_MAX = 1024;
 const MESSAGE_BYTES_MAX = 400;
 const CAUSE_BYTES_MAX = 150;
 const TYPE_BYTES_MAX = 80;
+/** For the messages of an error and all its causes. A call may log 64 KiB. */
+const LOG_MESSAGES_BYTES_MAX = 32 << 10;
 /** Also stops at a cycle of causes. */
 const CAUSES_MAX = 8;
 
@@ -74,7 +76,9 @@ function toSection(thrown: unknown): Section {
       frames: [],
     };
   }
-  const frames = parseStack(String(error.stack ?? ""));
+  // The stack begins with the message, whose lines may look like frames.
+  const stack = String(error.stack ?? "").replace(`: ${error.message}\n`, "\n");
+  const frames = parseStack(stack);
   // Unlike V8, SpiderMonkey begins the stack in the constructors of the error's own classes.
   while (frames[0] && isConstructorOf(error, frames[0].name)) frames.shift();
   const first = frames.find((frame) => !frame.file.includes("node_modules/")) ?? frames[0];
@@ -166,12 +170,24 @@ function fit(complete: Section[]): string {
   }
 }
 
+/** Shortens only a message that would push the frames out of the log. */
+function renderComplete(sections: Section[]): string {
+  const bytesMax = Math.floor(LOG_MESSAGES_BYTES_MAX / sections.length);
+  return render(
+    sections.map((section) =>
+      byteLength(section.message) > bytesMax
+        ? { ...section, message: shorten(section.message, bytesMax) }
+        : section,
+    ),
+  );
+}
+
 export function completeTrace(thrown: unknown): string {
-  return render(toSections(thrown));
+  return renderComplete(toSections(thrown));
 }
 
 /** Returns the complete trace for the log, and at most 1 KiB of it for the failed attempt. */
 export function describe(thrown: unknown): { complete: string; detail: string } {
   const sections = toSections(thrown);
-  return { complete: render(sections), detail: fit(sections) };
+  return { complete: renderComplete(sections), detail: fit(sections) };
 }
