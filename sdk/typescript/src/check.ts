@@ -36,10 +36,11 @@ export function checkChoice<T extends string>(what: string, value: T, choices: r
 
 /** Rejects anything but an object with these fields, so that a misspelled one is not ignored. */
 export function checkFields(what: string, value: unknown, fields: readonly string[]): void {
-  if (typeof value !== "object" || value === null || Array.isArray(value) || isPromise(value)) {
+  // A set, an iterator or a date has no fields, so it would pass as an empty object.
+  if (Object.prototype.toString.call(value) !== "[object Object]" || isPromise(value)) {
     throw mismatch(what, "an object", value);
   }
-  const names = Object.keys(value);
+  const names = Object.keys(value as object);
   for (let index = 0; index < names.length; index++) {
     if (!fields.includes(names[index]!)) {
       throw new TypeError(

@@ -3,7 +3,7 @@
 import { type Data, checkData } from "./bytes.js";
 import { checkFields, checkString, mismatch } from "./check.js";
 import { consumerHost } from "./host.js";
-import { type HeadersInit, headerPairs, valueOrJson } from "./message.js";
+import { type HeadersInit, checkJsonField, headerPairs, valueOrJson } from "./message.js";
 
 /** A header value that the broker fills in. The module never sees the secret. */
 export interface Secret {
@@ -48,6 +48,7 @@ function checkHeader(name: string, value: string | Secret): string | Secret {
 
 function send(method: string, url: string | URL, options: RequestOptions = {}): void {
   checkFields("a request", options, ["headers", "body", "json", "replyTo"]);
+  checkJsonField("a request", options, "body");
   const { json, replyTo } = options;
   const headers = headerPairs(options.headers).map(
     ([name, value]) => [name, checkHeader(name, value)] as const,

@@ -128,6 +128,13 @@ export function headerPairs<V>(headers: HeadersInit<V> | undefined): (readonly [
   return pairs;
 }
 
+/** Rejects `{ json: undefined }`, which would become a tombstone or an empty body. */
+export function checkJsonField(what: string, fields: { json?: unknown }, other: string): void {
+  if (fields.json === undefined && "json" in fields && !(other in fields)) {
+    throw new TypeError(`json is undefined in ${what}; omit the field to send no ${other}`);
+  }
+}
+
 export function valueOrJson(
   field: string,
   value: Data | undefined,

@@ -2,7 +2,7 @@
 
 import { type Data, byteLength, checkData } from "./bytes.js";
 import { checkFields, checkInteger, checkString, mismatch } from "./check.js";
-import { type HeadersInit, headerPairs, valueOrJson } from "./message.js";
+import { type HeadersInit, checkJsonField, headerPairs, valueOrJson } from "./message.js";
 
 /** A record that a module produces, committed together with the outcome of its input. */
 export interface Output {
@@ -11,7 +11,7 @@ export interface Output {
   key?: Data | undefined;
   /** Without this and `json`, the record is a tombstone. */
   value?: Data | undefined;
-  /** The value, to be written as JSON. */
+  /** The value, to be written as JSON. Unless the output has a `value`, it must not be set to undefined. */
   json?: unknown;
   /** Names that begin with `dlq-` or `logmill-` are reserved for the broker, and rejected. */
   headers?: HeadersInit | undefined;
@@ -31,6 +31,7 @@ const FIELDS = ["topic", "key", "value", "json", "headers", "deliverAtMs"];
 
 export function checkOutput(output: Output): CheckedOutput {
   checkFields("an output", output, FIELDS);
+  checkJsonField("an output", output, "value");
   const { topic, key, deliverAtMs } = output;
   const value = valueOrJson("value", output.value, output.json);
   const headers = headerPairs(output.headers);

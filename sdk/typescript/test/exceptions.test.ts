@@ -1,4 +1,4 @@
-import { ValueState, Verdict, keyed, state } from "@logmill/module";
+import { ValueState, Verdict, http, keyed, state } from "@logmill/module";
 import { expect, test } from "vitest";
 import { z } from "zod";
 
@@ -94,6 +94,10 @@ test.each<[string, () => unknown]>([
   ['NaN in field "sum" has no JSON form', () => Verdict.done({ json: { sum: NaN } })],
   ["an instance of Set has no JSON form", () => state.setJson("k", new Set([1]))],
   ["afterMs must be an integer of at least 0, got -1", () => Verdict.retry("", { afterMs: -1 })],
+  ["json is undefined in an output", () => Verdict.done({ key: "k", json: undefined })],
+  ["json is undefined in a request", () => http.post("http://localhost", { json: undefined })],
+  ["an output must be an object, got an instance of Set", () => Verdict.done(new Set() as never)],
+  ["an output must be an object", () => Verdict.done([{ value: "a" }].values() as never)],
   ["a reason must be a string", () => Verdict.drop(undefined as never)],
   ["max must be an integer of at least 1", () => keyed.scan("", { max: 0 })],
   ["fetch is not available in a module", () => fetch("http://localhost")],
