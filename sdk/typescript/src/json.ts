@@ -49,16 +49,29 @@ export function stringify(value: unknown): string {
   const text = JSON.stringify(value) as string | undefined;
   if (text === undefined) throw new TypeError(`${show(value)} has no JSON form`);
   // A replacer is slow, so it only runs if the text has what a lost value turns into.
-  if (text.includes("{}") || text.includes("null")) JSON.stringify(value, rejectLossy);
+  if (text.includes("{}") || text.includes("null") || text.includes('{"0":')) {
+    JSON.stringify(value, rejectLossy);
+  }
   return text;
 }
 
-function rejectLossy(key: string, value: unknown): unknown {
-  const isLossy =
-    typeof value === "number"
-      ? !Number.isFinite(value)
-      : value instanceof Map || value instanceof Set || value instanceof Promise;
-  if (isLossy)
-    throw new TypeError(`${show(value)}${key && ` in field ${show(key)}`} has no JSON form`);
+/** `value` is the result of `toJSON`, which is null for an invalid date. */
+function rejectLossy(this: Record<string, unknown>, key: string, value: unknown): unknown {
+  const isInvalidDate = value === null && this[key] instanceof Date;
+  if (isInvalidDate || isLossy(value, Array.isArray(this))) {
+    const what = isInvalidDate ? "an invalid date" : show(value);
+    throw new TypeError(`${what}${key && ` in field ${show(key)}`} has no JSON form`);
+  }
   return value;
+}
+
+function isLossy(value: unknown, isItem: boolean): boolean {
+  if (typeof value === "number") return !Number.isFinite(value);
+  // An object omits such a field, but an array has null instead.
+  if (value === undefined || typeof value === "function") return isItem;
+  if (typeof value !== "object" || value === null || Array.isArray(value)) return false;
+  const type = Object.prototype.toString.call(value);
+  return (
+    ArrayBuffer.isView(value) || (type !== "[object Object]" && Object.keys(value).length === 0)
+  );
 }
