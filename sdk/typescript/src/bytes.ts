@@ -1,6 +1,6 @@
 /** Converts between text and bytes. */
 
-import { mismatch } from "./check.js";
+import { checkString, mismatch } from "./check.js";
 
 /** Bytes, or text that is written as UTF-8. */
 export type Data = string | Uint8Array;
@@ -12,16 +12,18 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export function checkData(what: string, data: unknown): Data {
-  if (typeof data === "string" || data instanceof Uint8Array) return data;
+  if (typeof data === "string") return checkString(what, data);
+  if (data instanceof Uint8Array) return data;
   throw mismatch(what, "a string or a Uint8Array", data);
 }
 
 export function toBytes(what: string, data: Data): Bytes {
-  return (typeof data === "string" ? encoder.encode(data) : checkData(what, data)) as Bytes;
+  checkData(what, data);
+  return (typeof data === "string" ? encoder.encode(data) : data) as Bytes;
 }
 
 export function byteLength(data: Data | undefined): number {
-  return data === undefined ? 0 : toBytes("data", data).length;
+  return (typeof data === "string" ? encoder.encode(data) : data)?.length ?? 0;
 }
 
 /** Returns undefined unless the bytes are UTF-8. */

@@ -17,9 +17,16 @@ export function mismatch(what: string, expected: string, value: unknown): TypeEr
   return new TypeError(`${what} must be ${expected}, got ${show(value)}`);
 }
 
+/** Accepts only strings that UTF-8 can encode; it would replace a lone surrogate. */
 export function checkString(what: string, value: unknown): string {
   if (typeof value !== "string") throw mismatch(what, "a string", value);
+  if (!isWellFormed(value)) throw mismatch(what, "free of lone surrogates", value);
   return value;
+}
+
+export function isWellFormed(text: string): boolean {
+  // Node and the engine have this method, but a project's `lib` may not declare it.
+  return (text as string & { isWellFormed(): boolean }).isWellFormed();
 }
 
 export function checkInteger(what: string, value: unknown, min = 0): number {

@@ -1,6 +1,6 @@
 /** A consumer's decision on a record or timer. */
 
-import { checkFields, checkInteger, checkString, mismatch } from "./check.js";
+import { checkFields, checkInteger, mismatch } from "./check.js";
 import { type CheckedOutput, type Output, checkOutput } from "./output.js";
 
 declare const brand: unique symbol;
@@ -21,6 +21,12 @@ function create(decision: Decision): Verdict {
   return Object.assign(new Checked(), decision) as Verdict;
 }
 
+/** A reason is only shown, so it may have a lone surrogate, as from cutting a text short. */
+function checkReason(reason: unknown): string {
+  if (typeof reason !== "string") throw mismatch("a reason", "a string", reason);
+  return reason;
+}
+
 export function checkVerdict(what: string, value: unknown): Verdict {
   if (value instanceof Checked) return value as Verdict;
   throw mismatch(what, "a verdict, such as Verdict.done()", value);
@@ -39,7 +45,7 @@ export const Verdict = {
     const { afterMs } = options;
     return create({
       kind: "retry",
-      reason: checkString("a reason", reason),
+      reason: checkReason(reason),
       // A computed backoff is rarely a whole number.
       afterMs:
         afterMs === undefined
@@ -50,12 +56,12 @@ export const Verdict = {
 
   /** The record cannot be processed, and becomes a dead letter. */
   deadLetter(reason: string): Verdict {
-    return create({ kind: "dead-letter", reason: checkString("a reason", reason) });
+    return create({ kind: "dead-letter", reason: checkReason(reason) });
   },
 
   /** The record is only counted. */
   drop(reason: string): Verdict {
-    return create({ kind: "drop", reason: checkString("a reason", reason) });
+    return create({ kind: "drop", reason: checkReason(reason) });
   },
 
   /**

@@ -19,6 +19,7 @@ test.each([
   ["", ""],
   ["42", '"42"'],
   ['"a"', '"\\"a\\""'],
+  ["a\ud800", '"a\\ud800"'],
   [null, "null"],
   [{ a: ["b"] }, '{"a":["b"]}'],
 ])("the value %j is stored as %j, and keeps its type", async (value, stored) => {

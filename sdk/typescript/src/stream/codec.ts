@@ -1,7 +1,7 @@
 /** Converts typed values to the bytes of entries, and back. */
 
 import { type Bytes, type Data, toText } from "../bytes.js";
-import { checkString } from "../check.js";
+import { checkString, isWellFormed } from "../check.js";
 import { type Schema, stringify, validate } from "../json.js";
 import { type Due, keyed } from "./keyed.js";
 
@@ -62,7 +62,9 @@ function parseOrKeep(text: string): unknown {
 
 const DEFAULT: Codec<unknown> = {
   encode: (value) =>
-    typeof value === "string" && parseOrKeep(value) === value ? value : stringify(value),
+    typeof value === "string" && isWellFormed(value) && parseOrKeep(value) === value
+      ? value
+      : stringify(value),
   decode: (bytes) => parseOrKeep(toText("the value", bytes)),
 };
 
