@@ -1,4 +1,5 @@
 import {
+  Codec,
   Hopping,
   IntervalJoin,
   MapKey,
@@ -39,6 +40,18 @@ test("an invalid value is reported with its entry", async () => {
     new ValueState("v", { schema: z.number() }).get();
   });
   expect(detail).toMatch(/^Error: invalid value in entry v: Invalid input/);
+});
+
+test.each<[string, () => unknown]>([
+  [
+    "cannot encode entry v: Invalid",
+    () => new ValueState("v", { schema: z.date() }).set(new Date()),
+  ],
+  ["must be a bigint", () => new ValueState("v", { codec: Codec.bigint }).set((2 ** 60) as never)],
+  ['must be an integer, got ""', () => Codec.bigint.decode(new Uint8Array())],
+  ["isTimer", () => new ValueState("v").set(1, { domain: "processing", atMs: 1 } as never)],
+])("state that would change or be lost is rejected: %s", async (text, handle) => {
+  expect((await failure(handle)).detail).toContain(text);
 });
 
 test("a range of a map spans pages, and honors its bounds", async () => {

@@ -1,7 +1,7 @@
 /** Converts typed values to the bytes of entries, and back. */
 
-import { type Bytes, type Data, toText } from "../bytes.js";
-import { checkString, isWellFormed } from "../check.js";
+import { type Bytes, type Data, toBytes, toText } from "../bytes.js";
+import { checkString, isWellFormed, mismatch } from "../check.js";
 import { type Schema, stringify, validate } from "../json.js";
 import { type Due, keyed } from "./keyed.js";
 
@@ -17,7 +17,7 @@ export interface Codec<T> {
  * it would then read as JSON.
  */
 export interface CodecOptions<T> {
-  /** Validates each value that is read. */
+  /** Validates each value that is read, and that a value can be read before it is stored. */
   schema?: Schema<T> | undefined;
   /** Replaces the default encoding. */
   codec?: Codec<T> | undefined;
@@ -39,8 +39,15 @@ export const Codec = {
 
   /** An integer of any size in decimal. */
   bigint: {
-    encode: (value) => BigInt(value).toString(),
-    decode: (bytes) => BigInt(toText("the value", bytes)),
+    encode(value) {
+      if (typeof value !== "bigint") throw mismatch("the value", "a bigint", value);
+      return value.toString();
+    },
+    decode(bytes) {
+      const text = toText("the value", bytes);
+      if (!/^-?\d+$/.test(text)) throw mismatch("the value", "an integer", text);
+      return BigInt(text);
+    },
   } satisfies Codec<bigint> as Codec<bigint>,
 
   /** JSON, in which a string has quotes. */
@@ -74,7 +81,12 @@ export function chooseCodec<T>(options: CodecOptions<T>, fallback = DEFAULT as C
   const { schema, codec = fallback } = options;
   if (schema === undefined) return codec;
   return {
-    encode: (value) => codec.encode(value),
+    encode(value) {
+      // A value that cannot be read back would fail each later record of its key.
+      const bytes = toBytes("an encoded value", codec.encode(value));
+      validate(codec.decode(bytes), schema);
+      return bytes;
+    },
     decode: (bytes) => validate(codec.decode(bytes), schema),
   };
 }

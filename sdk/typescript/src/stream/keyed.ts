@@ -1,7 +1,7 @@
 /** The entries of the key of the record or timer being handled, and the clocks of its lane. */
 
 import { type Bytes, type Data, toBytes, toText, tryText } from "../bytes.js";
-import { checkChoice, checkFields, checkInteger, checkString } from "../check.js";
+import { checkChoice, checkFields, checkInteger, checkString, mismatch } from "../check.js";
 import { streamHost } from "../host.js";
 
 /** The clock that a due time refers to: the processing time or the watermark. */
@@ -21,6 +21,7 @@ export interface Due {
 }
 
 function checkDue({ domain, atMs, isTimer }: Due): Due {
+  if (typeof isTimer !== "boolean") throw mismatch("isTimer of a due time", "a boolean", isTimer);
   return { domain: checkDomain(domain), atMs: checkInteger("a due time", atMs), isTimer };
 }
 
