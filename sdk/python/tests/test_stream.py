@@ -12,6 +12,7 @@ from logmill import (
     MapState,
     Message,
     Output,
+    Pair,
     Sessions,
     Tumbling,
     ValueState,
@@ -118,6 +119,22 @@ def test_a_large_join_continues_in_timers_and_emits_each_pair_once() -> None:
         f"{number}|" for number in range(1001)
     )
     assert len(driver.take_calls()) == 2
+
+
+def test_each_pair_has_the_stored_values_even_if_emit_changes_them() -> None:
+    def emit(pair: Pair[list[str], str]) -> Output:
+        pair.left.append(pair.right)
+        return Output("".join(pair.left))
+
+    join = IntervalJoin("join", list[str], str, before=None, after=None, emit=emit)
+    driver = driver_for(
+        lambda message: (
+            join.right(message, message.text) if message.value else join.left(message, ["l"])
+        )
+    )
+    for value in ("a", "b", None, "c"):
+        driver.send("in", Message(value, key="k"))
+    assert [output.text for output in driver.take_outputs()] == ["la", "lb", "lc"]
 
 
 def test_an_invalid_value_is_reported_with_its_entry() -> None:

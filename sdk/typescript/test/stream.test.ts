@@ -103,6 +103,24 @@ test("a join with more partners than one call pairs emits each pair once", async
   expect([values.length, new Set(values).size, driver.takeCalls().length]).toEqual([2100, 2100, 3]);
 });
 
+test("each pair has the stored values, even if emit changes them", async () => {
+  const join = new IntervalJoin<object, object>("j", {
+    beforeMs: Infinity,
+    afterMs: Infinity,
+    emit: ({ left, right }) => ({ json: Object.assign(left, right) }),
+  });
+  const driver = drive((message) => join[message.topic as "left"](message, message.json()), {
+    on: ["left", "right"],
+  });
+  for (const [topic, field] of ["right a", "right b", "left l", "right c"].map((s) =>
+    s.split(" "),
+  )) {
+    await driver.send(topic!, { key: "k", json: { [field!]: 1 } });
+  }
+  const values = driver.takeOutputs().map((output) => output.value);
+  expect(values).toEqual(['{"l":1,"a":1}', '{"l":1,"b":1}', '{"l":1,"c":1}']);
+});
+
 test("an invalid declaration is rejected", () => {
   expect(() => new ValueState("a/b")).toThrow("free of slashes");
   expect(() => new ValueState("a", { ttlMs: 1 } as never)).toThrow('unknown field "ttlMs"');

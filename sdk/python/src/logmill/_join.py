@@ -140,7 +140,6 @@ class IntervalJoin(Owner, Generic[L, R]):
         """Pairs a record with as many of the other side as one call may, and stores it."""
         own, other = scan.own, scan.other
         name = self._entry(own.section, _ID, scan.id)
-        value = decode(own.codec, scan.data, name)
         last_ms = scan.id[0] + own.reach_ms
         expiry = Due.expiry(last_ms, TimeDomain.EVENT) if last_ms < U64_MAX else None
         outputs: list[Output] = []
@@ -157,6 +156,8 @@ class IntervalJoin(Owner, Generic[L, R]):
                 return Done(*outputs)
             passed, data = split_fields(entry.name, entry.value, 2)
             if not passed or passed.decode() >= name:
+                # Each pair gets its own copy, since `emit` may change it.
+                value = decode(own.codec, scan.data, name)
                 partner = decode(other.codec, data, entry.name)
                 if output := self._pair(scan, value, partner, other_ms):
                     size += size_of(output)

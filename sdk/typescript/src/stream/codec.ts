@@ -105,14 +105,17 @@ export function load<T>(codec: Codec<T>, name: string): T | undefined {
   return bytes && decode(codec, name, bytes);
 }
 
-export function store<T>(codec: Codec<T>, name: string, value: T, due: Due | undefined): void {
-  let data;
+/** Encodes a value, and names its entry in an error. */
+export function encode<T>(codec: Codec<T>, name: string, value: T): Bytes {
   try {
-    data = codec.encode(value);
+    return toBytes("an encoded value", codec.encode(value));
   } catch (cause) {
     throw withContext(`cannot encode entry ${name}`, cause);
   }
-  keyed.set(name, data, due);
+}
+
+export function store<T>(codec: Codec<T>, name: string, value: T, due: Due | undefined): void {
+  keyed.set(name, encode(codec, name, value), due);
 }
 
 function withContext(context: string, cause: unknown): Error {

@@ -12,7 +12,15 @@ import { checkFields, checkInteger, mismatch } from "../check.js";
 import type { Message } from "../message.js";
 import { type CheckedOutput, type Output, checkOutput, outputBytes } from "../output.js";
 import { Verdict } from "../verdict.js";
-import { CODEC_FIELDS, Codec, type CodecOptions, chooseCodec, decode, store } from "./codec.js";
+import {
+  CODEC_FIELDS,
+  Codec,
+  type CodecOptions,
+  chooseCodec,
+  decode,
+  encode,
+  store,
+} from "./codec.js";
 import { tuple } from "./composite.js";
 import { Due, type Timer, keyed } from "./keyed.js";
 import { MapKey, Owner, requireKey } from "./name.js";
@@ -66,16 +74,21 @@ interface Side {
   readonly timers: string;
   /** How much later than its records their partners may be. */
   readonly reachMs: number;
-  /** The cursor of a record's scan, which is empty once that is complete, and its value. */
-  readonly record: Codec<[cursor: string, value: unknown]>;
-  readonly timer: Codec<[isLate: boolean, cursor: string, value: unknown]>;
+  readonly codec: Codec<unknown>;
 }
+
+/** The cursor of a record's scan, which is empty once that is complete, and its encoded value. */
+const RECORD = tuple(Codec.text, Codec.bytes) as Codec<[cursor: string, data: Bytes]>;
+const TIMER = tuple(Codec.json<boolean>(), Codec.text, Codec.bytes) as Codec<
+  [isLate: boolean, cursor: string, data: Bytes]
+>;
 
 /** A record that scans the other side. */
 interface Scan {
   readonly key: Bytes;
   readonly id: [timeMs: number, position: string];
-  readonly value: unknown;
+  /** Its encoded value, which `emit` cannot change. */
+  readonly data: Bytes;
   readonly isLate: boolean;
   /** The last name that the scan has passed. */
   readonly cursor: string;
@@ -90,13 +103,11 @@ function createSide(
   options: CodecOptions<unknown> = {},
 ): Side {
   checkFields(`the ${side} side of ${name}`, options, CODEC_FIELDS);
-  const codec = chooseCodec(options);
   return {
     records: `${name}/${side}/`,
     timers: `${name}/resume/${side}/`,
     reachMs,
-    record: tuple(Codec.text, codec),
-    timer: tuple(Codec.json<boolean>(), Codec.text, codec),
+    codec: chooseCodec(options),
   };
 }
 
@@ -157,8 +168,8 @@ export class IntervalJoin<L, R> extends Owner {
   resume(timer: Timer): Verdict {
     const own = timer.name.startsWith(this.#left.timers) ? this.#left : this.#right;
     const id = requireKey(ID, own.timers, timer.name);
-    const [isLate, cursor, value] = decode(own.timer, timer.name, timer.value);
-    return this.#step(own, { key: timer.key, id, value, isLate, cursor, resumedAtMs: timer.atMs });
+    const [isLate, cursor, data] = decode(TIMER, timer.name, timer.value);
+    return this.#step(own, { key: timer.key, id, data, isLate, cursor, resumedAtMs: timer.atMs });
   }
 
   #opposite(side: Side): Side {
@@ -170,11 +181,12 @@ export class IntervalJoin<L, R> extends Owner {
     const timeMs = keyed.eventTimeMs();
     const isLate = other.reachMs !== Infinity && timeMs < keyed.watermarkMs();
     if (isLate && this.#late !== "emit") return rejectLate(this.#late);
+    const id: Scan["id"] = [timeMs, `${message.topic}/${message.partition}/${message.offset}`];
     return this.#step(own, {
       // Without a key, the broker fails the attempt at the first access to an entry.
       key: message.key ?? new Uint8Array(),
-      id: [timeMs, `${message.topic}/${message.partition}/${message.offset}`],
-      value,
+      id,
+      data: encode(own.codec, own.records + ID.format(id), value),
       isLate,
       // A time alone sorts before all names with that time.
       cursor: other.records + MapKey.integer.format(Math.max(timeMs - other.reachMs, 0)),
@@ -199,32 +211,34 @@ export class IntervalJoin<L, R> extends Owner {
           scan.resumedAtMs === undefined
             ? Math.max(keyed.processingTimeMs() - RESUME_LEAD_MS, 0)
             : scan.resumedAtMs + 1;
-        store(own.record, name, [cursor, scan.value], expiry);
+        store(RECORD, name, [cursor, scan.data], expiry);
         store(
-          own.timer,
+          TIMER,
           own.timers + ID.format(scan.id),
-          [scan.isLate, cursor, scan.value],
+          [scan.isLate, cursor, scan.data],
           Due.timer("processing", atMs),
         );
         return Verdict.done(outputs);
       }
-      const [passed, partner] = decode(other.record, entry.name, entry.value);
+      const [passed, data] = decode(RECORD, entry.name, entry.value);
+      const partner = decode(other.codec, entry.name, data);
       const output =
         passed === "" || passed >= name ? this.#pair(own, scan, partner, otherMs) : undefined;
       if (output) outputs.push(output);
       bytes += entry.value.length + (output ? outputBytes(output) : 0);
       cursor = entry.name;
     }
-    store(own.record, name, ["", scan.value], expiry);
+    store(RECORD, name, ["", scan.data], expiry);
     return Verdict.done(outputs);
   }
 
   #pair(
     own: Side,
-    { key, id, value, isLate }: Scan,
+    { key, id, data, isLate }: Scan,
     partner: unknown,
     partnerMs: number,
   ): CheckedOutput | undefined {
+    const value = decode(own.codec, own.records + ID.format(id), data);
     const output = this.#emit(
       own === this.#left
         ? {
