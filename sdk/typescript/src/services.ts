@@ -1,6 +1,6 @@
 /** The log, the clock, random numbers, state and claims. */
 
-import { type Bytes, type Data, toBytes, toText } from "./bytes.js";
+import { type Bytes, type Data, byteLength, toBytes, toText } from "./bytes.js";
 import { checkInteger, checkString } from "./check.js";
 import { format } from "./format.js";
 import { callHost, consumerHost, host } from "./host.js";
@@ -108,6 +108,8 @@ export interface Position {
 /** Whether an idempotency key is new, or else the record that claimed it within the deployment's window. */
 export type Claim = { readonly isFirst: true } | { readonly isFirst: false; readonly by: Position };
 
+const CLAIM_KEY_BYTES_MAX = 1 << 10;
+
 /** Lets a consumer do something only once. */
 export const idempotency = {
   /**
@@ -118,8 +120,11 @@ export const idempotency = {
    * attempt, and repeats it once that record has its outcome.
    */
   claimKey(key: string): Claim {
-    if (checkString("an idempotency key", key) === "") {
-      throw new TypeError("an idempotency key must not be empty");
+    const bytes = byteLength(checkString("an idempotency key", key));
+    if (bytes === 0 || bytes > CLAIM_KEY_BYTES_MAX) {
+      throw new RangeError(
+        `an idempotency key must have 1 to ${CLAIM_KEY_BYTES_MAX} bytes, got ${bytes}`,
+      );
     }
     return consumerHost("claims").claimKey(key);
   },

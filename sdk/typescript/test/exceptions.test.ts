@@ -1,4 +1,4 @@
-import { ValueState, Verdict, http, keyed, state } from "@logmill/module";
+import { ValueState, Verdict, http, idempotency, keyed, state } from "@logmill/module";
 import { expect, test } from "vitest";
 import { z } from "zod";
 
@@ -104,6 +104,8 @@ test.each<[string, () => unknown]>([
   ['undefined in field "1" has no JSON form', () => Verdict.done({ json: [1, undefined] })],
   ["must be free of lone surrogates", () => Verdict.done({ key: "a😀".slice(0, 2) })],
   ["a state key must be free of lone surrogates", () => state.set("\ud800", "")],
+  ["must have 1 to 1024 bytes, got 1026", () => idempotency.claimKey("é".repeat(513))],
+  ["a key must have at most 1024 bytes", () => state.get("k".repeat(1025))],
   ["a reason must be a string", () => Verdict.drop(undefined as never)],
   ["max must be an integer of at least 1", () => keyed.scan("", { max: 0 })],
   ["fetch is not available in a module", () => fetch("http://localhost")],

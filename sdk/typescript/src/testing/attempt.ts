@@ -56,7 +56,10 @@ export class Attempt {
   }
 
   readonly consumer: ConsumerHost = {
-    get: (key) => this.#memory.get(key),
+    get: (key) => {
+      this.#checkSize("a key", byteLength(key), NAME_BYTES_MAX);
+      return this.#memory.get(key);
+    },
     set: (key, value) => this.#changeState(key, value),
     delete: (key) => this.#changeState(key, undefined),
     claimKey: (key) => this.#memory.claimKey(key),
