@@ -80,17 +80,13 @@ impl Selection {
 fn key_pair(key: &[u8]) -> (&'static str, String) {
     match std::str::from_utf8(key) {
         Ok(key) => ("key", key.to_owned()),
-        Err(_) => {
-            let digits: Vec<String> = key.iter().map(|byte| format!("{byte:02x}")).collect();
-            ("key_hex", digits.concat())
-        }
+        Err(_) => ("key_hex", hex::encode(key)),
     }
 }
 
-fn from_hex(hex: &str) -> Result<Bytes, ErrorResponse> {
-    let byte = |at: usize| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..hex.len()).step_by(2).map(byte).collect();
-    bytes.map(Bytes::from).ok_or_else(|| ErrorResponse::bad(format!("invalid key_hex {hex:?}")))
+fn from_hex(text: &str) -> Result<Bytes, ErrorResponse> {
+    let invalid = |_| ErrorResponse::bad(format!("invalid key_hex {text:?}"));
+    hex::decode(text).map(Bytes::from).map_err(invalid)
 }
 
 /// The conditions that have the same name in a query and on the command line.
