@@ -53,6 +53,20 @@ export class Probe extends Greeter {
 }
 "#;
 
+/// The project's test runner bundles the SDK, whose frames must still be told from the author's.
+const TRACE_TEST: &str = r#"
+import { TestDriver } from "@logmill/module/testing";
+import { expect, test } from "vitest";
+import Greeter from "./index.js";
+
+test("a failure has the author's line", async () => {
+  const driver = new TestDriver(Greeter, { on: ["names"] });
+  const { detail } = await driver.send("names", { value: new Uint8Array([0xff]) });
+  expect(detail).toMatch(/^.* \(src\/index.js:\d+\)\n/);
+  expect(detail).not.toContain("vendor");
+});
+"#;
+
 #[tokio::test]
 #[ignore = "needs python3"]
 async fn new_python_projects_pass_their_tests_and_deploy() {
@@ -90,6 +104,8 @@ async fn new_javascript_projects_pass_their_tests_and_deploy() {
     require("npm");
     let project = Project::new("js").await;
     project.check_kinds(&["npm test"]).await;
+    fs::write(project.dir.join("src/trace.test.js"), TRACE_TEST).unwrap();
+    project.shell("npm test").await;
     project.check_probe("src/index.js", "src/probe.js", NODE_PROBE).await;
     if soaks() {
         Box::pin(assert_expected_outputs("js-redactor", "redact", "tickets.ndjson")).await;

@@ -47,10 +47,10 @@ const V8_FRAME = /^\s+at (?:async )?(?:(.*?) \()?(.+?):(\d+)(?::(\d+))?\)?$/;
 const SPIDERMONKEY_FRAME = /^(?:async\*)?([^@]*)@(.+):(\d+):(\d+)$/;
 
 /** Returns the frames of a stack that have a source, innermost first. */
-export function parseStack(stack: string): Frame[] {
+export function parseStack(stack: string, locator = locate): Frame[] {
   return stack.split("\n").flatMap((text) => {
     const match = V8_FRAME.exec(text) ?? SPIDERMONKEY_FRAME.exec(text);
-    const location = match && locate(match[2]!, Number(match[3]), Number(match[4] ?? 1));
+    const location = match && locator(match[2]!, Number(match[3]), Number(match[4] ?? 1));
     if (!location) return [];
     // The bundler names the wrapper of a CommonJS file by its path, and SpiderMonkey a closure by its parents.
     const name = match[1]?.replace(/[/<]+$/, "") ?? "";

@@ -4,11 +4,11 @@ import { isPromise } from "../check.js";
 import { type Host, replaceHost } from "../host.js";
 import { replaceGlobals } from "../runtime/globals.js";
 import { settle } from "../runtime/settle.js";
-import { type Location, setLocator } from "../runtime/trace.js";
+import { type Location, parseStack, setLocator } from "../runtime/trace.js";
 
 /** A promise that is pending for this long counts as stuck, so that it cannot block later tests. */
 const WAIT_MS = 3000;
-const SDK_CODE = toPath(new URL("..", import.meta.url).href);
+const SDK_CODE = findSdk();
 
 let isBusy = false;
 
@@ -37,6 +37,12 @@ export function withHost<T>(host: Host, work: () => T): T {
 function toPath(file: string): string {
   const path = file.startsWith("file://") ? decodeURI(file.slice("file://".length)) : file;
   return path.replaceAll("\\", "/").replace(/^\/(\w:)/, "$1");
+}
+
+/** Returns the SDK's directory as stacks name it. `import.meta.url` may be that of a bundle. */
+function findSdk(): string {
+  const [frame] = parseStack(new Error().stack ?? "", (file, line) => ({ file, line }));
+  return toPath(frame?.file ?? import.meta.url).replace(/(testing\/)?[^/]*$/, "");
 }
 
 /** The test runner has already applied its source maps. */
