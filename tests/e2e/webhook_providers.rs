@@ -77,6 +77,33 @@ async fn deliver_with(
     http(broker, &request, &headers, body.as_bytes()).await
 }
 
+#[tokio::test]
+async fn anonymous_access_does_not_replace_a_signature() {
+    let broker = Broker::start(PROGRAM).await;
+    create_topic(&broker, "stripe").await;
+    broker.create_topic("open", 1).await;
+    let post = "POST /topics/stripe/records";
+    // A client that may not produce does not learn that the topic has a secret.
+    http(&broker, post, &[], b"{}").await.rejected(401, "requires a token");
+
+    broker.run("token create anonymous --allow produce").await.ok();
+    http(&broker, post, &[], b"{}").await.rejected(401, "missing signature");
+    assert_eq!(http(&broker, post, &[("authorization", "Bearer ")], b"{}").await.status, 401);
+    assert!(stored(&broker, "stripe").await.is_empty());
+
+    assert_eq!(http(&broker, "POST /topics/open/records", &[], b"{}").await.status, 200);
+    assert_eq!(
+        deliver(&broker, "stripe", now_seconds(), r#"{"id":"1","type":"t","team":"a"}"#)
+            .await
+            .status,
+        200
+    );
+    let bearer = format!("Bearer {}", broker.token());
+    assert_eq!(http(&broker, post, &[("authorization", &bearer)], b"{}").await.status, 200);
+    broker.run("produce stripe v").await.ok();
+    assert_eq!(stored(&broker, "stripe").await.len(), 3);
+}
+
 fn now_seconds() -> u64 {
     clock::now().0 / 1000
 }

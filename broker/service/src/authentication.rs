@@ -177,6 +177,22 @@ impl Peer {
         Ok((Caller::new(self, shard, Credential::Signature(token)), verified))
     }
 
+    /// Authorizes producing over HTTP with neither a token nor a signature. A topic with a webhook secret
+    /// denies that even if anonymous clients may produce to it: a forger could simply omit the signature.
+    ///
+    /// # Errors
+    /// Unauthenticated.
+    pub fn authorize_unsigned(&self, shard: &Arc<Shard>, topic: &TopicName) -> Result<()> {
+        if !shard.engine.topics().has_webhook_secret(topic) {
+            return Ok(());
+        }
+        self.deny(shard, UNAUTHENTICATED, Some(format!("topic {topic}")));
+        let text = format!(
+            "missing signature: topic {topic} has a webhook secret; sign the request, send `Authorization: Bearer TOKEN`, or use `logmill produce`"
+        );
+        Err(Fault::new(ErrorCode::Unauthenticated, text))
+    }
+
     /// Counts and audits a request without valid credentials.
     pub fn authentication_failed(&self, shard: &Arc<Shard>) {
         self.deny(shard, UNAUTHENTICATED, None);

@@ -81,6 +81,12 @@ impl Topics {
         Ok(Some((*scheme, scheme.key(&secret)?)))
     }
 
+    /// Whether a topic exists and has a webhook secret, even one that cannot be decrypted.
+    #[must_use]
+    pub fn has_webhook_secret(&self, name: &TopicName) -> bool {
+        self.db.views.catalog().topic(name).is_some_and(|topic| topic.webhook.is_some())
+    }
+
     /// The topics whose webhook secret cannot be decrypted.
     pub(crate) fn unreadable_webhook_secrets(&self) -> Vec<TopicName> {
         let catalog = self.db.views.catalog();

@@ -60,6 +60,7 @@ pub(super) fn produce() -> OperationBuilder {
     let text = "Appends records in one commit: all of them are stored, or none. The response is \
         sent when they are durable. The token needs the right `produce`.\n\n\
         A topic with a webhook secret also accepts deliveries from that provider without a token. \
+        It denies an unsigned request without a token, even if anonymous clients may produce. \
         A delivery is one record, whose idempotency key is the provider's delivery ID. It is \
         rejected if it sets what the signature does not cover, such as `ttl`, `deliver-at`, \
         `tombstone` or the `ce-` headers.";

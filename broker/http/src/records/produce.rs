@@ -1,7 +1,7 @@
 //! `POST /topics/T/records`: appends the records in one commit and responds once they are durable.
 
 use axum::extract::Request;
-use axum::http::header::{AUTHORIZATION, HeaderValue};
+use axum::http::header::HeaderValue;
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Extension, Json};
@@ -36,8 +36,9 @@ pub(super) async fn produce(
 ) -> Result<Response, Failure> {
     let topic = parse_topic(&topic)?;
     let (head, body) = request.into_parts();
+    let has_token = !visitor.bearer_token(&head.headers).await?.is_empty();
     // A token takes precedence over a signature, which a proxy may have added.
-    let is_signed = is_signed(&head.headers) && !head.headers.contains_key(AUTHORIZATION);
+    let is_signed = !has_token && is_signed(&head.headers);
     let max = Form::from_headers(&head.headers).bytes_max();
     let (caller, provider, (body, mut memory)) = if is_signed {
         // Reported after the body, so that the sender is ready to read a redirect.
@@ -55,7 +56,11 @@ pub(super) async fn produce(
         caller.authorize("produce", &Permission::Topic(Right::Produce, &topic))?;
         (caller, None, receive(body, max, &visitor.peer.requests).await?)
     };
-    let now = visitor.locate(Some(&topic)).await?.now();
+    let shard = visitor.locate(Some(&topic)).await?;
+    if !has_token && !is_signed {
+        visitor.peer.authorize_unsigned(&shard, &topic)?;
+    }
+    let now = shard.now();
     let writer = caller.writer(&topic)?;
     let partitions = writer.partitions(None).await?;
     let is_small = body.len() <= INLINE_BYTES_MAX;
