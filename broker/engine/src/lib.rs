@@ -59,7 +59,7 @@ pub use crate::modules::crash_reports::report_crash;
 pub use crate::options::Options;
 pub use crate::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
 pub use crate::precompile::compile_ahead;
-pub use crate::principal::{Principal, Token};
+pub use crate::principal::{MissingGrants, Principal, Token};
 pub use crate::queues::QueuedRecord;
 pub use crate::rebuild::Rebuilds;
 pub use crate::replay::Replays;

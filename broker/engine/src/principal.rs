@@ -5,9 +5,11 @@
 //! resolved them.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
 
+use itertools::Itertools as _;
 use logmill_model::{
     DeploymentName, DeploymentSpec, ResourceKind, Right, Rights, Timestamp, TokenName, TopicName,
 };
@@ -105,13 +107,17 @@ impl Principal {
         Error::Forbidden { token: self.name().to_owned(), right, resource: resource.to_owned() }
     }
 
-    /// The error for a principal that may not read a deployment's state. It names all that the right must
-    /// cover, but no topic.
+    /// The error for a principal that may not read a deployment's state. It lists the missing grants,
+    /// unless that would reveal a topic or deployment.
     #[must_use]
-    pub fn state_denial(&self, name: &DeploymentName) -> Error {
-        let resource = format!(
-            "deployment {name}, or on one of its source and output topics, former sources or tables"
-        );
+    pub fn state_denial(&self, name: &DeploymentName, missing: &MissingGrants) -> Error {
+        let resource = if missing.is_hidden || missing.is_empty() {
+            format!(
+                "deployment {name}, or on one of its source and output topics, former sources or tables (after a denied state read, `logmill audit` lists the missing grants)"
+            )
+        } else {
+            format!("deployment {name} or its topics ({missing})")
+        };
         self.denial(Right::ReadState, &resource)
     }
 
@@ -186,41 +192,71 @@ impl Principal {
         Ok(())
     }
 
-    /// Whether it may read a deployment's state and timers.
-    pub(crate) fn covers_state(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
-        self.covers_active_version(catalog, name)
-            && self.covers_inputs(catalog, name, Right::ReadState)
+    /// The grants that it lacks to read the state and timers of an existing deployment.
+    pub(crate) fn missing_state_grants(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+    ) -> MissingGrants {
+        let mut missing = MissingGrants::default();
+        self.check_active_version(catalog, name, &mut missing);
+        self.check_inputs(catalog, name, Right::ReadState, &mut missing);
+        missing
     }
 
-    fn covers_active_version(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
-        let version = catalog.active_version(name).into_iter();
-        let mut used = version.flat_map(|version| version.settings.sources_and_outputs());
-        self.may_read_state(name) && used.all(|topic| self.allows(Right::ReadState, topic))
+    /// Checks for `read-state` on a deployment's name, sources and outputs.
+    fn check_active_version(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        missing: &mut MissingGrants,
+    ) {
+        let right = Right::ReadState;
+        if !self.allows_name(right, ResourceKind::Deployment, name.as_str()) {
+            missing.add(right, ResourceKind::Deployment, name.as_str(), self.is_granted(name));
+        }
+        let Some(version) = catalog.active_version(name) else {
+            // A denial must be the same as for another tenant's deployment.
+            missing.is_hidden = true;
+            return;
+        };
+        for topic in version.settings.sources_and_outputs() {
+            if !self.allows(right, topic) {
+                missing.add(right, ResourceKind::Topic, topic.as_str(), self.sees(topic));
+            }
+        }
     }
 
-    /// Whether it has `consume` or `right` on every topic that was ever among the sources or tables of a
+    /// Checks for `consume` or `right` on every topic that was ever among the sources or tables of a
     /// stream module, since the state may hold data of each. For a timers topic among them, it must also be
     /// allowed to read the state of its module. Modules may read each other's timers.
-    fn covers_inputs(&self, catalog: &Catalog, name: &DeploymentName, right: Right) -> bool {
+    fn check_inputs(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        right: Right,
+        missing: &mut MissingGrants,
+    ) {
         let mut seen = BTreeSet::new();
         let mut pending = vec![(name.clone(), right)];
         while let Some((name, right)) = pending.pop() {
             let inputs = catalog.inputs_of_all_versions(&name);
             let rights = [Right::Consume, right];
             if inputs.is_truncated && !rights.iter().any(|right| self.allows_everywhere(*right)) {
-                return false;
+                missing.add(right, ResourceKind::Topic, "*", true);
             }
             for topic in &inputs.topics {
-                let owner = catalog.timers_owner(topic).filter(|owner| seen.insert(owner.clone()));
-                let is_allowed = rights.iter().any(|right| self.allows(*right, topic))
-                    && owner.iter().all(|owner| self.covers_active_version(catalog, owner));
-                if !is_allowed {
-                    return false;
+                if !rights.iter().any(|right| self.allows(*right, topic)) {
+                    missing.add(right, ResourceKind::Topic, topic.as_str(), self.sees(topic));
                 }
-                pending.extend(owner.map(|owner| (owner, Right::ReadState)));
+                if let Some(owner) = catalog.timers_owner(topic)
+                    && seen.insert(owner.clone())
+                {
+                    self.check_active_version(catalog, &owner, missing);
+                    pending.push((owner, Right::ReadState));
+                }
             }
         }
-        true
     }
 
     /// Requires the right to read the state of each stream module whose timers topic is among these.
@@ -229,11 +265,13 @@ impl Principal {
         catalog: &Catalog,
         topics: impl IntoIterator<Item = &'a TopicName>,
     ) -> Result<(), Error> {
-        let mut owners = topics.into_iter().filter_map(|topic| catalog.timers_owner(topic));
-        match owners.find(|owner| !self.covers_state(catalog, owner)) {
-            Some(owner) => Err(self.state_denial(&owner)),
-            None => Ok(()),
+        for owner in topics.into_iter().filter_map(|topic| catalog.timers_owner(topic)) {
+            let missing = self.missing_state_grants(catalog, &owner);
+            if !missing.is_empty() {
+                return Err(self.state_denial(&owner, &missing));
+            }
         }
+        Ok(())
     }
 
     /// Authorizes running a version on its tables, and on the timers topics of other deployments.
@@ -258,8 +296,10 @@ impl Principal {
         catalog: &Catalog,
         name: &DeploymentName,
     ) -> Result<(), Error> {
+        let mut missing = MissingGrants::default();
         // A principal that may deploy on a topic can read it through a module.
-        self.covers_inputs(catalog, name, Right::Deploy).then_some(()).ok_or_else(|| {
+        self.check_inputs(catalog, name, Right::Deploy, &mut missing);
+        missing.is_empty().then_some(()).ok_or_else(|| {
             self.denial(Right::Consume, &format!("a current or former source or table of {name}"))
         })
     }
@@ -328,6 +368,35 @@ fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>)
 
 fn private_webhook_url(settings: &DeploymentSpec) -> Option<&str> {
     settings.webhook().filter(|webhook| webhook.allow_private).map(|webhook| webhook.url.as_str())
+}
+
+/// The grants that a principal lacks. Its text may name other tenants' topics, so only
+/// [`Principal::state_denial`] shows it to that principal.
+#[derive(Debug, Default)]
+pub struct MissingGrants {
+    /// Each as `RIGHT:KIND:NAME`.
+    grants: BTreeSet<String>,
+    /// Whether they reveal a topic or deployment that the principal may not see.
+    is_hidden: bool,
+}
+
+impl MissingGrants {
+    /// Whether no grant is missing.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.grants.is_empty()
+    }
+
+    fn add(&mut self, right: Right, kind: ResourceKind, name: &str, is_visible: bool) {
+        self.grants.insert(format!("{right}:{kind}:{name}"));
+        self.is_hidden |= !is_visible;
+    }
+}
+
+impl fmt::Display for MissingGrants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "missing grants: {}", self.grants.iter().join(" "))
+    }
 }
 
 /// A token that a client has presented.

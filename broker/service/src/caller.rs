@@ -336,7 +336,19 @@ impl Context {
         } else {
             self.verify().and_then(|()| Ok(permission.check(self.principal(), self.engine())?))
         };
-        authorized.inspect_err(|fault| self.audit_denial(operation, permission, fault))
+        authorized.inspect_err(|fault| match permission {
+            // The fault may omit the missing grants. Only administrators read the audit log.
+            Permission::State(name) if fault.code == ErrorCode::Forbidden => {
+                let missing =
+                    self.engine().deployments().missing_state_grants(self.principal(), name);
+                let mut audit = self.audit(operation, permission.to_string());
+                if !missing.is_empty() {
+                    audit.prepend_detail(&missing.to_string());
+                }
+                audit.deny(fault.code);
+            }
+            _ => self.audit_denial(operation, permission, fault),
+        })
     }
 
     /// Logs a fault if it is a denial.

@@ -57,7 +57,7 @@ pub enum Permission<'a> {
 }
 
 impl Permission<'_> {
-    /// A denial names only resources that the request itself names.
+    /// A denial names only resources that the request itself names, or that the principal may see.
     pub(crate) fn check(&self, principal: &Principal, engine: &Engine) -> Result<(), Error> {
         if principal.is_administrator() {
             return Ok(());
@@ -102,11 +102,7 @@ impl Permission<'_> {
                 deployment(Deploy, name)?;
                 topics(Deploy, &engine.deployments().topics_of_all_versions(name))
             }
-            Self::State(name) => {
-                let is_allowed =
-                    principal.may_read_state(name) && covers_state(principal, engine, name);
-                is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name))
-            }
+            Self::State(name) => authorize_state(principal, engine, name),
             Self::Queue(right, name) | Self::LocalQueue(right, name) => {
                 match right {
                     // Sending to a queue is producing to its topic.
@@ -151,11 +147,21 @@ impl Permission<'_> {
     }
 }
 
-/// Whether a principal's topic grants allow reading a deployment's state.
-fn covers_state(principal: &Principal, engine: &Engine, name: &DeploymentName) -> bool {
-    if !engine.deployments().topics_of(name).is_empty() {
-        return engine.deployments().is_state_readable(principal, name);
-    }
+/// Authorizes reading a deployment's state.
+fn authorize_state(
+    principal: &Principal,
+    engine: &Engine,
+    name: &DeploymentName,
+) -> Result<(), Error> {
+    let exists = !engine.deployments().topics_of(name).is_empty();
+    let missing = engine.deployments().missing_state_grants(principal, name);
+    let is_allowed = principal.may_read_state(name)
+        && if exists { missing.is_empty() } else { covers_unknown(principal, engine, name) };
+    is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name, &missing))
+}
+
+/// Whether a principal's topic grants allow a state read for a deployment that this shard does not have.
+fn covers_unknown(principal: &Principal, engine: &Engine, name: &DeploymentName) -> bool {
     // Only the deployment's shard knows its topics.
     let missing = engine.redirect(Error::UnknownDeployment(name.clone()));
     matches!(missing, Error::OtherShard { .. })

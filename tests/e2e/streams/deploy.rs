@@ -1,7 +1,7 @@
 //! Deploying and operating stream modules: their lanes, their timers topic and their description.
 
 use logmill_client::{Deployed, World};
-use logmill_tests::{Broker, CommandResult, Connector, guest, scrape};
+use logmill_tests::{Broker, CommandResult, Connector, guest, scrape, until};
 
 use crate::PROGRAM;
 
@@ -96,7 +96,7 @@ async fn timers_need_the_right_to_read_state_and_tables_the_right_to_consume() {
 
     let grants = "--grant consume:topic:* --grant read-state:topic:other";
     let consumer = broker.with_token("consumer", grants).await;
-    let denial = "read-state right on deployment shop.s, or on one of its source and output topics";
+    let denial = "deployment shop.s or its topics (missing grants: read-state:topic:shop.in)";
     consumer.run("consume shop.s.timers").await.rejected(1, denial);
     let grants = "--grant consume:topic:* --grant read-state:topic:shop.*";
     broker.with_token("auditor", grants).await.run("consume shop.s.timers").await.ok();
@@ -131,6 +131,44 @@ async fn state_and_timers_need_a_right_on_former_sources_and_tables() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn all_missing_grants_for_state_are_listed_without_revealing_topics() {
+    let broker = Broker::start(PROGRAM).await;
+    deploy(&broker, "s", "--on in former --out out --table rates").await;
+    deploy(&broker, "s", "--on in --out out --table rates --yes").await;
+    let read = "module state s ls";
+    let grants = "read-state:deployment:s read-state:topic:former read-state:topic:in \
+                  read-state:topic:out read-state:topic:rates";
+    let list = format!("missing grants: {grants}");
+    let producer =
+        broker.with_token("producer", "--allow produce --grant consume:deployment:s").await;
+    producer.run(read).await.rejected(1, &format!("({list})"));
+
+    // The first sees only one of the topics, and the second does not see the deployment.
+    for (name, flags) in [
+        ("web", "--grant produce:topic:in --grant consume:deployment:s"),
+        ("other", "--allow produce --grant consume:deployment:other"),
+    ] {
+        let token = broker.with_token(name, flags).await;
+        let denied = token.run(read).await;
+        assert!(!denied.stderr.contains("read-state:"), "{denied}");
+        assert_eq!(
+            denied.stderr.replace("deployment s,", "deployment none,"),
+            token.run("module state none ls").await.stderr
+        );
+        denied.rejected(1, "`logmill audit` lists the missing grants");
+        until("the audit log has the grants", async || {
+            let log = broker.run("audit -o json").await.ok().stdout;
+            log.lines().any(|line| line.contains(name) && line.contains(&list)).then_some(())
+        })
+        .await;
+    }
+
+    let flags = format!("--grant {}", grants.replace(' ', " --grant "));
+    broker.running("s").await;
+    broker.with_token("reader", &flags).await.run(read).await.ok();
 }
 
 #[tokio::test]

@@ -22,15 +22,19 @@ use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_READY_WAIT;
 use crate::state_value::lane_label;
 use crate::supervisor::deployment::Deployment;
-use crate::{Error, Principal};
+use crate::{Error, MissingGrants, Principal};
 use outcome::Lookup;
 use page::{PagePosition, PageQuery, QueriedLane};
 
 impl Deployments {
-    /// Whether a principal may read the state of an existing deployment.
+    /// The grants that a principal lacks to read the state of an existing deployment.
     #[must_use]
-    pub fn is_state_readable(&self, principal: &Principal, name: &DeploymentName) -> bool {
-        principal.covers_state(&self.db.views.catalog(), name)
+    pub fn missing_state_grants(
+        &self,
+        principal: &Principal,
+        name: &DeploymentName,
+    ) -> MissingGrants {
+        principal.missing_state_grants(&self.db.views.catalog(), name)
     }
 
     /// A page of a module's state. It includes every commit that was durable when the call began.
