@@ -16,9 +16,11 @@
 //! broker does: it passes records of several topics, fires timers, applies verdicts and returns
 //! HTTP responses. Stream modules need it.
 
+mod checks;
 mod driver;
 mod entries;
 mod reply;
+mod times;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -184,6 +186,7 @@ pub(crate) fn now_ms() -> u64 {
 }
 
 pub(crate) fn state_get(key: &str) -> Option<Vec<u8>> {
+    entries::check_state_key(key);
     with_state(|state| state.state.get(key).cloned())
 }
 
@@ -204,6 +207,7 @@ pub(crate) fn state_delete(key: &str) {
 }
 
 pub(crate) fn claim_key(key: &str) -> Claim {
+    entries::check_claim(key);
     assert!(!key.is_empty(), "an empty key was claimed; a broker would fail the attempt");
     with_state(|state| match state.claimed.get(key) {
         Some(by) => Claim::Seen(by.clone()),
@@ -226,6 +230,7 @@ pub(crate) fn http_send(request: Request) {
 
 /// SplitMix64, one byte per step.
 pub(crate) fn random_bytes(count: u32) -> Vec<u8> {
+    entries::check_random(count);
     with_state(|state| {
         let mut next = || {
             state.random = state.random.wrapping_add(0x9e37_79b9_7f4a_7c15);

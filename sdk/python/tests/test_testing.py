@@ -155,3 +155,9 @@ def test_settings_are_parsed_or_reported() -> None:
 
 def test_the_limit_of_a_state_key_applies_to_reads() -> None:
     assert failure_of(lambda _: state.get("k" * 1025)).reason == "state-limit"
+
+
+def test_a_control_header_that_is_copied_from_the_input_is_not_checked() -> None:
+    driver = driver_for(lambda message: Done(Output(headers=message.headers)))
+    headers = {"ttl": "forever", "deliver-at": "noon"}
+    assert isinstance(driver.send("in", Message(headers=headers)), Done)

@@ -56,7 +56,7 @@ export function checkRoutes(outputs: unknown): CheckedOutput[] {
   return Array.from(outputs, checkOutput);
 }
 
-/** The size that counts toward the limit for the outputs of a call. */
+/** The bytes of an output's topic, key, value and headers. */
 export function outputBytes({ topic, key, value, headers }: CheckedOutput): number {
   return [topic, key, value, ...headers.flat()].reduce((sum, data) => sum + byteLength(data), 0);
 }

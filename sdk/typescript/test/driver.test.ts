@@ -135,6 +135,12 @@ test("a module cannot catch a limit", async () => {
   );
 });
 
+test("a control header that is copied from the input is not checked", async () => {
+  const driver = drive(({ headers }) => Verdict.done({ headers }));
+  const headers = { ttl: "forever", "deliver-at": "noon" };
+  expect((await driver.send("in", { headers })).kind).toBe("done");
+});
+
 test("a test cannot overlook a failure or a missing await", async () => {
   const driver = drive((message) => message.json());
   const sent = driver.send("in", { value: "{" });

@@ -108,8 +108,14 @@ class Conformance(StreamModule):
                 return DeadLetter(reason)
             case ["drop", reason]:
                 return Drop(reason)
-            case ["emit", topic, value]:
-                return Done(Output(value, topic=topic))
+            case ["emit", topic, value, *headers]:
+                return Done(Output(value, topic=topic, headers=dict(*headers)))
+            case ["pad", "value", size]:
+                return Done(Output(bytes(size), topic="out"))
+            case ["pad", "name", size]:
+                return Done(Output(topic="out", headers={"h" * size: ""}))
+            case ["pad", "headers", size]:
+                return Done(Output(topic="out", headers=[("h", "")] * size))
             case [name, number] if name in self.windows:
                 return self.windows[name].add(number)
             case ["echo" | "describe" | "header" | "left" | "right", *_]:
@@ -203,9 +209,10 @@ class Conformance(StreamModule):
                 SCORES.set(key, number)
             case ["scores.delete", key]:
                 SCORES.delete(key)
-            case ["http", method, path, body, reply_to]:
-                url = self.config["url"] + path
-                http.send(method, url, headers={"x-test": "yes"}, body=body, reply_to=reply_to)
+            case ["http", method, path, body, reply_to, *more]:
+                url = self.config["url"] + path if path.startswith("/") else path
+                headers = {"x-test": "yes", **dict(*more)}
+                http.send(method, url, headers=headers, body=body, reply_to=reply_to)
             case _:
                 raise ValueError(f"unknown command {command}")
 

@@ -515,6 +515,23 @@ fn the_driver_fails_attempts_as_the_broker_does() {
     assert_eq!(driver.entries("k").len(), 0);
 }
 
+/// The other SDKs raise an exception for these mistakes, so the scenarios cannot have them.
+#[test]
+fn the_driver_limits_claims_and_random_bytes() {
+    let handle = |message: Message| {
+        match message.value_text()? {
+            "random" => assert!(!random::bytes((1 << 20) + 1).is_empty()),
+            key => assert_eq!(idempotency::claim_key(key), Claim::First),
+        }
+        done()
+    };
+    let mut driver = driver(&["in"], handle, |_| done());
+    for value in ["", "k".repeat(1025).as_str(), "random"] {
+        driver.send("in", Message::new(value));
+    }
+    assert_eq!(reasons(&mut driver), ["missing-key", "invalid-output", "trap"]);
+}
+
 /// Sends a request for each new value, and is only done at its second attempt.
 struct Caller;
 

@@ -5,30 +5,31 @@ use std::mem;
 use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
 
+use super::checks::Checks;
 use super::entries::Attempt;
 use super::reply::Pending;
+use super::times::parse_time_ms;
 use super::{Response, TestHost, with_state};
 use crate::http::Request;
 use crate::stream::{StreamModule, TimeDomain, Timer, as_ms};
-use crate::{Consumer, Context, Message, Output, Position, Result, Verdict};
+use crate::{Consumer, Context, Header, Message, Output, Position, Result, Verdict};
 
 /// 2030-01-01T00:00:00Z: later than the event times of most tests, and the start of most windows.
 const START_MS: u64 = 1_893_456_000_000;
 /// An event time that is further ahead of its record's append time moves no watermark.
 const FUTURE_MS_MAX: u64 = 60_000;
-const OUTPUT_BYTES_MAX: usize = 4 << 20;
 /// The topic in the position of a timer.
 const TIMERS_TOPIC: &str = "test.timers";
 
 /// The source of a record's event time, like a deployment's `event_time`. Times are whole milliseconds
-/// since the Unix epoch.
+/// since the Unix epoch, or RFC 3339.
 #[derive(Debug, Clone, Copy)]
 pub enum EventTime {
     /// The record's create time. Use it for `upstream` too.
     CreateTime,
     /// The first header of this name.
     Header(&'static str),
-    /// The number at this JSON pointer into the value. Needs the feature `json`.
+    /// The time at this JSON pointer into the value. Needs the feature `json`.
     #[cfg(feature = "json")]
     Json(&'static str),
     /// What this function returns.
@@ -37,14 +38,13 @@ pub enum EventTime {
 
 impl EventTime {
     fn extract(self, message: &Message) -> Result<u64> {
+        let parse = |bytes: &[u8]| parse_time_ms(bytes).context("not milliseconds or RFC 3339");
         match self {
             Self::CreateTime => Ok(message.create_time_ms),
-            Self::Header(name) => {
-                Ok(message.header_text(name).context("no such header")?.parse()?)
-            }
+            Self::Header(name) => parse(message.header(name).context("no such header")?),
             #[cfg(feature = "json")]
             Self::Json(pointer) => match message.json::<serde_json::Value>()?.pointer(pointer) {
-                Some(serde_json::Value::String(text)) => Ok(text.parse()?),
+                Some(serde_json::Value::String(text)) => parse(text.as_bytes()),
                 found => found.and_then(serde_json::Value::as_u64).context("no such number"),
             },
             Self::With(extract) => extract(message),
@@ -126,6 +126,7 @@ pub struct Call {
 /// - A record or timer that is not done changes nothing, and is not retried until you call
 ///   [`retry`](Self::retry). A panic of the module is a panic of the test.
 /// - The module reads the replies to its requests, but not its outputs.
+/// - Outputs and requests are checked as in the broker, except that all hosts and secrets are granted.
 ///
 /// It contains a [`TestHost`], so create only one of either at a time.
 #[derive(Debug)]
@@ -473,7 +474,8 @@ impl<M> TestDriver<M> {
             with_state(|state| state.state = self.states.remove(topic).unwrap_or_default());
         }
         let handle = self.handle;
-        let result = self.attempt(attempt, position, |module| handle(module, message.clone()));
+        let result = self
+            .attempt(attempt, position, &message.headers, |module| handle(module, message.clone()));
         if is_consumer {
             self.states.insert(topic.clone(), self.host.state());
         }
@@ -501,7 +503,7 @@ impl<M> TestDriver<M> {
         let position =
             Position { topic: TIMERS_TOPIC.into(), partition: 0, offset: self.timers_fired };
         self.timers_fired += 1;
-        self.attempt(attempt, position, |module| on_timer(module, timer.clone()))
+        self.attempt(attempt, position, &[], |module| on_timer(module, timer.clone()))
     }
 
     /// Calls the module, and keeps or discards its effects.
@@ -509,6 +511,7 @@ impl<M> TestDriver<M> {
         &mut self,
         attempt: Attempt,
         position: Position,
+        input_headers: &[Header],
         call: impl FnOnce(&mut M) -> Result<Verdict>,
     ) -> Result<Verdict, Failure> {
         let key = attempt.key.clone();
@@ -518,7 +521,10 @@ impl<M> TestDriver<M> {
         });
         let result = match panic::catch_unwind(AssertUnwindSafe(|| call(&mut self.module))) {
             Ok(Ok(verdict)) => {
-                self.check_grants(&verdict, requests_before).and_then(|()| check_outputs(verdict))
+                let granted = self.granted.as_deref();
+                let checks = Checks { granted, input_headers, now_ms: self.now_ms() };
+                with_state(|state| checks.check(&verdict, &state.requests[requests_before..]))
+                    .map(|()| verdict)
             }
             Ok(Err(error)) => Err(Failure { reason: "error", detail: error.to_string() }),
             Err(payload) => {
@@ -555,45 +561,9 @@ impl<M> TestDriver<M> {
         });
         result
     }
-
-    /// Checks the outputs of a call, and its requests from this index on.
-    fn check_grants(&self, verdict: &Verdict, first_request: usize) -> Result<(), Failure> {
-        let (Some(granted), Verdict::Done(outputs)) = (&self.granted, verdict) else {
-            return Ok(());
-        };
-        let replies: Vec<_> = with_state(|state| {
-            let requests = state.requests[first_request..].iter();
-            requests.filter_map(|request| request.reply_to.clone()).collect()
-        });
-        let names = outputs.iter().map(|output| output.topic.as_ref());
-        for name in names.chain(replies.iter().map(Some)) {
-            let problem = match name {
-                Some(name) if !granted.contains(name) => {
-                    format!("output to {name:?} is not granted")
-                }
-                None if granted.len() != 1 => {
-                    "output without a topic needs exactly one grant".to_owned()
-                }
-                _ => continue,
-            };
-            let detail = format!("{problem}; granted topics: {}", granted.join(", "));
-            return Err(Failure { reason: "not-granted", detail });
-        }
-        Ok(())
-    }
 }
 
 /// Does nothing without event time.
 fn raise_watermark(to_ms: u64) {
     with_state(|state| state.lane.watermark_ms = state.lane.watermark_ms.map(|ms| ms.max(to_ms)));
-}
-
-fn check_outputs(verdict: Verdict) -> Result<Verdict, Failure> {
-    let Verdict::Done(outputs) = &verdict else { return Ok(verdict) };
-    let bytes: usize = outputs.iter().map(Output::bytes).sum();
-    if bytes > OUTPUT_BYTES_MAX {
-        let detail = format!("outputs must have at most {OUTPUT_BYTES_MAX} bytes, got {bytes}");
-        return Err(Failure { reason: "output-limit", detail });
-    }
-    Ok(verdict)
 }

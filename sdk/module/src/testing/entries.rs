@@ -15,6 +15,8 @@ const CALL_BYTES_MAX: usize = 2 << 20;
 /// What a change costs besides its name and value.
 const OVERHEAD_BYTES: usize = 128;
 const PAGE_BYTES: usize = 1 << 20;
+const CLAIM_BYTES_MAX: usize = 1 << 10;
+const RANDOM_BYTES_MAX: u32 = 1 << 20;
 /// The most timers in a row that may each set the next to a time that has passed.
 const DEPTH_MAX: u32 = 65_536;
 /// They are not counted if, at their interval, they would reach the clock within this many steps.
@@ -186,11 +188,42 @@ fn with_lane<T>(work: impl FnOnce(&mut Lane) -> T) -> T {
     with_state(|state| work(&mut state.lane))
 }
 
+/// Whether a driver is calling the module. Limits apply only then.
+fn is_in_call() -> bool {
+    with_lane(|lane| lane.attempt.is_some())
+}
+
+pub(super) fn check_state_key(key: &str) {
+    if is_in_call() {
+        check_size("a key", key.len(), NAME_BYTES_MAX);
+    }
+}
+
+pub(super) fn check_claim(key: &str) {
+    if is_in_call() && !(1..=CLAIM_BYTES_MAX).contains(&key.len()) {
+        let reason = if key.is_empty() { "missing-key" } else { "invalid-output" };
+        let bytes = key.len();
+        fail(
+            reason,
+            format!("an idempotency key must have 1 to {CLAIM_BYTES_MAX} bytes, got {bytes}"),
+        );
+    }
+}
+
+pub(super) fn check_random(count: u32) {
+    if is_in_call() && count > RANDOM_BYTES_MAX {
+        fail(
+            "trap",
+            format!("requested {count} random bytes at once, the limit is {RANDOM_BYTES_MAX}"),
+        );
+    }
+}
+
 /// Applies the limits of a driver's call to a change of [`state`](crate::state).
 pub(super) fn count_change(key: &str, value: &[u8]) {
+    check_state_key(key);
     with_lane(|lane| {
         if let Some(attempt) = &mut lane.attempt {
-            check_size("a key", key.len(), NAME_BYTES_MAX);
             attempt.count(format!("state {key}"), key.len(), value);
         }
     });

@@ -19,7 +19,7 @@ import { describe } from "../runtime/trace.js";
 import { Timer } from "../stream/keyed.js";
 import { Verdict } from "../verdict.js";
 import { Attempt, type Failure, type Subject } from "./attempt.js";
-import { Grants } from "./grants.js";
+import { Grants, checkCall } from "./checks.js";
 import { HOST_FIELDS, type HostOptions, type LogLine, Memory } from "./host.js";
 import { Lane, keyId } from "./lane.js";
 import { type TestOutput, readableOutput, readableValues } from "./readable.js";
@@ -85,6 +85,7 @@ const HANDLERS: Record<Kind, Handler<Message, Verdict>> = {
  * - Due timers fire before a method returns: those in processing time first, then by time, key and name.
  * - A record or timer that is not done changes nothing, and is not retried until the test calls `retry`.
  * - The module reads the replies to its requests, but not its outputs.
+ * - Outputs and requests are checked as in the broker, except that all hosts and secrets are granted.
  */
 export class TestDriver {
   readonly #kind: Kind;
@@ -347,8 +348,11 @@ export class TestDriver {
     const firstRequest = requests.length;
     const attempt = new Attempt(this.#memory, this.#lane, subject);
     let result = await this.#call(handler, input, attempt);
-    if (result.kind === "done")
-      result = this.#grants.check(result.outputs, requests.slice(firstRequest)) ?? result;
+    if (result.kind !== "failed") {
+      const inputHeaders = input instanceof Message ? input.headers : [];
+      const context = { grants: this.#grants, inputHeaders, nowMs: this.nowMs };
+      result = checkCall(result, requests.slice(firstRequest), context) ?? result;
+    }
 
     if (result.kind !== "done" && result.kind !== "drop") claims.length = firstClaim;
     for (const claim of claims.slice(firstClaim)) claimed.set(claim, subject.position);

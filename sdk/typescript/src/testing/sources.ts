@@ -2,10 +2,10 @@
 
 import { checkInteger, mismatch } from "../check.js";
 import type { Message } from "../message.js";
+import { parseTimeMs } from "./times.js";
 
 /** An event time that is further ahead of its record's append time moves no watermark. */
 const FUTURE_MS_MAX = 60_000;
-const RFC_3339 = /^\d{4}-\d\d-\d\d[Tt ]\d\d:\d\d:\d\d(\.\d+)?([Zz]|[+-]\d\d:\d\d)$/;
 
 /**
  * The source of a record's event time: a deployment's `event_time`, or a function. A header or JSON
@@ -36,12 +36,8 @@ function follow(value: unknown, pointer: string): unknown {
 }
 
 function toTime(value: unknown): number {
-  if (typeof value === "string" && RFC_3339.test(value))
-    return checkInteger("the time", Date.parse(value));
-  return checkInteger(
-    "the time",
-    typeof value === "string" && /^\d+$/.test(value) ? Number(value) : value,
-  );
+  const ms = typeof value === "string" ? (parseTimeMs(value) ?? value) : value;
+  return checkInteger("the time", ms);
 }
 
 interface Source {

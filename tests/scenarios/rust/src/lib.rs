@@ -127,8 +127,10 @@ impl Conformance {
             "drop" => Verdict::drop(args.text(1)),
             "emit" => {
                 let topic = command[1].as_str().map(str::to_owned);
-                Verdict::done([Output { topic, ..Output::new().value(args.text(2)) }])
+                let headers = args.pairs(3).map(|(name, value)| Header::new(name, value)).collect();
+                Verdict::done([Output { topic, headers, ..Output::new().value(args.text(2)) }])
             }
+            "pad" => Verdict::done([padded(args.text(1), args.number(2).try_into()?)]),
             "echo" => {
                 let Message { key, value, mut headers, .. } = record()?.clone();
                 headers.retain(|header| header.name != "commands");
@@ -213,8 +215,13 @@ impl Conformance {
             "scores.set" => SCORES.set(&args.number(1), &args.integer(2))?,
             "scores.delete" => SCORES.delete(&args.number(1)),
             "http" => {
-                let url = format!("{}{}", self.config.require("url")?, args.text(2));
-                let request = http::Request::new(name, url).header("x-test", "yes");
+                let path = args.text(2);
+                let base = if path.starts_with('/') { self.config.require("url")? } else { "" };
+                let request =
+                    http::Request::new(name, format!("{base}{path}")).header("x-test", "yes");
+                let request = args
+                    .pairs(5)
+                    .fold(request, |request, (header, value)| request.header(header, value));
                 let reply_to = args.0[4].as_str().map(str::to_owned);
                 http::Request { reply_to, ..request.body(args.text(3)) }.send();
             }
@@ -241,6 +248,11 @@ impl<'a> Args<'a> {
         self.0[index].as_i64().unwrap_or_default()
     }
 
+    fn pairs(self, index: usize) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let pairs = self.0[index].as_array().into_iter().flatten();
+        pairs.map(|pair| (Args(pair).text(0), Args(pair).text(1)))
+    }
+
     fn due(self, new: fn(TimeDomain, u64) -> Due) -> Due {
         match self.text(3) {
             "event" => new(TimeDomain::Event, keyed::event_time_ms() + self.number(4)),
@@ -251,6 +263,15 @@ impl<'a> Args<'a> {
 
 fn report(key: Option<Vec<u8>>, text: String) -> Verdict {
     Verdict::done([Output { key, ..Output::to("out").value(text) }])
+}
+
+fn padded(part: &str, size: usize) -> Output {
+    let output = Output::to("out");
+    match part {
+        "value" => output.value(vec![0_u8; size]),
+        "name" => output.header("h".repeat(size), ""),
+        _ => Output { headers: vec![Header::new("h", ""); size], ..output },
+    }
 }
 
 fn or_none(value: Option<impl Display>) -> String {

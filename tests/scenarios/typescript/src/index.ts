@@ -9,6 +9,7 @@ import {
   MapKey,
   MapState,
   Message,
+  type Output,
   Sessions,
   StreamModule,
   Table,
@@ -89,7 +90,7 @@ export default class Conformance extends StreamModule {
     return Verdict.all(...verdicts);
   }
 
-  command([name, a, b, c, d]: Command, input: Message | Timer): Effect {
+  command([name, a, b, c, d, e]: Command, input: Message | Timer): Effect {
     switch (name) {
       case "until":
         return input.attempt < a ? this.command(b, input) : undefined;
@@ -102,7 +103,9 @@ export default class Conformance extends StreamModule {
       case "drop":
         return Verdict.drop(a);
       case "emit":
-        return Verdict.done({ topic: a ?? undefined, value: b });
+        return Verdict.done({ topic: a ?? undefined, value: b, headers: c });
+      case "pad":
+        return Verdict.done({ topic: "out", ...padding(a, b) });
       case "echo":
         return echo(record(input));
       case "describe":
@@ -122,8 +125,8 @@ export default class Conformance extends StreamModule {
       case "claim":
         return claim(a);
       case "http":
-        return http.send(a, this.config.require("url") + b, {
-          headers: { "x-test": "yes" },
+        return http.send(a, b.startsWith("/") ? this.config.require("url") + b : b, {
+          headers: [["x-test", "yes"], ...(e ?? [])],
           body: c,
           replyTo: d ?? undefined,
         });
@@ -207,6 +210,11 @@ function echo({ key, value, headers }: Message): Verdict {
     value,
     headers: headers.filter(([name]) => name !== "commands"),
   });
+}
+
+function padding(part: string, size: number): Output {
+  if (part === "value") return { value: new Uint8Array(size) };
+  return { headers: part === "name" ? [["h".repeat(size), ""]] : Array(size).fill(["h", ""]) };
 }
 
 function describe(message: Message): string {

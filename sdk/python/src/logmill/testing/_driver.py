@@ -10,12 +10,13 @@ from typing import Generic, TypeVar
 from .. import _call
 from .._config import Config
 from .._convert import Data, duration_ms, time_ms, to_bytes, to_datetime
-from .._message import Message, Output, size_of
+from .._message import Message, Output
 from .._module import Consumer, Filter, Module, Router, StreamModule
 from .._verdict import Done, Drop, Verdict
 from ..http import Request
 from ..idempotency import Position
 from ..keyed import TimeDomain, Timer
+from ._checks import Checks
 from ._host import TestHost
 from ._lane import Abort, Attempt, Failure
 from ._reply import Pending, Response
@@ -25,7 +26,6 @@ M = TypeVar("M", bound=Module)
 
 # Later than the event times of most tests, and the start of most windows.
 _START = datetime(2030, 1, 1, tzinfo=timezone.utc)
-_OUTPUT_BYTES_MAX = 4 << 20
 _TIMERS_TOPIC = "test.timers"
 
 
@@ -51,6 +51,7 @@ class TestDriver(Generic[M]):
       and name.
     - A record or timer that is not done changes nothing, and is not retried until you call `retry`.
     - The module reads the replies to its requests, but not its outputs.
+    - Outputs and requests are checked as in the broker, but all hosts and secrets are granted.
     - A router's result is `Done` with its outputs; a filter's is `Done()` or a `Drop`.
     """
 
@@ -271,8 +272,10 @@ class TestDriver(Generic[M]):
         first_request = len(host.requests)
         result = self._call_module(input, attempt)
         requests = tuple(host.requests[first_request:])
-        if isinstance(result, Done):
-            result = self._check(result, requests) or result
+        if isinstance(result, Verdict):
+            headers = input.headers if isinstance(input, Message) else ()
+            checks = Checks(self._granted, headers, self._lane.now_ms)
+            result = checks.check(result, requests) or result
         if not isinstance(result, (Done, Drop)):
             del host.claims[claims:]
         host.claimed.update(dict.fromkeys(host.claims[claims:], position))
@@ -305,23 +308,6 @@ class TestDriver(Generic[M]):
         finally:
             self._imports.attempt = None
         return attempt.failure or result
-
-    def _check(self, done: Done, requests: tuple[Request, ...]) -> Failure | None:
-        if self._granted is not None:
-            replies = [request.reply_to for request in requests if request.reply_to is not None]
-            for name in [*(output.topic for output in done.outputs), *replies]:
-                if name is None and len(self._granted) != 1:
-                    problem = "output without a topic needs exactly one grant"
-                elif name is not None and name not in self._granted:
-                    problem = f'output to "{name}" is not granted'
-                else:
-                    continue
-                granted = ", ".join(self._granted)
-                return Failure("not-granted", f"{problem}; granted topics: {granted}")
-        if (size := sum(map(size_of, done.outputs))) > _OUTPUT_BYTES_MAX:
-            detail = f"outputs must have at most {_OUTPUT_BYTES_MAX} bytes, got {size}"
-            return Failure("output-limit", detail)
-        return None
 
 
 def _method(module: Module, input: Message | Timer) -> tuple[object, Callable[[], Verdict]]:

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TypeAlias
 
-from .. import json
 from .._convert import time_ms
 from .._message import Message
+from ._times import parse_time_ms
 
 EventTime: TypeAlias = str | Callable[[Message], datetime | int]
 
@@ -100,6 +100,8 @@ def _follow(pointer: str, value: object) -> object:
 def _to_ms(value: object) -> int:
     if value is None:
         raise LookupError("it is missing")
-    if isinstance(value, str):
-        value = int(value) if value.isdigit() else json.decode(json.encode(value), datetime)
-    return time_ms("it", value)
+    if not isinstance(value, str):
+        return time_ms("it", value)
+    if (ms := parse_time_ms(value.encode())) is None:
+        raise ValueError(f"it must be milliseconds or RFC 3339, got {value!r}")
+    return ms

@@ -1,0 +1,228 @@
+//! The broker's checks of a verdict, its outputs and its HTTP requests, in the broker's order.
+
+use super::Failure;
+use super::times::{parse_duration_ms, parse_time_ms};
+use crate::http::{HeaderValue, Request};
+use crate::stream::as_ms;
+use crate::{Header, Output, Retry, Verdict};
+
+const CALL_BYTES_MAX: usize = 4 << 20;
+/// Applies to the outputs and to the requests of a call separately.
+const CALL_RECORDS_MAX: usize = 65_536;
+const RECORD_BYTES_MAX: usize = (1 << 20) + (64 << 10);
+const RECORD_OVERHEAD_BYTES: usize = 28;
+const HEADER_OVERHEAD_BYTES: usize = 6;
+const HEADERS_MAX: usize = 992;
+const HEADER_NAME_BYTES_MAX: usize = 65_535;
+const URL_BYTES_MAX: usize = 8 << 10;
+const RETRY_MS_MAX: u64 = 7 * 86_400_000;
+const DELAY_MS_MAX: u64 = 365 * 86_400_000;
+/// Request headers that belong to the connection, or that the broker sets.
+const OWN_HEADERS: [&str; 9] = [
+    "connection",
+    "content-length",
+    "expect",
+    "host",
+    "idempotency-key",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// The inputs of the checks of one call.
+pub(super) struct Checks<'a> {
+    /// The names of the granted outputs; None if all are.
+    pub(super) granted: Option<&'a [String]>,
+    pub(super) input_headers: &'a [Header],
+    pub(super) now_ms: u64,
+}
+
+impl Checks<'_> {
+    pub(super) fn check(&self, verdict: &Verdict, requests: &[Request]) -> Result<(), Failure> {
+        let Verdict::Done(outputs) = verdict else {
+            check_totals(&[], requests)?;
+            return check_retry(verdict);
+        };
+        check_totals(outputs, requests)?;
+        for (index, output) in outputs.iter().enumerate() {
+            self.check_grant(output.topic.as_deref())?;
+            self.check_output(output)
+                .map_err(|problem| invalid(format!("output {index} {problem}")))?;
+        }
+        for request in requests {
+            let reject = |problem: String| invalid(format!("HTTP request: {problem}"));
+            let host = check_request(request).map_err(reject)?;
+            if let Some(name) = request.reply_to.as_deref() {
+                self.check_grant(Some(name))?;
+            }
+            let (bytes, headers) = request_size(request);
+            check_record(bytes + host.len(), headers).map_err(reject)?;
+        }
+        Ok(())
+    }
+
+    fn check_grant(&self, name: Option<&str>) -> Result<(), Failure> {
+        let Some(granted) = self.granted else { return Ok(()) };
+        let problem = match name {
+            Some(name) if granted.iter().all(|grant| grant != name) => {
+                format!("output to {name:?} is not granted")
+            }
+            None if granted.len() != 1 => {
+                "output without a topic needs exactly one grant".to_owned()
+            }
+            _ => return Ok(()),
+        };
+        let detail = format!("{problem}; granted topics: {}", granted.join(", "));
+        Err(Failure { reason: "not-granted", detail })
+    }
+
+    fn check_output(&self, output: &Output) -> Result<(), String> {
+        // A control header that had no effect in the input has none in its copy.
+        let is_control = |header: &Header, name: &str| {
+            header.name == name && !self.input_headers.contains(header)
+        };
+        let mut headers: Vec<&Header> = output.headers.iter().collect();
+        if let Some(index) = headers.iter().position(|header| is_control(header, "deliver-at")) {
+            let at_ms = parse_time_ms(&headers.remove(index).value)
+                .ok_or("has a bad deliver-at header; use milliseconds since 1970, or RFC 3339")?;
+            if at_ms.saturating_sub(self.now_ms) > DELAY_MS_MAX {
+                return Err("has a delay of more than 365 days".to_owned());
+            }
+        }
+        let bytes = record_bytes(output, headers.iter().copied());
+        check_record(bytes, headers.len())?;
+        for header in headers {
+            let Header { name, value } = header;
+            if name.len() > HEADER_NAME_BYTES_MAX {
+                return Err("has a header name longer than 65,535 bytes".to_owned());
+            }
+            if name.starts_with("dlq-") || name.starts_with("logmill-") {
+                return Err(format!("has the header {name:?}, which is reserved for the broker"));
+            }
+            if is_control(header, "ttl") && parse_duration_ms(value).is_none() {
+                return Err(
+                    "has a bad ttl header; use milliseconds or a duration such as 30s".to_owned()
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn invalid(detail: String) -> Failure {
+    Failure { reason: "invalid-output", detail }
+}
+
+fn check_retry(verdict: &Verdict) -> Result<(), Failure> {
+    match verdict {
+        Verdict::Retry(Retry { after: Some(after), .. }) if as_ms(*after) > RETRY_MS_MAX => {
+            Err(invalid(format!("retry delay must be at most 7 days, got {} ms", as_ms(*after))))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure> {
+    let output_bytes = outputs.iter().map(|output| {
+        record_bytes(output, output.headers.iter()) + output.topic.as_ref().map_or(0, String::len)
+    });
+    // The broker does not count the overhead of a request's headers here.
+    let request_bytes = requests.iter().map(request_size);
+    let request_bytes = request_bytes.map(|(bytes, count)| bytes - count * HEADER_OVERHEAD_BYTES);
+    let bytes: usize = output_bytes.chain(request_bytes).sum();
+    let count = outputs.len().max(requests.len());
+    let detail = if count > CALL_RECORDS_MAX {
+        format!("a call may have at most {CALL_RECORDS_MAX} outputs or requests, got {count}")
+    } else if bytes > CALL_BYTES_MAX {
+        format!("outputs and requests must have at most {CALL_BYTES_MAX} bytes, got {bytes}")
+    } else {
+        return Ok(());
+    };
+    Err(Failure { reason: "output-limit", detail })
+}
+
+fn check_record(bytes: usize, headers: usize) -> Result<(), String> {
+    if bytes > RECORD_BYTES_MAX {
+        return Err(format!("has {bytes} bytes, at most {RECORD_BYTES_MAX} are allowed"));
+    }
+    if headers > HEADERS_MAX {
+        return Err(format!("has more than {HEADERS_MAX} headers"));
+    }
+    Ok(())
+}
+
+/// The encoded size of an output with these headers.
+fn record_bytes<'a>(output: &Output, headers: impl Iterator<Item = &'a Header>) -> usize {
+    let headers =
+        headers.map(|header| HEADER_OVERHEAD_BYTES + header.name.len() + header.value.len());
+    let parts = [&output.key, &output.value].into_iter().flatten().map(Vec::len);
+    RECORD_OVERHEAD_BYTES + parts.chain(headers).sum::<usize>()
+}
+
+/// The encoded size of the record that stores a request, without its key, and its number of headers.
+fn request_size(request: &Request) -> (usize, usize) {
+    let Request { method, url, headers, body, reply_to } = request;
+    let mut sizes = vec!["http-method".len() + method.len(), "http-url".len() + url.len()];
+    sizes.extend(reply_to.iter().map(|topic| "http-reply-to".len() + topic.len()));
+    sizes.extend(headers.iter().map(|(header, value)| match value {
+        HeaderValue::Text(text) => header.len() + text.len(),
+        HeaderValue::Secret { prefix, name } => {
+            "http-secret".len() + format!("{header}: {prefix}${name}").len()
+        }
+    }));
+    let header_bytes = sizes.iter().sum::<usize>() + sizes.len() * HEADER_OVERHEAD_BYTES;
+    (RECORD_OVERHEAD_BYTES + body.len() + header_bytes, sizes.len())
+}
+
+/// Returns the request's `HOST:PORT`.
+fn check_request(request: &Request) -> Result<String, String> {
+    let method = request.method.as_str();
+    if !is_token(method) || matches!(method, "CONNECT" | "TRACE") {
+        return Err(format!("bad method {method:?}"));
+    }
+    let host = parse_host(&request.url).ok_or(
+        "bad URL; use https://HOST/PATH of at most 8 KiB, without spaces, user name or password",
+    )?;
+    for (name, value) in &request.headers {
+        if !is_token(name) {
+            return Err(format!("bad header name {name:?}"));
+        }
+        let lower = name.to_ascii_lowercase();
+        if OWN_HEADERS.contains(&lower.as_str())
+            || lower.starts_with("proxy-")
+            || lower.starts_with("http-")
+        {
+            return Err(format!("header {name} is set by the broker; leave it out"));
+        }
+        let (HeaderValue::Text(text) | HeaderValue::Secret { prefix: text, .. }) = value;
+        if text.bytes().any(|byte| byte.is_ascii_control() && byte != b'\t') {
+            return Err(format!("header {name} has a control character"));
+        }
+    }
+    Ok(host)
+}
+
+fn is_token(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
+    !text.is_empty() && text.chars().all(is_allowed)
+}
+
+/// The `HOST:PORT` of a URL that the broker would request. The syntax of the host is not checked.
+fn parse_host(url: &str) -> Option<String> {
+    if url.len() > URL_BYTES_MAX || url.chars().any(|c| c.is_control() || c.is_whitespace()) {
+        return None;
+    }
+    let (scheme, rest) = url.split_once("://")?;
+    let default_port = match scheme.to_ascii_lowercase().as_str() {
+        "http" => 80,
+        "https" => 443,
+        _ => return None,
+    };
+    let authority = rest.split(['/', '?', '#']).next()?;
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !authority.ends_with(']') => (host, port.parse::<u16>().ok()?),
+        _ => (authority, default_port),
+    };
+    (!host.is_empty() && !host.contains('@')).then(|| format!("{host}:{port}"))
+}

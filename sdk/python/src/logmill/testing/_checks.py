@@ -1,0 +1,175 @@
+"""The broker's checks of a verdict, its outputs and its HTTP requests, in the broker's order."""
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from .._convert import duration_ms
+from .._message import Output
+from .._verdict import Done, Retry, Verdict
+from ..http import Request, Secret
+from ._lane import Failure
+from ._times import parse_duration_ms, parse_time_ms
+
+_CALL_BYTES_MAX = 4 << 20
+# Applies to the outputs and to the requests of a call separately.
+_CALL_RECORDS_MAX = 65_536
+_RECORD_BYTES_MAX = (1 << 20) + (64 << 10)
+_RECORD_OVERHEAD_BYTES = 28
+_HEADER_OVERHEAD_BYTES = 6
+_HEADERS_MAX = 992
+_HEADER_NAME_BYTES_MAX = 65_535
+_URL_BYTES_MAX = 8 << 10
+_RETRY_MS_MAX = 7 * 86_400_000
+_DELAY_MS_MAX = 365 * 86_400_000
+# Request headers that belong to the connection, or that the broker sets.
+_OWN_HEADER = re.compile(
+    "connection|content-length|expect|host|idempotency-key|te|trailer|transfer-encoding|upgrade"
+    "|proxy-.*|http-.*"
+)
+_TOKEN = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_PORTS = {"http": 80, "https": 443}
+
+_Header = tuple[str, bytes]
+
+
+@dataclass(frozen=True)
+class Checks:
+    """The inputs of the checks of one call."""
+
+    granted: Collection[str] | None
+    """The names of the granted outputs; None if all are."""
+    input_headers: Sequence[_Header]
+    now_ms: int
+
+    def check(self, verdict: Verdict, requests: Sequence[Request]) -> Failure | None:
+        if not isinstance(verdict, Done):
+            return _check_totals((), requests) or _check_retry(verdict)
+        if failure := _check_totals(verdict.outputs, requests):
+            return failure
+        for index, output in enumerate(verdict.outputs):
+            if failure := self._check_grant(output.topic):
+                return failure
+            if problem := self._output_problem(output):
+                return Failure("invalid-output", f"output {index} {problem}")
+        for request in requests:
+            host = _parse_host(request.url)
+            if problem := _request_problem(request, host):
+                return Failure("invalid-output", f"HTTP request: {problem}")
+            if request.reply_to is not None and (failure := self._check_grant(request.reply_to)):
+                return failure
+            record = _to_record(request, host)
+            if problem := _size_problem(record, record.headers):
+                return Failure("invalid-output", f"HTTP request: {problem}")
+        return None
+
+    def _check_grant(self, name: str | None) -> Failure | None:
+        granted = self.granted
+        if granted is None or (len(granted) == 1 if name is None else name in granted):
+            return None
+        if name is None:
+            problem = "output without a topic needs exactly one grant"
+        else:
+            problem = f'output to "{name}" is not granted'
+        return Failure("not-granted", f"{problem}; granted topics: {', '.join(granted)}")
+
+    def _is_control(self, header: _Header, name: str) -> bool:
+        """A control header that had no effect in the input has none in its copy."""
+        return header[0] == name and header not in self.input_headers
+
+    def _output_problem(self, output: Output) -> str | None:
+        headers = list(output.headers)
+        if delay := next((each for each in headers if self._is_control(each, "deliver-at")), None):
+            headers.remove(delay)
+            if (at_ms := parse_time_ms(delay[1])) is None:
+                return "has a bad deliver-at header; use milliseconds since 1970, or RFC 3339"
+            if at_ms - self.now_ms > _DELAY_MS_MAX:
+                return "has a delay of more than 365 days"
+        if problem := _size_problem(output, headers):
+            return problem
+        for name, value in headers:
+            if len(name.encode()) > _HEADER_NAME_BYTES_MAX:
+                return "has a header name longer than 65,535 bytes"
+            if name.startswith(("dlq-", "logmill-")):
+                return f'has the header "{name}", which is reserved for the broker'
+            if self._is_control((name, value), "ttl") and parse_duration_ms(value) is None:
+                return "has a bad ttl header; use milliseconds or a duration such as 30s"
+        return None
+
+
+def _check_retry(verdict: Verdict) -> Failure | None:
+    after = verdict.after if isinstance(verdict, Retry) else None
+    if after is not None and (ms := duration_ms("after", after)) > _RETRY_MS_MAX:
+        return Failure("invalid-output", f"retry delay must be at most 7 days, got {ms} ms")
+    return None
+
+
+def _check_totals(outputs: Sequence[Output], requests: Sequence[Request]) -> Failure | None:
+    if (count := max(len(outputs), len(requests))) > _CALL_RECORDS_MAX:
+        detail = f"a call may have at most {_CALL_RECORDS_MAX} outputs or requests, got {count}"
+        return Failure("output-limit", detail)
+    size = sum(_record_bytes(out, out.headers) + len((out.topic or "").encode()) for out in outputs)
+    for record in map(_to_record, requests):
+        # The broker does not count the overhead of a request's headers here.
+        size += _record_bytes(record, record.headers) - len(record.headers) * _HEADER_OVERHEAD_BYTES
+    if size > _CALL_BYTES_MAX:
+        detail = f"outputs and requests must have at most {_CALL_BYTES_MAX} bytes, got {size}"
+        return Failure("output-limit", detail)
+    return None
+
+
+def _size_problem(output: Output, headers: Sequence[_Header]) -> str | None:
+    if (size := _record_bytes(output, headers)) > _RECORD_BYTES_MAX:
+        return f"has {size} bytes, at most {_RECORD_BYTES_MAX} are allowed"
+    return f"has more than {_HEADERS_MAX} headers" if len(headers) > _HEADERS_MAX else None
+
+
+def _record_bytes(output: Output, headers: Iterable[_Header]) -> int:
+    """The encoded size of an output with these headers."""
+    size = sum(_HEADER_OVERHEAD_BYTES + len(name.encode()) + len(value) for name, value in headers)
+    return _RECORD_OVERHEAD_BYTES + len(output.key or b"") + len(output.value or b"") + size
+
+
+def _to_record(request: Request, host: str | None = None) -> Output:
+    """The record that stores a request."""
+    headers = [("http-method", request.method), ("http-url", request.url)]
+    if request.reply_to is not None:
+        headers.append(("http-reply-to", request.reply_to))
+    for name, value in request.headers:
+        if isinstance(value, Secret):
+            headers.append(("http-secret", f"{name}: {value.prefix}${value.name}"))
+        else:
+            headers.append((name, value))
+    return Output(request.body, key=host, headers=headers)
+
+
+def _request_problem(request: Request, host: str | None) -> str | None:
+    if not _TOKEN.fullmatch(request.method) or request.method in ("CONNECT", "TRACE"):
+        return f'bad method "{request.method}"'
+    if host is None:
+        return (
+            "bad URL; use https://HOST/PATH of at most 8 KiB, without spaces, user name or password"
+        )
+    for name, value in request.headers:
+        if not _TOKEN.fullmatch(name):
+            return f'bad header name "{name}"'
+        if _OWN_HEADER.fullmatch(name.lower()):
+            return f"header {name} is set by the broker; leave it out"
+        if re.search(r"[\0-\x08\n-\x1f\x7f]", value.prefix if isinstance(value, Secret) else value):
+            return f"header {name} has a control character"
+    return None
+
+
+def _parse_host(url: str) -> str | None:
+    """The `HOST:PORT` of a URL that the broker would request."""
+    if len(url.encode()) > _URL_BYTES_MAX or re.search(r"[\s\0-\x1f\x7f-\x9f]", url):
+        return None
+    try:
+        parts = urlsplit(url)
+        port = parts.port
+    except ValueError:
+        return None
+    if parts.scheme not in _PORTS or not parts.hostname or parts.username or parts.password:
+        return None
+    return f"{parts.hostname}:{port or _PORTS[parts.scheme]}"

@@ -1,0 +1,193 @@
+/** The broker's checks of a verdict, its outputs and its HTTP requests, in the broker's order. */
+
+import { type Data, byteLength, tryText } from "../bytes.js";
+import type { HttpRequest } from "../http.js";
+import type { Header } from "../message.js";
+import type { CheckedOutput } from "../output.js";
+import type { Verdict } from "../verdict.js";
+import type { Failure } from "./attempt.js";
+import { parseDurationMs, parseTimeMs } from "./times.js";
+
+const CALL_BYTES_MAX = 4 << 20;
+/** Applies to the outputs and to the requests of a call separately. */
+const CALL_RECORDS_MAX = 65_536;
+const RECORD_BYTES_MAX = (1 << 20) + (64 << 10);
+const RECORD_OVERHEAD_BYTES = 28;
+const HEADER_OVERHEAD_BYTES = 6;
+const HEADERS_MAX = 992;
+const HEADER_NAME_BYTES_MAX = 65_535;
+const URL_BYTES_MAX = 8 << 10;
+const RETRY_MS_MAX = 7 * 86_400_000;
+const DELAY_MS_MAX = 365 * 86_400_000;
+/** Request headers that belong to the connection, or that the broker sets. */
+const OWN_HEADER =
+  /^(connection|content-length|expect|host|idempotency-key|te|trailer|transfer-encoding|upgrade|proxy-.*|http-.*)$/i;
+const TOKEN = /^[\w!#$%&'*+.^`|~-]+$/;
+
+/** The outputs that a deployment grants. */
+export class Grants {
+  /** Topics by their alias; undefined if all are granted. */
+  readonly #topics: Map<string, string> | undefined;
+
+  constructor(outputs: readonly string[] | undefined) {
+    const pairs = outputs?.map((output) => output.split("="));
+    this.#topics = pairs && new Map(pairs.map((pair) => [pair[0]!, pair.at(-1)!]));
+  }
+
+  topicOf(name: string): string {
+    return this.#topics?.get(name) ?? name;
+  }
+
+  check(name: string | undefined): Failure | undefined {
+    const topics = this.#topics;
+    if (!topics || (name === undefined ? topics.size === 1 : topics.has(name))) return undefined;
+    const problem =
+      name === undefined
+        ? "output without a topic needs exactly one grant"
+        : `output to "${name}" is not granted`;
+    return failed("not-granted", `${problem}; granted topics: ${[...topics.keys()].join(", ")}`);
+  }
+}
+
+/** The inputs of the checks of one call. */
+interface Context {
+  readonly grants: Grants;
+  readonly inputHeaders: readonly Header[];
+  readonly nowMs: number;
+}
+
+export function checkCall(
+  verdict: Verdict,
+  requests: readonly HttpRequest[],
+  context: Context,
+): Failure | undefined {
+  if (verdict.kind !== "done") return checkTotals([], requests) ?? checkRetry(verdict);
+  let failure = checkTotals(verdict.outputs, requests);
+  for (const [index, output] of verdict.outputs.entries()) {
+    failure ??=
+      context.grants.check(output.topic) ??
+      invalid(`output ${index}`, outputProblem(output, context));
+  }
+  for (const request of requests) {
+    const host = parseHost(request.url);
+    failure ??=
+      invalid("HTTP request:", requestProblem(request, host)) ??
+      (request.replyTo === undefined ? undefined : context.grants.check(request.replyTo)) ??
+      invalid("HTTP request:", sizeProblem({ ...toRecord(request), key: host }));
+  }
+  return failure;
+}
+
+function failed(reason: string, detail: string): Failure {
+  return { kind: "failed", reason, detail };
+}
+
+function invalid(subject: string, problem: string | undefined): Failure | undefined {
+  return problem === undefined ? problem : failed("invalid-output", `${subject} ${problem}`);
+}
+
+function checkRetry(verdict: Verdict): Failure | undefined {
+  if (verdict.kind !== "retry" || (verdict.afterMs ?? 0) <= RETRY_MS_MAX) return undefined;
+  return invalid("retry delay", `must be at most 7 days, got ${verdict.afterMs} ms`);
+}
+
+function checkTotals(
+  outputs: readonly CheckedOutput[],
+  requests: readonly HttpRequest[],
+): Failure | undefined {
+  const count = Math.max(outputs.length, requests.length);
+  if (count > CALL_RECORDS_MAX) {
+    const detail = `a call may have at most ${CALL_RECORDS_MAX} outputs or requests, got ${count}`;
+    return failed("output-limit", detail);
+  }
+  let bytes = 0;
+  for (const output of outputs) bytes += recordBytes(output) + byteLength(output.topic);
+  for (const record of requests.map(toRecord)) {
+    // The broker does not count the overhead of a request's headers here.
+    bytes += recordBytes(record) - record.headers.length * HEADER_OVERHEAD_BYTES;
+  }
+  if (bytes <= CALL_BYTES_MAX) return undefined;
+  const detail = `outputs and requests must have at most ${CALL_BYTES_MAX} bytes, got ${bytes}`;
+  return failed("output-limit", detail);
+}
+
+function outputProblem(output: CheckedOutput, context: Context): string | undefined {
+  // A control header that had no effect in the input has none in its copy.
+  const isControl = ([name, value]: readonly [string, Data], control: string) =>
+    name === control &&
+    !context.inputHeaders.some((input) => input[0] === name && text(input[1]) === text(value));
+  const headers = [...output.headers];
+  const index = headers.findIndex((header) => isControl(header, "deliver-at"));
+  if (index >= 0) {
+    const atMs = parseTimeMs(text(headers.splice(index, 1)[0]![1]) ?? "");
+    if (atMs === undefined)
+      return "has a bad deliver-at header; use milliseconds since 1970, or RFC 3339";
+    if (atMs - context.nowMs > DELAY_MS_MAX) return "has a delay of more than 365 days";
+  }
+  const problem = sizeProblem({ ...output, headers });
+  if (problem) return problem;
+  for (const [name, value] of headers) {
+    if (byteLength(name) > HEADER_NAME_BYTES_MAX)
+      return "has a header name longer than 65,535 bytes";
+    if (name.startsWith("dlq-") || name.startsWith("logmill-"))
+      return `has the header "${name}", which is reserved for the broker`;
+    if (isControl([name, value], "ttl") && parseDurationMs(text(value) ?? "") === undefined)
+      return "has a bad ttl header; use milliseconds or a duration such as 30s";
+  }
+  return undefined;
+}
+
+function text(data: Data): string | undefined {
+  return typeof data === "string" ? data : tryText(data);
+}
+
+function sizeProblem(record: CheckedOutput): string | undefined {
+  const bytes = recordBytes(record);
+  if (bytes > RECORD_BYTES_MAX)
+    return `has ${bytes} bytes, at most ${RECORD_BYTES_MAX} are allowed`;
+  return record.headers.length > HEADERS_MAX ? `has more than ${HEADERS_MAX} headers` : undefined;
+}
+
+/** The encoded size of a record. */
+function recordBytes({ key, value, headers }: CheckedOutput): number {
+  const overhead = RECORD_OVERHEAD_BYTES + headers.length * HEADER_OVERHEAD_BYTES;
+  return [key, value, ...headers.flat()].reduce((sum, data) => sum + byteLength(data), overhead);
+}
+
+/** The record that stores a request, without its key. */
+function toRecord({ method, url, headers, body, replyTo }: HttpRequest): CheckedOutput {
+  const all: [string, string][] = [
+    ["http-method", method],
+    ["http-url", url],
+  ];
+  if (replyTo !== undefined) all.push(["http-reply-to", replyTo]);
+  for (const [name, value] of headers) {
+    if (typeof value === "string") all.push([name, value]);
+    else all.push(["http-secret", `${name}: ${value.prefix}$${value.secret}`]);
+  }
+  return { topic: undefined, key: undefined, value: body, headers: all };
+}
+
+function requestProblem(request: HttpRequest, host: string | undefined): string | undefined {
+  const { method, headers } = request;
+  if (!TOKEN.test(method) || method === "CONNECT" || method === "TRACE")
+    return `bad method "${method}"`;
+  if (host === undefined)
+    return "bad URL; use https://HOST/PATH of at most 8 KiB, without spaces, user name or password";
+  for (const [name, value] of headers) {
+    if (!TOKEN.test(name)) return `bad header name "${name}"`;
+    if (OWN_HEADER.test(name)) return `header ${name} is set by the broker; leave it out`;
+    if (/[\0-\x08\n-\x1f\x7f]/.test(typeof value === "string" ? value : (value.prefix ?? "")))
+      return `header ${name} has a control character`;
+  }
+  return undefined;
+}
+
+/** The `HOST:PORT` of a URL that the broker would request. */
+function parseHost(url: string): string | undefined {
+  if (byteLength(url) > URL_BYTES_MAX || /[\p{Cc}\p{White_Space}]/u.test(url) || !URL.canParse(url))
+    return undefined;
+  const { protocol, username, password, hostname, port } = new URL(url);
+  if (!/^https?:$/.test(protocol) || username || password) return undefined;
+  return `${hostname}:${port || (protocol === "http:" ? 80 : 443)}`;
+}
