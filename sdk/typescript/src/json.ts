@@ -44,6 +44,24 @@ export function validate<T>(value: unknown, schema: Schema<T> | undefined): T {
   return result.value;
 }
 
+/** Like `JSON.parse`, but rejects a number that it would read as infinite, such as `1e999`. */
+export function parse(text: string): unknown {
+  const value: unknown = JSON.parse(text);
+  // A reviver is several times slower, and a search of the text would match hexadecimal IDs.
+  const pending: unknown[][] = [[value]];
+  for (let items; (items = pending.pop());) {
+    for (let index = 0; index < items.length; index++) {
+      const item = items[index];
+      if (typeof item === "object") {
+        if (item) pending.push(Array.isArray(item) ? item : Object.values(item));
+      } else if (item === Infinity || item === -Infinity) {
+        throw new SyntaxError("invalid JSON: a number is out of range");
+      }
+    }
+  }
+  return value;
+}
+
 /** Like `JSON.stringify`, but rejects the values that it would silently lose. */
 export function stringify(value: unknown): string {
   const text = JSON.stringify(value) as string | undefined;

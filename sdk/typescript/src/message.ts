@@ -2,7 +2,7 @@
 
 import { type Bytes, type Data, toBytes, toText, tryText } from "./bytes.js";
 import { checkFields, mismatch } from "./check.js";
-import { type Schema, stringify, validate } from "./json.js";
+import { type Schema, parse, stringify, validate } from "./json.js";
 
 /** A name and its value. Names can repeat and keep their order. */
 export type Header = readonly [name: string, value: Bytes];
@@ -96,7 +96,7 @@ export class Message {
    * does not match the schema. Without a schema, nothing checks that it is a `T`.
    */
   json<T = unknown>(schema?: Schema<T>): T {
-    return validate(JSON.parse(this.text()), schema);
+    return validate(parse(this.text()), schema);
   }
 
   /** Returns the key as text; undefined if there is none, or it is not UTF-8. */

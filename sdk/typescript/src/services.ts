@@ -4,7 +4,7 @@ import { type Bytes, type Data, byteLength, toBytes, toText } from "./bytes.js";
 import { checkInteger, checkString } from "./check.js";
 import { format } from "./format.js";
 import { callHost, consumerHost, host } from "./host.js";
-import { type Schema, stringify, validate } from "./json.js";
+import { type Schema, parse, stringify, validate } from "./json.js";
 
 /** The level of a line in the log. */
 export type Level = "trace" | "debug" | "info" | "warn" | "error";
@@ -79,7 +79,7 @@ export const state = {
   /** Parses the value of a key, as `Message.json` does. */
   getJson<T = unknown>(key: string, schema?: Schema<T>): T | undefined {
     const text = state.getText(key);
-    return text === undefined ? text : validate(JSON.parse(text), schema);
+    return text === undefined ? text : validate(parse(text), schema);
   },
 
   /** Sets a key. */

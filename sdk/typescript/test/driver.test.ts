@@ -1,4 +1,5 @@
 import {
+  Codec,
   Config,
   Consumer,
   Filter,
@@ -154,6 +155,14 @@ test("event time is read as the deployment specifies", async () => {
   await driver.send("in", { json: { at: ["1970-01-01T00:00:02Z"] } });
   expect(driver.watermarkMs).toBe(2000);
   expect(await driver.send("in", { json: {} })).toMatchObject({ reason: "invalid-record" });
+});
+
+test.each(["1e999", '{"a":[null,{"b":-1e999}]}', "NaN"])("%s is not read as JSON", (value) => {
+  const message = new Message({ value });
+  expect(() => message.json()).toThrow(SyntaxError);
+  expect(() => Codec.json().decode(message.bytes())).toThrow(SyntaxError);
+  const host = new TestHost({ state: { a: value } });
+  expect(() => host.run(() => state.getJson("a"))).toThrow(SyntaxError);
 });
 
 test("values and settings are validated by a schema", () => {

@@ -55,8 +55,8 @@ def decode(data: str | bytes, type: type[T]) -> T: ...
 @overload
 def decode(data: str | bytes, type: object) -> Any: ...
 def decode(data: str | bytes, type: Any = Any) -> Any:
-    """Parses JSON as a `type`. Raises `DecodeError` if it is not one or has more than 128 levels
-    of nesting, and `TypeError` if the type has no JSON form.
+    """Parses JSON as a `type`. Raises `DecodeError` if it is not one, has more than 128 levels
+    of nesting or overflows a `float`, and `TypeError` if the type has no JSON form.
     """
     parser = _UNTYPED if type is Any else _TYPED
     try:
@@ -96,8 +96,15 @@ class _Fields(dict[str, Any]):
     kind: type
 
 
+def _parse_finite(text: str) -> float:
+    number = float(text)
+    if math.isinf(number):
+        raise ValueError("a number is out of range")
+    return number
+
+
 def _parse_number(text: str) -> _Number:
-    number = _Number(text)
+    number = _Number(_parse_finite(text))
     number.text = text
     return number
 
@@ -115,7 +122,7 @@ def _reject_constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is not a number")
 
 
-_UNTYPED = json.JSONDecoder(parse_constant=_reject_constant)
+_UNTYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_finite)
 _TYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_number)
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 _DEPTH_MAX = 128

@@ -2,7 +2,7 @@
 
 import { type Bytes, type Data, toBytes, toText } from "../bytes.js";
 import { checkString, isWellFormed, mismatch } from "../check.js";
-import { type Schema, stringify, validate } from "../json.js";
+import { type Schema, parse, stringify, validate } from "../json.js";
 import { type Due, keyed } from "./keyed.js";
 
 /** Stores values of a type in entries, or reads them from a table. */
@@ -52,7 +52,7 @@ export const Codec = {
 
   /** JSON, in which a string has quotes. */
   json<T>(): Codec<T> {
-    return { encode: stringify, decode: (bytes) => JSON.parse(toText("the value", bytes)) as T };
+    return { encode: stringify, decode: (bytes) => parse(toText("the value", bytes)) as T };
   },
 };
 
@@ -61,7 +61,7 @@ const JSON_START = /^\s*(?:[-\d"[{]|true|false|null)/;
 
 function parseOrKeep(text: string): unknown {
   try {
-    return JSON_START.test(text) ? JSON.parse(text) : text;
+    return JSON_START.test(text) ? parse(text) : text;
   } catch {
     return text;
   }
