@@ -32,7 +32,7 @@ class Payment:
 
 class Scorer(Consumer):
     def __init__(self, config: Config) -> None:
-        self.review_from = config.parse("review_from", int)
+        self.review_from = config.require("review_from", int)
 
     def handle(self, message: Message) -> Verdict:
         try:

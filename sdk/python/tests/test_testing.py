@@ -146,11 +146,20 @@ def test_a_request_has_json_and_secrets() -> None:
 def test_settings_are_parsed_or_reported() -> None:
     config = Config({"limit": "20", "strict": "false"})
     assert (config.parse("limit", int), config.parse("strict", bool)) == (20, False)
-    assert (config.parse("pages", int, None), config.get("pages")) == (None, None)
+    assert (config.parse("pages", int), config.get("pages")) == (None, None)
+    assert (config.require("limit"), config.require("limit", int)) == ("20", 20)
+    with pytest.raises(ConfigError, match="deploy with --config pages=VALUE"):
+        config.require("pages", int)
     with pytest.raises(ConfigError, match="deploy with --config pages=VALUE"):
         config["pages"]
     with pytest.raises(ConfigError, match="invalid config strict=false"):
         config.parse("strict", int)
+
+
+def test_a_tombstone_has_no_value_bytes() -> None:
+    assert Message(b"\xff").value_bytes == b"\xff"
+    with pytest.raises(logmill.DecodeError, match="no value"):
+        _ = Message().value_bytes
 
 
 def test_the_limit_of_a_state_key_applies_to_reads() -> None:

@@ -1,6 +1,6 @@
 /** The deployment's configuration for the module. */
 
-import { checkString } from "./check.js";
+import { checkString, mismatch } from "./check.js";
 import { type Schema, validate } from "./json.js";
 
 /** The settings from `logmill module deploy --config K=V` or `[deploy.config]`, as text. */
@@ -32,8 +32,20 @@ export class Config implements Iterable<[string, string]> {
     throw new Error(`invalid config ${name}=${text}: expected a number`);
   }
 
+  /** Converts a setting with a function such as `BigInt`; undefined if it is not set. Throws if the function does. */
+  parse<T>(name: string, parser: (text: string) => T): T | undefined {
+    if (typeof parser !== "function") throw mismatch("a parser", "a function", parser);
+    const text = this.get(name);
+    try {
+      return text === undefined ? text : parser(text);
+    } catch (cause) {
+      const problem = cause instanceof Error ? cause.message : String(cause);
+      throw new Error(`invalid config ${name}=${text}: ${problem}`, { cause });
+    }
+  }
+
   /** Validates all settings as one object of strings. Throws a `ValidationError`. */
-  parse<T>(schema: Schema<T>): T {
+  validate<T>(schema: Schema<T>): T {
     return validate(Object.fromEntries(this.#settings), schema);
   }
 

@@ -80,5 +80,6 @@ export const http = {
   get: sender("GET"),
   post: sender("POST"),
   put: sender("PUT"),
+  patch: sender("PATCH"),
   delete: sender("DELETE"),
 };

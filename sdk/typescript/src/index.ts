@@ -19,7 +19,14 @@ export {
 } from "./services.js";
 export { Codec, type CodecOptions } from "./stream/codec.js";
 export { IntervalJoin, type JoinOptions, type Pair } from "./stream/join.js";
-export { Due, type Entry, type TimeDomain, Timer, keyed } from "./stream/keyed.js";
+export {
+  Due,
+  type Entry,
+  SCAN_ENTRIES_MAX,
+  type TimeDomain,
+  Timer,
+  keyed,
+} from "./stream/keyed.js";
 export { MapKey } from "./stream/name.js";
 export { Table } from "./stream/table.js";
 export { type KeyRange, MapState, type StateOptions, ValueState } from "./stream/typed.js";

@@ -105,12 +105,12 @@ export class Message {
   }
 
   /** Returns the first header of this name as text; undefined if there is none, or it is not UTF-8. */
-  header(name: string): string | undefined {
-    return tryText(this.headerBytes(name));
+  headerText(name: string): string | undefined {
+    return tryText(this.header(name));
   }
 
-  /** Returns the first header of this name. */
-  headerBytes(name: string): Bytes | undefined {
+  /** Returns the value of the first header of this name. */
+  header(name: string): Bytes | undefined {
     return this.headers.find((header) => header[0] === name)?.[1];
   }
 }

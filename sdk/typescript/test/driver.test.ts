@@ -165,12 +165,24 @@ test.each(["1e999", '{"a":[null,{"b":-1e999}]}', "NaN"])("%s is not read as JSON
   expect(() => host.run(() => state.getJson("a"))).toThrow(SyntaxError);
 });
 
+test("a header is read as bytes or as text", () => {
+  const message = new Message({ headers: { a: "1", raw: Uint8Array.of(0xff) } });
+  expect([message.header("a"), message.headerText("a")]).toEqual([Uint8Array.of(49), "1"]);
+  expect([message.header("raw"), message.headerText("raw")]).toEqual([
+    Uint8Array.of(0xff),
+    undefined,
+  ]);
+});
+
 test("values and settings are validated by a schema", () => {
   const schema = z.object({ n: z.coerce.number() });
   const { n }: { n: number } = new Message({ json: { n: "1" } }).json(schema);
   expect(n).toBe(1);
   expect(() => new Message({ json: { n: "x" } }).json(schema)).toThrow(/^n: Invalid input/);
-  expect(new Config({ n: "2" }).parse(schema)).toEqual({ n: 2 });
+  expect(new Config({ n: "2" }).validate(schema)).toEqual({ n: 2 });
+  const config = new Config({ n: "2", bad: "x" });
+  expect([config.parse("n", BigInt), config.parse("missing", BigInt)]).toEqual([2n, undefined]);
+  expect(() => config.parse("bad", BigInt)).toThrow("invalid config bad=x: ");
   expect(() => new Config({ n: "" }).number("n")).toThrow("invalid config n=: expected a number");
   expect(() => new Config().require("n")).toThrow("deploy with --config n=VALUE");
 });

@@ -47,7 +47,7 @@ export default class Billing extends StreamModule {
     if (customerId === undefined) return Verdict.deadLetter("no customer");
     if (message.topic === "orders") return this.onOrder(customerId, message.json(Order));
     if (message.topic === "charges") return this.onReply(customerId, message.json(ChargeReply));
-    if (message.header("event") === "payment.received") {
+    if (message.headerText("event") === "payment.received") {
       return this.onPayment(customerId, message.json(Payment));
     }
     return Verdict.drop("not a payment");

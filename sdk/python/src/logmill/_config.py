@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar, overload
 
 from ._convert import to_text
-from ._message import UNSET
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -45,15 +44,21 @@ class Config(Mapping[str, str]):
         return f"Config({self._settings!r})"
 
     @overload
-    def parse(self, name: str, parser: Callable[[str], T]) -> T: ...
+    def parse(self, name: str, parser: Callable[[str], T]) -> T | None: ...
     @overload
     def parse(self, name: str, parser: Callable[[str], T], default: D) -> T | D: ...
-    def parse(self, name: str, parser: Callable[[str], Any], default: object = UNSET) -> Any:
+    def parse(self, name: str, parser: Callable[[str], Any], default: object = None) -> Any:
+        """Converts a setting as `require` does, or returns `default` if it is missing."""
+        return self.require(name, parser) if name in self._settings else default
+
+    @overload
+    def require(self, name: str) -> str: ...
+    @overload
+    def require(self, name: str, parser: Callable[[str], T]) -> T: ...
+    def require(self, name: str, parser: Callable[[str], Any] = str) -> Any:
         """Converts a setting with `int`, `Decimal` or any other function; `bool` reads `true`
-        and `false`. Raises `ConfigError` if it is invalid, or missing without a default.
+        and `false`. Raises `ConfigError` if it is missing or invalid.
         """
-        if default is not UNSET and name not in self._settings:
-            return default
         text = self[name]
         try:
             return _parse_bool(text) if parser is bool else parser(text)

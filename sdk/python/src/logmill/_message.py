@@ -25,12 +25,17 @@ class _Record:
     headers: tuple[tuple[str, bytes], ...]
 
     @property
-    def text(self) -> str:
-        """The value as text. Raises `DecodeError` for a tombstone, or if it is not UTF-8."""
+    def value_bytes(self) -> bytes:
+        """The value. Raises `DecodeError` for a tombstone."""
         if self.value is None:
             raise DecodeError("the record has no value")
+        return self.value
+
+    @property
+    def text(self) -> str:
+        """The value as text. Raises `DecodeError` for a tombstone, or if it is not UTF-8."""
         try:
-            return self.value.decode()
+            return self.value_bytes.decode()
         except UnicodeDecodeError:
             raise DecodeError("the value is not UTF-8") from None
 

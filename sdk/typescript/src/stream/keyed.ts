@@ -88,6 +88,7 @@ export class Timer {
   }
 }
 
+/** The most entries that a `scan` returns. */
 export const SCAN_ENTRIES_MAX = 1000;
 /** Pages grow, so that a short range reads little past its end. */
 const FIRST_PAGE = 8;

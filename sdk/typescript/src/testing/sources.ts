@@ -19,7 +19,7 @@ export function eventTimeReader(source: EventTime): (message: Message) => number
   if (typeof source === "function") return (message) => toTime(source(message));
   if (source === "create-time") return (message) => message.createTimeMs;
   const [, kind, name = ""] = /^(header|json):(.*)$/.exec(source) ?? [];
-  if (kind === "header") return (message) => toTime(message.header(name));
+  if (kind === "header") return (message) => toTime(message.headerText(name));
   if (kind === "json") return (message) => toTime(follow(message.json(), name));
   throw mismatch("eventTime", "create-time, header:NAME, json:/POINTER or a function", source);
 }

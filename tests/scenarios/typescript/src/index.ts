@@ -59,9 +59,9 @@ export default class Conformance extends StreamModule {
 
   handle(message: Message): Verdict {
     this.calls++;
-    const status = message.header("http-status");
+    const status = message.headerText("http-status");
     if (status !== undefined) return report(message, `${status} ${message.text()}`);
-    return this.run(JSON.parse(message.header("commands") ?? message.text()), message);
+    return this.run(JSON.parse(message.headerText("commands") ?? message.text()), message);
   }
 
   override onTimer(timer: Timer): Verdict {
@@ -111,7 +111,7 @@ export default class Conformance extends StreamModule {
       case "describe":
         return describe(record(input));
       case "header":
-        return orNone(record(input).header(a));
+        return orNone(record(input).headerText(a));
       case "config":
         return orNone(this.config.get(a));
       case "now":

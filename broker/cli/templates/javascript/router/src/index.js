@@ -13,7 +13,7 @@ const TOPICS = new Map([
 export default class ByKind extends Router {
   /** @param {Message} message */
   route(message) {
-    const topic = TOPICS.get(message.header("kind") ?? "");
+    const topic = TOPICS.get(message.headerText("kind") ?? "");
     if (topic === undefined) {
       return []; // the record stays only in its source topic
     }

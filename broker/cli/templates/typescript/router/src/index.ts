@@ -12,7 +12,7 @@ const TOPICS = new Map([
 /** Copies a record to the topic of its kind, which is in the header `kind`. */
 export default class ByKind extends Router {
   route(message: Message): Output[] {
-    const topic = TOPICS.get(message.header("kind") ?? "");
+    const topic = TOPICS.get(message.headerText("kind") ?? "");
     if (topic === undefined) {
       return []; // the record stays only in its source topic
     }
