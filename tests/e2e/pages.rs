@@ -3,10 +3,12 @@
 //! `tests/README.md` describes the directives.
 
 use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::time::Duration;
 
 use logmill_tests::pages::{self, Environment, Failure, Page};
-use logmill_tests::{DEADLINE, repository, require, require_python, search_path};
+use logmill_tests::{DEADLINE, repository, require, require_python, search_path, soaks};
 
 use crate::PROGRAM;
 
@@ -18,6 +20,11 @@ fn run_page(path: &str) {
 }
 
 fn run(markdown: &str, patience: Duration) -> Result<(), Failure> {
+    run_in(tempfile::tempdir().unwrap().path(), markdown, patience)
+}
+
+/// Runs a page whose home directory is `user` in `root`.
+fn run_in(root: &Path, markdown: &str, patience: Duration) -> Result<(), Failure> {
     let page = Page::parse(markdown)?;
     if page.needs_python {
         require_python("boto3, confluent_kafka");
@@ -26,10 +33,9 @@ fn run(markdown: &str, patience: Duration) -> Result<(), Failure> {
     }
     let guests = repository().join("target/guests");
     fs::create_dir_all(&guests).unwrap();
-    let root = tempfile::tempdir().unwrap();
     let environment = Environment {
         program: PROGRAM.path().into(),
-        root: root.path().canonicalize().unwrap(),
+        root: root.canonicalize().unwrap(),
         guests: guests.canonicalize().unwrap(),
         search_path: search_path(),
         patience,
@@ -47,6 +53,31 @@ fn readme() {
 fn tutorial() {
     require("openssl");
     run_page("broker/docs/tutorial.md");
+}
+
+/// Follows the Python tabs. The bug and its repair take two more components, so only a soak run includes them.
+#[test]
+#[ignore = "needs python3 and curl"]
+fn payments_tutorial() {
+    require("python3");
+    require("curl");
+    let path = "broker/docs/tutorial-payments.md";
+    let whole = fs::read_to_string(repository().join(path)).unwrap();
+    let (before_bug, _) = whole.split_once("## 5. Ship a bug").unwrap();
+    let markdown = if soaks() { whole.as_str() } else { before_bug };
+
+    // The page starts in a clone. It edits the example, so that is a copy, without installed tools.
+    let root = tempfile::tempdir().unwrap();
+    let clone = root.path().join("user");
+    for dir in ["examples/payments", "examples/payments/python"] {
+        fs::create_dir_all(clone.join(dir)).unwrap();
+        let files = fs::read_dir(repository().join(dir)).unwrap().map(Result::unwrap);
+        for file in files.filter(|file| file.path().is_file()) {
+            fs::copy(file.path(), clone.join(dir).join(file.file_name())).unwrap();
+        }
+    }
+    symlink(repository().join("sdk"), clone.join("sdk")).unwrap();
+    run_in(root.path(), markdown, DEADLINE).unwrap_or_else(|failure| panic!("{path}:{failure}"));
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! `examples/payments` in both languages, as its tutorial runs it.
+//! `examples/payments` in TypeScript. The page test of its tutorial runs the Python version.
 //!
-//! The broker is `logmill dev`, which shares compiled code with `module test`, so each component is
+//! The broker is `logmill dev`, which shares compiled code with `module test`, so the component is
 //! built and compiled once. That is also why the tutorial's bug is not deployed.
 
 use std::collections::BTreeMap;
@@ -21,16 +21,24 @@ use crate::PROGRAM;
 const SECRET: &str = "whsec_tutorial";
 
 #[tokio::test]
-#[ignore = "needs python3 and curl"]
-async fn the_python_service_bills_its_customers() {
-    check("python", ".venv/bin/pytest && .venv/bin/mypy").await;
-}
-
-#[tokio::test]
 #[ignore = "needs npm, python3 and curl"]
 async fn the_typescript_service_bills_its_customers() {
     require("npm");
-    check("typescript", "npm test && npm run typecheck").await;
+    let project =
+        Project { dir: example("payments/typescript"), scratch: tempfile::tempdir().unwrap() };
+    // This installs the toolchain that the unit tests need.
+    CommandResult::run(&mut project.logmill(&["module", "test", "."]), b"").await.ok();
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", "npm test && npm run typecheck"])
+        .current_dir(&project.dir)
+        .env("PATH", search_path());
+    CommandResult::run(shell.kill_on_drop(true), b"").await.ok();
+
+    let mut shop = Box::pin(Shop::start(&project)).await;
+    Box::pin(assert_orders_are_charged_once(&mut shop)).await;
+    Box::pin(assert_only_signed_payments_count(&shop)).await;
+    Box::pin(assert_history_is_reproducible(&shop.broker)).await;
 }
 
 #[test]
@@ -44,7 +52,8 @@ fn the_project_files_differ_only_in_their_entry() {
 fn the_bug_of_the_tutorial_applies_to_the_sources() {
     let page = fs::read_to_string(repository().join("broker/docs/tutorial-payments.md")).unwrap();
     let diffs: Vec<_> = page.split("```diff\n").skip(1).collect();
-    assert_eq!(diffs.len(), 2);
+    // The last two undo the first two.
+    assert_eq!(diffs.len(), 4);
     for (diff, file) in diffs.into_iter().zip(["python/app.py", "typescript/src/index.ts"]) {
         let lines = diff.lines().take_while(|line| *line != "```");
         let before: Vec<_> = lines.filter_map(|line| line.strip_prefix([' ', '-'])).collect();
@@ -58,21 +67,6 @@ fn the_bug_of_the_tutorial_applies_to_the_sources() {
             [format!("line {line}, in on_payment"), format!("onPayment (src/index.ts:{line})")];
         assert!(frames.iter().any(|frame| page.contains(frame.as_str())), "{file}:{line}");
     }
-}
-
-async fn check(language: &str, unit_tests: &str) {
-    let project =
-        Project { dir: example("payments").join(language), scratch: tempfile::tempdir().unwrap() };
-    // This installs the toolchain that the unit tests need.
-    CommandResult::run(&mut project.logmill(&["module", "test", "."]), b"").await.ok();
-    let mut shell = Command::new("sh");
-    shell.args(["-c", unit_tests]).current_dir(&project.dir).env("PATH", search_path());
-    CommandResult::run(shell.kill_on_drop(true), b"").await.ok();
-
-    let mut shop = Box::pin(Shop::start(&project)).await;
-    Box::pin(assert_orders_are_charged_once(&mut shop)).await;
-    Box::pin(assert_only_signed_payments_count(&shop)).await;
-    Box::pin(assert_history_is_reproducible(&shop.broker)).await;
 }
 
 async fn assert_orders_are_charged_once(shop: &mut Shop) {
@@ -129,7 +123,7 @@ async fn assert_history_is_reproducible(broker: &Connector) {
     assert_eq!(broker.json::<Value>("replay billing --from earliest").await["differences"], 0);
 }
 
-/// The example in one language, with a directory for the cache and the broker's data.
+/// The example, with a directory for the cache and the broker's data.
 struct Project {
     dir: PathBuf,
     scratch: TempDir,

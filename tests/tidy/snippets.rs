@@ -186,7 +186,7 @@ pub(crate) fn untested_pages(repository: &Repository) -> Vec<String> {
     let is_run = |file: &&TextFile| file.is_page() && pages::has_console_block(&file.text);
     let violation = |page: &TextFile| match Page::parse(&page.text) {
         Err(failure) => Some(format!("{}:{failure}", page.path)),
-        Ok(_) if tests.text.contains(&format!("run_page({:?})", page.path)) => None,
+        Ok(_) if tests.text.contains(&format!("{:?}", page.path)) => None,
         Ok(_) => Some(format!("{}: has console blocks, but no test in {PAGE_TESTS}", page.path)),
     };
     repository.files.iter().filter(is_run).filter_map(violation).collect()

@@ -41,7 +41,8 @@ const UNOPTIMIZED: &str = "this build is unoptimized";
 pub struct Environment {
     /// The program that the page calls `logmill`.
     pub program: PathBuf,
-    /// An empty directory, for everything that the page writes.
+    /// The directory for everything that the page writes. It is empty, apart from any files that the
+    /// page expects in its home directory, `user`.
     pub root: PathBuf,
     /// The shared target directory of modules.
     pub guests: PathBuf,
