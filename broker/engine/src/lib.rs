@@ -9,6 +9,7 @@
 
 mod audit;
 mod backup;
+mod backward;
 mod dead_letters;
 pub mod dependencies;
 mod deployments;

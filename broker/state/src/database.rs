@@ -196,6 +196,22 @@ impl Database {
         self.read_disk(partition, from, bytes_max).await
     }
 
+    /// Like [`read`](Self::read), for clients: waits for a permit before it reads from disk, and starts
+    /// after accepted losses.
+    pub async fn read_with_permit(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>, Error> {
+        if let Some(batches) = self.log.read_tail(partition, from, bytes_max) {
+            return Ok(batches);
+        }
+        let _permit = self.reads.acquire().await.map_err(|_| Error::ShuttingDown)?;
+        let from = self.log.after_accepted(partition, from);
+        self.read_disk(partition, from, bytes_max).await
+    }
+
     /// The record at an offset, and the envelope of its batch; `None` if it was removed.
     pub async fn record_at(
         &self,

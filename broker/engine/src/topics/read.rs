@@ -56,14 +56,10 @@ impl Topics {
         if !(start..=end).contains(&from) {
             return Err(Error::OffsetOutOfRange { asked: from, start, end });
         }
-        let batches = match db.log.read_tail(id, from, bytes_max) {
-            _ if from == end || bytes_max == 0 => Vec::new(),
-            Some(batches) => batches,
-            None => {
-                let _permit = db.reads.acquire().await.map_err(|_| Error::ShuttingDown)?;
-                let from = db.log.after_accepted(id, from);
-                db.read_disk(id, from, bytes_max).await?
-            }
+        let batches = if from == end || bytes_max == 0 {
+            Vec::new()
+        } else {
+            db.read_with_permit(id, from, bytes_max).await?
         };
         Ok(PartitionChunk { batches, start, end })
     }

@@ -9,24 +9,14 @@ mod scan;
 use std::sync::Arc;
 use std::time::Instant;
 
-use logmill_log::StoredBatch;
-use logmill_model::{Offset, Search, SearchPage, StartPosition, TopicName};
+use logmill_model::{Search, SearchPage, StartPosition, TopicName};
 
 use crate::Error;
+use crate::backward::Window;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TIME_MAX};
 use crate::matching::Expression;
 use crate::topics::Topics;
 use scan::{Merge, Position, Scanner};
-
-/// The offsets just before a position.
-enum Window {
-    /// All batches from this offset on. They may extend past the window at both ends.
-    Batches(Offset, Vec<StoredBatch>),
-    /// The records from this offset on are corrupt.
-    Corrupt(Offset),
-    /// Retention has moved the start of the partition to this offset.
-    Trimmed(Offset),
-}
 
 impl Topics {
     /// Returns the next page of a search. The scan is limited in records, bytes and time; `bytes_max`
@@ -83,7 +73,10 @@ impl Topics {
         mut position: Position,
         mut page: SearchPage,
     ) -> Result<(Position, SearchPage), Error> {
-        match self.read_window(&scanner.topic, &mut position).await? {
+        let partition = self.db.partition(&scanner.topic, position.partition)?;
+        let unread = position.start..position.before;
+        let window = position.reader.read(&self.db, partition, unread).await?;
+        match window {
             Window::Batches(from, batches) => {
                 let scanner = Arc::clone(scanner);
                 let job = move || {
@@ -99,36 +92,6 @@ impl Topics {
             Window::Trimmed(start) => position.start = start,
         }
         Ok((position, page))
-    }
-
-    /// Reads the window before a position. Halves it until a single read covers it.
-    async fn read_window(
-        &self,
-        topic: &TopicName,
-        position: &mut Position,
-    ) -> Result<Window, Error> {
-        let Position { partition, before, read_bytes, .. } = *position;
-        let mut from = position.window_start();
-        loop {
-            let reached = match self.read_partition(topic, partition, from, read_bytes).await {
-                Ok(chunk) => match chunk.batches.last().map(|last| last.envelope.end_offset()) {
-                    Some(end) if end < before => end,
-                    _ => {
-                        position.resize(from);
-                        return Ok(Window::Batches(from, chunk.batches));
-                    }
-                },
-                Err(Error::CorruptRange(range)) if range.to > from && range.to < before => range.to,
-                Err(Error::CorruptRange(range)) if range.to >= before && range.from < before => {
-                    return Ok(Window::Corrupt(range.from.max(position.start)));
-                }
-                Err(error) => {
-                    let start = self.offset_of(topic, partition, StartPosition::Earliest).await?;
-                    return if start > from { Ok(Window::Trimmed(start)) } else { Err(error) };
-                }
-            };
-            from = reached.max(Offset(from.0.midpoint(before.0)));
-        }
     }
 }
 

@@ -13,13 +13,10 @@ use logmill_model::{
 use logmill_wire::PartitionDescription;
 
 use crate::Error;
+use crate::backward::BackwardReader;
 use crate::limits::{FILTER_TIME_MAX, SEARCH_MATCHES_MAX, SEARCH_RECORDS_MAX};
 use crate::matching::{Expression, MatchInput};
 
-/// The first window of a partition is small, because a topic may have thousands.
-const WINDOW_OFFSETS_MIN: u64 = 16;
-const READ_BYTES_MIN: usize = 16 << 10;
-const READ_BYTES_MAX: usize = 512 << 10;
 /// How much of a key or value a match keeps.
 const EXCERPT_BYTES_MAX: usize = 1024;
 /// The [`Position::newest`] of a partition that has not been read.
@@ -33,10 +30,7 @@ pub(super) struct Position {
     pub(super) before: Offset,
     /// The end of the time range, until its offset has been looked up.
     pub(super) to: Option<Timestamp>,
-    /// The size of the next read.
-    pub(super) read_bytes: usize,
-    /// The number of offsets in the next window.
-    window: u64,
+    pub(super) reader: BackwardReader,
     /// No remaining record was appended later.
     newest: Timestamp,
     /// The offset after the newest match that is left to a later page.
@@ -46,18 +40,6 @@ pub(super) struct Position {
 impl Position {
     pub(super) fn is_done(&self) -> bool {
         self.before <= self.start
-    }
-
-    pub(super) fn window_start(&self) -> Offset {
-        Offset(self.before.0.saturating_sub(self.window)).max(self.start)
-    }
-
-    /// Sizes the next window, given where this one started. It grows unless this one had to shrink, so
-    /// that compacted ranges take few reads.
-    pub(super) fn resize(&mut self, from: Offset) {
-        let factor = if from == self.window_start() { 2 } else { 1 };
-        self.window = from.distance_to(self.before).saturating_mul(factor);
-        self.read_bytes = (2 * self.read_bytes).min(READ_BYTES_MAX);
     }
 }
 
@@ -86,8 +68,7 @@ impl Merge {
                     start,
                     before,
                     to: search.to,
-                    read_bytes: READ_BYTES_MIN,
-                    window: WINDOW_OFFSETS_MIN,
+                    reader: BackwardReader::default(),
                     newest: UNKNOWN,
                     deferred: Offset(0),
                 }
