@@ -1,6 +1,7 @@
 //! Reads a partition from its newest record to its oldest.
 //!
 //! The log reads only forward, so a partition is read in windows that move toward its start.
+//! **Every window makes progress**, also past records that are corrupt or that retention has removed.
 
 use std::ops::Range;
 
@@ -14,15 +15,46 @@ use crate::Error;
 const WINDOW_OFFSETS_MIN: u64 = 16;
 const READ_BYTES_MIN: usize = 16 << 10;
 const READ_BYTES_MAX: usize = 512 << 10;
+/// A small read of compressed batches may have any amount of records.
+const WINDOW_BYTES_MAX: usize = 4 << 20;
 
-/// The offsets just before a position.
-pub(crate) enum Window {
-    /// All batches from this offset on. They may extend past the window at both ends.
-    Batches(Offset, Vec<StoredBatch>),
-    /// The records from this offset on are corrupt.
-    Corrupt(Offset),
-    /// Retention has moved the start of the partition to this offset.
-    Trimmed(Offset),
+/// The offsets from `start` to the end of the range that was requested.
+pub(crate) struct Window {
+    pub(crate) start: Offset,
+    /// Its batches, oldest first. The first and the last may extend past it.
+    pub(crate) batches: Vec<StoredBatch>,
+    /// Whether it has no batches because they are corrupt.
+    pub(crate) is_corrupt: bool,
+}
+
+impl Window {
+    fn empty(start: Offset) -> Self {
+        Self { start, batches: Vec::new(), is_corrupt: false }
+    }
+
+    fn corrupt(start: Offset) -> Self {
+        Self { is_corrupt: true, ..Self::empty(start) }
+    }
+
+    /// The window of a read that covers `offsets`. It starts later if its records would exceed
+    /// [`WINDOW_BYTES_MAX`], but keeps at least one batch.
+    fn new(offsets: Range<Offset>, mut batches: Vec<StoredBatch>) -> Self {
+        batches.retain(|stored| stored.envelope.base_offset < offsets.end);
+        let mut start = offsets.start;
+        let mut bytes: usize = batches.iter().map(batch_bytes).sum();
+        let mut dropped = 0;
+        while bytes > WINDOW_BYTES_MAX && dropped + 1 < batches.len() {
+            bytes -= batch_bytes(&batches[dropped]);
+            dropped += 1;
+            start = batches[dropped].envelope.base_offset;
+        }
+        Self { start, batches: batches.split_off(dropped), is_corrupt: false }
+    }
+}
+
+/// The size of a batch. A compressed one counts with the size of its records.
+pub(crate) fn batch_bytes(stored: &StoredBatch) -> usize {
+    stored.bytes().max(stored.batch.records_bytes())
 }
 
 /// Reads the windows of one partition, and adapts their size to its batches.
@@ -36,41 +68,53 @@ pub(crate) struct BackwardReader {
 
 impl Default for BackwardReader {
     fn default() -> Self {
-        Self { offsets: WINDOW_OFFSETS_MIN, read_bytes: READ_BYTES_MIN }
+        Self::new(WINDOW_OFFSETS_MIN, READ_BYTES_MIN)
     }
 }
 
 impl BackwardReader {
-    /// Reads the window at the end of `unread`. Halves it until a single read covers it.
+    /// A reader whose first window has this many offsets, if they fit into a read of this size.
+    pub(crate) fn new(offsets: u64, read_bytes: usize) -> Self {
+        Self { offsets, read_bytes }
+    }
+
+    /// Reads the window at the end of `unread`. Shrinks it until a single read covers it.
     pub(crate) async fn read(
         &mut self,
         db: &Database,
         partition: PartitionId,
         unread: Range<Offset>,
     ) -> Result<Window, Error> {
-        let before = unread.end;
-        let planned = Offset(before.0.saturating_sub(self.offsets)).max(unread.start);
+        let end = unread.end;
+        let planned = Offset(end.0.saturating_sub(self.offsets)).max(unread.start);
         let mut from = planned;
-        loop {
-            let reached = match db.read_with_permit(partition, from, self.read_bytes).await {
+        let window = loop {
+            from = from.max(db.log.start_offset(partition));
+            if from >= end {
+                return Ok(Window::empty(unread.start));
+            }
+            match db.read_with_permit(partition, from, self.read_bytes).await {
                 Ok(batches) => match batches.last().map(|last| last.envelope.end_offset()) {
-                    Some(end) if end < before => end,
-                    _ => {
-                        self.resize(from.distance_to(before), from == planned);
-                        return Ok(Window::Batches(from, batches));
+                    Some(reached) if reached < end => {
+                        let fitting = from.distance_to(reached).min(from.distance_to(end) / 2);
+                        from = Offset(end.0 - fitting.max(1));
                     }
+                    _ => break Window::new(from..end, batches),
                 },
-                Err(Error::CorruptRange(range)) if range.to > from && range.to < before => range.to,
-                Err(Error::CorruptRange(range)) if range.to >= before && range.from < before => {
-                    return Ok(Window::Corrupt(range.from.max(unread.start)));
+                // Retention has removed the batches in the meantime.
+                Err(_) if db.log.start_offset(partition) > from => {}
+                Err(Error::CorruptRange(lost)) if lost.from >= end => break Window::empty(from),
+                Err(Error::CorruptRange(lost)) if lost.to >= end => {
+                    return Ok(Window::corrupt(lost.from.max(unread.start)));
                 }
-                Err(error) => {
-                    let start = db.log.start_offset(partition);
-                    return if start > from { Ok(Window::Trimmed(start)) } else { Err(error) };
-                }
-            };
-            from = reached.max(Offset(from.0.midpoint(before.0)));
-        }
+                Err(Error::CorruptRange(lost)) if lost.to > from => from = lost.to,
+                // The log could not determine which offsets are lost.
+                Err(error) if error.corrupt().is_some() => break Window::corrupt(from),
+                Err(error) => return Err(error),
+            }
+        };
+        self.resize(window.start.distance_to(end), window.start == planned);
+        Ok(window)
     }
 
     /// Sizes the next window, given the offsets of this one. It grows unless this one had to shrink, so
@@ -78,5 +122,23 @@ impl BackwardReader {
     fn resize(&mut self, offsets: u64, grows: bool) {
         self.offsets = offsets.saturating_mul(if grows { 2 } else { 1 });
         self.read_bytes = (2 * self.read_bytes).min(READ_BYTES_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Record, RecordBatch};
+    use logmill_state::testing::stored_batch;
+
+    use super::*;
+
+    #[test]
+    fn a_window_keeps_its_newest_batches_up_to_the_size_limit() {
+        let record = Record { value: Some(vec![0_u8; 1 << 20].into()), ..Record::default() };
+        let batch = RecordBatch::from_records([&record]).unwrap();
+        let batches = (0..8).map(|base| stored_batch(Offset(base), batch.clone())).collect();
+        let window = Window::new(Offset(0)..Offset(7), batches);
+        let bases = window.batches.iter().map(|stored| stored.envelope.base_offset.0);
+        assert_eq!((window.start, bases.collect::<Vec<_>>()), (Offset(4), vec![4, 5, 6]));
     }
 }

@@ -231,10 +231,8 @@ pub(crate) const TRACE_READ_BYTES: usize = 1 << 20;
 pub(crate) const TIMELINE_BYTES_MAX: usize = 256 << 20;
 /// The time that it searches.
 pub(crate) const TIMELINE_TIME_MAX: Duration = Duration::from_secs(10);
-/// Bytes that it reads at once. A read may pass the offsets that it needs, in each of many partitions.
+/// Bytes that it reads at once to look up the key of a record.
 pub(crate) const TIMELINE_READ_BYTES: usize = 64 << 10;
-/// Bytes of batches that it holds, besides those of one read.
-pub(crate) const TIMELINE_STEP_BYTES_MAX: usize = 4 << 20;
 /// Events that it holds. A page has all events of its oldest millisecond, up to this number.
 pub(crate) const TIMELINE_EVENTS_HELD_MAX: usize = 4000;
 /// Bytes of earlier state that it then searches for replaced values.

@@ -1,8 +1,8 @@
 //! Searches the partitions of a topic from the newest record to the oldest.
 //!
-//! The log reads only forward, so each partition is read in windows that move toward its start. The next
-//! window is always in the partition whose remaining records may be the newest, which merges the
-//! partitions by append time. **A search keeps nothing between requests**: its cursor has every position.
+//! Each partition is read in [windows](crate::backward). The next window is always in the partition whose
+//! remaining records may be the newest, which merges the partitions by append time. **A search keeps
+//! nothing between requests**: its cursor has every position.
 
 mod scan;
 
@@ -12,7 +12,6 @@ use std::time::Instant;
 use logmill_model::{Search, SearchPage, StartPosition, TopicName};
 
 use crate::Error;
-use crate::backward::Window;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TIME_MAX};
 use crate::matching::Expression;
 use crate::topics::Topics;
@@ -76,22 +75,15 @@ impl Topics {
         let partition = self.db.partition(&scanner.topic, position.partition)?;
         let unread = position.start..position.before;
         let window = position.reader.read(&self.db, partition, unread).await?;
-        match window {
-            Window::Batches(from, batches) => {
-                let scanner = Arc::clone(scanner);
-                let job = move || {
-                    scanner.scan(&batches, from, &mut position, &mut page);
-                    (position, page)
-                };
-                return self.supervisor.workers.front_pool.run(None, job).await;
-            }
-            Window::Corrupt(from) => {
-                page.corrupt += from.distance_to(position.before);
-                position.before = from;
-            }
-            Window::Trimmed(start) => position.start = start,
+        if window.is_corrupt {
+            page.corrupt += window.start.distance_to(position.before);
         }
-        Ok((position, page))
+        let scanner = Arc::clone(scanner);
+        let job = move || {
+            scanner.scan(&window.batches, window.start, &mut position, &mut page);
+            (position, page)
+        };
+        self.supervisor.workers.front_pool.run(None, job).await
     }
 }
 

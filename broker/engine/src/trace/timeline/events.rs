@@ -1,7 +1,7 @@
 //! Finds the events of a key in the batches of each kind of partition.
 
 use logmill_log::StoredBatch;
-use logmill_model::{DeadLetter, HttpOutput, Offset, Record, Timer};
+use logmill_model::{DeadLetter, HttpOutput, Record, Timer};
 use logmill_state::internal::{
     DecisionsRecord, RecordPosition, RecordedAttempt, StateKey, StateRecord, StoredEntry,
 };
@@ -12,8 +12,6 @@ use super::scope::{Consumer, Source};
 use super::{Place, Search, Stage};
 use crate::egress::request_key::{ORIGIN_HEADER, RequestSource};
 
-/// A lookup reads from a multiple of this offset, since the next ones are usually for earlier records.
-const LOOKUP_OFFSETS: u64 = 64;
 /// The characters that set a key apart in the name of a value of the `state` interface.
 const SEPARATORS: &[u8] = b"/:.|=# ";
 
@@ -41,25 +39,26 @@ impl Search<'_> {
     /// Whether a record in a searched topic has the key. The record may be older than the range.
     async fn has_key(&mut self, position: RecordPosition) -> Result<bool, Stop> {
         let RecordPosition { partition, offset } = position;
-        if !self.scope.topics.contains(&partition.topic) {
+        let ends = self.traces.db.log.ends(partition);
+        if !self.scope.topics.contains(&partition.topic) || !ends.contains(&offset) {
             return Ok(false);
         }
         if let Some(has_key) = self.keys.get(position) {
             return Ok(has_key);
         }
         let key = self.key;
-        let start = Offset(offset.0 - offset.0 % LOOKUP_OFFSETS);
-        let mut next = start;
-        while next <= offset {
-            let (batches, after) = self.reader.read(partition, next).await?;
+        let mut cursor = Cursor::around(position, ends.end);
+        while cursor.unread.end > offset {
+            let mut end = cursor.unread.end;
+            let batches = self.reader.step(&mut cursor).await?;
             for stored in &batches {
+                end = end.max(stored.envelope.end_offset());
                 for (found, _) in self.reader.select(stored, |record| record.key == Some(key)) {
                     self.keys.insert(found);
                 }
             }
-            next = after.unwrap_or_else(|| offset.next());
+            self.keys.cover(partition, cursor.unread.end..end);
         }
-        self.keys.cover(partition, start..next);
         Ok(self.keys.get(position) == Some(true))
     }
 

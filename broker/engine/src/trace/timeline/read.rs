@@ -1,7 +1,4 @@
 //! Reads partitions backward within a budget, and past removed or corrupt batches.
-//!
-//! The log reads only forward, so each step reads a span of offsets before those of the previous one. The
-//! span adapts to the size of the batches.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -18,10 +15,11 @@ use tokio::time::Instant;
 
 use super::scope::Source;
 use crate::Error;
-use crate::limits::{TIMELINE_READ_BYTES, TIMELINE_STEP_BYTES_MAX};
+use crate::backward::{BackwardReader, batch_bytes};
+use crate::limits::TIMELINE_READ_BYTES;
 
-/// The offsets of a partition's first step.
-const FIRST_SPAN: u64 = 16;
+/// A lookup reads an aligned block of this many offsets, since the next ones are usually nearby.
+const LOOKUP_OFFSETS: u64 = 64;
 
 /// Why a search cannot go on.
 pub(super) enum Stop {
@@ -61,10 +59,23 @@ pub(super) struct Cursor {
     pub(super) unread: Range<Offset>,
     /// Their batches are older than this.
     before: Timestamp,
-    span: u64,
+    reader: BackwardReader,
 }
 
 impl Cursor {
+    /// A cursor for the block of a record that is before `end`, the end of its partition.
+    pub(super) fn around(position: RecordPosition, end: Offset) -> Self {
+        let RecordPosition { partition, offset } = position;
+        let start = offset.0 - offset.0 % LOOKUP_OFFSETS;
+        Self {
+            partition,
+            source: Source::Topic,
+            unread: Offset(start)..Offset(start.saturating_add(LOOKUP_OFFSETS)).min(end),
+            before: Timestamp(u64::MAX),
+            reader: BackwardReader::new(LOOKUP_OFFSETS, TIMELINE_READ_BYTES),
+        }
+    }
+
     /// The time from which all batches have been read; `None` if none is left.
     pub(super) fn unread_before(&self) -> Option<Timestamp> {
         (!self.unread.is_empty()).then_some(self.before)
@@ -104,67 +115,26 @@ impl<'a> Reader<'a> {
             }
         }
         let has_batches = !unread.is_empty();
-        let cursor = Cursor { partition, source, unread, before: times.end, span: FIRST_SPAN };
+        let reader = BackwardReader::default();
+        let cursor = Cursor { partition, source, unread, before: times.end, reader };
         Ok(has_batches.then_some(cursor))
     }
 
     /// Moves a cursor back, and returns the batches that it has passed, oldest first. There may be none.
     pub(super) async fn step(&mut self, cursor: &mut Cursor) -> Result<Vec<StoredBatch>, Stop> {
-        let end = cursor.unread.end;
-        let start = Offset(end.0.saturating_sub(cursor.span)).max(cursor.unread.start);
-        let mut batches = Vec::new();
-        let mut bytes = 0;
-        let mut next = start;
-        while next < end {
-            if bytes > TIMELINE_STEP_BYTES_MAX {
-                cursor.span = (start.distance_to(end) / 4).max(1);
-                return Ok(Vec::new());
-            }
-            let (read, after) = self.read(cursor.partition, next).await?;
-            next = after.unwrap_or(end);
-            for stored in read {
-                if stored.envelope.base_offset < end {
-                    bytes += size(&stored);
-                    batches.push(stored);
-                }
-            }
+        self.budget.check()?;
+        let window = cursor.reader.read(self.db, cursor.partition, cursor.unread.clone()).await?;
+        if window.is_corrupt {
+            self.damaged.insert(cursor.partition);
         }
-        if bytes < TIMELINE_STEP_BYTES_MAX / 4 {
-            cursor.span = cursor.span.saturating_mul(2);
-        }
-        cursor.unread.end = start;
-        if let Some(oldest) = batches.first() {
-            cursor.unread.end = start.min(oldest.envelope.base_offset);
+        let bytes: usize = window.batches.iter().map(batch_bytes).sum();
+        self.budget.bytes = self.budget.bytes.saturating_sub(bytes);
+        cursor.unread.end = window.start;
+        if let Some(oldest) = window.batches.first() {
+            cursor.unread.end = window.start.min(oldest.envelope.base_offset);
             cursor.before = cursor.before.min(oldest.envelope.append_ts.plus_ms(1));
         }
-        Ok(batches)
-    }
-
-    /// Reads forward. Also returns the higher offset at which to continue, unless nothing can follow.
-    pub(super) async fn read(
-        &mut self,
-        partition: PartitionId,
-        from: Offset,
-    ) -> Result<(Vec<StoredBatch>, Option<Offset>), Stop> {
-        self.budget.check()?;
-        let (batches, next) = match self.db.read(partition, from, TIMELINE_READ_BYTES).await {
-            Ok(batches) => {
-                let next = batches.last().map(|last| last.envelope.end_offset());
-                (batches, next)
-            }
-            Err(Error::OffsetOutOfRange { start, .. }) => (Vec::new(), Some(start)),
-            Err(Error::CorruptRange(range)) => {
-                self.damaged.insert(partition);
-                (Vec::new(), Some(range.to))
-            }
-            Err(Error::Corrupt(_)) => {
-                self.damaged.insert(partition);
-                (Vec::new(), None)
-            }
-            Err(error) => return Err(error.into()),
-        };
-        self.budget.bytes = self.budget.bytes.saturating_sub(batches.iter().map(size).sum());
-        Ok((batches, next.filter(|next| *next > from)))
+        Ok(window.batches)
     }
 
     /// The records of a batch that `keep` accepts and that retention has not removed, newest first.
@@ -190,9 +160,4 @@ impl<'a> Reader<'a> {
         selected.reverse();
         selected
     }
-}
-
-/// The cost of a batch, in bytes. A compressed one counts with the size of its records.
-fn size(stored: &StoredBatch) -> usize {
-    stored.bytes().max(stored.batch.records_bytes())
 }
