@@ -2,6 +2,8 @@
 //!
 //! The tests of removed, corrupt and sharded records also cover the console's search.
 
+use std::time::{Duration, Instant};
+
 use logmill_client::{TimelineKind, TimelinePage, TimelineQuery, World};
 use logmill_tests::{Broker, Cluster, Connector, ObjectStore, Setup, guest, record, until, within};
 use serde_json::{Value, json};
@@ -130,6 +132,24 @@ async fn a_token_sees_only_its_topics_and_no_texts_of_failures() {
     let page = timeline(&stranger, TimelineQuery { max: Some(1), ..TimelineQuery::new("k") }).await;
     assert_eq!((page.events.len(), page.next), (0, None));
     stranger.run("timeline k --topic work").await.rejected(1, "topic work");
+}
+
+/// Only a lower bound is checked: the machine may be busy.
+#[tokio::test]
+async fn scanned_bytes_count_against_the_byte_rate() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    for _ in 0..40 {
+        send(&broker, "t", "other", &"x".repeat(1000)).await;
+    }
+    let limited = broker.with_token("limited", "--allow consume --max-bytes-per-second 8000").await;
+    let started = Instant::now();
+    // The first second's bytes are a burst, and a request waits only for the debt of earlier ones.
+    for _ in 0..3 {
+        let page = timeline(&limited, TimelineQuery::new("k")).await;
+        assert!(page.events.is_empty() && page.next.is_some(), "{page:?}");
+    }
+    assert!(started.elapsed() >= Duration::from_secs(1), "scanned in {:?}", started.elapsed());
 }
 
 /// The values of the records, newest first.

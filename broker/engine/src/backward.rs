@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use logmill_log::StoredBatch;
-use logmill_model::{Offset, PartitionId};
+use logmill_model::{Offset, PartitionId, RecordRef};
 use logmill_state::database::Database;
 
 use crate::Error;
@@ -17,6 +17,31 @@ const READ_BYTES_MIN: usize = 16 << 10;
 const READ_BYTES_MAX: usize = 512 << 10;
 /// A small read of compressed batches may have any amount of records.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
+
+/// The read quota of the client that a search or a timeline scans for.
+pub struct ScanQuota {
+    pub(crate) bytes_max: usize,
+    charge: Box<dyn Fn(usize) + Send + Sync>,
+}
+
+impl ScanQuota {
+    /// A page ends once it has scanned `bytes_max` bytes of keys, values and headers, and has made
+    /// progress. `charge` receives the bytes during the scan, so a request that fails or is canceled
+    /// also counts.
+    pub fn new(bytes_max: usize, charge: impl Fn(usize) + Send + Sync + 'static) -> Self {
+        Self { bytes_max, charge: Box::new(charge) }
+    }
+
+    pub(crate) fn charge(&self, bytes: usize) {
+        (self.charge)(bytes);
+    }
+}
+
+/// The bytes of a scanned record that count against a [`ScanQuota`].
+pub(crate) fn record_bytes(record: RecordRef<'_>) -> usize {
+    let headers: usize = record.headers().map(|(name, value)| name.len() + value.len()).sum();
+    headers + record.key.unwrap_or_default().len() + record.value.unwrap_or_default().len()
+}
 
 /// The offsets from `start` to the end of the range that was requested.
 pub(crate) struct Window {

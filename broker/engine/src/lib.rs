@@ -48,6 +48,7 @@ pub use logmill_state::{Error, MemberError, clock};
 
 pub use crate::audit::AuditLog;
 pub use crate::backup::Backups;
+pub use crate::backward::ScanQuota;
 pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::{Polled, Queues};
 pub use crate::deployments::{Deployments, Lag};

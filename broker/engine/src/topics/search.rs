@@ -12,13 +12,14 @@ use std::time::Instant;
 use logmill_model::{Search, SearchPage, StartPosition, TopicName};
 
 use crate::Error;
+use crate::backward::ScanQuota;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TIME_MAX};
 use crate::matching::Expression;
 use crate::topics::Topics;
 use scan::{Merge, Position, Scanner};
 
 impl Topics {
-    /// Returns the next page of a search. The scan is limited in records, bytes and time; `bytes_max`
+    /// Returns the next page of a search. The scan is limited in records, bytes and time; `quota`
     /// lowers the limit on bytes. Every page advances the cursor.
     ///
     /// # Errors
@@ -28,7 +29,7 @@ impl Topics {
         &self,
         topic: &TopicName,
         search: &Search,
-        bytes_max: u64,
+        quota: &ScanQuota,
     ) -> Result<SearchPage, Error> {
         if let Some(partition) = search.partition {
             self.db.partition(topic, partition)?;
@@ -42,7 +43,7 @@ impl Topics {
             expression,
             key: search.key.clone(),
             from: search.from,
-            bytes_max: bytes_max.min(SEARCH_BYTES_MAX),
+            bytes_max: (quota.bytes_max as u64).min(SEARCH_BYTES_MAX),
         });
         let started = Instant::now();
         let mut page = SearchPage::default();
@@ -58,7 +59,9 @@ impl Topics {
                 position.before = position.before.min(end);
             }
             if !position.is_done() {
+                let charged = page.bytes;
                 (position, page) = self.scan_window(&scanner, position, page).await?;
+                quota.charge((page.bytes - charged) as usize);
             }
             merge.advance(position, &mut page);
             is_at_limit = scanner.is_at_limit(&page) || started.elapsed() > SEARCH_TIME_MAX;

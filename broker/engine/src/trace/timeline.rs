@@ -22,6 +22,7 @@ use logmill_wire::{TimelineEvent, TimelineKind, TimelinePage, TimelineQuery};
 
 use super::Traces;
 use crate::Error;
+use crate::backward::ScanQuota;
 use crate::limits::{TIMELINE_BYTES_MAX, TIMELINE_EVENTS_HELD_MAX, TIMELINE_TIME_MAX};
 use keys::KeyIndex;
 use read::{Budget, Cursor, Reader, Stop};
@@ -76,16 +77,18 @@ impl Traces {
         &self,
         query: &TimelineQuery,
         allows: Allows<'_>,
+        quota: &ScanQuota,
     ) -> Result<TimelinePage, Error> {
         let (range, max) = resolve(query, self.db.entry_time())?;
         let catalog = self.db.views.catalog();
         let scope = Scope::new(&catalog, &query.topics, allows);
+        let budget = Budget::new(TIMELINE_BYTES_MAX, TIMELINE_TIME_MAX);
         let mut search = Search {
             traces: self,
             scope: &scope,
             key: &query.key,
             range: range.clone(),
-            reader: Reader::new(&self.db, Budget::new(TIMELINE_BYTES_MAX, TIMELINE_TIME_MAX)),
+            reader: Reader::new(&self.db, budget, quota),
             keys: KeyIndex::default(),
             events: BTreeMap::new(),
             dropped_ts: None,
@@ -143,6 +146,10 @@ impl Search<'_> {
             };
             if let Some(last) = last.filter(|last| *last >= before) {
                 return Ok(last);
+            }
+            // The quota ends only a page that has made progress, or a low one would allow none.
+            if before < self.range.end && self.reader.is_at_quota() {
+                return Ok(before.max(self.range.start));
             }
             let cursor = &mut cursors[index];
             match self.step(cursor).await {

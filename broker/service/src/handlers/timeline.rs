@@ -6,6 +6,7 @@ use logmill_wire::{TimelineKind, TimelinePage, ops};
 
 use super::Result;
 use crate::caller::{Context, Cost, Handler};
+use crate::metrics;
 use crate::permission::Permission;
 
 impl Handler for ops::Timeline {
@@ -21,7 +22,8 @@ impl Handler for ops::Timeline {
             Permission::Topic(Right::Consume, topic).check(cx.principal(), cx.engine())?;
         }
         let allows = |part: TimelinePart<'_>| is_allowed(cx, part);
-        let search = Box::pin(cx.engine().traces().timeline(&self.0, &allows));
+        let quota = cx.caller.scan_quota();
+        let search = Box::pin(cx.engine().traces().timeline(&self.0, &allows, &quota));
         let page = cx.shard.unless_stopping(search).await.map_err(|_| Error::ShuttingDown)??;
         record_sent(cx, &page);
         Ok(page)
@@ -39,7 +41,7 @@ fn is_allowed(cx: &Context, part: TimelinePart<'_>) -> bool {
     }
 }
 
-/// Counts the records of a page in the metrics and toward the token's quota.
+/// Counts the records of a page in the metrics. The scan has charged them to the token's quota.
 fn record_sent(cx: &Context, page: &TimelinePage) {
     let mut records = 0;
     let mut bytes = 0;
@@ -49,5 +51,5 @@ fn record_sent(cx: &Context, page: &TimelinePage) {
             bytes += value.as_ref().map_or(0, |value| value.data.0.len());
         }
     }
-    cx.caller.record_sent(records, bytes);
+    metrics::sent(cx.caller.peer().protocol, records, bytes);
 }

@@ -1,6 +1,6 @@
 //! Reads records.
 
-use logmill_engine::{Chunk, PartitionChunk, Subscribe};
+use logmill_engine::{Chunk, PartitionChunk, ScanQuota, Subscribe};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, RecordFilter, Right, Search, SearchPage, StartPosition, TopicName};
 use logmill_wire::{ErrorCode, Fault};
@@ -34,6 +34,17 @@ impl Caller {
         if let Some(throttle) = self.throttle() {
             throttle.consume.ready().await;
         }
+    }
+
+    /// The token's quota for a request that scans records: a page scans about one second's worth.
+    pub(crate) fn scan_quota(&self) -> ScanQuota {
+        let rate = self.principal().quotas.bytes_per_second;
+        let caller = self.clone();
+        ScanQuota::new(rate.map_or(usize::MAX, |rate| rate.get() as usize), move |bytes| {
+            if let Some(throttle) = caller.throttle() {
+                throttle.consume.charge(bytes);
+            }
+        })
     }
 
     /// Counts records in the metrics and against the token's quota.
@@ -97,12 +108,8 @@ impl TopicReader {
         // A batch as it is stored, and decompressed.
         let mut memory = caller.peer().responses.permit();
         memory.grow(2 * BATCH_BYTES_MAX, 0).await;
-        let rate = self.cx.principal().quotas.bytes_per_second;
-        let bytes_max = rate.map_or(u64::MAX, u64::from);
-        let page = self.cx.engine().topics().search(&self.topic, search, bytes_max).await;
-        if let (Ok(page), Some(throttle)) = (&page, caller.throttle()) {
-            throttle.consume.charge(page.bytes as usize);
-        }
+        let quota = caller.scan_quota();
+        let page = self.cx.engine().topics().search(&self.topic, search, &quota).await;
         self.cx.verify()?;
         self.cx.engine().topics().authorize_read(self.cx.principal(), [&self.topic])?;
         self.cx.confirmed(page).await

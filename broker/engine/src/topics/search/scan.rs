@@ -13,7 +13,7 @@ use logmill_model::{
 use logmill_wire::PartitionDescription;
 
 use crate::Error;
-use crate::backward::BackwardReader;
+use crate::backward::{BackwardReader, record_bytes};
 use crate::limits::{FILTER_TIME_MAX, SEARCH_MATCHES_MAX, SEARCH_RECORDS_MAX};
 use crate::matching::{Expression, MatchInput};
 
@@ -194,10 +194,8 @@ impl Scanner {
         append_ts: Timestamp,
         page: &mut SearchPage,
     ) {
-        let headers: usize = record.headers().map(|(name, value)| name.len() + value.len()).sum();
-        let payload = record.key.unwrap_or_default().len() + record.value.unwrap_or_default().len();
         page.records += 1;
-        page.bytes += (headers + payload) as u64;
+        page.bytes += record_bytes(record) as u64;
         if self.key.is_some() && self.key.as_deref() != record.key {
             return;
         }

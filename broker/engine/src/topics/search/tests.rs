@@ -1,6 +1,7 @@
 //! Tests that paging through a search finds each match once.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, Settings};
@@ -9,11 +10,11 @@ use logmill_model::{
     TopicPolicy,
 };
 use logmill_state::testing::stored_batch;
-use logmill_wire::PartitionDescription;
+use logmill_wire::{PartitionDescription, TimelineQuery};
 use tempfile::TempDir;
 
 use super::scan::{Merge, Scanner};
-use crate::{Engine, Error, Options};
+use crate::{Engine, Error, Options, ScanQuota};
 
 fn topic() -> TopicName {
     "t".parse().unwrap()
@@ -44,10 +45,14 @@ fn matching(expression: &str) -> Search {
     Search { expression: Some(expression.to_owned()), ..Search::default() }
 }
 
+fn quota(bytes_max: u64) -> ScanQuota {
+    ScanQuota::new(bytes_max as usize, |_| {})
+}
+
 async fn pages(engine: &Engine, mut search: Search, bytes_max: u64) -> Vec<SearchPage> {
     let mut pages = Vec::new();
     for _ in 0..=300 {
-        let page = engine.topics().search(&topic(), &search, bytes_max).await.unwrap();
+        let page = engine.topics().search(&topic(), &search, &quota(bytes_max)).await.unwrap();
         search.cursor.clone_from(&page.next);
         pages.push(page);
         if search.cursor.is_none() {
@@ -105,10 +110,10 @@ async fn failures_are_counted_and_invalid_requests_are_rejected() {
     let pages = pages(&engine, matching("value.n >= 7 && value.missing == 1"), u64::MAX).await;
     assert_eq!(pages.iter().map(|page| page.failures).sum::<u64>(), 293);
     assert!(pages[0].first_failure.as_ref().unwrap().error.contains("missing"));
-    let invalid = engine.topics().search(&topic(), &matching("value.n = 3"), 1).await;
+    let invalid = engine.topics().search(&topic(), &matching("value.n = 3"), &quota(1)).await;
     assert!(matches!(invalid, Err(Error::BadExpression(text)) if text.starts_with("1:9: ")));
     let foreign = Search { cursor: Some("1.1.1.1".parse().unwrap()), ..Search::default() };
-    let foreign = engine.topics().search(&topic(), &foreign, 1).await;
+    let foreign = engine.topics().search(&topic(), &foreign, &quota(1)).await;
     assert!(matches!(foreign, Err(Error::InvalidParameter(_))));
 }
 
@@ -121,6 +126,35 @@ async fn a_cursor_survives_retention() {
     let cursor = Some(SearchCursor(vec![Offset(18), Offset(10)]));
     let pages = pages(&engine, Search { cursor, ..Search::default() }, u64::MAX).await;
     assert_eq!(numbers(&pages), [35, 36, 37]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_timeline_is_charged_like_a_search_and_advances_under_any_quota() {
+    let (engine, _directory) = start().await;
+    let charged = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&charged);
+    let unlimited = ScanQuota::new(usize::MAX, move |bytes| {
+        counter.fetch_add(bytes, Ordering::Relaxed);
+    });
+    let page = engine.topics().search(&topic(), &matching("false"), &unlimited).await.unwrap();
+    assert_eq!(charged.swap(0, Ordering::Relaxed) as u64, page.bytes);
+    let absent = TimelineQuery::new("absent");
+    let timeline =
+        Box::pin(engine.traces().timeline(&absent, &|_| true, &unlimited)).await.unwrap();
+    assert_eq!((timeline.events.len(), timeline.next), (0, None));
+    let all: usize = (0..300).map(|number| 2 + record(number).value.unwrap().len()).sum();
+    assert_eq!(charged.load(Ordering::Relaxed), all);
+    assert!(page.is_limited || page.bytes == all as u64);
+
+    let mut events = 0;
+    let mut next = Some(TimelineQuery::new("k1"));
+    for _ in 0..=60 {
+        let Some(query) = next.take() else { break };
+        let page = Box::pin(engine.traces().timeline(&query, &|_| true, &quota(1))).await.unwrap();
+        events += page.events.len();
+        next = query.after(&page);
+    }
+    assert_eq!((events, next), (75, None));
 }
 
 #[test]

@@ -68,7 +68,8 @@ impl Search<'_> {
 
     /// Reads `_state` before the page, for the values that its oldest changes replaced.
     async fn find_earlier_values(&mut self, cursors: &mut [Cursor]) -> Result<(), Error> {
-        self.reader.budget = Budget::new(TIMELINE_EARLIER_BYTES_MAX, TIMELINE_LOOKUP_TIME_MAX);
+        let bytes = TIMELINE_EARLIER_BYTES_MAX.min(self.reader.quota.bytes_max);
+        self.reader.budget = Budget::new(bytes, TIMELINE_LOOKUP_TIME_MAX);
         for cursor in cursors {
             cursor.unread.start = Offset::ZERO;
             while !cursor.unread.is_empty() && self.lacks_earlier_value(cursor.partition) {

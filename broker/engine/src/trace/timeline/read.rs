@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::scope::Source;
 use crate::Error;
-use crate::backward::{BackwardReader, batch_bytes};
+use crate::backward::{BackwardReader, ScanQuota, batch_bytes, record_bytes};
 use crate::limits::TIMELINE_READ_BYTES;
 
 /// A lookup reads an aligned block of this many offsets, since the next ones are usually nearby.
@@ -85,13 +85,20 @@ impl Cursor {
 pub(super) struct Reader<'a> {
     db: &'a Database,
     pub(super) budget: Budget,
+    pub(super) quota: &'a ScanQuota,
+    /// The bytes that it has charged to the quota.
+    charged: usize,
     /// The partitions in which it has skipped corrupt data.
     pub(super) damaged: BTreeSet<PartitionId>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(db: &'a Database, budget: Budget) -> Self {
-        Self { db, budget, damaged: BTreeSet::new() }
+    pub(super) fn new(db: &'a Database, budget: Budget, quota: &'a ScanQuota) -> Self {
+        Self { db, budget, quota, charged: 0, damaged: BTreeSet::new() }
+    }
+
+    pub(super) fn is_at_quota(&self) -> bool {
+        self.charged >= self.quota.bytes_max
     }
 
     /// A cursor for the batches of a time range; `None` if there are none.
@@ -138,6 +145,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The records of a batch that `keep` accepts and that retention has not removed, newest first.
+    /// All of its records count against the quota.
     pub(super) fn select(
         &mut self,
         stored: &StoredBatch,
@@ -148,6 +156,9 @@ impl<'a> Reader<'a> {
             self.damaged.insert(partition);
             return Vec::new();
         };
+        let bytes: usize = records.iter().map(record_bytes).sum();
+        self.charged += bytes;
+        self.quota.charge(bytes);
         let start = self.db.log.start_offset(partition);
         let mut selected = Vec::new();
         for record in &records {
