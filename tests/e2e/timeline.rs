@@ -134,6 +134,25 @@ async fn a_token_sees_only_its_topics_and_no_texts_of_failures() {
     stranger.run("timeline k --topic work").await.rejected(1, "topic work");
 }
 
+#[tokio::test]
+async fn only_an_administrator_sees_a_source_in_a_deleted_topic() {
+    let broker = Broker::start(PROGRAM).await;
+    let component = guest("scripted").await;
+    broker.deploy("m", World::Consumer, &component, "--on old --out out --from earliest").await;
+    send(&broker, "old", "k", "0 done").await;
+    broker.described("m", |module| module.counts.done == 1).await;
+    let reader = broker.with_token("reader", "--allow consume").await;
+    let has_writer = |page: TimelinePage| {
+        matches!(page.events[0].kind, TimelineKind::Record { writer: Some(_), .. })
+    };
+    assert!(has_writer(timeline(&reader, TimelineQuery::new("k")).await));
+
+    broker.deploy("m", World::Consumer, &component, "--on new --out out --yes").await;
+    broker.run("topic delete old --yes").await.ok();
+    assert!(has_writer(timeline(&broker, TimelineQuery::new("k")).await));
+    assert!(!has_writer(timeline(&reader, TimelineQuery::new("k")).await));
+}
+
 /// Only a lower bound is checked: the machine may be busy.
 #[tokio::test]
 async fn scanned_bytes_count_against_the_byte_rate() {

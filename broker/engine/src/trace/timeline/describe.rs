@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use logmill_model::{Csn, DeploymentName, LaneId, Offset, PartitionId, RecordSource, TopicName};
+use logmill_model::{Csn, DeploymentName, LaneId, Offset, PartitionId, RecordSource};
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wire::{
     TimelineChange, TimelineFailure, TimelineKind, TimelineValue, TimelineWriter, TracedVerdict,
@@ -188,9 +188,10 @@ impl Search<'_> {
         let allows = self.scope.allows;
         let writer =
             match Box::pin(self.traces.origin(partition, offset)).await? {
-                Some((_, source)) => {
-                    let topic = source.topic.parse::<TopicName>().ok();
-                    if topic.is_some_and(|topic| !allows(TimelinePart::Positions(&topic))) {
+                Some((origin, source)) => {
+                    // `source.topic` is for display, and may equal the name of another topic.
+                    let topic = self.scope.catalog.topic_name(origin.topic);
+                    if !allows(TimelinePart::Positions(topic)) {
                         return Ok(None);
                     }
                     Some(TimelineWriter {
