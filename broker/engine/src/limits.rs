@@ -235,6 +235,8 @@ pub(crate) const TIMELINE_TIME_MAX: Duration = Duration::from_secs(10);
 pub(crate) const TIMELINE_READ_BYTES: usize = 64 << 10;
 /// Events that it holds. A page has all events of its oldest millisecond, up to this number.
 pub(crate) const TIMELINE_EVENTS_HELD_MAX: usize = 4000;
+/// Positions of records with the key after which it looks up no more records.
+pub(crate) const TIMELINE_KEYED_RECORDS_MAX: usize = 500_000;
 /// Bytes of earlier state that it then searches for replaced values.
 pub(crate) const TIMELINE_EARLIER_BYTES_MAX: usize = 32 << 20;
 /// The time for that, and again for looking up the writers of its records.

@@ -383,6 +383,8 @@ impl Context {
             let result = operation.run(&self).await;
             let result =
                 if O::SCOPE == Scope::Broker { Ok(result?) } else { self.confirmed(result).await };
+            // The token may have been revoked while the records were read.
+            let result = if O::RETURNS_RECORDS { self.verify().and(result) } else { result };
             // The engine denies the settings that a request resolves to.
             if !is_audited && let Err(fault) = &result {
                 self.audit_denial(O::NAME, &resource, fault);

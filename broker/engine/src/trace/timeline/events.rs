@@ -49,6 +49,9 @@ impl Search<'_> {
         let key = self.key;
         let mut cursor = Cursor::around(position, ends.end);
         while cursor.unread.end > offset {
+            if self.keys.is_full() {
+                return Err(Stop::Exhausted);
+            }
             let mut end = cursor.unread.end;
             let batches = self.reader.step(&mut cursor).await?;
             for stored in &batches {

@@ -8,6 +8,8 @@ use std::ops::Range;
 use logmill_model::{Offset, PartitionId};
 use logmill_state::internal::RecordPosition;
 
+use crate::limits::TIMELINE_KEYED_RECORDS_MAX;
+
 #[derive(Default)]
 pub(super) struct KeyIndex {
     /// The start and the end of each range that was read. Ranges neither overlap nor touch.
@@ -20,6 +22,11 @@ impl KeyIndex {
     pub(super) fn get(&self, position: RecordPosition) -> Option<bool> {
         let (_, end) = self.last_from(position)?;
         (position.offset < end).then(|| self.keyed.contains(&position))
+    }
+
+    /// Whether the search must read no further records into it.
+    pub(super) fn is_full(&self) -> bool {
+        self.keyed.len() >= TIMELINE_KEYED_RECORDS_MAX
     }
 
     /// Adds a record that has the key.

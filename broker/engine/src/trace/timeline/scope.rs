@@ -67,6 +67,7 @@ impl<'a> Scope<'a> {
             consumers: Vec::new(),
             topics: BTreeSet::new(),
         };
+        let selected: BTreeSet<&TopicName> = selected.iter().collect();
         let is_selected = |topic: &TopicName| selected.is_empty() || selected.contains(topic);
         for (name, _) in catalog.topics() {
             if is_selected(name)
