@@ -126,12 +126,26 @@ async fn a_token_sees_only_its_topics_and_no_texts_of_failures() {
     let records = summaries(&page).into_iter().filter(|summary| !summary.starts_with("m v1"));
     assert_eq!(records.collect::<Vec<_>>(), ["record in work", "record in work"]);
     for event in &page.events {
-        assert!(event.kind.notes().is_empty() && event.kind.detail().is_none(), "{event:?}");
+        let has_failed = matches!(event.kind, TimelineKind::Attempt { reason: Some(_), .. });
+        let denial = "failure text unavailable: it needs the right to read the deployment's log";
+        assert_eq!(event.kind.notes(), Vec::from_iter(has_failed.then_some(denial)));
+        assert_eq!(event.kind.detail(), None);
     }
     let stranger = broker.with_token("stranger", "--allow consume --topic else").await;
     let page = timeline(&stranger, TimelineQuery { max: Some(1), ..TimelineQuery::new("k") }).await;
     assert_eq!((page.events.len(), page.next), (0, None));
     stranger.run("timeline k --topic work").await.rejected(1, "topic work");
+}
+
+#[tokio::test]
+async fn a_retry_reports_that_a_restart_lost_its_text() {
+    let (_, _, data) = pipeline().await.terminate().await;
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    let page = timeline(&broker, TimelineQuery::new("k")).await;
+    let [letter, last, retry] = [0, 1, 2].map(|index| &page.events[index].kind);
+    assert!(letter.detail().is_some() && last.notes().is_empty(), "{page:?}");
+    assert_eq!(retry.detail(), None);
+    assert!(retry.notes()[0].ends_with("until it restarts"), "{retry:?}");
 }
 
 #[tokio::test]

@@ -140,6 +140,8 @@ pub enum TimelineKind {
         /// The text of the failure, while the broker has it in memory. It is omitted if the page has it
         /// in the attempt's dead letter.
         detail: Option<String>,
+        /// Why it lacks the text of its failure, unless the page has its dead letter.
+        omitted: Option<TimelineOmission>,
         /// Whether the record was redriven.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         redriven: bool,
@@ -209,7 +211,19 @@ pub enum TimelineKind {
         /// Its failed deliveries that the broker has in memory, oldest first.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         failures: Vec<TimelineFailure>,
+        /// Why `failures` lacks deliveries that are known to have failed.
+        omitted: Option<TimelineOmission>,
     },
+}
+
+named_enum! {
+    /// Why an event lacks the text of a failure.
+    TimelineOmission {
+        /// The client may not read the deployment's log.
+        Denied = "denied",
+        /// The broker does not have it in memory.
+        NotKept = "not-kept",
+    }
 }
 
 named_enum! {
@@ -390,7 +404,8 @@ impl TimelineKind {
                 notes.extend(writer.as_ref().map(format_writer));
                 notes.extend(waiting.iter().map(format_waiting));
             }
-            Self::Attempt { redriven, replay, .. } => {
+            Self::Attempt { omitted, redriven, replay, .. } => {
+                notes.extend(omitted.map(format_omission));
                 notes.extend(redriven.then(|| "redriven from its dead letter".to_owned()));
                 notes.extend(replay.map(|replay| format!("made by replay {replay}")));
             }
@@ -411,11 +426,12 @@ impl TimelineKind {
                 notes.push(format_due(*due_ts, *clock));
                 notes.extend(waiting.iter().map(format_waiting));
             }
-            Self::Request { pending, failures, .. } => {
+            Self::Request { pending, failures, omitted, .. } => {
                 for TimelineFailure { ts, attempt, detail } in failures {
                     notes
                         .push(format!("attempt {attempt} failed at {}: {detail}", ts.to_rfc3339()));
                 }
+                notes.extend(omitted.map(format_omission));
                 notes.push(match pending {
                     Some(pending) => format!("pending{}", format_progress(pending)),
                     None => "completed: delivered, unless it has a dead letter".to_owned(),
@@ -428,6 +444,16 @@ impl TimelineKind {
 
 fn format_due(at: Timestamp, clock: TimeDomain) -> String {
     format!("due at {}, {clock} time", at.to_rfc3339())
+}
+
+fn format_omission(omission: TimelineOmission) -> String {
+    let cause = match omission {
+        TimelineOmission::Denied => "it needs the right to read the deployment's log",
+        TimelineOmission::NotKept => {
+            "except in dead letters, the broker keeps only the newest texts, until it restarts"
+        }
+    };
+    format!("failure text unavailable: {cause}")
 }
 
 fn format_writer(TimelineWriter { deployment, source, copied }: &TimelineWriter) -> String {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use logmill_model::{Csn, DeploymentName, LaneId, Offset, PartitionId, RecordSource};
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wire::{
-    TimelineChange, TimelineFailure, TimelineKind, TimelineValue, TimelineWriter, TracedVerdict,
-    Waiting,
+    TimelineChange, TimelineFailure, TimelineKind, TimelineOmission, TimelineValue, TimelineWriter,
+    TracedVerdict, Waiting,
 };
 
 use super::read::{Budget, Cursor, Stop};
-use super::scope::Source;
+use super::scope::{Scope, Source};
 use super::{Place, Search, Stage, TimelinePart};
 use crate::Error;
 use crate::limits::{TIMELINE_EARLIER_BYTES_MAX, TIMELINE_LOOKUP_TIME_MAX};
@@ -106,6 +106,7 @@ impl Search<'_> {
     }
 
     /// Adds the texts of failures that are still in memory, unless a dead letter in the page has them.
+    /// A failed attempt that has neither gets the cause.
     fn add_failures(&mut self) {
         let scope = self.scope;
         let mut recent = BTreeMap::<&DeploymentName, Vec<Arc<RecentFailure>>>::new();
@@ -118,16 +119,26 @@ impl Search<'_> {
             }
         }
         let mut in_letters = BTreeSet::new();
+        let mut letters = BTreeSet::new();
         // Newest first, so the dead letters of a commit precede its attempts.
         for (place, kind) in self.events.iter_mut().rev() {
             let all = kind.deployment().and_then(|name| recent.get(name)).into_iter().flatten();
             let own: Vec<_> =
                 all.filter(|failure| failure.position == place.position).cloned().collect();
             match kind {
-                TimelineKind::DeadLetter { detail, .. } => {
+                TimelineKind::DeadLetter { deployment, detail, .. } => {
+                    letters.insert((place.csn, deployment.clone()));
                     in_letters.insert((place.csn, detail.clone()));
                 }
-                TimelineKind::Attempt { attempt, verdict, reason, detail, .. } => {
+                TimelineKind::Attempt {
+                    deployment,
+                    attempt,
+                    verdict,
+                    reason,
+                    detail,
+                    omitted,
+                    ..
+                } => {
                     let found = own.iter().rfind(|failure| {
                         (failure.attempt, Some(failure.reason)) == (*attempt, *reason)
                             && failure.ts <= place.ts
@@ -136,6 +147,16 @@ impl Search<'_> {
                         *verdict != TracedVerdict::DeadLetter
                             || !in_letters.contains(&(place.csn, text.clone()))
                     });
+                    let needs_text = match verdict {
+                        TracedVerdict::Retry => true,
+                        TracedVerdict::DeadLetter => {
+                            !letters.contains(&(place.csn, deployment.clone()))
+                        }
+                        TracedVerdict::Done | TracedVerdict::Drop | TracedVerdict::Duplicate => {
+                            false
+                        }
+                    };
+                    *omitted = (needs_text && found.is_none()).then(|| omission(scope, deployment));
                 }
                 TimelineKind::Request { failures, .. } => {
                     failures.extend(own.iter().map(|failure| TimelineFailure {
@@ -158,7 +179,13 @@ impl Search<'_> {
                 }
             }
             TimelineKind::TimerFired { waiting, .. } => *waiting = self.waiting(place.position),
-            TimelineKind::Request { pending, .. } => *pending = self.waiting(place.position).pop(),
+            TimelineKind::Request { deployment, pending, failures, omitted, .. } => {
+                *pending = self.waiting(place.position).pop();
+                let last = failures.last().map(|failure| failure.attempt);
+                let failed = last.max(pending.as_ref().map(|pending| pending.attempts));
+                let lacks_texts = failed.is_some_and(|failed| failed as usize > failures.len());
+                *omitted = lacks_texts.then(|| omission(self.scope, deployment));
+            }
             TimelineKind::State { deployment, change, before: Some(before), .. }
                 if *change == TimelineChange::Deleted =>
             {
@@ -262,6 +289,15 @@ impl Search<'_> {
                 ));
             }
         }
+    }
+}
+
+/// Why the caller does not get the text of one of a deployment's failures.
+fn omission(scope: &Scope<'_>, name: &DeploymentName) -> TimelineOmission {
+    if (scope.allows)(TimelinePart::Failures(name)) {
+        TimelineOmission::NotKept
+    } else {
+        TimelineOmission::Denied
     }
 }
 

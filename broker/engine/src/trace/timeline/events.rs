@@ -172,6 +172,7 @@ impl Search<'_> {
                     verdict: found.decision.into(),
                     reason: found.decision.reason(),
                     detail: None,
+                    omitted: None,
                     redriven: found.is_redriven,
                     replay: decisions.replay,
                 };
@@ -233,6 +234,7 @@ impl Search<'_> {
                 request: request.map(|request| without_query(request.line())),
                 pending: None,
                 failures: Vec::new(),
+                omitted: None,
             };
             self.add(place(stored, Stage::Request, position), kind);
         }
