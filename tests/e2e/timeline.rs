@@ -149,6 +149,18 @@ async fn a_retry_reports_that_a_restart_lost_its_text() {
 }
 
 #[tokio::test]
+async fn control_characters_are_escaped() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    send(&broker, "t", "k", "a\u{1b}[2J").await;
+    let printed = broker.run("timeline k").await.ok().stdout;
+    let found = open(&broker, "/topics/t/search").await.body;
+    for shown in [printed, found] {
+        assert!(shown.contains(r"a\u{1b}[2J") && !shown.contains('\u{1b}'), "{shown:?}");
+    }
+}
+
+#[tokio::test]
 async fn only_an_administrator_sees_a_source_in_a_deleted_topic() {
     let broker = Broker::start(PROGRAM).await;
     let component = guest("scripted").await;

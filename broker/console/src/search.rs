@@ -12,7 +12,7 @@ use serde::Deserialize;
 use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, render};
 use crate::topics::Row;
-use crate::{form, text};
+use crate::{failure, form, text};
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topics/{topic}/search", get(show))
@@ -111,7 +111,7 @@ impl Rejection {
             .strip_prefix("invalid expression: 1:")
             .and_then(|rest| rest.split_once(':')?.0.parse::<usize>().ok());
         let marked = column.map(|column| format!("{expression}\n{:>column$}", "^"));
-        Self { text, marked }
+        Self { text: failure::printable(&text), marked: marked.as_deref().map(failure::printable) }
     }
 }
 
@@ -152,7 +152,7 @@ impl Results {
             records,
             partition: first.partition,
             offset: first.offset.0,
-            error: first.error,
+            error: failure::printable(&first.error),
         });
         let noun = if search.cursor.is_some() { "more matching record" } else { "matching record" };
         let scanned = text::counted(&page.records, "record");

@@ -89,6 +89,10 @@ pub(crate) fn shell_word(word: &str) -> String {
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
     }
+    // A terminal would interpret these characters when the command is pasted.
+    if word.contains(|char: char| char.is_control() && char != '\n') {
+        return format!("$'{}'", word.as_bytes().escape_ascii());
+    }
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 

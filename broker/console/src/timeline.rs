@@ -101,7 +101,8 @@ async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) 
         command: command(&selection.key, &query),
         gaps: page.gaps,
     };
-    let frame = Frame::new(&*broker, "/timeline", format!("Timeline of {}", selection.key));
+    let title = format!("Timeline of {}", failure::printable(&selection.key));
+    let frame = Frame::new(&*broker, "/timeline", title);
     render(&Show { frame, selection, found: Some(found) })
 }
 
@@ -225,6 +226,7 @@ mod tests {
         let query = TimelineQuery::new("k");
         assert_eq!(command("c-7", &query), "logmill timeline c-7");
         assert_eq!(command("-a'; b", &query), r"logmill timeline -- '-a'\''; b'");
+        assert_eq!(command("a'\u{1b}", &query), r"logmill timeline $'a\'\x1b'");
         assert_eq!(path(Some(b"a&b".as_slice())).as_deref(), Some("/timeline?key=a%26b"));
         assert_eq!(path(Some([0xff_u8].as_slice())), None);
     }

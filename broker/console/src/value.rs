@@ -5,13 +5,15 @@ use std::time::Duration;
 use serde::de::IgnoredAny;
 use similar::{ChangeTag, TextDiff};
 
+use crate::failure;
+
 /// How much of a value is shown.
 const SHOWN_BYTES_MAX: usize = 64 * 1024;
 const BINARY_BYTES_MAX: usize = 512;
 /// Diff timeout. After it, the diff is still correct but not minimal.
 const DIFFERENCE_TIME: Duration = Duration::from_millis(50);
 
-/// A value as text.
+/// A value as text, with its control characters escaped.
 pub(crate) fn text(value: Option<&[u8]>) -> String {
     let Some(value) = value else { return "(no value: a tombstone)".to_owned() };
     let Ok(text) = std::str::from_utf8(value) else {
@@ -20,9 +22,9 @@ pub(crate) fn text(value: Option<&[u8]>) -> String {
     let indented = indented(text);
     let text = indented.as_deref().unwrap_or(text);
     if text.len() <= SHOWN_BYTES_MAX {
-        return text.to_owned();
+        return failure::printable(text);
     }
-    let shown = &text[..text.floor_char_boundary(SHOWN_BYTES_MAX)];
+    let shown = failure::printable(&text[..text.floor_char_boundary(SHOWN_BYTES_MAX)]);
     format!("{shown}…\n({} bytes; `logmill consume -o json` prints all)", value.len())
 }
 
@@ -89,7 +91,7 @@ fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// Returns a preview of a value for a table row.
+/// Returns a preview of a value for a table row, with its control characters escaped.
 pub(crate) fn preview(value: Option<&[u8]>) -> String {
     const CHARS: usize = 160;
     let Some(value) = value else { return "–".to_owned() };
@@ -98,7 +100,7 @@ pub(crate) fn preview(value: Option<&[u8]>) -> String {
     if start.len() < value.len() {
         start.push('…');
     }
-    start
+    failure::printable(&start)
 }
 
 /// Pretty-prints JSON. Returns `None` for other text.
@@ -196,6 +198,12 @@ mod tests {
         assert_eq!(text(Some(json.as_bytes())), expected);
         assert_eq!(text(Some(b"{not json")), "{not json");
         assert_eq!(text(Some(&[0xff, 0])), "2 bytes, binary:\nff 00");
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        let value = Some("a\u{1b}[2J\u{9b}".as_bytes());
+        assert_eq!([preview(value), text(value)], [r"a\u{1b}[2J\u{9b}"; 2]);
     }
 
     #[test]
