@@ -113,8 +113,9 @@ def test_only_what_the_entry_may_use_is_staged(tmp_path: Path) -> None:
     result = run(tmp_path, used | unused, "-c", PREPARE, "src/shop/app.py:App", str(stage))
     assert result.returncode == 0, result.stderr
     inputs = {Path(line) for line in result.stdout.splitlines()}
-    own = {path for path in inputs if path.is_relative_to(tmp_path) and path.is_file()}
+    own = {path for path in inputs if path.is_relative_to(tmp_path / "app") and path.is_file()}
     assert own == {tmp_path / "app" / name for name in [*used, "pyproject.toml"]}
+    assert tmp_path / "site-packages/fast/a.py" in inputs
     assert {"module.wit", "_verdict.py"} <= {path.name for path in inputs}
     assert not list(stage.rglob("*.so"))
     plan = json.loads((stage / "plan.json").read_text())
@@ -125,17 +126,97 @@ def test_only_what_the_entry_may_use_is_staged(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("source", "watched"),
     [
-        ("", set()),
-        ("import shop", {"shop", "shop/plugins"}),
+        ("", {"app", "src/app.py"}),
+        ("import shop", {"shop", "shop/plugins", "shop/empty", "shop.py", "src/shop"}),
         ("try: import local\nexcept ImportError: pass", {"local", "local.py"}),
         ("from importlib import import_module", {".", "shop", "shop/plugins"}),
+        ("import fast, csv", {"fast", "fast.py", "csv.py"}),
+        ("try: open('rules.txt')\nexcept OSError: pass", {"rules.txt"}),
+        ("import os\nos.path.exists('rules.txt')", {"rules.txt"}),
+        ("import glob\nglob.glob('shop/empty/*')", {"shop/empty"}),
     ],
 )
 def test_the_inputs_cover_files_that_are_added_later(
     tmp_path: Path, source: str, watched: set[str]
 ) -> None:
     files = {"app.py": f"{source}\n{MODULE}", "shop/__init__.py": "", "shop/plugins/a.py": ""}
+    files["shop/empty/.keep"] = ""
     result = run(tmp_path, files, "-c", PREPARE, "app.py", str(tmp_path / "stage"))
     assert result.returncode == 0, result.stderr
     others = {path for path in map(Path, result.stdout.splitlines()) if not path.is_file()}
-    assert others == {tmp_path / "app" / name for name in watched}
+    expected = {tmp_path / "app" / name for name in watched}
+    assert expected <= others
+    # A new test or output file must not cause a build.
+    if "." not in watched:
+        assert {path for path in others if path.exists()} <= expected
+
+
+def install(tmp_path: Path, name: str, files: dict[str, str], origin: object = None) -> None:
+    info = {"METADATA": f"Name: {name}\nVersion: 1\n", "RECORD": ",,\n".join([*files, ""])}
+    if origin:
+        info["direct_url.json"] = json.dumps(origin)
+    write(tmp_path / "site-packages", files)
+    write(tmp_path / f"site-packages/{name}-1.dist-info", info)
+
+
+def prepare(tmp_path: Path, source: str, *dependencies: str) -> str:
+    """Returns the errors."""
+    manifest = f"project.dependencies = {json.dumps(dependencies)}"
+    files = {"app.py": f"{source}\n{MODULE}", "pyproject.toml": manifest}
+    return run(tmp_path, files, "-c", PREPARE, "app.py", str(tmp_path / "stage")).stderr
+
+
+@pytest.mark.parametrize("module", ["hooked", "loaded", "space.removed"])
+def test_an_installed_package_must_be_declared(tmp_path: Path, module: str) -> None:
+    # As the .pth files of editable installations and of namespace packages do.
+    startup = """\
+import sys, loaded
+from importlib.machinery import PathFinder
+class Finder:
+    def find_spec(name, path, target=None):
+        return PathFinder.find_spec(name, loaded.__path__) if name == "hooked" else None
+sys.meta_path.append(Finder)
+"""
+    files = {"loaded/__init__.py": "", "loaded/hooked.py": "", "space/removed.py": ""}
+    install(tmp_path, "removed", files | {"sitecustomize.py": startup})
+    install(tmp_path, "kept", {"space/kept.py": ""})
+    assert "add it to `dependencies`" in prepare(tmp_path, f"import {module}", "kept")
+
+
+def test_markers_are_evaluated_for_the_component(tmp_path: Path) -> None:
+    for name in ("guest", "host"):
+        install(tmp_path, name, {f"{name}.py": ""})
+    guest = "guest; sys_platform == 'wasi' and python_version == '3.14'"
+    source = "import sys, guest\nif sys.platform != 'wasi': import host"
+    assert prepare(tmp_path, source, guest, "host; sys_platform != 'wasi'") == ""
+    assert [path.name for path in (tmp_path / "stage/site-packages").glob("*.py")] == ["guest.py"]
+    plan = json.loads((tmp_path / "stage/plan.json").read_text())
+    assert "an environment marker excludes it" in plan["unavailable"]["host"]
+
+
+@pytest.mark.parametrize(
+    ("requirement", "origin", "error"),
+    [
+        ("absent>1; sys_platform == 'wasi'", None, 'Add "absent>1" to the dependency group'),
+        ("lib>1; sys_platform == 'wasi'", None, "lib has version 1, but the component requires"),
+        ("lib", {"url": "file:///lib", "dir_info": {"editable": True}}, "does not name"),
+        ("lib @ file:///lib", {"url": "file:///lib", "dir_info": {}}, "installed as a copy"),
+    ],
+)
+def test_an_installation_that_differs_from_the_manifest_is_rejected(
+    tmp_path: Path, requirement: str, origin: object, error: str
+) -> None:
+    install(tmp_path, "lib", {"lib.py": ""}, origin)
+    assert error in prepare(tmp_path, "", requirement)
+
+
+def test_the_inputs_cover_the_directories_of_a_local_dependency(tmp_path: Path) -> None:
+    local = tmp_path / "local"
+    write(local, {"lib/__init__.py": "", "lib/empty/.keep": ""})
+    origin = {"url": local.as_uri(), "dir_info": {"editable": True}}
+    install(tmp_path, "lib", {"lib.pth": str(local)}, origin)
+    manifest = 'project.dependencies = ["lib"]\ntool.uv.sources.lib.path = "../local"'
+    files = {"app.py": f"import lib\n{MODULE}", "pyproject.toml": manifest}
+    result = run(tmp_path, files, "-c", PREPARE, "app.py", str(tmp_path / "stage"))
+    inputs = set(map(Path, result.stdout.splitlines()))
+    assert {local, local / "lib/empty", local / "lib/__init__.py"} <= inputs, result.stderr

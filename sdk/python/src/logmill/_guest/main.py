@@ -23,8 +23,8 @@ _UNUSABLE = frozenset(
 )
 
 
-class _NativeModules:
-    """The last finder: explains why a native extension is missing."""
+class _UnavailableModules:
+    """The last finder: explains why a module, such as a native extension, is missing."""
 
     def __init__(self, problems: dict[str, str]) -> None:
         self._problems = problems
@@ -47,7 +47,7 @@ def _load() -> None:
         os.path.dirname(warnings.__file__),
         _SITE_PACKAGES,
     ]
-    sys.meta_path.append(_NativeModules(plan["native"]))
+    sys.meta_path.append(_UnavailableModules(plan["unavailable"]))
     stdlib.install()
     os.chdir(f"{_STAGE}/project")
     Exports.module_class = getattr(importlib.import_module(plan["module"]), plan["class"])

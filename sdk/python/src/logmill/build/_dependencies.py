@@ -7,17 +7,35 @@ from dataclasses import dataclass, field
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import InvalidVersion
 
 from . import BuildError
-from ._files import is_native, is_test, walk
+from ._files import is_native, is_test, tree, walk
 
 if sys.version_info >= (3, 11):
     import tomllib
 else:
     import tomli as tomllib
+
+# The values of environment markers in a component.
+_COMPONENT = {
+    "implementation_name": "cpython",
+    "implementation_version": "3.14.0",
+    "os_name": "posix",
+    "platform_machine": "wasm32",
+    "platform_python_implementation": "CPython",
+    "platform_release": "0.0.0",
+    "platform_system": "wasi",
+    "platform_version": "0.0.0",
+    "python_full_version": "3.14.0",
+    "python_version": "3.14",
+    "sys_platform": "wasi",
+}
+_TARGET = f"Python {_COMPONENT['python_version']} on {_COMPONENT['sys_platform']}"
 
 _VALIDATION = "a dataclass with message.json(MyClass), or pydantic<2"
 _JSON = "logmill.json or the standard json"
@@ -43,58 +61,141 @@ class Dependencies:
     """By their path in site-packages; without native extensions."""
     native: dict[str, str] = field(default_factory=dict)
     """The error for each module that is a native extension."""
-    editable: set[Path] = field(default_factory=set)
-    """The files that are outside of the virtual environment, and their packages' directories."""
+    host_files: dict[str, Path] = field(default_factory=dict)
+    """Those that only this interpreter requires, such as backports. It needs them for importing."""
+    host_only: dict[str, str] = field(default_factory=dict)
+    """The error for each of their top-level modules."""
+    inputs: set[Path] = field(default_factory=set)
+    """The files, and the directories in which a new file would become one of them."""
+
+
+@dataclass(frozen=True)
+class _Required:
+    name: str
+    requirement: Requirement
+    declared: str
+    """The dependency of the project that leads to it."""
+    distribution: metadata.Distribution | None
+
+    def __str__(self) -> str:
+        is_direct = self.name == self.declared
+        return self.name if is_direct else f"{self.name} (required by {self.declared})"
 
 
 def collect(manifest: Path) -> Dependencies:
+    declared, sources = _read(manifest)
+    required = _resolve(declared, _COMPONENT)
+    sources |= {each.name for each in required if each.requirement.url}
     found = Dependencies()
-    for name, (distribution, declared) in _resolve(manifest).items():
-        editable = dict(_editable_files(distribution))
-        for inside, path in editable.items():
-            found.editable.update([path, *path.parents[: inside.count("/")]])
-        for inside, path in {**dict(_installed_files(distribution)), **editable}.items():
+    seen = set()
+    for each in required:
+        distribution = _check(each, sources)
+        if each.name in seen:
+            continue
+        seen.add(each.name)
+        for inside, path in _files(distribution, found.inputs).items():
             if is_native(path):
                 module = inside.partition(".")[0].replace("/", ".")
-                found.native[module] = _native_problem(module, name, declared)
+                found.native[module] = _native_problem(module, each)
             else:
                 found.files[inside] = path
+    found.inputs.update(found.files.values())
+    for each in _resolve(declared, {}):
+        if each.distribution and each.name not in seen:
+            seen.add(each.name)
+            files = _files(each.distribution, set())
+            found.host_files.update(files)
+            for top in {inside.partition("/")[0].removesuffix(".py") for inside in files}:
+                if top.isidentifier():
+                    found.host_only[top] = (
+                        f"{each} is not in the component, because an environment marker excludes "
+                        f'it for {_TARGET}; add "{each.name}" to `dependencies` without a marker'
+                    )
     return found
 
 
-def _resolve(manifest: Path) -> dict[str, tuple[metadata.Distribution, str]]:
-    """Each required distribution, with the declared dependency that requires it."""
+def _read(manifest: Path) -> tuple[list[Requirement], set[str]]:
+    """The project's dependencies, and the names that have a source other than the index."""
     try:
-        project = tomllib.loads(manifest.read_text(encoding="utf-8")).get("project", {})
-        declared = [Requirement(line) for line in [*project.get("dependencies", []), "tzdata"]]
+        tables = tomllib.loads(manifest.read_text(encoding="utf-8-sig"))
+        lines = [*tables.get("project", {}).get("dependencies", []), "tzdata"]
+        declared = [Requirement(line) for line in lines]
     except FileNotFoundError:
         raise BuildError("the working directory has no pyproject.toml") from None
     except (tomllib.TOMLDecodeError, InvalidRequirement) as error:
         raise BuildError(f"invalid pyproject.toml: {error}") from None
-    pending = [(each, each.name) for each in declared if _applies(each, "")]
-    found: dict[str, tuple[metadata.Distribution, str]] = {}
+    sources = tables.get("tool", {}).get("uv", {}).get("sources", {})
+    return declared, set(map(canonicalize_name, sources))
+
+
+def _resolve(declared: list[Requirement], environment: dict[str, str]) -> list[_Required]:
+    """Each requirement that applies. `environment` overrides the markers of this interpreter."""
+    pending = [(each, each.name) for each in declared if _applies(each, environment, "")]
+    found = []
     seen = set()
     for requirement, origin in pending:
         name = canonicalize_name(requirement.name)
         if name == "logmill-module":
             continue
-        try:
-            distribution = metadata.distribution(name)
-        except metadata.PackageNotFoundError:
-            raise BuildError(
-                f"{name} is required but not installed; delete .venv and build again"
-            ) from None
-        found.setdefault(name, (distribution, canonicalize_name(origin)))
+        distribution = next(iter(metadata.distributions(name=name)), None)
+        found.append(_Required(name, requirement, canonicalize_name(origin), distribution))
         for extra in sorted({"", *requirement.extras}):
-            if (name, extra) not in seen:
+            if distribution and (name, extra) not in seen:
                 seen.add((name, extra))
-                required = map(Requirement, distribution.requires or [])
-                pending += [(each, origin) for each in required if _applies(each, extra)]
+                try:
+                    needed = [Requirement(line) for line in distribution.requires or []]
+                except InvalidRequirement as error:
+                    raise BuildError(f"{found[-1]} has an invalid requirement: {error}") from None
+                pending += [(each, origin) for each in needed if _applies(each, environment, extra)]
     return found
 
 
-def _applies(requirement: Requirement, extra: str) -> bool:
-    return requirement.marker is None or requirement.marker.evaluate({"extra": extra})
+def _applies(requirement: Requirement, environment: dict[str, str], extra: str) -> bool:
+    marker = requirement.marker
+    return marker is None or marker.evaluate({**environment, "extra": extra})
+
+
+def _check(required: _Required, sources: set[str]) -> metadata.Distribution:
+    """Returns the distribution if it is one that a new installation could select as well."""
+    name, requirement, distribution = required.name, required.requirement, required.distribution
+    if distribution is None or not _satisfies(distribution, requirement):
+        extras = f"[{','.join(sorted(requirement.extras))}]" if requirement.extras else ""
+        source = f" @ {requirement.url}" if requirement.url else requirement.specifier
+        state = f"has version {distribution.version}" if distribution else "is not installed"
+        raise BuildError(
+            f'{required} {state}, but the component requires "{requirement}"\n'
+            f"Environment markers apply to {_TARGET} in the component, and to this machine when "
+            f'installing. Add "{name}{extras}{source}" to the dependency group `dev` in '
+            "pyproject.toml, and remove any requirement that contradicts it."
+        )
+    origin = _origin(distribution)
+    if origin and name not in sources:
+        raise BuildError(
+            f"{required} is installed from {origin['url']}, which pyproject.toml does not name; "
+            f"add it to [tool.uv.sources], or run `.venv/bin/python -m pip uninstall {name}`"
+        )
+    if "dir_info" in origin and not origin["dir_info"].get("editable"):
+        raise BuildError(
+            f"{required} is installed as a copy of {origin['url']}, which may be out of date; "
+            "give it a `path` and `editable = true` in [tool.uv.sources]"
+        )
+    return distribution
+
+
+def _satisfies(distribution: metadata.Distribution, requirement: Requirement) -> bool:
+    try:
+        return requirement.specifier.contains(distribution.version, prereleases=True)
+    except InvalidVersion:
+        return not requirement.specifier
+
+
+def _origin(distribution: metadata.Distribution) -> dict[str, Any]:
+    """Where it was installed from, as PEP 610 specifies. Empty for an index."""
+    return dict(json.loads(distribution.read_text("direct_url.json") or "{}"))
+
+
+def _files(distribution: metadata.Distribution, searched: set[Path]) -> dict[str, Path]:
+    return dict([*_installed_files(distribution), *_editable_files(distribution, searched)])
 
 
 def _installed_files(distribution: metadata.Distribution) -> Iterator[tuple[str, Path]]:
@@ -111,21 +212,24 @@ def _installed_files(distribution: metadata.Distribution) -> Iterator[tuple[str,
                 yield str(PurePosixPath(file)), path
 
 
-def _editable_files(distribution: metadata.Distribution) -> Iterator[tuple[str, Path]]:
-    origin = json.loads(distribution.read_text("direct_url.json") or "{}")
-    if not origin.get("dir_info", {}).get("editable"):
+def _editable_files(
+    distribution: metadata.Distribution, searched: set[Path]
+) -> Iterator[tuple[str, Path]]:
+    if not _origin(distribution).get("dir_info", {}).get("editable"):
         return
     tops: list[Path] = []
     for file in distribution.files or []:
         if file.suffix == ".pth":
             directories = (Path(line) for line in file.read_text().splitlines())
             for directory in (each for each in directories if each.is_absolute()):
+                searched.add(directory)
                 tops += [top for top in directory.iterdir() if _is_importable(top)]
     # setuptools installs an import hook instead of a path.
     for name in (distribution.read_text("top_level.txt") or "").split():
         if spec := find_spec(name):
             tops += map(Path, spec.submodule_search_locations or [spec.origin or ""])
     for top in tops:
+        searched.update(tree(top))
         for path in walk(top):
             yield path.relative_to(top.parent).as_posix(), path
 
@@ -135,10 +239,9 @@ def _is_importable(path: Path) -> bool:
     return path.stem.isidentifier() and not is_test(path) and is_code
 
 
-def _native_problem(module: str, distribution: str, declared: str) -> str:
-    owner = distribution if distribution == declared else f"{distribution} (required by {declared})"
-    alternative = _ALTERNATIVES.get(distribution, "a package in pure Python")
+def _native_problem(module: str, required: _Required) -> str:
+    alternative = _ALTERNATIVES.get(required.name, "a package in pure Python")
     return (
-        f"{owner} needs the native extension {module}, which cannot run in WebAssembly; "
+        f"{required} needs the native extension {module}, which cannot run in WebAssembly; "
         f"use {alternative}"
     )

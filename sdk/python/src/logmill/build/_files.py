@@ -7,13 +7,19 @@ from pathlib import Path
 
 def walk(path: Path) -> Iterator[Path]:
     """A file, or the files below a directory except for tests, caches and environments."""
+    return (each for each in tree(path) if each.is_file())
+
+
+def tree(path: Path) -> Iterator[Path]:
+    """Like `walk`, with the directories that it searches."""
     if path.is_file():
         yield path
     elif path.is_dir() and not (path / "pyvenv.cfg").exists():
+        yield path
         for child in sorted(path.iterdir()):
             is_generated = child.name in ("__pycache__", "node_modules") or child.suffix == ".wasm"
             if not (is_generated or is_private(child) or is_test(child)):
-                yield from walk(child)
+                yield from tree(child)
 
 
 def directories(files: Iterable[Path], root: Path) -> set[Path]:

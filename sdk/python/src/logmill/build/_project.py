@@ -9,14 +9,16 @@ import sys
 import sysconfig
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from importlib import machinery
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 from .._module import Module
 from .._trace import Trace, chain
 from . import BuildError
-from ._files import directories, is_native, is_private, is_test, walk
+from ._files import directories, is_native, is_private, is_test, tree, walk
 
 _FOREIGN = ("vendor", "node_modules")
 
@@ -43,8 +45,21 @@ class _Import:
     is_conditional: bool
 
 
-def load(root: Path, entry: str, site_packages: Path, native: dict[str, str]) -> Project:
-    """Changes `sys.path` and `sys.modules` for the rest of the process."""
+@dataclass
+class _Accesses:
+    """What importing the project has asked for, successfully or not."""
+
+    opened: set[Path] = field(default_factory=set)
+    listed: set[Path] = field(default_factory=set)
+    tested: set[Path] = field(default_factory=set)
+    modules: set[str] = field(default_factory=set)
+
+    def find_spec(self, fullname: str, path: object, target: object = None) -> None:
+        self.modules.add(fullname.partition(".")[0])
+
+
+def load(root: Path, entry: str, packages: list[Path], native: dict[str, str]) -> Project:
+    """Changes the state of the import system for the rest of the process."""
     file_name, _, wanted = entry.partition(":")
     file = Path(os.path.normpath(root / file_name))
     if not file.is_file() or file.suffix != ".py" or not file.is_relative_to(root):
@@ -56,50 +71,86 @@ def load(root: Path, entry: str, site_packages: Path, native: dict[str, str]) ->
     top = name.partition(".")[0]
     if top in sys.stdlib_module_names or top == "logmill":
         raise BuildError(f"{file_name} has the name of the module `{top}`; rename it")
-    paths = [path for path in dict.fromkeys([base, root / "src", root]) if path.is_dir()]
-    _isolate(paths, site_packages)
-    with _opened_files(root) as opened, redirect_stdout(sys.stderr):
+    searched = list(dict.fromkeys([base, root / "src", root]))
+    paths = [path for path in searched if path.is_dir()]
+    _isolate(paths, packages)
+    with _recorded() as accesses, redirect_stdout(sys.stderr):
         with _explained(root, native):
             module = importlib.import_module(name)
         preload = _import_lazy_modules(root, native)
+    opened = {path for path in accesses.opened if _is_own(root, path) and path.suffix != ".pyc"}
     _reject_private(root, opened)
     class_name = _find_class(module, file_name, wanted)
-    reachable, watched = _reachable(paths, top)
+    reachable, names, watched = _reachable(paths, top)
     files = {file, *opened, *reachable, *map(_file_of, _own_modules(root))}
     watched |= directories(files, root) - set(paths)
+    # A file of the project takes precedence over a dependency and the standard library.
+    tops = (top for name in names | accesses.modules for top in _tops(searched, name))
+    watched.update(path for top in tops for path in (top, *tree(top)) if not path.is_file())
+    if base != root:
+        watched.add(base / "__init__.py")
+    missing = {path for path in accesses.opened | accesses.tested if not path.exists()}
+    watched.update(
+        path
+        for path in missing | accesses.listed
+        if path.is_relative_to(root) and "__pycache__" not in path.parts
+    )
     return Project(paths, name, class_name, getattr(module, class_name), preload, files, watched)
 
 
-def _isolate(paths: list[Path], site_packages: Path) -> None:
+def _isolate(paths: list[Path], packages: list[Path]) -> None:
+    """Hides everything else that is installed: its directories, import hooks and loaded modules."""
     stdlib = Path(sysconfig.get_path("stdlib"))
     standard = [
         path
         for path in sys.path
         if Path(path).is_relative_to(stdlib) or Path(path).name == "DLLs"
-        if Path(path).name not in ("site-packages", "dist-packages")
+        if {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)
     ]
-    sys.path[:] = [*map(str, paths), *standard, str(site_packages)]
+    sys.path[:] = [*map(str, paths), *standard, *map(str, packages)]
+    sys.meta_path[:] = [machinery.BuiltinImporter, machinery.FrozenImporter, machinery.PathFinder]
+    kept = {*sys.stdlib_module_names, "__main__", "logmill"}
     for name in list(sys.modules):
-        if name.partition(".")[0] in ("packaging", "tomli"):
+        if name.partition(".")[0] not in kept:
             del sys.modules[name]
     importlib.invalidate_caches()
 
 
 @contextmanager
-def _opened_files(root: Path) -> Iterator[set[Path]]:
-    """Collects the project's files that are read at import, such as a list of rules."""
-    opened: set[Path] = set()
-    names: list[str] | None = []
+def _recorded() -> Iterator[_Accesses]:
+    """Records accesses at import, such as reading a list of rules if it exists."""
+    accesses = _Accesses()
+    is_active = True
+    stat = os.stat
+
+    def add(paths: set[Path], path: object) -> None:
+        if is_active and isinstance(path, (str, Path)):
+            paths.add(Path(os.path.abspath(path)))
 
     def audit(event: str, arguments: tuple[object, ...]) -> None:
-        if event == "open" and names is not None and isinstance(arguments[0], (str, Path)):
-            names.append(os.path.abspath(arguments[0]))
+        if event == "open":
+            add(accesses.opened, arguments[0])
+        elif event in ("os.listdir", "os.scandir") and is_active:
+            # The import system lists every directory of `sys.path`.
+            is_import = sys._getframe(1).f_code.co_filename.startswith("<frozen importlib")
+            if not is_import:
+                add(accesses.listed, arguments[0] or ".")
+
+    def recording_stat(path: Any, **options: Any) -> os.stat_result:
+        add(accesses.tested, path)
+        return stat(path, **options)
 
     sys.addaudithook(audit)
-    yield opened
-    # A hook cannot be removed.
-    found, names = map(Path, names or []), None
-    opened.update(path for path in found if _is_own(root, path) and path.suffix != ".pyc")
+    sys.meta_path.insert(0, accesses)
+    # It raises no audit event.
+    os.stat = recording_stat
+    try:
+        yield accesses
+    finally:
+        # An audit hook cannot be removed.
+        is_active = False
+        os.stat = stat
+        sys.meta_path.remove(accesses)
 
 
 def _reject_private(root: Path, opened: set[Path]) -> None:
@@ -129,9 +180,18 @@ def _explained(root: Path, native: dict[str, str], location: str | None = None) 
         if location and not own:
             heading, newline, stack = text.partition("\n")
             text = f"{heading} ({location}){newline}{stack}"
-        if isinstance(error, ModuleNotFoundError) and "." not in (error.name or "."):
-            text += "\nIf it is a package, add it to `dependencies` in pyproject.toml."
+        if isinstance(error, ModuleNotFoundError) and _may_be_distribution(error.name):
+            text += (
+                "\nIf it is a package, add it to `dependencies` in pyproject.toml. "
+                "Other packages in .venv are not part of the component."
+            )
         raise BuildError(text) from None
+
+
+def _may_be_distribution(module: str | None) -> bool:
+    """Whether a module is at the top level or in a namespace package."""
+    parent = sys.modules.get((module or "").rpartition(".")[0])
+    return module is not None and not getattr(parent, "__file__", None)
 
 
 def _native_problem(error: BaseException, native: dict[str, str]) -> str | None:
@@ -187,29 +247,29 @@ def _is_own(root: Path, path: Path) -> bool:
     return path.is_relative_to(root) and not is_installed and path.is_file()
 
 
-def _reachable(paths: list[Path], first: str) -> tuple[set[Path], set[Path]]:
-    """The files of the top-level modules and packages that the entry may import, and the paths at
-    which a further one could appear.
+def _reachable(paths: list[Path], first: str) -> tuple[set[Path], set[str], set[Path]]:
+    """The files and names of the top-level modules and packages that the entry may import, and the
+    directories from which it may import any other.
     """
     files: set[Path] = set()
     watched: set[Path] = set()
     names = [first]
     for name in names:
-        tops = [top for path in paths for top in (path / name, path / f"{name}.py")]
+        tops = _tops(paths, name)
         found = [file for top in tops if _is_code(top) for file in walk(top) if not is_native(file)]
         files.update(found)
         for file in (file for file in found if file.suffix == ".py"):
-            imports = [(each.module.partition(".")[0], each) for each in _imports(file)]
-            imported = {stem for stem, _ in imports}
-            optional = {stem for stem, each in imports if stem and each.is_conditional}
-            for stem in optional - sys.stdlib_module_names:
-                watched.update(path / end for path in paths for end in (stem, f"{stem}.py"))
+            imported = {each.module.partition(".")[0] for each in _imports(file)}
             if any(call in file.read_bytes() for call in (b"import_module", b"__import__")):
                 siblings = (top for path in paths for top in path.iterdir() if not is_test(top))
                 imported.update(top.stem for top in siblings if top.name not in _FOREIGN)
                 watched.update(paths)
             names += sorted(name for name in imported - set(names) if name.isidentifier())
-    return files, watched
+    return files, set(names), watched
+
+
+def _tops(paths: list[Path], name: str) -> list[Path]:
+    return [top for path in paths for top in (path / name, path / f"{name}.py")]
 
 
 def _is_code(top: Path) -> bool:

@@ -9,6 +9,7 @@
 """
 
 import json
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,8 +26,8 @@ _WIT = _SDK / "build/wit" if (_SDK / "build/wit").is_dir() else _SDK.parent.pare
 class Stage:
     directory: Path
     inputs: set[Path]
-    """The paths outside of the virtual environment that the component depends on: files, which may
-    be missing, and directories, of which the names of their entries count.
+    """The paths that the component depends on: files, which may be missing, and directories, of
+    which the names of their entries count.
     """
 
 
@@ -35,7 +36,10 @@ def prepare(root: Path, entry: str, directory: Path) -> Stage:
     site_packages = directory / "site-packages"
     dependencies = _dependencies.collect(manifest)
     copy(dependencies.files, site_packages)
-    project = _project.load(root, entry, site_packages, dependencies.native)
+    with tempfile.TemporaryDirectory(prefix="logmill-host-") as host_packages:
+        copy(dependencies.host_files, Path(host_packages))
+        packages = [site_packages, Path(host_packages)]
+        project = _project.load(root, entry, packages, dependencies.native)
     copy({file.relative_to(root).as_posix(): file for file in project.files}, directory / "project")
     sdk = {file.relative_to(_SDK).as_posix(): file for file in walk(_SDK)}
     runtime = {name: sdk[name] for name in sdk if not name.startswith(("build/", "testing/"))}
@@ -45,15 +49,14 @@ def prepare(root: Path, entry: str, directory: Path) -> Stage:
         "module": project.module,
         "class": project.class_name,
         "preload": project.preload,
-        "native": dependencies.native,
+        "unavailable": dependencies.host_only | dependencies.native,
     }
     (directory / "plan.json").write_text(json.dumps(plan), encoding="utf-8")
     copy({file.name: file for file in walk(_WIT)}, directory / "wit")
     includes = "".join(f"include {world}; " for world in _worlds(project.module_class))
     (directory / "wit/python.wit").write_text(f"world python-module {{ {includes}}}\n")
-    inputs = {manifest, *project.files, *dependencies.editable, *sdk.values(), *walk(_WIT)}
-    inputs = {path for path in inputs | project.watched if not path.is_relative_to(root / ".venv")}
-    return Stage(directory, inputs)
+    inputs = {manifest, *project.files, *dependencies.inputs, *sdk.values(), *walk(_WIT)}
+    return Stage(directory, inputs | project.watched)
 
 
 def _worlds(module: type[Module]) -> list[str]:
