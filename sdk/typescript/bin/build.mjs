@@ -12,8 +12,9 @@ import { parseArgs } from "node:util";
 
 import { bundle } from "./bundle.mjs";
 import { componentize } from "./componentize.mjs";
+import { Inputs } from "./inputs.mjs";
 import { inspect } from "./inspect.mjs";
-import { BuildError, ownFiles } from "./project.mjs";
+import { BuildError } from "./project.mjs";
 
 const USAGE = "usage: build.mjs ENTRY[:EXPORT] --out FILE [--inputs FILE]";
 
@@ -43,16 +44,16 @@ async function write(path, content) {
 
 try {
   const { file, name, out, inputs } = parseArguments();
-  const bundled = await bundle(file, name);
+  const used = new Inputs();
+  // Also after a failure, for `logmill dev`.
+  const bundled = await bundle(file, name, used.plugin).finally(
+    () => inputs && write(inputs, used.format()),
+  );
   const kind = await inspect(
     bundled.code,
     name === "default" ? `the default export of ${file}` : `${file}:${name}`,
   );
   await write(out, await componentize(bundled, kind));
-  if (inputs) {
-    const paths = [...new Set([...bundled.inputs, ...ownFiles()])].sort();
-    await write(inputs, paths.map((path) => `${path}\n`).join(""));
-  }
 } catch (error) {
   console.error(error instanceof BuildError ? `error: ${error.message}` : error);
   process.exitCode = 1;

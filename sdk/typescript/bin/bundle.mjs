@@ -1,8 +1,8 @@
 /** Bundles the entry, its dependencies and the SDK's runtime into one script. */
 
-import { existsSync, readFileSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { isBuiltin } from "node:module";
-import { dirname, join, relative, resolve } from "node:path";
+import { join, relative, resolve } from "node:path";
 
 import { createLineMap } from "./lines.mjs";
 import { BuildError, ROOT, SDK, SDK_CODE, ancestors, importTool, isInstalled } from "./project.mjs";
@@ -137,37 +137,13 @@ function toError(texts) {
 }
 
 /**
- * The files that configure how a source file is resolved and compiled.
- *
- * @param {string[]} sources
- */
-function settingsOf(sources) {
-  const directories = new Set(sources.flatMap((source) => ancestors(dirname(source))));
-  const names = ["package.json", "tsconfig.json", "jsconfig.json"];
-  const files = new Set(
-    [...directories]
-      .flatMap((directory) => names.map((name) => join(directory, name)))
-      .filter(existsSync),
-  );
-  for (const file of files) {
-    const bases =
-      /"extends"\s*:\s*("[^"]*"|\[[^\]]*\])/.exec(readFileSync(file, "utf8"))?.[1] ?? "";
-    for (const [, base] of bases.matchAll(/"(\.[^"]*)"/g)) {
-      const path = resolve(dirname(file), String(base));
-      const found = [`${path}.json`, path].find(existsSync);
-      if (found) files.add(found);
-    }
-  }
-  return [...files];
-}
-
-/**
  * Returns a script without imports or exports, which sets `$logmill.runtime` and `$logmill.module`.
  *
  * @param {string} file relative to the package root
  * @param {string} name of the export
+ * @param {Esbuild.Plugin} observer sees every import and file
  */
-export async function bundle(file, name) {
+export async function bundle(file, name, observer) {
   if (!existsSync(resolve(ROOT, file))) throw new BuildError(`the entry ${file} does not exist`);
   /** @type {typeof Esbuild} */
   const esbuild = await importTool("esbuild");
@@ -196,7 +172,7 @@ export async function bundle(file, name) {
       sourcesContent: false,
       metafile: true,
       logLevel: "silent",
-      plugins: [rejectNodeOnly(rejected)],
+      plugins: [observer, rejectNodeOnly(rejected)],
     })
     .catch((/** @type {Esbuild.BuildFailure} */ failure) => {
       if (!failure.errors) throw failure;
@@ -217,14 +193,7 @@ export async function bundle(file, name) {
     (end) => result.outputFiles.find(({ path }) => path.endsWith(end))?.text,
   );
   const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
-  const sources = Object.keys(result.metafile.inputs)
-    .map((path) => resolve(ROOT, path))
-    .filter((path) => !isInstalled(path) && existsSync(path));
-  return {
-    code: `const $logmill = { map: ${JSON.stringify(map)} };\n${script}`,
-    map,
-    inputs: [...sources, ...settingsOf(sources)],
-  };
+  return { code: `const $logmill = { map: ${JSON.stringify(map)} };\n${script}`, map };
 }
 
 /**

@@ -47,12 +47,15 @@ function build(root: string, entry = "index.ts") {
   const args = [`${LINK}/bin/build.mjs`, entry, "--out", "out/module", "--inputs", "out/inputs"];
   const { status, stderr } = spawnSync(process.execPath, args, { cwd: root, encoding: "utf8" });
   expect(status).toBe(stderr.startsWith("error: ") ? 1 : 0);
-  const read = (name: string) =>
-    status === 0 ? fs.readFileSync(join(root, "out", name), "utf8") : "";
-  return { stderr, component: read("module"), inputs: read("inputs").split("\n") };
+  const read = (name: string) => fs.readFileSync(join(root, "out", name), "utf8");
+  return {
+    stderr,
+    component: status === 0 ? read("module") : "",
+    inputs: read("inputs").split("\n"),
+  };
 }
 
-test("a named export selects the world, and the inputs are the files outside node_modules", () => {
+test("a named export selects the world, and the inputs are the files that were read", () => {
   const root = createProject({
     "index.ts": 'import "dep"; export { Ledger } from "./ledger.js";',
     "ledger.ts":
@@ -65,14 +68,49 @@ test("a named export selects the world, and the inputs are the files outside nod
   expect(component).toMatch(/^stream-module\n/);
   expect(component).not.toContain(root);
   const own = ["base.json", "index.ts", "ledger.ts", "package.json", "tsconfig.json"];
-  expect(inputs.filter((path) => path.startsWith(root))).toEqual(
-    own.map((name) => join(root, name)),
+  const installed = [`${LINK}/package.json`, "node_modules/dep/index.js"];
+  expect(inputs.filter((path) => path.startsWith(root) && fs.existsSync(path))).toEqual(
+    [...own, ...installed].sort().map((name) => join(root, name)),
   );
   expect(inputs).toEqual(
     expect.arrayContaining(
       ["bin/build.mjs", "src/verdict.ts", "../../wit/module.wit"].map((name) => join(SDK, name)),
     ),
   );
+});
+
+test("the inputs cover the files that would change the bundle if they were added", () => {
+  const root = createProject({
+    "src/index.ts": `import "./a"; import "./b"; import "./c.js"; import "~/d"; import "dep";
+      export const load = (name: string) => import(\`./plugins/\${name}.ts\`);\n${CONSUMER}`,
+    "tsconfig.json": '{ /* "extends": "./old", */ "extends": "shared/base", }',
+    "node_modules/shared/base.json": JSON.stringify({
+      compilerOptions: { baseUrl: "../../lib", paths: { "~/*": ["../first/*", "./*"] } },
+    }),
+    "src/a.js": "",
+    "src/b/index.ts": "",
+    "src/c.ts": "",
+    "src/plugins/more/one.ts": "",
+    "lib/d.ts": "",
+    "node_modules/dep/index.js": "",
+  });
+  const { stderr, inputs } = build(root, "src/index.ts");
+  expect(stderr).toBe("");
+  const paths = [
+    ...["src/a.ts", "src/b.ts", "src/c.js", "first", "lib/dep.ts", "src/node_modules"],
+    ...["src/tsconfig.json", "src/package.json", "node_modules/shared/base.json"],
+    ...["src/plugins", "src/plugins/more"],
+  ];
+  expect(paths.filter((name) => !inputs.includes(join(root, name)))).toEqual([]);
+  expect(inputs).toContain(`!${join(dirname(root), "tsconfig.json")}`);
+  // A new test or output file must not cause a build.
+  for (const directory of [root, join(root, "src")]) expect(inputs).not.toContain(directory);
+});
+
+test("a failed build lists its inputs", () => {
+  const root = createProject({ "index.ts": 'import "./a"; import "./b";', "a.ts": "(" });
+  const { inputs } = build(root);
+  expect(inputs).toEqual(expect.arrayContaining([join(root, "a.ts"), join(root, "b.ts")]));
 });
 
 test.each<[string, Record<string, string>, string | RegExp]>([
