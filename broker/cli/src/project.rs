@@ -1,5 +1,7 @@
 //! Loads and builds the modules of a directory or file.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -119,9 +121,29 @@ pub(crate) struct Component {
     pub(crate) bytes: Vec<u8>,
 }
 
+/// The paths that builds depend on.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Inputs {
+    /// See [`Progress::Input`].
+    pub(crate) paths: BTreeSet<PathBuf>,
+    /// See [`Progress::InputTree`].
+    pub(crate) trees: BTreeSet<PathBuf>,
+}
+
+impl Inputs {
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.paths.extend(other.paths);
+        self.trees.extend(other.trees);
+    }
+}
+
 /// The components that one command has built. Modules with the same directory and source share a build.
 #[derive(Default)]
-pub(crate) struct Builds(Vec<((PathBuf, Source), Component)>);
+pub(crate) struct Builds {
+    components: Vec<((PathBuf, Source), Component)>,
+    /// Includes those of failed builds.
+    pub(crate) inputs: Inputs,
+}
 
 impl Builds {
     /// Like [`component`], unless the same source was built before.
@@ -129,28 +151,30 @@ impl Builds {
         // If the directory is missing, the build reports that.
         let dir = module.dir.canonicalize().unwrap_or_else(|_| module.dir.clone());
         let key = (dir, module.source.clone());
-        if let Some((_, component)) = self.0.iter().find(|(built, _)| *built == key) {
+        if let Some((_, component)) = self.components.iter().find(|(built, _)| *built == key) {
             component.built.check_world(module)?;
             return Ok(component.clone());
         }
-        let component = component(module).await?;
-        self.0.push((key, component.clone()));
+        let module = module.clone();
+        let (built, inputs) = tokio::task::spawn_blocking(move || build(&module))
+            .await
+            .context("the build was canceled")?;
+        self.inputs.merge(inputs);
+        let built = built?;
+        let bytes = std::fs::read(&built.path);
+        let bytes = bytes.with_context(|| format!("cannot read {}", built.path.display()))?;
+        let component = Component { built, bytes };
+        self.components.push((key, component.clone()));
         Ok(component)
     }
 }
 
 /// Builds a module's component, and shows the progress on a terminal.
 pub(crate) async fn component(module: &Module) -> Result<Component> {
-    let module = module.clone();
-    let built = tokio::task::spawn_blocking(move || build(&module))
-        .await
-        .context("the build was canceled")??;
-    let bytes = std::fs::read(&built.path);
-    let bytes = bytes.with_context(|| format!("cannot read {}", built.path.display()))?;
-    Ok(Component { built, bytes })
+    Builds::default().component(module).await
 }
 
-fn build(module: &Module) -> Result<Built> {
+fn build(module: &Module) -> (Result<Built>, Inputs) {
     let title = format!("building {}", module.name);
     with_progress(title, |options| logmill_build::build_module(module, options))
 }
@@ -158,24 +182,31 @@ fn build(module: &Module) -> Result<Built> {
 /// Installs what a module in Python, TypeScript or JavaScript needs, and shows the progress on a terminal.
 pub(crate) fn install_dependencies(module: &Module) -> Result<()> {
     let title = format!("preparing {}", module.name);
-    with_progress(title, |options| logmill_build::install_dependencies(module, options))
+    with_progress(title, |options| logmill_build::install_dependencies(module, options)).0
 }
 
 fn with_progress<T>(
     title: String,
     work: impl FnOnce(&Options<'_>) -> Result<T, logmill_build::Error>,
-) -> Result<T> {
+) -> (Result<T>, Inputs) {
+    let inputs = RefCell::new(Inputs::default());
     let spinner = terminal::spinner("{spinner} {prefix} {wide_msg:.dim}");
     spinner.set_prefix(title);
     let may_install = |command: &str| spinner.suspend(|| may_install(command));
     let progress = |progress: Progress<'_>| match progress {
         Progress::Note(text) => spinner.suspend(|| terminal::note(text)),
         Progress::Output(line) => spinner.set_message(line.trim().to_owned()),
+        Progress::Input(path) => {
+            inputs.borrow_mut().paths.insert(path.to_owned());
+        }
+        Progress::InputTree(dir) => {
+            inputs.borrow_mut().trees.insert(dir.to_owned());
+        }
     };
     let options = Options { may_install: &may_install, progress: &progress, ..Options::default() };
     let result = work(&options);
     spinner.finish_and_clear();
-    result.map_err(failure)
+    (result.map_err(failure), inputs.take())
 }
 
 /// Announces an installation, and prompts for confirmation on a terminal.

@@ -64,7 +64,11 @@ impl Crate {
 }
 
 /// The workspace of a crate, and the names of all its local crates: members and path dependencies.
-pub(crate) fn own_crates(crate_: &Crate) -> Result<(PathBuf, BTreeSet<String>), Error> {
+/// Reports their directories as inputs.
+pub(crate) fn own_crates(
+    crate_: &Crate,
+    options: &Options<'_>,
+) -> Result<(PathBuf, BTreeSet<String>), Error> {
     let mut command = process::command("cargo");
     command.current_dir(&crate_.dir).args([
         "metadata",
@@ -79,8 +83,15 @@ pub(crate) fn own_crates(crate_: &Crate) -> Result<(PathBuf, BTreeSet<String>), 
     }
     let metadata: Metadata =
         serde_json::from_slice(&output.stdout).map_err(|error| failed(error.to_string()))?;
-    let own = metadata.packages.into_iter().filter(|package| package.source.is_none());
-    Ok((metadata.workspace_root.into(), own.map(|package| package.name.to_string()).collect()))
+    options.input(metadata.workspace_root.join("Cargo.toml").as_std_path());
+    let mut names = BTreeSet::new();
+    for package in metadata.packages.iter().filter(|package| package.source.is_none()) {
+        names.insert(package.name.to_string());
+        if let Some(dir) = package.manifest_path.parent() {
+            options.input_tree(dir.as_std_path());
+        }
+    }
+    Ok((metadata.workspace_root.into(), names))
 }
 
 /// Removes the build results of crates with these names, of any project.

@@ -59,8 +59,10 @@ pub fn build_module(module: &Module, options: &Options<'_>) -> Result<Built, Err
     let built = match &module.source {
         Source::Cargo => build(&module.dir, options)?,
         Source::Entry(entry) => package::build(&module.dir, entry, options)?,
+        // Not reported as an input: the command of another module may write it in every build.
         Source::Component(path) => read(path)?,
         Source::Command { command, component } => {
+            options.input_tree(&module.dir);
             cargo::run_build_command(&module.name, command, &module.dir, options)?;
             read(component)?
         }
@@ -88,6 +90,7 @@ pub fn install_dependencies(module: &Module, options: &Options<'_>) -> Result<()
 /// # Errors
 /// Any variant of [`Error`] that is not about project files. The message suggests a fix.
 pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
+    options.input_tree(dir);
     let crate_ = cargo::Crate::find(dir)?;
     let target_dir = target_dir::choose(&crate_.dir, options)?;
     let _lock = target_dir::BuildLock::take(&target_dir, options)?;

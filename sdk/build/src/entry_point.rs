@@ -47,16 +47,8 @@ impl Ecosystem {
 }
 
 impl EntryPoint {
-    /// The nearest directory at or above the file that has a `pyproject.toml` (Python) or a
-    /// `package.json`, as a canonical path. `dir` is the module's directory.
-    ///
-    /// # Errors
-    /// [`Error::NotModule`] if the file or the manifest is missing.
-    pub fn package_root(&self, dir: &Path) -> Result<PathBuf, Error> {
-        Ok(self.locate(dir)?.0)
-    }
-
-    /// The package root, and this entry point relative to it.
+    /// The package root, and this entry point relative to it. The root is the canonical path of the nearest
+    /// directory at or above the file that has a manifest. `dir` is the module's directory.
     pub(crate) fn locate(&self, dir: &Path) -> Result<(PathBuf, Self), Error> {
         let file = std::path::absolute(dir.join(&self.file))
             .map_err(|error| Error::io("cannot find", &self.file, error))?;

@@ -1,7 +1,7 @@
 //! The options of a build.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The environment variable that, set to `1`, forbids installing anything.
 pub const NO_INSTALL_VARIABLE: &str = "LOGMILL_NO_INSTALL";
@@ -14,6 +14,11 @@ pub enum Progress<'a> {
     /// A line of cargo's or another tool's output, for a progress bar. Errors repeat the important
     /// ones.
     Output(&'a str),
+    /// A path that the result depends on: a file, which may be missing, or a directory, of which
+    /// the names of its entries count. A build that fails reports the inputs that it has found.
+    Input(&'a Path),
+    /// A directory of sources, any of which the result may depend on: a package or a local dependency.
+    InputTree(&'a Path),
 }
 
 /// The options of a build.
@@ -56,5 +61,17 @@ impl Options<'_> {
 
     pub(crate) fn output(&self, line: &str) {
         (self.progress)(Progress::Output(line));
+    }
+
+    pub(crate) fn input(&self, path: &Path) {
+        (self.progress)(Progress::Input(path));
+    }
+
+    /// Reports a directory with everything below it, or else a single path.
+    pub(crate) fn input_tree(&self, path: &Path) {
+        match path.canonicalize() {
+            Ok(dir) if dir.is_dir() => (self.progress)(Progress::InputTree(&dir)),
+            _ => self.input(path),
+        }
     }
 }

@@ -37,7 +37,7 @@ impl BuiltFrom {
         target_dir: &Path,
         options: &Options<'_>,
     ) -> Result<Self, Error> {
-        let (workspace, crates) = cargo::own_crates(crate_)?;
+        let (workspace, crates) = cargo::own_crates(crate_, options)?;
         let path = target_dir.join(FILE);
         let recorded = Self::read(&path).filter(|recorded| {
             recorded.workspace == workspace

@@ -1,9 +1,9 @@
 //! Builds modules in Python, TypeScript and JavaScript.
 //!
-//! The SDK of each language has a *builder*, which turns an entry point into a component and lists the files that it
-//! read. This module installs the builder and the other dependencies into the package, runs it, and caches its
-//! result. **If nothing has changed, no process is started.** Builds of one package wait for each other, since they
-//! share its installation; those of different packages don't.
+//! The SDK of each language has a *builder*, which turns an entry point into a component and lists the paths that the
+//! result depends on. This module installs the builder and the other dependencies into the package, runs it, and caches
+//! its result. **If nothing has changed, no process is started.** Builds of one package wait for each other, since
+//! they share its installation; those of different packages don't.
 
 mod cache;
 mod install;
@@ -14,7 +14,7 @@ mod version;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::digest::digests;
+use crate::digest::{Digests, digests};
 use crate::entry_point::Ecosystem;
 use crate::target_dir::{self, BuildLock};
 use crate::{Built, EntryPoint, Error, Options, process};
@@ -65,13 +65,21 @@ pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Re
     dependencies.extend(digests(root, environment.records()));
     let cache_dir = target_dir::choose(root, options)?.join(target_dir::PACKAGES);
     let cached = CachedBuild::new(&cache_dir, root, entry, dependencies)?;
-    if let Some(built) = cached.load() {
+    // Only a package manager is expected to change the installation.
+    let installation = root.join(environment.dir());
+    let report = |inputs: &Digests| {
+        for input in inputs.keys().filter(|input| !input.starts_with(&installation)) {
+            options.input(input);
+        }
+    };
+    if let Some((built, inputs)) = cached.load() {
+        report(&inputs);
         return Ok(built);
     }
 
     let mut builder = environment.builder(options)?;
     // Preferably on the file system of the sources, whose clock may differ from this machine's.
-    let started = FileTime::now(&root.join(environment.dir()))
+    let started = FileTime::now(&installation)
         .or_else(|_| FileTime::now(&cache_dir))
         .map_err(|error| Error::io("failed to write to", &cache_dir, error))?;
     let outputs = cached.outputs();
@@ -79,18 +87,24 @@ pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Re
     builder.arg("--out").arg(&outputs.component).arg("--inputs").arg(&outputs.inputs);
     let finished = process::run(&mut builder, options, |_| ())
         .map_err(|error| Error::io("failed to run", builder.get_program(), error))?;
+    let inputs = cached.read_inputs(&outputs, started);
+    if let Ok(inputs) = &inputs {
+        report(&inputs.digests);
+    }
     if !finished.success {
         return Err(Error::Builder { file: root.join(entry.file()), output: finished.output });
     }
     if !finished.output.trim().is_empty() {
         options.note(&finished.output);
     }
-    cached.store(&outputs, started)
+    cached.store(&outputs, inputs?)
 }
 
 impl Package {
     fn open(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Result<Self, Error> {
+        options.input(&dir.join(entry.file()));
         let (root, entry) = entry.locate(dir)?;
+        options.input_tree(&root);
         let lock = BuildLock::on_directory(&root, options)?;
         let manifest = root.join(entry.ecosystem.manifest());
         let text = std::fs::read(&manifest)
@@ -100,6 +114,9 @@ impl Package {
             Ecosystem::Python => Box::new(python::VirtualEnvironment::new(&root, &text)?),
             Ecosystem::Node => Box::new(node::NodeModules::new(&root, &text)?),
         };
+        for manifest in environment.manifests() {
+            options.input_tree(&root.join(manifest));
+        }
         install::update(&root, environment.as_ref(), options)?;
         Ok(Self { root, entry, environment, _lock: lock })
     }

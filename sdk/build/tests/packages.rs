@@ -25,13 +25,21 @@ struct Fixture {
     root: PathBuf,
     install: bool,
     notes: RefCell<Vec<String>>,
+    /// Those of the last build.
+    inputs: RefCell<Vec<PathBuf>>,
 }
 
 impl Fixture {
     fn new(entry: &str) -> Self {
         let top = tempfile::tempdir().unwrap();
         let root = top.path().join("project");
-        let fixture = Self { top, root, install: true, notes: RefCell::default() };
+        let fixture = Self {
+            top,
+            root,
+            install: true,
+            notes: RefCell::default(),
+            inputs: RefCell::default(),
+        };
         fixture.write("logmill.toml", &format!("name = 'm'\nentry = '{entry}'"));
         fixture.write("pyproject.toml", PYPROJECT);
         fixture.write("package.json", PACKAGE_JSON);
@@ -63,10 +71,13 @@ impl Fixture {
 
     fn try_build(&self) -> Result<Built, Error> {
         self.write("../calls", "");
-        let progress = |progress: Progress<'_>| {
-            if let Progress::Note(note) = progress {
-                self.notes.borrow_mut().push(note.to_owned());
+        self.inputs.borrow_mut().clear();
+        let progress = |progress: Progress<'_>| match progress {
+            Progress::Note(note) => self.notes.borrow_mut().push(note.to_owned()),
+            Progress::Input(path) | Progress::InputTree(path) => {
+                self.inputs.borrow_mut().push(path.to_owned());
             }
+            Progress::Output(_) => {}
         };
         let options = Options {
             target_dir: Some(self.top.path().join("cache")),
@@ -160,6 +171,50 @@ fn a_file_that_is_edited_during_a_build_is_built_again() {
     assert_eq!(fixture.build(), "entry\none\n");
     fixture.remove("../control/edit-during-build");
     assert_eq!(fixture.build(), "entry\nedited\n");
+}
+
+#[test]
+fn a_missing_input_counts_when_it_appears_but_its_directory_does_not() {
+    let fixture = Fixture::new("app.ts");
+    fixture.write("../control/more-inputs", "!../tsconfig.json\n");
+    fixture.build();
+    assert!(fixture.steps().is_empty());
+    fixture.write("../tsconfig.json", "{}");
+    assert_eq!(fixture.steps(), ["build app.ts"]);
+}
+
+#[test]
+fn failed_new_and_cached_builds_report_their_inputs() {
+    for entry in ENTRIES {
+        let fixture = Fixture::new(entry);
+        let root = fixture.root.canonicalize().unwrap();
+        let check = || {
+            for path in [root.clone(), root.join("sdk"), root.join("imported")] {
+                assert!(fixture.inputs.borrow().contains(&path), "{}", path.display());
+            }
+        };
+        fixture.write("../control/fail-build", "");
+        fixture.error();
+        check();
+        fixture.remove("../control/fail-build");
+        for _ in 0..2 {
+            fixture.build();
+            check();
+        }
+    }
+}
+
+#[test]
+fn a_removed_package_and_a_changed_setup_file_are_installed() {
+    let fixture = Fixture::new("app.py");
+    let record = ".venv/lib/python3.12/site-packages/a-1.dist-info/RECORD";
+    fixture.write(record, "");
+    fixture.write("sdk/setup.cfg", "");
+    fixture.build();
+    fixture.remove(record);
+    assert_eq!(fixture.steps()[0], PIP);
+    fixture.write("sdk/setup.cfg", "changed");
+    assert_eq!(fixture.steps()[0], PIP);
 }
 
 #[test]

@@ -24,7 +24,7 @@ use logmill_wire::{ReplayState, ops};
 use crate::commands::module::deploy::dry_run;
 use crate::commands::replay;
 use crate::confirm::ConfirmFlag;
-use crate::project::EnvironmentFlag;
+use crate::project::{Builds, EnvironmentFlag};
 use crate::quantity::{counted, parse_ms};
 use crate::{Failure, Result, Session, terminal};
 use resources::{Desired, Kind, Request};
@@ -87,7 +87,10 @@ impl Flags {
         }
         // Connect first, since a first build takes long.
         let admin = session.admin().await?;
-        Ok((admin, Box::pin(Desired::load(&self.dir, &declarations, environment)).await?))
+        let mut builds = Builds::default();
+        let desired =
+            Box::pin(Desired::load(&self.dir, &declarations, environment, &mut builds)).await?;
+        Ok((admin, desired))
     }
 
     fn options(&self) -> Options {
@@ -150,9 +153,10 @@ pub(crate) async fn develop(
     declarations: &Declarations,
     environment: EnvironmentName,
     may_destroy: bool,
+    builds: &mut Builds,
 ) -> Result<()> {
     let admin = session.admin().await?;
-    let desired = Box::pin(Desired::load(dir, declarations, environment)).await?;
+    let desired = Box::pin(Desired::load(dir, declarations, environment, builds)).await?;
     let options = Options { uploads: true, resumes_changed_modules: true, ..Options::default() };
     let changes = Box::pin(plan(&admin, &desired, options)).await?;
     match consequences(&changes) {

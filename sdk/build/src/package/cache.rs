@@ -2,6 +2,9 @@
 //!
 //! The builder names its inputs only when it has finished, so their digests are taken afterwards. **They are recorded
 //! only if no input has changed since the build started**; otherwise the next build runs the builder again.
+//!
+//! The list has one path per line: a file, a directory whose names count, or a missing path at which a file would change
+//! the result. With `!` before a path, the builder states that it was missing, so its directory may change meanwhile.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -45,6 +48,13 @@ pub(super) struct Outputs {
     pub(super) inputs: PathBuf,
 }
 
+/// The paths that a builder has listed.
+pub(super) struct Inputs {
+    pub(super) digests: Digests,
+    /// Whether they are still what the builder saw.
+    is_unchanged: bool,
+}
+
 /// The change time of a file, in seconds and nanoseconds. Unlike the modification time, no program can set it back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileTime(i64, i64);
@@ -65,8 +75,8 @@ impl CachedBuild {
         Ok(Self { root: root.to_owned(), entry_file, dependencies, component, record })
     }
 
-    /// The component, if it is intact and was built from the current files.
-    pub(super) fn load(&self) -> Option<Built> {
+    /// The component and its inputs, if it is intact and was built from the current files.
+    pub(super) fn load(&self) -> Option<(Built, Digests)> {
         let record: Record = serde_json::from_slice(&fs::read(&self.record).ok()?).ok()?;
         let is_current = record.dependencies == self.dependencies
             && record.inputs == digests(&self.root, record.inputs.keys())
@@ -79,8 +89,8 @@ impl CachedBuild {
             let _ = mark_used(file);
         }
         let bytes = fs::metadata(&self.component).ok()?.len();
-        let Record { digest, worlds, .. } = record;
-        Some(Built { path: self.component.clone(), bytes, digest, worlds })
+        let Record { inputs, digest, worlds, .. } = record;
+        Some((Built { path: self.component.clone(), bytes, digest, worlds }, inputs))
     }
 
     /// The names differ between processes, because the builder of a killed one may still be running.
@@ -91,18 +101,31 @@ impl CachedBuild {
         Outputs { component: path("wasm"), inputs: path("inputs") }
     }
 
-    /// Takes over the component of a builder that has succeeded.
-    pub(super) fn store(self, outputs: &Outputs, started: FileTime) -> Result<Built, Error> {
+    /// Reads the list of a builder that has exited. One that has failed may have written none.
+    pub(super) fn read_inputs(
+        &self,
+        outputs: &Outputs,
+        started: FileTime,
+    ) -> Result<Inputs, Error> {
         let listed = fs::read_to_string(&outputs.inputs)
             .map_err(|error| Error::io("failed to read", &outputs.inputs, error))?;
-        let listed = listed.lines().filter(|line| !line.is_empty());
-        let files = listed.map(|line| self.root.join(line)).chain([self.entry_file.clone()]);
-        let inputs = digests(&self.root, files);
+        let files = listed.lines().filter(|line| !line.is_empty() && !line.starts_with('!'));
+        let files = files.map(|line| self.root.join(line)).chain([self.entry_file.clone()]);
+        let mut digests = digests(&self.root, files);
+        let is_unchanged = digests.keys().all(|file| is_unchanged_since(file, started));
+        let missing = listed.lines().filter_map(|line| line.strip_prefix('!'));
+        digests.extend(missing.map(|line| (self.root.join(line), None)));
+        Ok(Inputs { digests, is_unchanged })
+    }
+
+    /// Takes over the component of a builder that has succeeded.
+    pub(super) fn store(self, outputs: &Outputs, inputs: Inputs) -> Result<Built, Error> {
+        let Inputs { digests: inputs, is_unchanged } = inputs;
         fs::rename(&outputs.component, &self.component)
             .map_err(|error| Error::io("failed to rename", &outputs.component, error))?;
         let built = component::read(&self.component)?;
         // An earlier record may stay: it has the digest of its own component.
-        if inputs.keys().all(|file| is_unchanged_since(file, started)) {
+        if is_unchanged {
             let Built { digest, worlds, .. } = built.clone();
             let record = Record { dependencies: self.dependencies, inputs, digest, worlds };
             let json = serde_json::to_vec(&record).map_err(|error| {

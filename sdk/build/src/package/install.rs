@@ -3,6 +3,7 @@
 //! A stamp in the installation records what it was made from. **While a package manager runs, the stamp marks the
 //! installation as unfinished**, so that the next build repairs it after a failure or an interruption.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,13 +15,16 @@ use super::Environment;
 use crate::digest::{Digests, digests};
 use crate::{Error, NO_INSTALL_VARIABLE, Options, component, process};
 
-const STAMP: &str = ".logmill-install.json";
+pub(super) const STAMP: &str = ".logmill-install.json";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp {
     location: Vec<PathBuf>,
     /// The manifests and lock files; `None` until the installation has succeeded.
     sources: Option<Digests>,
+    /// The records of the package manager. Others may be added by hand.
+    #[serde(default)]
+    records: BTreeSet<PathBuf>,
 }
 
 /// Why the dependencies are installed.
@@ -28,7 +32,7 @@ struct Stamp {
 pub(super) enum Reason {
     /// There is no installation, or another tool made it.
     Unknown,
-    /// A manifest or lock file has changed.
+    /// A manifest or lock file has changed, or a package has been removed or replaced.
     Outdated,
     /// The last installation failed or was interrupted, so its files cannot be trusted.
     Unfinished,
@@ -48,7 +52,12 @@ pub(super) fn update(
     let stamp = || {
         let mut sources = digests(root, environment.lock_files());
         sources.extend(manifests.clone());
-        Stamp { location: environment.location(), sources: Some(sources) }
+        let records = environment.records().into_iter().filter(|file| root.join(file).exists());
+        Stamp {
+            location: environment.location(),
+            sources: Some(sources),
+            records: records.collect(),
+        }
     };
     let reason = match decide(Stamp::read(&dir).as_ref(), &stamp()) {
         None if environment.is_usable() => return Ok(()),
@@ -75,7 +84,8 @@ pub(super) fn update(
         Reason::Moved => format!("the project or its interpreter has moved; replacing {shown}"),
     });
     let installer = environment.prepare(reason, options)?;
-    Stamp { location: environment.location(), sources: None }.write(&dir)?;
+    Stamp { location: environment.location(), sources: None, records: BTreeSet::new() }
+        .write(&dir)?;
     run(installer, &dir, options)?;
     stamp().write(&dir)
 }
@@ -85,7 +95,11 @@ fn decide(recorded: Option<&Stamp>, current: &Stamp) -> Option<Reason> {
         None => Some(Reason::Unknown),
         Some(stamp) if stamp.location != current.location => Some(Reason::Moved),
         Some(Stamp { sources: None, .. }) => Some(Reason::Unfinished),
-        Some(stamp) => (stamp != current).then_some(Reason::Outdated),
+        Some(stamp) => {
+            let is_current =
+                stamp.sources == current.sources && stamp.records.is_subset(&current.records);
+            (!is_current).then_some(Reason::Outdated)
+        }
     }
 }
 
@@ -122,6 +136,7 @@ mod tests {
         let stamp = |location: &str, digest: Option<&str>| Stamp {
             location: vec![location.into()],
             sources: digest.map(|digest| [("manifest".into(), Some(digest.to_owned()))].into()),
+            records: BTreeSet::new(),
         };
         let current = stamp("/a", Some("1"));
         for (recorded, reason) in [

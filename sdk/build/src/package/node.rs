@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde::Deserialize;
 
-use super::install::Reason;
+use super::install::{Reason, STAMP};
 use super::version::Required;
 use super::{Environment, command};
 use crate::entry_point::Ecosystem;
@@ -22,7 +22,7 @@ const NPM: Required = Required { name: "npm", version: (7, 0) };
 
 pub(super) struct NodeModules {
     root: PathBuf,
-    /// The paths of its `file:` dependencies.
+    /// The paths of its local dependencies.
     local: Vec<PathBuf>,
 }
 
@@ -45,7 +45,10 @@ impl NodeModules {
                 "does not depend on {SDK}; declare it as in a project that `logmill module new` creates"
             )));
         }
-        let local = dependencies.values().filter_map(|source| source.strip_prefix("file:"));
+        let local = dependencies.values().filter_map(|source| {
+            let is_path = source.starts_with(['.', '/']);
+            if is_path { Some(source.as_str()) } else { source.strip_prefix("file:") }
+        });
         Ok(Self { root: root.to_owned(), local: local.map(PathBuf::from).collect() })
     }
 }
@@ -85,7 +88,7 @@ impl Environment for NodeModules {
         // npm would keep a package that is partly unpacked.
         let dir = self.root.join(DIR);
         if reason == Reason::Unfinished
-            && let Err(error) = fs::remove_dir_all(&dir)
+            && let Err(error) = clear(&dir)
             && error.kind() != ErrorKind::NotFound
         {
             return Err(Error::io("failed to remove", dir, error));
@@ -105,5 +108,43 @@ impl Environment for NodeModules {
         let mut node = command("node", &self.root, options);
         node.arg(BUILDER);
         Ok(node)
+    }
+}
+
+/// Removes the packages. The stamp stays, so that the next build continues after an interruption.
+fn clear(dir: &Path) -> io::Result<()> {
+    if dir.is_symlink() {
+        return fs::remove_file(dir);
+    }
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        } else if entry.file_name() != STAMP {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clearing_keeps_the_stamp() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("package")).unwrap();
+        fs::write(dir.path().join(STAMP), "").unwrap();
+        clear(dir.path()).unwrap();
+        assert!(dir.path().join(STAMP).exists());
+        assert!(!dir.path().join("package").exists());
+    }
+
+    #[test]
+    fn a_path_is_a_local_dependency_without_a_scheme() {
+        let text = r#"{"dependencies": {"@logmill/module": "file:sdk", "a": "../a", "b": "1"}}"#;
+        let modules = NodeModules::new(Path::new("/project"), text).unwrap();
+        assert_eq!(modules.local, [Path::new("sdk"), Path::new("../a")]);
     }
 }

@@ -78,7 +78,10 @@ impl Environment for VirtualEnvironment {
         let manifest = Ecosystem::Python.manifest();
         // A local dependency is an archive or a directory.
         let local = self.requirements.local.values();
-        let local = local.flat_map(|local| [local.path.clone(), local.path.join(manifest)]);
+        let local = local.flat_map(|local| {
+            let files = [manifest, "setup.cfg", "setup.py"].map(|name| local.path.join(name));
+            files.into_iter().chain([local.path.clone()])
+        });
         local.chain([manifest.into()]).collect()
     }
 

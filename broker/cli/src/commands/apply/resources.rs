@@ -145,6 +145,7 @@ impl Desired {
         dir: &Path,
         declared: &Declarations,
         environment: EnvironmentName,
+        builds: &mut project::Builds,
     ) -> Result<Self> {
         let project = declared.project.as_deref().map(str::parse::<ProjectName>).transpose()?;
         let owner = project.map(|project| Owner { project, environment });
@@ -172,9 +173,8 @@ impl Desired {
         for each in &declared.topics {
             add(Kind::Topic, each.name.as_str(), each.location, topic(dir, each))?;
         }
-        let mut builds = project::Builds::default();
         for each in &declared.modules {
-            let converted = module(dir, each, &mut builds).await;
+            let converted = module(dir, each, builds).await;
             add(Kind::Module, each.name.as_str(), each.location, converted)?;
         }
         for each in &declared.queues {

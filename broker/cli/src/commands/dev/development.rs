@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use logmill_build::Project;
-use logmill_build::project::{Declarations, Source};
+use logmill_build::project::Declarations;
 use logmill_client::{Admin, Client};
 use logmill_engine::clock::Clock;
 use logmill_model::{DeploymentName, EnvironmentName, StartPosition, Timestamp, World};
@@ -15,14 +15,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use super::watch::Watched;
+use super::watch::{Scope, Watched};
 use crate::commands::apply;
 use crate::commands::module::describe::counts;
 use crate::commands::module::logs::{self, ModuleLog};
 use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;
-use crate::project::ProjectInput;
+use crate::project::{Builds, ProjectInput};
 use crate::quantity::counted;
 use crate::{Output, Result, Session, terminal};
 
@@ -48,6 +48,9 @@ enum Event {
     Feed,
 }
 
+/// The names of a project's modules, and its input.
+type Applied = (Vec<DeploymentName>, Option<ProjectInput>);
+
 /// A project that is being developed.
 pub(super) struct Development {
     pub(super) dir: PathBuf,
@@ -62,28 +65,30 @@ impl Development {
         Ok(Declarations::load(&self.dir, self.environment.as_str())?)
     }
 
-    /// The directories of the sources: the project's, and the packages of its entry points, which may be above it.
-    fn source_dirs(&self) -> Result<Vec<PathBuf>> {
-        let mut dirs = vec![self.dir.canonicalize()?];
-        for module in Project::new(&self.dir, &self.load()?).modules {
-            if let Source::Entry(entry) = &module.source {
-                dirs.push(entry.package_root(&module.dir)?);
-            }
-        }
-        Ok(dirs)
+    /// Applies the project, and updates the watched files from its builds.
+    async fn apply(&self, session: &mut Session, scope: &mut Scope) -> Result<Applied> {
+        let started = Scope::now();
+        let mut builds = Builds::default();
+        let result = self.apply_with(session, &mut builds).await;
+        scope.update(builds.inputs, started, result.is_ok());
+        result
     }
 
-    /// Applies the project as it is now. Returns the names of its modules, and its input.
-    async fn apply(
-        &self,
-        session: &mut Session,
-    ) -> Result<(Vec<DeploymentName>, Option<ProjectInput>)> {
+    /// Applies the project as it is now.
+    async fn apply_with(&self, session: &mut Session, builds: &mut Builds) -> Result<Applied> {
         let Self { dir, environment, may_destroy } = self;
         let declarations = self.load()?;
         let input = Project::new(dir, &declarations).input;
         let input = input.as_ref().map(ProjectInput::new).transpose()?;
-        Box::pin(apply::develop(session, dir, &declarations, environment.clone(), *may_destroy))
-            .await?;
+        Box::pin(apply::develop(
+            session,
+            dir,
+            &declarations,
+            environment.clone(),
+            *may_destroy,
+            builds,
+        ))
+        .await?;
         Ok((declarations.modules.iter().map(|module| module.name.clone()).collect(), input))
     }
 }
@@ -93,8 +98,8 @@ pub(super) async fn run(session: &mut Session, project: Development) -> Result<(
     let client = session.client().await?;
     let started = Clock::machine().now();
     // Before the first build, so that an edit during it is noticed.
-    let watched = Watched::new(project.source_dirs()?);
-    let (mut names, mut input) = project.apply(session).await?;
+    let (mut scope, watched) = Scope::new(project.dir.canonicalize()?);
+    let (mut names, mut input) = project.apply(session, &mut scope).await?;
     let (sender, mut events) = mpsc::channel(EVENTS_MAX);
     let mut sources = JoinSet::new();
     sources.spawn(poll_counts(client.admin(), sender.clone()));
@@ -130,7 +135,7 @@ pub(super) async fn run(session: &mut Session, project: Development) -> Result<(
                 ours.try_for_each(|deployment| show(output, deployment, &mut shown))?;
             }
             Event::Decided(name, decisions) => show_decisions(output, &name, &decisions)?,
-            Event::Changed => match project.apply(session).await {
+            Event::Changed => match project.apply(session, &mut scope).await {
                 Ok((deployed, changed)) => {
                     (names, input) = (deployed, changed);
                     if input.is_some() {
@@ -205,7 +210,7 @@ fn show(
 
 async fn watch_files(mut watched: Watched, events: mpsc::Sender<Event>) -> Result<()> {
     loop {
-        watched.changed().await;
+        watched = watched.changed().await?;
         events.send(Event::Changed).await?;
     }
 }

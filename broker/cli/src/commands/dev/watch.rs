@@ -1,9 +1,16 @@
-//! Watches a project's files for changes.
+//! Watches a project's directory, and the inputs that its builds report.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::{self, DirEntry};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+
+use tokio::sync::watch;
+
+use crate::Result;
+use crate::project::Inputs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of watched files.
@@ -13,63 +20,140 @@ const IGNORED: [&str; 5] = ["target", "node_modules", "vendor", "__pycache__", "
 /// The endings of other build output.
 const IGNORED_SUFFIXES: [&str; 3] = [".wasm", ".egg-info", ".tsbuildinfo"];
 
-type Files = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
+type Files = BTreeMap<PathBuf, State>;
 
-/// Directories of sources.
+#[derive(Debug, PartialEq, Eq)]
+enum State {
+    File { modified: Option<SystemTime>, bytes: u64 },
+    Directory(BTreeSet<OsString>),
+}
+
+/// The inputs of the builds that started at a time.
+struct Selection {
+    inputs: Inputs,
+    started: SystemTime,
+}
+
+/// Selects the files of a [`Watched`].
+pub(super) struct Scope {
+    project: PathBuf,
+    /// The inputs when the project was last applied successfully.
+    applied: Inputs,
+    selections: watch::Sender<Arc<Selection>>,
+}
+
+/// The state of the selected files.
 pub(super) struct Watched {
-    dirs: Vec<PathBuf>,
+    selections: watch::Receiver<Arc<Selection>>,
+    selection: Arc<Selection>,
     known: Files,
 }
 
-impl Watched {
-    pub(super) fn new(mut dirs: Vec<PathBuf>) -> Self {
-        // Keeps the outermost ones.
-        dirs.sort();
-        dirs.dedup_by(|inner, outer| inner.starts_with(outer));
-        let known = files(dirs.clone());
-        Self { dirs, known }
+impl Scope {
+    /// Starts with the directory of the project.
+    pub(super) fn new(project: PathBuf) -> (Self, Watched) {
+        let inputs = Inputs { trees: BTreeSet::from([project.clone()]), ..Inputs::default() };
+        let known = files(&inputs);
+        let selection = Arc::new(Selection { inputs, started: Self::now() });
+        let (sender, selections) = watch::channel(Arc::clone(&selection));
+        let scope = Self { project, applied: Inputs::default(), selections: sender };
+        (scope, Watched { selections, selection, known })
     }
 
-    /// Waits until a file is written, created or removed, and the changes have settled.
-    pub(super) async fn changed(&mut self) {
-        let mut is_changed = false;
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let dirs = self.dirs.clone();
-            // An error means that the process is exiting.
-            let Ok(now) = tokio::task::spawn_blocking(move || files(dirs)).await else { continue };
-            if now != self.known {
-                (self.known, is_changed) = (now, true);
-            } else if is_changed {
-                return;
-            }
+    #[expect(clippy::disallowed_methods, reason = "file times are those of the system clock")]
+    pub(super) fn now() -> SystemTime {
+        SystemTime::now()
+    }
+
+    /// Selects the inputs of an attempt to apply the project. One that failed may not have found them all.
+    pub(super) fn update(&mut self, mut inputs: Inputs, started: SystemTime, is_applied: bool) {
+        if is_applied {
+            self.applied.clone_from(&inputs);
+        } else {
+            inputs.merge(self.applied.clone());
         }
+        inputs.trees.insert(self.project.clone());
+        self.selections.send_replace(Arc::new(Selection { inputs, started }));
     }
 }
 
-fn files(mut dirs: Vec<PathBuf>) -> Files {
-    let mut found = Files::new();
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let path = entry.path();
-            let name = entry.file_name();
-            let name = name.to_string_lossy();
-            // This doesn't follow links.
-            let Ok(metadata) = entry.metadata() else { continue };
-            if name.starts_with('.')
-                || IGNORED.contains(&&*name)
-                || IGNORED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
-            {
-                continue;
+impl Watched {
+    /// Waits until a file is written, created or removed, and the changes have settled.
+    pub(super) async fn changed(self) -> Result<Self> {
+        let mut watched = self;
+        let mut is_changed = false;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let poll = move || (watched.poll(), watched);
+            let (is_changing, polled) = tokio::task::spawn_blocking(poll).await?;
+            if is_changed && !is_changing {
+                return Ok(polled);
             }
-            if metadata.is_dir() {
-                dirs.push(path);
-            } else if found.len() < FILES_MAX {
-                found.insert(path, (metadata.modified().ok(), metadata.len()));
+            is_changed = is_changing;
+            watched = polled;
+        }
+    }
+
+    /// Whether a file has changed since the last call. A newly selected one counts from the start of its build.
+    fn poll(&mut self) -> bool {
+        let now = files(&self.selection.inputs);
+        let is_changed = now != self.known;
+        self.known = now;
+        let selection = Arc::clone(&self.selections.borrow());
+        if Arc::ptr_eq(&selection, &self.selection) {
+            return is_changed;
+        }
+        let selected = files(&selection.inputs);
+        let is_edited = selected.iter().any(|(path, state)| match (self.known.get(path), state) {
+            (Some(known), _) => known != state,
+            (None, State::File { modified, .. }) => *modified >= Some(selection.started),
+            (None, State::Directory(_)) => false,
+        });
+        self.selection = selection;
+        self.known = selected;
+        is_changed || is_edited
+    }
+}
+
+fn files(inputs: &Inputs) -> Files {
+    let existing = inputs.paths.iter().filter_map(|path| Some((path.clone(), state(path)?)));
+    let mut found: Files = existing.take(FILES_MAX).collect();
+    let mut dirs: Vec<PathBuf> = inputs.trees.iter().cloned().collect();
+    while let Some(dir) = dirs.pop() {
+        for entry in sources(&dir) {
+            let path = entry.path();
+            // This doesn't follow links.
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                if !inputs.trees.contains(&path) {
+                    dirs.push(path);
+                }
+            } else if found.len() < FILES_MAX
+                && let Some(current) = state(&path)
+            {
+                found.insert(path, current);
             }
         }
     }
     found
+}
+
+fn state(path: &Path) -> Option<State> {
+    let metadata = fs::metadata(path).ok()?;
+    if metadata.is_dir() {
+        return Some(State::Directory(sources(path).map(|entry| entry.file_name()).collect()));
+    }
+    Some(State::File { modified: metadata.modified().ok(), bytes: metadata.len() })
+}
+
+/// The entries of a directory that are neither hidden nor generated.
+fn sources(dir: &Path) -> impl Iterator<Item = DirEntry> {
+    fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        !(name.starts_with('.')
+            || IGNORED.contains(&&*name)
+            || IGNORED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)))
+    })
 }
 
 #[cfg(test)]
@@ -95,11 +179,43 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "1").unwrap();
         }
-        let Watched { dirs, known: before } =
-            Watched::new(vec![dir.path().join("src"), dir.path().to_owned()]);
-        assert_eq!(dirs, [dir.path()]);
-        assert_eq!(before.len(), 2);
+        let (_scope, mut watched) = Scope::new(dir.path().to_owned());
+        assert_eq!(watched.known.len(), 2);
+        assert!(!watched.poll());
         fs::write(dir.path().join("src/lib.rs"), "12").unwrap();
-        assert_ne!(files(dirs), before);
+        assert!(watched.poll());
+    }
+
+    #[test]
+    fn the_inputs_of_builds_are_watched_outside_the_project() {
+        let dir = tempfile::tempdir().unwrap();
+        let library = dir.path().join("library");
+        let missing = dir.path().join("tsconfig.json");
+        fs::create_dir(&library).unwrap();
+        fs::write(library.join("a.py"), "1").unwrap();
+        let inputs = Inputs {
+            paths: BTreeSet::from([missing.clone()]),
+            trees: BTreeSet::from([library.clone()]),
+        };
+        let later = Scope::now() + Duration::from_secs(10);
+        let (mut scope, mut watched) = Scope::new(dir.path().join("project"));
+        scope.update(inputs.clone(), later, true);
+        assert!(!watched.poll());
+        fs::write(&missing, "1").unwrap();
+        assert!(watched.poll());
+
+        scope.update(Inputs::default(), later, false);
+        assert!(!watched.poll());
+        fs::write(library.join("a.py"), "12").unwrap();
+        assert!(watched.poll(), "a failure keeps the earlier inputs");
+
+        scope.update(Inputs::default(), later, true);
+        assert!(!watched.poll());
+        fs::write(library.join("a.py"), "123").unwrap();
+        assert!(!watched.poll(), "no longer an input");
+
+        scope.update(inputs, SystemTime::UNIX_EPOCH, true);
+        assert!(watched.poll(), "edited during the build");
+        assert!(!watched.poll());
     }
 }
