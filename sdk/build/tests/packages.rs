@@ -165,6 +165,17 @@ fn a_changed_manifest_or_lock_file_is_installed() {
 }
 
 #[test]
+fn pip_installs_the_versions_in_a_lock_file() {
+    let fixture = Fixture::new("app.py");
+    fixture.write("pylock.toml", "packages = 1");
+    assert!(fixture.error().contains("pylock.toml is invalid"), "{}", fixture.error());
+    fixture.write("pylock.toml", "packages = [{ name = 'pytest', version = '8.0' }]");
+    assert!(fixture.steps()[1].starts_with("pip --constraint .venv/constraints.txt "));
+    let constraints = fs::read_to_string(fixture.root.join(".venv/constraints.txt")).unwrap();
+    assert_eq!(constraints, "pytest==8.0\n");
+}
+
+#[test]
 fn a_file_that_is_edited_during_a_build_is_built_again() {
     let fixture = Fixture::new("app.py");
     fixture.write("../control/edit-during-build", "");

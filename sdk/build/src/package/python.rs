@@ -1,5 +1,6 @@
 //! The virtual environment of a Python package, which pip installs.
 
+mod lock_file;
 mod requirements;
 
 use std::fs;
@@ -16,6 +17,7 @@ use requirements::Requirements;
 const DIR: &str = ".venv";
 const INTERPRETER: &str = ".venv/bin/python";
 const CONFIGURATION: &str = ".venv/pyvenv.cfg";
+const CONSTRAINTS: &str = ".venv/constraints.txt";
 const PYTHON: Required = Required { name: "Python", version: (3, 10) };
 /// Systems whose `python3` is too old often have a newer one under these names.
 const ALTERNATIVES: [&str; 5] =
@@ -59,6 +61,16 @@ impl VirtualEnvironment {
         install::run(venv, &self.root.join(DIR), options)
     }
 
+    /// The versions in the lock file, as constraints for pip. Empty without a lock file.
+    fn locked_versions(&self) -> Result<String, Error> {
+        let mut paths = lock_file::NAMES.iter().map(|name| self.root.join(name));
+        let Some(path) = paths.find(|path| path.exists()) else { return Ok(String::new()) };
+        let text =
+            fs::read_to_string(&path).map_err(|error| Error::io("failed to read", &path, error))?;
+        lock_file::constraints(&text)
+            .map_err(|error| Error::not_module(path, format!("is invalid: {}", error.message())))
+    }
+
     /// uv creates environments without pip.
     fn add_pip_if_missing(&self, options: &Options<'_>) -> Result<(), Error> {
         if succeeds(module(self.python(options), "pip").arg("--version")) {
@@ -86,7 +98,7 @@ impl Environment for VirtualEnvironment {
     }
 
     fn lock_files(&self) -> &'static [&'static str] {
-        &["uv.lock", "pylock.toml"]
+        lock_file::NAMES
     }
 
     fn records(&self) -> Vec<PathBuf> {
@@ -111,6 +123,7 @@ impl Environment for VirtualEnvironment {
     }
 
     fn prepare(&self, reason: Reason, options: &Options<'_>) -> Result<Command, Error> {
+        let constraints = self.locked_versions()?;
         let is_new = reason == Reason::Moved
             || match PYTHON.check(self.python(options)) {
                 Err(Error::NoInterpreter { .. }) => true,
@@ -124,6 +137,12 @@ impl Environment for VirtualEnvironment {
         pip.args(["install", "--disable-pip-version-check", "--no-input"]);
         if reason == Reason::Unfinished && !is_new {
             pip.arg("--force-reinstall");
+        }
+        if !constraints.is_empty() {
+            let path = self.root.join(CONSTRAINTS);
+            fs::write(&path, constraints)
+                .map_err(|error| Error::io("failed to write", path, error))?;
+            pip.args(["--constraint", CONSTRAINTS]);
         }
         for local in self.requirements.local.values() {
             if self.root.join(&local.path).is_dir() {
