@@ -177,6 +177,10 @@ async fn only_an_administrator_sees_a_source_in_a_deleted_topic() {
     broker.run("topic delete old --yes").await.ok();
     assert!(has_writer(timeline(&broker, TimelineQuery::new("k")).await));
     assert!(!has_writer(timeline(&reader, TimelineQuery::new("k")).await));
+
+    let trace = "trace out/0@0 -o json";
+    assert!(broker.run(trace).await.ok().stdout.contains(r#"{"source":"#));
+    assert!(!reader.run(trace).await.ok().stdout.contains(r#"{"source":"#));
 }
 
 /// Only a lower bound is checked: the machine may be busy.

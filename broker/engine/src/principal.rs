@@ -66,6 +66,12 @@ impl Principal {
         Right::DESCRIBING.into_iter().any(|right| self.allows(right, topic))
     }
 
+    /// Whether it may see that a record came from a topic. None is a deleted topic, which no grant names.
+    #[must_use]
+    pub fn sees_source(&self, topic: Option<&TopicName>) -> bool {
+        topic.map_or_else(|| self.is_administrator(), |topic| self.sees(topic))
+    }
+
     /// Whether it has a right other than `read-state` on a deployment's name, regardless of the
     /// deployment's topics.
     #[must_use]

@@ -40,6 +40,9 @@ pub struct Traces {
 impl Traces {
     /// All attempts to handle a record, its copies, and the consumers that it still waits for.
     ///
+    /// Its sources end before the first whose topic `shows` rejects; skipping that one would join records
+    /// that are not adjacent. `shows` gets None for a deleted topic.
+    ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::UnknownPartition`]; [`Error::OffsetOutOfRange`] if the record is
     /// missing; [`Error::Corrupt`].
@@ -48,6 +51,7 @@ impl Traces {
         topic: &TopicName,
         partition: u32,
         offset: Offset,
+        shows: impl Fn(Option<&TopicName>) -> bool,
     ) -> Result<Trace, Error> {
         let db = &self.db;
         let source = db.partition(topic, partition)?;
@@ -74,12 +78,14 @@ impl Traces {
             is_whole &= links.is_whole();
         }
         let sources = self.sources(source, offset).await?;
+        let is_copy = sources.first().is_some_and(|(_, source)| source.copied);
+        let shown = sources.into_iter().take_while(|(id, _)| shows(catalog.topic_name(*id)));
+        let sources = shown.map(|(_, source)| source).collect();
         let is_dlq = catalog.deployments().any(|(name, _)| {
             catalog
                 .active_version(name)
                 .is_some_and(|version| version.settings.dlq() == Some(topic))
         });
-        let is_copy = sources.first().is_some_and(|source| source.copied);
         let stored = if is_dlq && !is_copy { db.record_at(source, offset).await? } else { None };
         let is_dead_letter =
             stored.is_some_and(|(_, record)| record.control(DeadLetter::MARKER).is_some());
@@ -94,14 +100,14 @@ impl Traces {
         &self,
         mut partition: PartitionId,
         mut offset: Offset,
-    ) -> Result<Vec<TracedSource>, Error> {
+    ) -> Result<Vec<(TopicId, TracedSource)>, Error> {
         let mut sources = Vec::new();
         // A record at the limit of hops may still pass as many bindings.
         while sources.len() <= 2 * usize::from(HOPS_MAX)
             && let Some((source_partition, source)) = self.origin(partition, offset).await?
         {
             (partition, offset) = (source_partition, source.offset);
-            sources.push(source);
+            sources.push((partition.topic, source));
         }
         Ok(sources)
     }

@@ -112,12 +112,12 @@ async fn a_trace_shows_a_lease_and_then_a_late_ack() {
     let bench = Bench::new(settings()).await;
     bench.produce(&["a"]).await;
     let (id, ..) = bench.receive(1).await.pop().expect("one record is due");
-    let trace = bench.engine.traces().trace(&topic(), 0, Offset(0)).await.unwrap();
+    let trace = bench.engine.traces().trace(&topic(), 0, Offset(0), |_| true).await.unwrap();
     let leased = &trace.waiting[0];
     assert_eq!((leased.attempts, leased.retry_at, leased.leased_until.is_some()), (0, None, true));
     bench.mock_clock.advance(LEASE_MS);
     assert_eq!(bench.answer(id, Disposition::Ack).await, Done);
-    let trace = bench.engine.traces().trace(&topic(), 0, Offset(0)).await.unwrap();
+    let trace = bench.engine.traces().trace(&topic(), 0, Offset(0), |_| true).await.unwrap();
     let attempts: Vec<_> =
         trace.attempts.iter().map(|found| (found.verdict, found.is_late_ack())).collect();
     assert_eq!(attempts, [(TracedVerdict::Retry, false), (TracedVerdict::Done, true)]);

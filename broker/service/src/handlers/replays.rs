@@ -16,13 +16,12 @@ impl Handler for ops::Trace {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let shows = |topic: Option<&TopicName>| cx.principal().sees_source(topic);
         let mut trace =
-            cx.engine().traces().trace(&self.topic, self.partition, self.offset).await?;
+            cx.engine().traces().trace(&self.topic, self.partition, self.offset, shows).await?;
         let sees = |topic: &TopicName| cx.principal().sees(topic);
         // The chain ends at a hidden link; skipping it would join records that are not adjacent.
-        let visible = trace.sources.iter().take_while(|source| {
-            source.topic.parse().as_ref().map_or(true, sees) && cx.is_granted(&source.deployment)
-        });
+        let visible = trace.sources.iter().take_while(|source| cx.is_granted(&source.deployment));
         let visible = visible.count();
         trace.sources.truncate(visible);
         trace.copies.retain(|copy| sees(&copy.topic) && cx.is_granted(&copy.deployment));

@@ -33,8 +33,7 @@ impl Handler for ops::Timeline {
 fn is_allowed(cx: &Context, part: TimelinePart<'_>) -> bool {
     match part {
         TimelinePart::Records(topic) => cx.allows(Permission::Topic(Right::Consume, topic)),
-        TimelinePart::Positions(Some(topic)) => cx.principal().sees(topic),
-        TimelinePart::Positions(None) => cx.principal().is_administrator(),
+        TimelinePart::Positions(topic) => cx.principal().sees_source(topic),
         TimelinePart::Attempts(name) => cx.is_granted(name),
         TimelinePart::Failures(name) => cx.allows(Permission::History(name)),
         TimelinePart::Urls(name) => cx.allows(Permission::Deployment(name)),

@@ -14,7 +14,7 @@ use logmill_state::views::catalog::Catalog;
 pub enum TimelinePart<'a> {
     /// The records of a topic.
     Records(&'a TopicName),
-    /// The name of a topic, and positions in it. None is a topic that was deleted, or is internal.
+    /// The name of a topic, and positions in it. None is a deleted topic.
     Positions(Option<&'a TopicName>),
     /// The name of a deployment, its attempts, and the fact that it made HTTP requests.
     Attempts(&'a DeploymentName),
