@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
+use logmill_model::is_unsafe_to_display;
 
 use crate::Result;
 
@@ -24,24 +25,18 @@ pub(crate) fn escaped_json(json: &str) -> Cow<'_, str> {
 }
 
 fn escaped_as(text: &str, escape: impl Fn(char) -> String) -> Cow<'_, str> {
-    if !text.contains(is_unsafe) {
+    if !text.contains(is_unsafe_to_display) {
         return Cow::Borrowed(text);
     }
     let mut shown = String::with_capacity(text.len() + 16);
     for character in text.chars() {
-        if is_unsafe(character) {
+        if is_unsafe_to_display(character) {
             shown.push_str(&escape(character));
         } else {
             shown.push(character);
         }
     }
     Cow::Owned(shown)
-}
-
-fn is_unsafe(character: char) -> bool {
-    let ends_line = matches!(character, '\u{2028}' | '\u{2029}');
-    let is_bidi_control = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    character.is_control() || ends_line || is_bidi_control
 }
 
 /// Whether the user can be prompted.
@@ -96,7 +91,7 @@ mod tests {
             assert_eq!(escaped(&escaped(text)), shown, "escaping is idempotent");
             let json = serde_json::to_string(text).unwrap();
             let printed = escaped_json(&json);
-            assert!(!printed.contains(is_unsafe), "{printed}");
+            assert!(!printed.contains(is_unsafe_to_display), "{printed}");
             assert_eq!(serde_json::from_str::<String>(&printed).unwrap(), text);
         }
     }

@@ -3,6 +3,7 @@
 //! The first line of such a text is its summary, such as `KeyError: 'amount' (app.py:17)`.
 
 use askama::Template;
+use logmill_model::is_unsafe_to_display;
 
 /// Replaces a value in a [`pattern`].
 const ANY: &str = "…";
@@ -40,12 +41,12 @@ pub(crate) fn other_lines(text: &str) -> &str {
     text.trim_start().split_once('\n').map_or("", |(_, rest)| rest)
 }
 
-/// Escapes control characters other than line breaks and tabs, so that copied text is harmless in a
-/// terminal.
+/// Escapes unsafe characters other than line feeds and tabs, so that text is shown in its order, and is
+/// harmless if it is copied to a terminal.
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.replace("\r\n", "\n").chars() {
-        if character.is_control() && !matches!(character, '\n' | '\t') {
+        if is_unsafe_to_display(character) && !matches!(character, '\n' | '\t') {
             shown.extend(character.escape_default());
         } else {
             shown.push(character);
@@ -101,6 +102,11 @@ fn is_source_position(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bidirectional_override_is_escaped() {
+        assert_eq!(printable("a\u{202e}b\n"), "a\\u{202e}b\n");
+    }
 
     #[test]
     fn a_trace_keeps_its_lines_but_no_markup_or_terminal_escapes() {

@@ -90,7 +90,7 @@ pub(crate) fn shell_word(word: &str) -> String {
         return word.to_owned();
     }
     // A terminal would interpret these characters when the command is pasted.
-    if word.contains(|char: char| char.is_control() && char != '\n') {
+    if word.contains(|char: char| logmill_model::is_unsafe_to_display(char) && char != '\n') {
         return format!("$'{}'", word.as_bytes().escape_ascii());
     }
     format!("'{}'", word.replace('\'', r"'\''"))

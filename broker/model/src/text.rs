@@ -18,6 +18,14 @@ pub struct NotUtf8 {
     pub is_certain: bool,
 }
 
+/// Whether a character of untrusted text must be escaped for a terminal or a page: a control character,
+/// a line break, or a bidirectional override, which reorders the text around it.
+pub fn is_unsafe_to_display(character: char) -> bool {
+    let ends_line = matches!(character, '\u{2028}' | '\u{2029}');
+    let is_bidi_control = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    character.is_control() || ends_line || is_bidi_control
+}
+
 /// Returns text without its UTF-8 BOM, if it has one. Does not validate the rest.
 ///
 /// # Errors
