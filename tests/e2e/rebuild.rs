@@ -68,7 +68,8 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
         ["0 count a", "1 count a flaky", "2 count a fail", "3 count a drop", "4 count b reject"];
     produce(&broker, "0", &values).await;
     produce(&broker, "1", &["0 count a"]).await;
-    assert_unchanged(&broker).await;
+    let same = broker.run("module rebuild r --dry-run").await.ok();
+    assert!(same.stdout.contains("needs no change") && !same.stdout.contains("warning"), "{same}");
 
     deploy(&broker, "--config step=1").await;
     let outputs = broker.values("out").await.len();
@@ -76,6 +77,12 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
     let unconfirmed = unconfirmed.rejected(2, "add --yes to do it, or --dry-run");
     assert!(unconfirmed.stdout.contains("in/0  a  20 -> 2"), "{unconfirmed}");
     assert!(unconfirmed.stderr.contains("number of keys that differ (2)"), "{unconfirmed}");
+    // The dropped record has no outputs in either version.
+    let replay = "logmill replay r --from earliest --version 2";
+    for shown in ["warning: 3 records or timers would have had other outputs", replay] {
+        assert!(unconfirmed.stdout.contains(shown), "{unconfirmed}");
+    }
+    assert!(unconfirmed.stderr.contains("assumes other outputs"), "{unconfirmed}");
     let preview = broker.run("module rebuild r --dry-run -o json").await;
     assert_eq!(preview.code, Some(3), "{preview}");
     let lines: Vec<Value> = preview.json();
@@ -85,8 +92,10 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
     );
     let counts = json!({
         "records": 4, "total": 4, "rejected": 0, "fired_early": 0, "added": 0, "changed": 2, "removed": 0,
+        "different_outputs": 3,
     });
     assert_eq!(lines[2]["counts"], counts);
+    assert_eq!(lines[2]["replay_command"], replay);
     wait_for(&broker, RebuildState::Canceled).await;
     assert_eq!(state(&broker).await, "in/0  a  20\nin/1  a  10\n");
 

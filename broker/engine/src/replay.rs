@@ -4,7 +4,7 @@
 //! stores its definition, progress and results, so it resumes after a broker restart.
 
 mod clocks;
-mod compare;
+pub(crate) mod compare;
 pub(crate) mod control;
 pub(crate) mod history;
 mod lane;

@@ -94,6 +94,25 @@ async fn a_timer_that_has_fired_is_not_set_again_by_a_later_due_time() {
 }
 
 #[tokio::test]
+async fn the_outputs_of_new_and_missing_timers_are_reported() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {TIMED}")).await;
+    let records = [
+        shifted(timed("missing", 1000, "timer t event +1000 say sent"), 100_000),
+        shifted(timed("new", 50_000, "timer t event +20000 say unsent"), 5),
+        shifted(timed("other", 60_000, "say now"), 100_000),
+    ];
+    fixture.send_all("in", records).await;
+    fixture.outputs(2).await;
+    let same = fixture.run("module rebuild s --dry-run").await.ok();
+    assert!(!same.stdout.contains("warning"), "{same}");
+    fixture.deploy_script("--event-time header:shifted --yes").await;
+    // The timer of `missing` counts where it had fired, and again as an early one.
+    let preview = fixture.run("module rebuild s --dry-run").await;
+    assert!(preview.stdout.contains("warning: 3 records or timers"), "{preview}");
+}
+
+#[tokio::test]
 async fn a_rejected_timer_is_removed_and_changes_nothing_else() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;

@@ -179,8 +179,7 @@ impl Recomputation {
         let Some(commit) = &lane.clocked else { return Ok(()) };
         fired.retain_repeated(&lane.state, real)?;
         self.runner.store.set_changed_keys(keys);
-        RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, commit }
-            .fire_early(&fired)?;
+        RepeatedCommit::new(&self.rebuild, &mut self.runner, commit).fire_early(&fired)?;
         self.runner.store.state().map(drop).map_err(stopped)
     }
 
@@ -207,8 +206,7 @@ impl Recomputation {
         lane.last_commit = commit.csn;
         let keys = lane.comparison.as_ref().map(|comparison| Arc::clone(&comparison.keys));
         self.runner.store.set_changed_keys(keys);
-        RepeatedCommit { rebuild: &self.rebuild, runner: &mut self.runner, commit: &commit }
-            .run(lane)?;
+        RepeatedCommit::new(&self.rebuild, &mut self.runner, &commit).run(lane)?;
         if commit.decisions.stream.is_some() {
             lane.clocked = Some(commit);
         }

@@ -1,9 +1,15 @@
 //! Compares record outcomes and counts the differences. Pure.
 
 use logmill_model::RecordSource;
+use logmill_state::internal::RecordedAttempt;
 use logmill_wire::{
     Decision, OutputsChange, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,
 };
+
+use super::history::RecordedCommit;
+use super::recorded::RecordedOutcome;
+use super::runner::Handled;
+use crate::modules::outputs::OutputsHash;
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +24,26 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     pub(crate) const NOT_FIRED: Self = Self { decision: None, outputs: 0, hash: None };
+
+    /// The outcome that a commit has recorded for one of its attempts.
+    pub(crate) fn from_attempt(commit: &RecordedCommit, attempt: &RecordedAttempt<'_>) -> Self {
+        RecordedOutcome::new(commit, attempt).into()
+    }
+}
+
+impl From<RecordedOutcome> for Outcome {
+    fn from(RecordedOutcome { decision, outputs, hash, .. }: RecordedOutcome) -> Self {
+        Self { decision: Some(decision), outputs, hash }
+    }
+}
+
+impl From<&Handled> for Outcome {
+    fn from(handled: &Handled) -> Self {
+        let mut hash = OutputsHash::default();
+        handled.outputs.iter().for_each(|write| hash.add(write));
+        let outputs = u32::try_from(handled.outputs.len()).unwrap_or(u32::MAX);
+        Self { decision: Some(handled.decision), outputs, hash: hash.take() }
+    }
 }
 
 /// Returns how two outcomes of a record differ, or `None` if they are equal.

@@ -38,10 +38,11 @@ impl Handler for ops::RebuildConfirm {
     }
 
     fn resolved_detail(confirmed: &Self::Response) -> Option<String> {
-        let RebuildCounts { rejected, added, changed, removed, .. } = confirmed.counts;
+        let RebuildCounts { rejected, different_outputs, added, changed, removed, .. } =
+            confirmed.counts;
         let rebuild = confirmed.rebuild;
         Some(format!(
-            "rebuild={rebuild} added={added} changed={changed} removed={removed} rejected={rejected}"
+            "rebuild={rebuild} added={added} changed={changed} removed={removed} rejected={rejected} different_outputs={different_outputs}"
         ))
     }
 

@@ -80,8 +80,14 @@ impl Args {
                 return Err(Failure::NegativeShown.into());
             }
             output.flush()?;
+            let caveat = match rebuild.counts.different_outputs {
+                0 => "",
+                _ => {
+                    " with one that assumes other outputs or HTTP requests than those that were sent"
+                }
+            };
             let what = format!(
-                "replace the module state of {name}, and pause its processing for a time proportional to the number of keys that differ ({})",
+                "replace the module state of {name}{caveat}, and pause its processing for a time proportional to the number of keys that differ ({})",
                 added + changed + removed
             );
             // The rebuild stays ready, so that the next command continues with it.
@@ -158,13 +164,13 @@ fn keys(RebuildCounts { added, changed, removed, .. }: &RebuildCounts) -> String
     format!("{} added, {changed} changed, {removed} removed", counted(*added, "key"))
 }
 
-/// Reports rejected calls and early timers, if there are more than were `shown`.
+/// Reports rejected calls, early timers and different outputs, if there are more than were `shown`.
 fn show_exceptions(
     output: &mut Output,
     rebuild: &RebuildDescription,
     shown: &RebuildCounts,
 ) -> Result<()> {
-    let RebuildCounts { rejected, fired_early, .. } = rebuild.counts;
+    let RebuildCounts { rejected, fired_early, different_outputs, .. } = rebuild.counts;
     if fired_early > shown.fired_early {
         let timers = counted(fired_early, "timer");
         output.text(format_args!("{timers} had already fired and would be due again: fired early instead, without effects"))?;
@@ -172,10 +178,29 @@ fn show_exceptions(
     if let Some(first) = rebuild.first_rejected.as_ref().filter(|_| rejected > shown.rejected) {
         output.text(format_args!("{rejected} rejected and left out; the first is {first}"))?;
     }
+    if different_outputs > shown.different_outputs {
+        let subjects = match different_outputs {
+            1 => "1 record or timer".to_owned(),
+            count => format!("{count} records or timers"),
+        };
+        output.text(format_args!(
+            "warning: {subjects} would have had other outputs or HTTP requests than those that were sent"
+        ))?;
+        output.text(format_args!(
+            "a rebuild neither sends nor retracts them; list them with `{}`",
+            replay_command(rebuild)
+        ))?;
+    }
     Ok(())
 }
 
+/// The command that lists the records and timers whose outputs differ.
+fn replay_command(RebuildDescription { name, version, .. }: &RebuildDescription) -> String {
+    format!("logmill replay {name} --from earliest --version {version}")
+}
+
 fn summary(rebuild: &RebuildDescription) -> serde_json::Value {
+    let command = (rebuild.counts.different_outputs > 0).then(|| replay_command(rebuild));
     let RebuildDescription { rebuild, name, version, state, counts, first_rejected, .. } = rebuild;
     json!({
         "rebuild": rebuild,
@@ -184,6 +209,7 @@ fn summary(rebuild: &RebuildDescription) -> serde_json::Value {
         "state": state,
         "counts": counts,
         "first_rejected": first_rejected,
+        "replay_command": command,
     })
 }
 

@@ -11,7 +11,7 @@ use logmill_model::{
     Clocks, FailureReason, Offset, Order, PartitionId, TimeDomain, Timer, Timestamp,
 };
 use logmill_state::internal::{RecordPosition, RecordedAttempt, StateKey};
-use logmill_wire::Decision;
+use logmill_wire::{Decision, OutputsChange};
 
 use super::RebuiltLane;
 use super::fired::FiredTimers;
@@ -21,6 +21,7 @@ use crate::lanes::run::Blocker;
 use crate::lanes::store::ClaimCheck;
 use crate::lanes::stream::TIMERS;
 use crate::rebuild::{Rebuild, rejected};
+use crate::replay::compare::{Outcome, compare};
 use crate::replay::history::{
     Parking, RecordedCommit, StoredRecord, incomplete, is_handled, resume,
 };
@@ -33,9 +34,11 @@ use crate::replay::store::RepeatedClaims;
 pub(super) struct ParkedKeys(HashMap<u64, HashMap<RecordPosition, (Parking, Option<Timer>)>>);
 
 pub(super) struct RepeatedCommit<'a> {
-    pub(super) rebuild: &'a Rebuild,
-    pub(super) runner: &'a mut Runner,
-    pub(super) commit: &'a RecordedCommit,
+    rebuild: &'a Rebuild,
+    runner: &'a mut Runner,
+    commit: &'a RecordedCommit,
+    /// The recorded timers whose records retention has removed, and whose counterparts are yet to fire.
+    unknown_timers: u64,
 }
 
 impl ParkedKeys {
@@ -83,7 +86,15 @@ impl ParkedKeys {
     }
 }
 
-impl RepeatedCommit<'_> {
+impl<'a> RepeatedCommit<'a> {
+    pub(super) fn new(
+        rebuild: &'a Rebuild,
+        runner: &'a mut Runner,
+        commit: &'a RecordedCommit,
+    ) -> Self {
+        Self { rebuild, runner, commit, unknown_timers: 0 }
+    }
+
     pub(super) fn run(mut self, lane: &mut RebuiltLane) -> Result<(), Error> {
         let commit = self.commit;
         let stream = commit.decisions.stream.as_ref();
@@ -223,6 +234,7 @@ impl RepeatedCommit<'_> {
             return self.finish(call, Some(attempt)).map(|()| None);
         }
         let Some(stored) = stored else {
+            self.unknown_timers += u64::from(attempt.attempt == 1);
             // The clocks fire the counterpart, which is wrong only if the timer never took effect.
             return match attempt.decision {
                 Decision::DeadLettered(_) => Err(self.missing(attempt)),
@@ -244,6 +256,10 @@ impl RepeatedCommit<'_> {
             }
             (_, Some(timer)) if is_handled(attempt) => {
                 self.fire(timer, clocks, Some(attempt)).map(|()| None)
+            }
+            (_, None) => {
+                self.compare_outputs(Some(attempt), &Outcome::NOT_FIRED);
+                Ok(None)
             }
             _ => Ok(None),
         }
@@ -320,7 +336,7 @@ impl RepeatedCommit<'_> {
         self.finish(call, recorded)
     }
 
-    /// Makes a call, with the retries of the deployment in virtual time, and discards its outputs.
+    /// Makes a call, with the retries of the deployment in virtual time. Its outputs are only compared.
     fn finish(
         &mut self,
         mut call: Call,
@@ -334,6 +350,9 @@ impl RepeatedCommit<'_> {
         let retry_time = |due: Timestamp| rebuild.check_stop().ok().map(|()| due);
         let handled = self.runner.finish(&mut call, &retry_time);
         self.runner.store.check()?;
+        if let Ok(handled) = &handled {
+            self.compare_outputs(recorded, &Outcome::from(handled));
+        }
         let verdict = Decision::DeadLettered(FailureReason::Rejected);
         let is_rejected = handled.as_ref().is_ok_and(|handled| handled.decision == verdict);
         let why = match handled {
@@ -349,6 +368,22 @@ impl RepeatedCommit<'_> {
             None => self.describe(self.runner.consumer.position(call.at)),
         };
         rebuild.report_failure(&subject, &why.unwrap_or_default(), is_rejected)
+    }
+
+    /// Counts a record or timer whose outputs differ from the `recorded` ones. `None` stands for a timer that
+    /// the clocks have fired.
+    fn compare_outputs(&mut self, recorded: Option<&RecordedAttempt<'_>>, rebuilt: &Outcome) {
+        let before = match recorded {
+            Some(attempt) => Outcome::from_attempt(self.commit, attempt),
+            None if self.unknown_timers > 0 => {
+                self.unknown_timers -= 1;
+                return;
+            }
+            None => Outcome::NOT_FIRED,
+        };
+        if compare(&before, rebuilt).is_some_and(|outputs| outputs != OutputsChange::Same) {
+            self.rebuild.status.send_modify(|status| status.counts.different_outputs += 1);
+        }
     }
 
     fn missing(&self, attempt: &RecordedAttempt<'_>) -> Error {

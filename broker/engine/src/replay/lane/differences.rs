@@ -71,14 +71,13 @@ impl LaneReplay<'_> {
             let retries = handled.failures.len() - usize::from(handled.dead_letter.is_some());
             count(&mut self.counts, handled.decision, retries as u64);
         }
-        let after = handled.map_or(Outcome::NOT_FIRED, outcome);
+        let after = handled.map_or(Outcome::NOT_FIRED, Outcome::from);
         let (old, old_ts) = match before {
-            Before::Recorded(RecordedOutcome { decision, outputs, hash, time, .. }) => {
-                (Outcome { decision: Some(decision), outputs, hash }, time)
-            }
-            Before::Baseline(baseline) => {
-                (outcome(baseline), baseline.outputs.first().map(|write| write.record.create_ts))
-            }
+            Before::Recorded(recorded) => (Outcome::from(recorded), recorded.time),
+            Before::Baseline(baseline) => (
+                Outcome::from(baseline),
+                baseline.outputs.first().map(|write| write.record.create_ts),
+            ),
             Before::NotFired => (Outcome::NOT_FIRED, None),
             Before::Unknown => {
                 self.counts.not_compared += 1;
@@ -183,13 +182,6 @@ impl LaneReplay<'_> {
     }
 }
 
-fn outcome(handled: &Handled) -> Outcome {
-    let mut hash = OutputsHash::default();
-    handled.outputs.iter().for_each(|write| hash.add(write));
-    let outputs = u32::try_from(handled.outputs.len()).unwrap_or(u32::MAX);
-    Outcome { decision: Some(handled.decision), outputs, hash: hash.take() }
-}
-
 /// The hash that the outputs would have if they were created at `time`: with the same delays if their due
 /// time `moves`, and else with the same due times.
 fn hash_at(handled: &Handled, time: Timestamp, moves: bool) -> Option<u32> {
@@ -245,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_later_output_is_compared_by_its_delay_or_its_due_time_even_if_that_has_passed() {
-        let then = |due| outcome(&delayed(10, due)).hash;
+        let then = |due| Outcome::from(&delayed(10, due)).hash;
         let later = |due, moves| hash_at(&delayed(100, Some(due)), Timestamp(10), moves);
         assert_eq!(later(110, true), then(Some(20)));
         assert_eq!(later(20, false), then(Some(20)));
