@@ -1,6 +1,6 @@
 //! A rebuild repairs module state from the recorded history, without side effects.
 
-use logmill_client::World;
+use logmill_client::{TimelineCause, TimelineKind, TimelineQuery, World};
 use logmill_tests::{Broker, CountFrom, KillAt, Setup, Step, guest, until};
 use logmill_wire::{RebuildDescription, RebuildState, ops};
 use serde_json::{Value, json};
@@ -140,6 +140,26 @@ async fn the_history_begins_where_the_state_was_deleted() {
     deploy(&broker, "--config step=1").await;
     broker.run("module rebuild r --yes").await.ok();
     assert_eq!(state(&broker).await, "in/0  a  1\n");
+}
+
+#[tokio::test]
+async fn the_timeline_marks_the_changes_of_a_rebuild_and_a_reset() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a"]).await;
+    produce(&broker, "0", &["1 delete a"]).await;
+    produce(&broker, "0", &["2 count a"]).await;
+    deploy(&broker, "--config step=1").await;
+    broker.run("module rebuild r --yes").await.ok();
+    broker.run("module reset r --to latest --forget-state --yes").await.ok();
+    let page = broker.admin().await.timeline(TimelineQuery::new("a")).await.unwrap();
+    let causes = page.events.iter().rev().filter_map(|event| match event.kind {
+        TimelineKind::State { cause, .. } => Some(cause),
+        _ => None,
+    });
+    let expected = [None, None, None, Some(TimelineCause::Rebuild), Some(TimelineCause::Reset)];
+    assert_eq!(causes.collect::<Vec<_>>(), expected, "{page:?}");
+    let shown = broker.run("timeline a").await.ok();
+    assert!(shown.stdout.contains("10 -> 1\n    made by a rebuild\n"), "{shown}");
 }
 
 #[tokio::test]

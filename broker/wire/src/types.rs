@@ -60,8 +60,8 @@ pub use schedule::{
     CronDescription, CronEntry, DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage,
 };
 pub use timeline::{
-    TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelineOmission, TimelinePage,
-    TimelineQuery, TimelineValue, TimelineWriter,
+    TimelineCause, TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelineOmission,
+    TimelinePage, TimelineQuery, TimelineValue, TimelineWriter,
 };
 pub use trace::{
     Decision, DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedCopy, TracedDecision,

@@ -111,8 +111,8 @@ pub use logmill_wire::{
     WebhookHeader, WebhookSecret, Welcome, ops,
 };
 pub use logmill_wire::{
-    TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelineOmission, TimelinePage,
-    TimelineQuery, TimelineValue, TimelineWriter,
+    TimelineCause, TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelineOmission,
+    TimelinePage, TimelineQuery, TimelineValue, TimelineWriter,
 };
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};

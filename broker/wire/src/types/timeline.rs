@@ -181,6 +181,8 @@ pub enum TimelineKind {
         after: Option<TimelineValue>,
         /// The number of successful attempts of the commit in this timeline. They share the change.
         attempts: u32,
+        /// The operation that made the change; None if the module made it, or if that is not known.
+        cause: Option<TimelineCause>,
     },
     /// A timer of the key fired.
     TimerFired {
@@ -223,6 +225,16 @@ named_enum! {
         Denied = "denied",
         /// The broker does not have it in memory.
         NotKept = "not-kept",
+    }
+}
+
+named_enum! {
+    /// An operation that changes module state without a call of the module.
+    TimelineCause {
+        /// A rebuild replaced the state.
+        Rebuild = "rebuild",
+        /// A reset or the removal of a source deleted the state of the lane.
+        Reset = "reset",
     }
 }
 
@@ -412,7 +424,8 @@ impl TimelineKind {
             Self::DeadLetter { http, .. } => {
                 notes.extend(http.then(|| "an HTTP request that was not delivered".to_owned()));
             }
-            Self::State { before, after, attempts, .. } => {
+            Self::State { before, after, attempts, cause, .. } => {
+                notes.extend(cause.map(format_cause));
                 let due = match after {
                     Some(after) => after.due(),
                     None => before.as_ref().and_then(TimelineValue::due),
@@ -444,6 +457,13 @@ impl TimelineKind {
 
 fn format_due(at: Timestamp, clock: TimeDomain) -> String {
     format!("due at {}, {clock} time", at.to_rfc3339())
+}
+
+fn format_cause(cause: TimelineCause) -> String {
+    match cause {
+        TimelineCause::Rebuild => "made by a rebuild".to_owned(),
+        TimelineCause::Reset => "made by a reset, or by the removal of a source".to_owned(),
+    }
 }
 
 fn format_omission(omission: TimelineOmission) -> String {
@@ -494,6 +514,7 @@ mod tests {
                 ..TimelineValue::new(b"1")
             }),
             attempts: 1,
+            cause: Some(TimelineCause::Rebuild),
         };
         let event = |ts: &u64| TimelineEvent { ts: Timestamp(*ts), kind: kind.clone() };
         let events = times.iter().map(event).collect();

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use logmill_model::{Csn, DeploymentName, LaneId, Offset, PartitionId, RecordSource};
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wire::{
-    TimelineChange, TimelineFailure, TimelineKind, TimelineOmission, TimelineValue, TimelineWriter,
-    TracedVerdict, Waiting,
+    TimelineCause, TimelineChange, TimelineFailure, TimelineKind, TimelineOmission, TimelineValue,
+    TimelineWriter, TracedVerdict, Waiting,
 };
 
 use super::read::{Budget, Cursor, Stop};
@@ -186,11 +186,21 @@ impl Search<'_> {
                 let lacks_texts = failed.is_some_and(|failed| failed as usize > failures.len());
                 *omitted = lacks_texts.then(|| omission(self.scope, deployment));
             }
-            TimelineKind::State { deployment, change, before: Some(before), .. }
-                if *change == TimelineChange::Deleted =>
-            {
-                let had_expired = self.had_expired(deployment, place, before).await?;
-                if had_expired {
+            TimelineKind::State {
+                deployment,
+                change,
+                before,
+                after: None,
+                attempts,
+                cause,
+                ..
+            } if cause.is_none() => {
+                if *attempts == 0 && self.lacks_decisions(deployment, place).await? {
+                    *cause = Some(TimelineCause::Reset);
+                } else if *change == TimelineChange::Deleted
+                    && let Some(entry) = before.as_ref()
+                    && self.had_expired(deployment, place, entry).await?
+                {
                     *change = TimelineChange::Expired;
                 }
             }
@@ -237,6 +247,19 @@ impl Search<'_> {
                 }),
             };
         Ok(writer.filter(|writer| allows(TimelinePart::Attempts(&writer.deployment))))
+    }
+
+    /// Whether a commit is known to have had no decisions. A lane never changes its state without them.
+    async fn lacks_decisions(&self, name: &DeploymentName, place: Place) -> Result<bool, Error> {
+        let db = &self.traces.db;
+        let id = self.scope.catalog.deployment(name).map(|record| record.id);
+        let Some(partition) = id.and_then(PartitionId::decisions_of) else { return Ok(false) };
+        if find_in_commit(db, partition, place.csn, place.ts, 0).await?.is_some() {
+            return Ok(false);
+        }
+        // Retention may have removed them, unless older ones remain.
+        let first = db.log.offset_at(partition, place.ts).await?;
+        Ok(first > db.log.start_offset(partition))
     }
 
     /// Whether the lane's clocks had reached the due time of an entry in the commit that deleted it.
