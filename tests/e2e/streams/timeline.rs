@@ -73,4 +73,5 @@ async fn a_request_is_shown_with_its_failure_and_without_its_query() {
     assert_eq!(all.len(), 4, "{all:?}");
     assert_eq!(all[2].summary(), format!("s requested POST {}", receiver.url("/pay")));
     assert!(all[2].notes()[0].contains("responded with 410"), "{all:?}");
+    assert_eq!(all[2].notes().last().unwrap(), "no longer pending");
 }

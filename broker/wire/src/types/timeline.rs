@@ -447,7 +447,7 @@ impl TimelineKind {
                 notes.extend(omitted.map(format_omission));
                 notes.push(match pending {
                     Some(pending) => format!("pending{}", format_progress(pending)),
-                    None => "completed: delivered, unless it has a dead letter".to_owned(),
+                    None => "no longer pending".to_owned(),
                 });
             }
         }
