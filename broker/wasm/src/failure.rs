@@ -40,6 +40,11 @@ pub(crate) fn stopped(error: &wasmtime::Error, host: &Host) -> Failure {
         let failure = out_of_fuel();
         return lost(failure.reason, format!("{}{frames}", failure.detail));
     }
+    if matches!(error.downcast_ref::<Trap>(), Some(Trap::UnreachableCodeReached))
+        && let Some(panic) = host.lines.lock().last_panic()
+    {
+        return lost(FailureReason::Trap, format!("{panic}{frames}"));
+    }
     let what = match (error.downcast_ref::<Trap>(), error.downcast_ref::<I32Exit>()) {
         (Some(trap), _) => trap_text(*trap),
         (_, Some(I32Exit(status))) => format!("called exit with status {status}"),

@@ -125,6 +125,14 @@ impl Lines {
         }
     }
 
+    /// The last entry, if the panic hook of the Rust SDK wrote it, with the message on the line of
+    /// the position: `panicked at src/lib.rs:7:5: MESSAGE`.
+    pub(crate) fn last_panic(&self) -> Option<String> {
+        let (level, text) = self.lines.last()?;
+        let is_panic = *level == LogLevel::Error && text.starts_with("panicked at ");
+        is_panic.then(|| text.replacen(":\n", ": ", 1))
+    }
+
     /// The last warnings and errors, as one short text.
     pub(crate) fn last_warnings(&self) -> String {
         let mut last: Vec<_> = self
@@ -227,6 +235,15 @@ mod tests {
         lines.print(Printed::Err, &b"line\n".repeat(1000));
         let all = forwarded(&mut lines);
         assert!(all.len() == 2 && all[0].1.len() <= 1000, "{all:?}");
+    }
+
+    #[test]
+    fn a_panic_counts_only_as_the_last_entry() {
+        let mut lines = Lines::new(1000);
+        lines.push(LogLevel::Error, "panicked at a.rs:1:2:\nunequal:\n  left".to_owned());
+        assert_eq!(lines.last_panic().as_deref(), Some("panicked at a.rs:1:2: unequal:\n  left"));
+        lines.push(LogLevel::Error, "later".to_owned());
+        assert_eq!(lines.last_panic(), None);
     }
 
     #[test]
