@@ -3,7 +3,7 @@
 //! The first line of such a text is its summary, such as `KeyError: 'amount' (app.py:17)`.
 
 use askama::Template;
-use logmill_model::is_unsafe_to_display;
+use logmill_model::{is_source_position, is_unsafe_to_display, split_source_position};
 
 /// Replaces a value in a [`pattern`].
 const ANY: &str = "…";
@@ -61,9 +61,7 @@ pub(crate) fn printable(text: &str) -> String {
 /// its first line, without quoted strings and words that contain digits.
 pub(crate) fn pattern(detail: &str) -> String {
     let line = first_line(detail);
-    if let Some((message, position)) = line.strip_suffix(')').and_then(|all| all.rsplit_once(" ("))
-        && is_source_position(position)
-    {
+    if let Some((message, position)) = split_source_position(&line) {
         let name = message.split_once(": ").map_or(message, |(name, _)| name);
         return format!("{}: {ANY} ({position})", without_values(name));
     }
@@ -88,15 +86,6 @@ fn without_values(line: &str) -> String {
         words.push(if is_value { ANY } else { word });
     }
     words.join(" ")
-}
-
-/// Whether a text has the form `app.py:17`, optionally with a column.
-fn is_source_position(text: &str) -> bool {
-    const EXTENSIONS: [&str; 8] = ["py", "ts", "mts", "js", "mjs", "cjs", "rs", "go"];
-    text.split_once(':').is_some_and(|(file, line)| {
-        file.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension))
-            && line.starts_with(|c: char| c.is_ascii_digit())
-    })
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ mod rfc3339;
 mod schedule;
 mod search;
 mod secret;
+mod source_position;
 mod stream;
 mod text;
 mod topic;
@@ -92,6 +93,7 @@ pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};
 pub use secret::{SealedSecret, Secret};
+pub use source_position::{is_source_position, split_source_position, without_source_positions};
 pub use stream::{
     Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,
     StreamSpec, TimeDomain, Timer,

@@ -6,7 +6,7 @@ mod requests;
 
 use logmill_model::{
     Clocks, Csn, DeploymentSpec, Envelope, EventTime, FailureReason, Message, ModuleLimits, Offset,
-    Output, Record, RecordBatch, Timer, Timestamp, TopicName, World,
+    Output, Record, RecordBatch, Timer, Timestamp, TopicName, World, without_source_positions,
 };
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::VersionRecord;
@@ -327,11 +327,21 @@ fn tested_record(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRe
             TestedRecord { attempts: vec![attempt(verdict)], outputs, failures: Vec::new() }
         }
         Err(failure) => {
-            let reason = Some(format!("{}: {}", failure.reason, failure.detail));
+            let reason = Some(match failure.reason {
+                FailureReason::Error => error_reason(&failure),
+                // Omit the detail: that of a panic has a source position.
+                FailureReason::Trap => failure.reason.to_string(),
+                _ => failure.to_string(),
+            });
             let rejected = TestedAttempt { reason, ..attempt(TracedVerdict::DeadLetter) };
             TestedRecord { attempts: vec![rejected], outputs: Vec::new(), failures: vec![failure] }
         }
     }
+}
+
+/// The reason of an attempt that returned an error. It stays the same when source lines move.
+fn error_reason(failure: &Failure) -> String {
+    format!("error: {}", without_source_positions(&failure.detail))
 }
 
 fn output(write: RecordWrite) -> (TopicName, Record, u8) {
@@ -372,7 +382,7 @@ impl From<Handled> for TestedRecord {
                     at + 1 == failures_len && matches!(decision, Decision::DeadLettered(_));
                 let reason = match failure.reason {
                     FailureReason::Rejected | FailureReason::Retry => failure.detail,
-                    FailureReason::Error => format!("error: {}", failure.detail),
+                    FailureReason::Error => error_reason(&failure),
                     // Omit the detail: it has source positions, which change with every edit.
                     reason => reason.to_string(),
                 };
