@@ -61,7 +61,6 @@ async fn a_dead_letter_has_its_provenance_and_the_unchanged_record() {
     for (name, expected) in [
         ("status", Value::from("open")),
         ("reason", "error".into()),
-        ("detail", "scripted".into()),
         ("attempts", 3.into()),
         ("source", serde_json::json!({"topic": "in", "partition": 0, "offset": 0})),
         ("deployment", "c".into()),
@@ -71,6 +70,8 @@ async fn a_dead_letter_has_its_provenance_and_the_unchanged_record() {
     ] {
         assert_eq!(dlq[name], expected, "{name}: {dlq}");
     }
+    let detail = logmill_model::split_source_position(dlq["detail"].as_str().unwrap());
+    assert_eq!(detail.map(|(message, _)| message), Some("scripted"), "{dlq}");
     let first = dlq["first_failed_ts"].as_u64();
     let last = dlq["last_failed_ts"].as_u64();
     assert!(first.unwrap() + 40 <= last.unwrap(), "expected two backoffs of 20 ms: {dlq}");

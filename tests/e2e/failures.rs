@@ -152,6 +152,36 @@ async fn a_dead_letter_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
 }
 
 #[tokio::test]
+async fn a_failure_names_the_line_of_the_module() {
+    const FILE: &str = "tests/guests/hostile/src/lib.rs";
+    let line = |code: &str| {
+        let mut lines = include_str!("../guests/hostile/src/lib.rs").lines();
+        lines.position(|line| line.contains(code)).unwrap() + 1
+    };
+    let component = guest(HOSTILE).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    broker.produce("in", &["0 grow x", "1 panic"]).await;
+    let producer = broker.client().await.producer("in".parse().unwrap()).await.unwrap();
+    let tombstone = logmill_model::Record { value: None, ..record("k", "") };
+    producer.send(tombstone).await.unwrap().wait().await.unwrap();
+    let flags = "--on in --from earliest --max-attempts 1";
+    broker.deploy("h", World::Consumer, &component, flags).await;
+    broker.settled("h").await;
+    let letters: Vec<Value> = broker.run("dlq show h -o json").await.ok().json();
+    let details: Vec<_> =
+        letters.iter().map(|letter| letter["dlq"]["detail"].as_str().unwrap()).collect();
+    assert_eq!(details.len(), 3, "{details:?}");
+    for expected in [
+        format!("invalid digit found in string ({FILE}:{})", line("str::parse")),
+        format!("panicked at {FILE}:{}:5: scripted panic", line("scripted panic")),
+        format!("the record has no value ({FILE}:{})", line("value_text()")),
+    ] {
+        assert!(details.iter().any(|text| text.starts_with(&expected)), "{expected}: {details:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_failing_router_rejects_only_batches_of_its_own_topic() {
     let component = guest(HOSTILE).await;
     let broker = Broker::start(PROGRAM).await;
@@ -230,14 +260,14 @@ async fn module_output_is_escaped_in_logs_and_terminals() {
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.settled("m").await;
     let traced = broker.run("trace in 0 1 --logs").await.ok().stdout;
-    assert_eq!(traced.matches("x\n    forged\\u{1b}").count(), 1, "{traced}");
+    assert_eq!(traced.matches(")\n    forged\\u{1b}").count(), 1, "{traced}");
     // Log entries and details are indented blocks. Records stay on one line.
     for (verb, blocks) in [("module logs m", 2), ("dlq show m", 1), ("consume m.dlq", 0)] {
         let args: Vec<&str> = verb.split(' ').collect();
         let shown = broker.logmill(&args).await.ok().stdout;
         let count =
             |start: &str| shown.matches(&format!("{start}forged\\u{{1b}}[2J\\u{{9b}}2J")).count();
-        assert_eq!((count("x\n    "), count("x\\n")), (blocks, 2 - blocks), "{shown}");
+        assert_eq!((count("\n    "), count("\\n")), (blocks, 2 - blocks), "{shown}");
         let json = broker.logmill(&[&args[..], &["-o", "json"]].concat()).await.ok().stdout;
         for printed in [shown, json, broker.stderr()] {
             assert!(!printed.lines().any(|line| line.starts_with("forged")), "{printed}");

@@ -9,7 +9,8 @@ mod scenario;
 use std::collections::BTreeSet;
 
 use logmill_client::ReplayCounts;
-use logmill_tests::{generated, require};
+use logmill_model::split_source_position;
+use logmill_tests::{generated, repository, require};
 use serde_json::{Value, json};
 
 use component::{Component, Deployment};
@@ -43,7 +44,7 @@ async fn the_typescript_sdk_conforms() {
     assert_conforms("typescript", Some("Error")).await;
 }
 
-/// `exception` is the type that the command `fail` raises. In Rust, an error is only its text.
+/// `exception` is the type that the command `fail` raises. In Rust, an error has no type.
 async fn assert_conforms(language: &str, exception: Option<&str>) {
     let component = Component::build(language).await;
     for scenario in Scenario::all() {
@@ -111,12 +112,16 @@ async fn an_exception_is_a_dead_letter_and_keeps_the_instance(
     let letter: Value = broker.json("dlq show conformance").await;
     assert_eq!(letter["dlq"]["reason"], "error");
     let detail = letter["dlq"]["detail"].as_str().unwrap();
-    let Some(exception) = exception else { return assert_eq!(detail, "no stock") };
-    let place = detail.lines().next().and_then(|first| {
-        first.strip_prefix(&format!("{exception}: no stock ("))?.strip_suffix(')')?.split_once(':')
-    });
-    let (file, line) = place.unwrap_or_else(|| panic!("{detail}"));
-    let source = std::fs::read_to_string(component.dir.join(file)).unwrap();
+    let first = detail.lines().next().and_then(split_source_position);
+    let (message, position) = first.unwrap_or_else(|| panic!("{detail}"));
+    let (file, line) = position.split_once(':').unwrap();
+    let (expected, code, path) = match exception {
+        Some(name) => (format!("{name}: no stock"), format!("{name}("), component.dir.join(file)),
+        // Rust paths are relative to the Cargo workspace.
+        None => ("no stock".to_owned(), "Error::new(".to_owned(), repository().join(file)),
+    };
+    assert_eq!(message, expected);
+    let source = std::fs::read_to_string(path).unwrap();
     let line = source.lines().nth(line.parse::<usize>().unwrap() - 1).unwrap();
-    assert!(line.contains(&format!("{exception}(")), "{detail}\nrefers to: {line}");
+    assert!(line.contains(&code), "{detail}\nrefers to: {line}");
 }

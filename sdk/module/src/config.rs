@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::{Error, Result};
+use crate::{Context, Error, Result};
 
 /// The configuration passed to `init`: from `logmill module deploy --config K=V` or
 /// `[deploy.config]`.
@@ -34,27 +34,27 @@ impl Config {
     ///
     /// # Errors
     /// If it is not set: the deployment then fails with this text.
+    #[track_caller]
     pub fn require(&self, name: &str) -> Result<&str> {
-        self.get(name).ok_or_else(|| {
-            Error::new(format!(
-                "the module needs the config {name:?}; deploy with --config {name}=VALUE"
-            ))
-        })
+        self.get(name).context(format_args!(
+            "the module needs the config {name:?}; deploy with --config {name}=VALUE"
+        ))
     }
 
     /// The value of `name`, parsed as a number or any other `T`; None if it is not set.
     ///
     /// # Errors
     /// If it is set and can't be parsed.
+    #[track_caller]
     pub fn parse<T: FromStr>(&self, name: &str) -> Result<Option<T>>
     where
         T::Err: std::fmt::Display,
     {
         let Some(text) = self.get(name) else { return Ok(None) };
-        let value = text
-            .parse()
-            .map_err(|error| Error::new(format!("invalid config {name}={text}: {error}")))?;
-        Ok(Some(value))
+        match text.parse() {
+            Ok(value) => Ok(Some(value)),
+            Err(error) => Err(Error::new(format!("invalid config {name}={text}: {error}"))),
+        }
     }
 
     /// All settings, in the deployment's order.

@@ -2,12 +2,14 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::panic::Location;
 
 /// The result of a module's functions.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The error of a failed attempt or `init`. The broker only gets its text, for the module's log and
-/// the dead letter.
+/// The error of a failed attempt or `init`. The broker gets its text and the line of your code
+/// that created it, such as `nothing to read (src/lib.rs:12)`, for the module's log and the dead
+/// letter. Formatting and comparisons use only the text.
 ///
 /// `?` converts any [`std::error::Error`] or text. The text includes the causes of the error. Like
 /// `anyhow::Error`, this type does not implement [`std::error::Error`] itself.
@@ -28,17 +30,57 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 ///     "the issue's number: invalid digit found in string"
 /// );
 /// ```
-#[derive(PartialEq, Eq, Clone)]
+#[derive(Clone)]
 pub struct Error {
     text: String,
+    /// The innermost known line of the module's own code.
+    location: Option<&'static Location<'static>>,
 }
 
 impl Error {
     /// Creates an error with this text.
+    #[track_caller]
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into() }
+        Self { text: text.into(), location: None }.or_at(Location::caller())
+    }
+
+    /// Sets the location, unless the error has one or `caller` is not the module's own code.
+    ///
+    /// The SDK's fallible functions have `#[track_caller]`, which does not extend to closures.
+    pub(crate) fn or_at(mut self, caller: &'static Location<'static>) -> Self {
+        if self.location.is_none() && is_own_file(caller.file()) {
+            self.location = Some(caller);
+        }
+        self
+    }
+
+    /// The text for the broker, which expects the location at the end of the first line.
+    #[cfg(any(target_arch = "wasm32", test))]
+    pub(crate) fn into_detail(self) -> String {
+        let Self { mut text, location } = self;
+        if let Some(location) = location {
+            let end = text.lines().next().map_or(0, str::len);
+            let file = location.file().replace('\\', "/");
+            text.insert_str(end, &format!(" ({file}:{})", location.line()));
+        }
+        text
     }
 }
+
+/// Whether a source file belongs to the module. Cargo passes the files of the workspace, which may
+/// include the SDK, as relative paths. All others have absolute paths of the build machine.
+fn is_own_file(file: &str) -> bool {
+    let is_absolute = file.starts_with(['/', '\\']) || file.contains(':');
+    !is_absolute && !file.starts_with(file!().trim_end_matches("error.rs"))
+}
+
+impl PartialEq for Error {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
+}
+
+impl Eq for Error {}
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -53,6 +95,7 @@ impl fmt::Debug for Error {
 }
 
 impl<E: Into<Box<dyn StdError>>> From<E> for Error {
+    #[track_caller]
     fn from(error: E) -> Self {
         let error = error.into();
         let mut text = error.to_string();
@@ -66,7 +109,7 @@ impl<E: Into<Box<dyn StdError>>> From<E> for Error {
             }
             source = cause.source();
         }
-        Self { text }
+        Self::new(text)
     }
 }
 
@@ -89,14 +132,21 @@ pub trait Context<T> {
 }
 
 impl<T, E: Into<Error>> Context<T> for Result<T, E> {
+    #[track_caller]
     fn context(self, text: impl fmt::Display) -> Result<T> {
-        self.map_err(|error| Error::new(format!("{text}: {}", error.into())))
+        let caller = Location::caller();
+        self.map_err(|error| {
+            let cause: Error = error.into();
+            Error { text: format!("{text}: {cause}"), location: cause.location }.or_at(caller)
+        })
     }
 }
 
 impl<T> Context<T> for Option<T> {
+    #[track_caller]
     fn context(self, text: impl fmt::Display) -> Result<T> {
-        self.ok_or_else(|| Error::new(text.to_string()))
+        let caller = Location::caller();
+        self.ok_or_else(|| Error::new(text.to_string()).or_at(caller))
     }
 }
 
@@ -125,6 +175,27 @@ mod tests {
         assert_eq!(Error::from(outer()).to_string(), "outer: invalid digit found in string");
         let wrapped = std::io::Error::other(outer());
         assert_eq!(Error::from(wrapped).to_string(), "outer: invalid digit found in string");
+    }
+
+    #[test]
+    fn only_files_of_the_module_are_locations() {
+        assert!(is_own_file("parser/src/lib.rs"));
+        for other in [file!(), "/rustc/0/library/core/src/ops/function.rs", r"C:\serde\lib.rs"] {
+            assert!(!is_own_file(other), "{other}");
+        }
+        assert_eq!(Error::new("lost").into_detail(), "lost");
+    }
+
+    #[test]
+    fn only_the_broker_gets_the_location() {
+        let here = Location::caller();
+        let located = Error { text: "a\nb".to_owned(), location: Some(here) };
+        let error = Err::<(), _>(located).context("c").unwrap_err();
+        assert_eq!(error, Error::new("c: a\nb"));
+        assert_eq!(error.to_string(), "c: a\nb");
+        let detail = error.into_detail();
+        assert!(detail.starts_with("c: a ("), "{detail}");
+        assert!(detail.ends_with(&format!(".rs:{})\nb", here.line())), "{detail}");
     }
 
     #[test]

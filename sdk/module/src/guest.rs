@@ -10,7 +10,7 @@ use crate::bindings::timers::logmill::module::keyed;
 use crate::http::{HeaderValue, Request};
 use crate::log::Level;
 use crate::stream::{Due, Entry, TimeDomain, Timer};
-use crate::{Claim, Config, Header, Message, Output, Position, Result, Retry, Verdict};
+use crate::{Claim, Config, Error, Header, Message, Output, Position, Result, Retry, Verdict};
 
 pub(crate) use crate::bindings::common::logmill::module::clock::now as now_ms;
 pub(crate) use crate::bindings::common::logmill::module::random::bytes as random_bytes;
@@ -44,7 +44,7 @@ impl<T> Instance<T> {
     ) -> Result<(), String> {
         // Without this, a panic would be a trap without any message.
         panic::set_hook(Box::new(|panic| write_log(Level::Error, &panic.to_string())));
-        let module = init(&config.into_iter().collect()).map_err(|error| error.to_string())?;
+        let module = init(&config.into_iter().collect()).map_err(Error::into_detail)?;
         self.0.replace(Some(module));
         Ok(())
     }
@@ -53,7 +53,7 @@ impl<T> Instance<T> {
     pub fn call<A>(&self, work: impl FnOnce(&mut T) -> Result<A>) -> Result<A, String> {
         let mut module = self.0.borrow_mut();
         let module = module.as_mut().ok_or("called before init")?;
-        work(module).map_err(|error| error.to_string())
+        work(module).map_err(Error::into_detail)
     }
 
     /// Calls the module for each record of a batch, for as long as the broker allows.

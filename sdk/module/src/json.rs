@@ -38,10 +38,12 @@ impl<T> DerefMut for Json<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
+    #[track_caller]
     fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         Ok(serde_json::to_writer(out, &self.0)?)
     }
 
+    #[track_caller]
     fn decode(bytes: &[u8]) -> Result<Self> {
         Ok(Self(serde_json::from_slice(bytes)?))
     }
@@ -52,6 +54,7 @@ impl Message {
     ///
     /// # Errors
     /// If there is no value, or it is not a `T`.
+    #[track_caller]
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
         serde_json::from_slice(self.value_bytes()?).context("invalid value")
     }
@@ -62,6 +65,7 @@ impl Output {
     ///
     /// # Errors
     /// If it has no JSON form, such as a map whose keys are lists.
+    #[track_caller]
     pub fn json(self, value: &impl Serialize) -> Result<Self> {
         Ok(self.value(serde_json::to_vec(value)?))
     }

@@ -2,7 +2,7 @@
 
 use std::str;
 
-use crate::{Context, Error, Result};
+use crate::{Context, Result};
 
 /// A name and its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,6 +109,7 @@ impl Message {
     ///
     /// # Errors
     /// If there is no value (a tombstone).
+    #[track_caller]
     pub fn value_bytes(&self) -> Result<&[u8]> {
         self.value.as_deref().context("the record has no value")
     }
@@ -117,8 +118,9 @@ impl Message {
     ///
     /// # Errors
     /// If there is no value, or it is not UTF-8.
+    #[track_caller]
     pub fn value_text(&self) -> Result<&str> {
-        str::from_utf8(self.value_bytes()?).map_err(|_| Error::new("the value is not UTF-8"))
+        str::from_utf8(self.value_bytes()?).ok().context("the value is not UTF-8")
     }
 
     /// The key as text; None if there is no key, or it is not UTF-8.
@@ -144,6 +146,7 @@ impl Message {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Error;
 
     #[test]
     fn a_missing_or_binary_value_is_reported_as_an_error() {

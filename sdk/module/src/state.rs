@@ -42,10 +42,9 @@ pub fn get(key: &str) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// If it isn't UTF-8.
+#[track_caller]
 pub fn get_text(key: &str) -> Result<Option<String>> {
-    get(key)
-        .map(|value| String::from_utf8(value).context("the state value is not UTF-8"))
-        .transpose()
+    get(key).map(String::from_utf8).transpose().context("the state value is not UTF-8")
 }
 
 /// Sets a key.

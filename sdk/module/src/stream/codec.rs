@@ -170,16 +170,20 @@ fn take_part<T: Codec>(bytes: &mut &[u8], end: u8) -> Result<T> {
 }
 
 /// Decodes the value of the entry `name`.
+#[track_caller]
 pub(super) fn decode_entry<T: Codec>(name: &str, value: &[u8]) -> Result<T> {
     T::decode(value).context(format_args!("invalid value in entry {name}"))
 }
 
 /// Reads an entry of the current key.
+#[track_caller]
 pub(super) fn load<T: Codec>(name: &str) -> Result<Option<T>> {
-    super::keyed::get(name).map(|value| decode_entry(name, &value)).transpose()
+    let Some(value) = super::keyed::get(name) else { return Ok(None) };
+    decode_entry(name, &value).map(Some)
 }
 
 /// Writes an entry of the current key.
+#[track_caller]
 pub(super) fn store(name: &str, value: &impl Codec, due: Option<super::Due>) -> Result<()> {
     let value = value.to_bytes().context(format_args!("cannot encode entry {name}"))?;
     super::keyed::set(name, value, due);

@@ -97,6 +97,7 @@ struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
+    #[track_caller]
     fn begin(message: &'a Message, other: &Side) -> Result<Self> {
         let time_ms = keyed::event_time_ms();
         let offset = message.offset.context("the record has no offset")?;
@@ -145,6 +146,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     ///
     /// # Errors
     /// Also those of `emit`.
+    #[track_caller]
     pub fn left(&self, message: &Message, value: L) -> Result<Verdict> {
         self.step_left(&Scan::begin(message, &self.right)?, value)
     }
@@ -153,6 +155,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     ///
     /// # Errors
     /// Also those of `emit`.
+    #[track_caller]
     pub fn right(&self, message: &Message, value: R) -> Result<Verdict> {
         self.step_right(&Scan::begin(message, &self.left)?, value)
     }
@@ -167,6 +170,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     ///
     /// # Errors
     /// Also those of `emit`, and if it does not [own](Self::owns) the timer.
+    #[track_caller]
     pub fn resume(&self, timer: &Timer) -> Result<Verdict> {
         let Timer { key, name, .. } = timer;
         let is_left = name.starts_with(&self.owner.prefix(self.left.timers));
@@ -180,6 +184,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         }
     }
 
+    #[track_caller]
     fn step_left(&self, scan: &Scan<'_>, value: L) -> Result<Verdict> {
         let Scan { key, id: (left_time_ms, _), is_late, .. } = *scan;
         self.step(scan, [&self.left, &self.right], value, |left, right, right_time_ms| {
@@ -187,6 +192,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         })
     }
 
+    #[track_caller]
     fn step_right(&self, scan: &Scan<'_>, value: R) -> Result<Verdict> {
         let Scan { key, id: (right_time_ms, _), is_late, .. } = *scan;
         self.step(scan, [&self.right, &self.left], value, |right, left, left_time_ms| {
@@ -195,6 +201,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     }
 
     /// Pairs a record with as many of the other side as one call may, and stores it.
+    #[track_caller]
     fn step<Own: Codec, Other: Codec>(
         &self,
         scan: &Scan<'_>,

@@ -86,11 +86,13 @@ impl Owner {
     }
 
     /// The key in a name that must be one of this section.
+    #[track_caller]
     pub(super) fn require_key<K: MapKey>(self, section: &str, name: &str) -> Result<K> {
         self.require(name, self.key(section, name))
     }
 
     /// Converts what was found in the name of an entry to a result.
+    #[track_caller]
     pub(super) fn require<T>(self, name: &str, found: Option<T>) -> Result<T> {
         found.context(format_args!("entry {name} does not belong to {:?}", self.0))
     }

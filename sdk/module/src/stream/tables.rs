@@ -45,6 +45,7 @@ impl<'a, T: Codec> Table<'a, T> {
     ///
     /// # Errors
     /// If the value is not a `T`.
+    #[track_caller]
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<T>> {
         let value = get(self.topic, key).map(|value| T::decode(&value));
         value.transpose().context(format_args!("invalid value in table {}", self.topic))

@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
+use std::panic::Location;
 use std::time::Duration;
 
 use super::codec::{decode_entry, load, store};
@@ -22,6 +23,7 @@ impl Ttl {
         Some(Due::expiry(domain, from_ms.saturating_add(ms)))
     }
 
+    #[track_caller]
     fn update<T: Codec + Default>(self, name: &str, change: impl FnOnce(&mut T)) -> Result<T> {
         let mut value = load(name)?.unwrap_or_default();
         change(&mut value);
@@ -74,21 +76,25 @@ impl<T: Codec> ValueState<T> {
     }
 
     /// Returns the value.
+    #[track_caller]
     pub fn get(&self) -> Result<Option<T>> {
         load(self.owner.0)
     }
 
     /// Replaces the value, and its due time with the time to live.
+    #[track_caller]
     pub fn set(&self, value: &T) -> Result<()> {
         store(self.owner.0, value, self.ttl.due())
     }
 
     /// Replaces the value, with this timer or expiry instead of the time to live.
+    #[track_caller]
     pub fn set_until(&self, value: &T, due: Due) -> Result<()> {
         store(self.owner.0, value, Some(due))
     }
 
     /// Changes the value, or the default if there is none; then [sets](Self::set) and returns it.
+    #[track_caller]
     pub fn update(&self, change: impl FnOnce(&mut T)) -> Result<T>
     where
         T: Default,
@@ -111,6 +117,7 @@ impl<T: Codec> ValueState<T> {
     ///
     /// # Errors
     /// Also if it does not [own](Self::owns) the timer.
+    #[track_caller]
     pub fn fired(&self, timer: &Timer) -> Result<T> {
         let value = (timer.name == self.owner.0).then_some(&timer.value);
         decode_entry(&timer.name, self.owner.require(&timer.name, value)?)
@@ -161,21 +168,25 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
     }
 
     /// Returns the value of a key.
+    #[track_caller]
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         load(&self.owner.name("", key))
     }
 
     /// Replaces the value of a key, and its due time with the time to live.
+    #[track_caller]
     pub fn set(&self, key: &K, value: &V) -> Result<()> {
         store(&self.owner.name("", key), value, self.ttl.due())
     }
 
     /// Replaces the value of a key, with this timer or expiry instead of the time to live.
+    #[track_caller]
     pub fn set_until(&self, key: &K, value: &V, due: Due) -> Result<()> {
         store(&self.owner.name("", key), value, Some(due))
     }
 
     /// [Sets](Self::set) a key unless it has a value, and returns whether it did.
+    #[track_caller]
     pub fn set_if_absent(&self, key: &K, value: &V) -> Result<bool> {
         let name = self.owner.name("", key);
         let is_absent = keyed::get(&name).is_none();
@@ -186,6 +197,7 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
     }
 
     /// Changes the value of a key, or the default if there is none; then [sets](Self::set) and returns it.
+    #[track_caller]
     pub fn update(&self, key: &K, change: impl FnOnce(&mut V)) -> Result<V>
     where
         V: Default,
@@ -199,17 +211,20 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
     }
 
     /// Iterates over all keys and values, in ascending order.
+    #[track_caller]
     pub fn iter(&self) -> impl Iterator<Item = Result<(K, V)>> + use<K, V> {
         self.range(..)
     }
 
     /// Iterates over a range of keys, in ascending order. It reads pages as it goes, within the limits
     /// of the call.
+    #[track_caller]
     pub fn range<R: RangeBounds<K>>(
         &self,
         range: R,
     ) -> impl Iterator<Item = Result<(K, V)>> + use<K, V, R> {
         let owner = self.owner;
+        let caller = Location::caller();
         let start = range.start_bound().map(|key| owner.name("", key));
         let end = range.end_bound().map(|key| owner.name("", key));
         let (first, after) = match start {
@@ -224,6 +239,7 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
         entries
             .take_while(move |entry| names.contains(&entry.name))
             .map(move |entry| decode_pair(owner, &entry.name, &entry.value))
+            .map(move |pair| pair.map_err(|error| error.or_at(caller)))
     }
 
     /// Whether this map set the timer.
@@ -236,11 +252,13 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
     ///
     /// # Errors
     /// Also if it does not [own](Self::owns) the timer.
+    #[track_caller]
     pub fn fired(&self, timer: &Timer) -> Result<(K, V)> {
         decode_pair(self.owner, &timer.name, &timer.value)
     }
 }
 
+#[track_caller]
 fn decode_pair<K: MapKey, V: Codec>(owner: Owner, name: &str, value: &[u8]) -> Result<(K, V)> {
     Ok((owner.require_key("", name)?, decode_entry(name, value)?))
 }

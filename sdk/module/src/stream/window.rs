@@ -18,7 +18,7 @@ use std::time::Duration;
 use super::codec::{decode_entry, load, store};
 use super::name::Owner;
 use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, keyed};
-use crate::{Result, Verdict};
+use crate::{Context, Result, Verdict};
 
 const OPEN: &str = "";
 const LATE: &str = "late/";
@@ -58,18 +58,21 @@ impl<T: Codec> Common<T> {
     }
 
     /// The name of an entry, and its value.
+    #[track_caller]
     fn load<V: Codec>(&self, section: &str, end_ms: u64) -> Result<(String, Option<V>)> {
         let name = self.owner.name(section, &end_ms);
         load(&name).map(|value| (name, value))
     }
 
     /// Sets the timer of the window that ends at `end_ms`, and returns done.
+    #[track_caller]
     fn store(&self, name: &str, value: &impl Codec, end_ms: u64) -> Result<Verdict> {
         store(name, value, Some(Due::timer(self.domain, end_ms - 1)))?;
         Ok(Verdict::done([]))
     }
 
     /// The window of a timer of this owner, with the timer's value.
+    #[track_caller]
     fn fired<V: Codec>(&self, timer: &Timer, size_ms: u64) -> Result<Window<V>> {
         let is_late = self.owner.key::<u64>(LATE, &timer.name).is_some();
         self.owner.require_key::<u64>(if is_late { LATE } else { OPEN }, &timer.name)?;
@@ -147,11 +150,13 @@ impl<T: Codec> Tumbling<T> {
 
     /// Adds a value to the window of the current record. Returns done without outputs, or the verdict
     /// of the [`Late`] policy if the window has closed.
+    #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
         self.update(|aggregate| self.common.merge(aggregate, value))
     }
 
     /// Like [`add`](Self::add), but changes the aggregate in place; it starts as the default.
+    #[track_caller]
     pub fn aggregate(&self, change: impl FnOnce(&mut T)) -> Result<Verdict>
     where
         T: Default,
@@ -163,6 +168,7 @@ impl<T: Codec> Tumbling<T> {
         })
     }
 
+    #[track_caller]
     fn update(&self, change: impl FnOnce(Option<T>) -> T) -> Result<Verdict> {
         let Common { domain, late, .. } = self.common;
         let end_ms = last_end_ms(domain.time_ms(), self.size_ms, self.size_ms)?;
@@ -180,15 +186,17 @@ impl<T: Codec> Tumbling<T> {
     ///
     /// # Errors
     /// Also if it does not [own](Self::owns) the timer.
+    #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
         self.common.fired(timer, self.size_ms)
     }
 }
 
 /// The end of the last window that contains a time, if one begins at each multiple of `slide_ms`.
+#[track_caller]
 fn last_end_ms(time_ms: u64, size_ms: u64, slide_ms: u64) -> Result<u64> {
     let end_ms = (time_ms - time_ms % slide_ms).checked_add(size_ms);
-    end_ms.ok_or_else(|| format!("time {time_ms} is too large for a window").into())
+    end_ms.context(format_args!("time {time_ms} is too large for a window"))
 }
 
 /// Windows of a fixed size that overlap: one begins at each multiple of the slide since the Unix epoch.
@@ -249,6 +257,7 @@ impl<T: Codec + Clone> Hopping<T> {
     /// Adds a value to those windows of the current record that are open. Returns done without outputs,
     /// or the verdict of the [`Late`] policy if all have closed. With [`Late::Emit`], each closed window
     /// gets a separate result.
+    #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
         let Common { domain, late, .. } = self.common;
         let time_ms = domain.time_ms();
@@ -276,6 +285,7 @@ impl<T: Codec + Clone> Hopping<T> {
         self.add_panes(entry, end_ms, [(last_ms, value)])
     }
 
+    #[track_caller]
     fn add_panes(
         &self,
         (name, panes): (String, Option<Panes<T>>),
@@ -297,6 +307,7 @@ impl<T: Codec + Clone> Hopping<T> {
     ///
     /// # Errors
     /// Also if it does not [own](Self::owns) the timer.
+    #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
         let Window::<Panes<T>> { start_ms, end_ms, value: panes, is_late } =
             self.common.fired(timer, self.size_ms)?;
@@ -341,6 +352,7 @@ impl<T: Codec> Sessions<T> {
 
     /// Adds a value to the session of the current record. Returns done without outputs, or the verdict
     /// of the [`Late`] policy if that session would have closed.
+    #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
         let Common { owner, domain, late, .. } = self.common;
         let time_ms = domain.time_ms();
@@ -391,6 +403,7 @@ impl<T: Codec> Sessions<T> {
     ///
     /// # Errors
     /// Also if it does not [own](Self::owns) the timer.
+    #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
         let Window::<Session<T>> { value: (start_ms, end_ms, value), is_late, .. } =
             self.common.fired(timer, self.gap_ms)?;
