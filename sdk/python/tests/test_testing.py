@@ -156,6 +156,20 @@ def test_settings_are_parsed_or_reported() -> None:
         config.parse("strict", int)
 
 
+def test_a_driver_accepts_the_config_values_of_a_project_file() -> None:
+    class Configured(Consumer):
+        def __init__(self, config: Config) -> None:
+            self.config = dict(config)
+
+        def handle(self, message: Message) -> Verdict:
+            return Done()
+
+    driver = TestDriver(Configured, on=[], config={"a": 20, "b": 1.5, "c": True, "d": "1.10"})
+    assert driver.module.config == {"a": "20", "b": "1.5", "c": "true", "d": "1.10"}
+    with pytest.raises(TypeError, match="config a must be str, int, float or bool, got list"):
+        Config({"a": [1]})  # type: ignore[arg-type]
+
+
 def test_a_tombstone_has_no_value_bytes() -> None:
     assert Message(b"\xff").value_bytes == b"\xff"
     with pytest.raises(logmill.DecodeError, match="no value"):

@@ -3,13 +3,25 @@
 import { checkString, mismatch } from "./check.js";
 import { type Schema, validate } from "./json.js";
 
+/** A setting in a test. A number or a boolean becomes text, as in the project file. */
+export type ConfigValue = string | number | boolean;
+
+function formatValue(what: string, value: unknown): string {
+  if (typeof value === "number" || typeof value === "boolean") return String(value);
+  if (typeof value !== "string") throw mismatch(what, "a string, a number or a boolean", value);
+  return checkString(what, value);
+}
+
 /** The settings from `logmill module deploy --config K=V` or `[deploy.config]`, as text. */
 export class Config implements Iterable<[string, string]> {
-  readonly #settings: Map<string, string>;
+  readonly #settings = new Map<string, string>();
 
-  constructor(settings: Record<string, string> | Iterable<readonly [string, string]> = []) {
-    this.#settings = new Map(Symbol.iterator in settings ? settings : Object.entries(settings));
-    for (const [name, value] of this.#settings) checkString(`the config ${name}`, value);
+  constructor(
+    settings: Record<string, ConfigValue> | Iterable<readonly [string, ConfigValue]> = [],
+  ) {
+    for (const [name, value] of Symbol.iterator in settings ? settings : Object.entries(settings)) {
+      this.#settings.set(name, formatValue(`the config ${name}`, value));
+    }
   }
 
   /** Returns a setting, or undefined if it is not set. */

@@ -186,3 +186,16 @@ test("values and settings are validated by a schema", () => {
   expect(() => new Config({ n: "" }).number("n")).toThrow("invalid config n=: expected a number");
   expect(() => new Config().require("n")).toThrow("deploy with --config n=VALUE");
 });
+
+test("a driver accepts the config values of a project file", async () => {
+  class Configured extends Consumer {
+    handle = () => Verdict.done({ json: Object.fromEntries(this.config) });
+  }
+  const config = { a: 20, b: 1.5, c: true, d: "1.10" };
+  expect(await new TestDriver(Configured, { on: ["in"], config }).send("in", {})).toEqual(
+    Verdict.done({ json: { a: "20", b: "1.5", c: "true", d: "1.10" } }),
+  );
+  expect(() => new Config({ a: [1] as never })).toThrow(
+    "the config a must be a string, a number or a boolean, got an array",
+  );
+});

@@ -1,12 +1,14 @@
 """The deployment's configuration for the module."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, TypeVar, overload
+from typing import Any, TypeAlias, TypeVar, overload
 
-from ._convert import to_text
+from ._convert import to_text, wrong_type
 
 T = TypeVar("T")
 D = TypeVar("D")
+
+ConfigValue: TypeAlias = str | int | float | bool
 
 
 class ConfigError(KeyError):
@@ -20,12 +22,15 @@ class Config(Mapping[str, str]):
     """The settings from `[deploy.config]` or `--config NAME=VALUE`. All values are text.
 
     `config[name]` raises `ConfigError` if the setting is missing, which fails the deployment.
+    In a test, a number or a boolean becomes text, as in the project file.
     """
 
-    def __init__(self, settings: Mapping[str, str] | Iterable[tuple[str, str]] = ()) -> None:
+    def __init__(
+        self, settings: Mapping[str, ConfigValue] | Iterable[tuple[str, ConfigValue]] = ()
+    ) -> None:
         self._settings: dict[str, str] = {}
         for name, value in settings.items() if isinstance(settings, Mapping) else settings:
-            self._settings.setdefault(name, to_text(f"config {name}", value))
+            self._settings.setdefault(name, _format_value(f"config {name}", value))
 
     def __getitem__(self, name: str) -> str:
         if name not in self._settings:
@@ -64,6 +69,16 @@ class Config(Mapping[str, str]):
             return _parse_bool(text) if parser is bool else parser(text)
         except (ValueError, ArithmeticError) as error:
             raise ConfigError(f"invalid config {name}={text}: {error}") from None
+
+
+def _format_value(what: str, value: object) -> str:
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, (int, float)):
+        return str(value)
+    if not isinstance(value, str):
+        raise wrong_type(what, "str, int, float or bool", value)
+    return to_text(what, value)
 
 
 def _parse_bool(text: str) -> bool:

@@ -2,7 +2,7 @@
 
 import { type Bytes, type Data, toBytes } from "../bytes.js";
 import { checkFields, checkInteger, mismatch } from "../check.js";
-import { Config } from "../config.js";
+import { Config, type ConfigValue } from "../config.js";
 import type { Host } from "../host.js";
 import type { HttpRequest } from "../http.js";
 import { Message, type MessageInit } from "../message.js";
@@ -34,7 +34,7 @@ const START_MS = 1_893_456_000_000;
 /** The topic in the position of a timer. */
 const TIMERS_TOPIC = "test.timers";
 
-/** The settings of the deployment in a test. */
+/** The settings of the deployment in a test. For others, such as `idempotency`, use `logmill module test`. */
 export interface DriverOptions extends HostOptions {
   /** The source topics, each with one partition. */
   on: readonly string[];
@@ -42,7 +42,7 @@ export interface DriverOptions extends HostOptions {
   out?: readonly string[] | undefined;
   /** Topics that are tables, whose rows the test sends. */
   tables?: readonly string[] | undefined;
-  config?: Record<string, string> | undefined;
+  config?: Record<string, ConfigValue> | undefined;
   /**
    * With this, the watermark is the lowest of the sources' highest event times, minus the grace. It
    * stays 0 until each source has had a record or is idle.

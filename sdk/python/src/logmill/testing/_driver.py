@@ -8,7 +8,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Generic, TypeVar
 
 from .. import _call
-from .._config import Config
+from .._config import Config, ConfigValue
 from .._convert import Data, duration_ms, time_ms, to_bytes, to_datetime
 from .._message import Message, Output
 from .._module import Consumer, Filter, Module, Router, StreamModule
@@ -44,6 +44,7 @@ class TestDriver(Generic[M]):
 
     `on`, `out`, `tables`, `config`, `event_time`, `grace` and `idle` are the settings of
     `[deploy]`. Without `out`, all outputs are granted. `event_time` may also be a function.
+    To test other settings, such as `idempotency`, use `logmill module test`.
 
     - Each source has one partition, and all are read by one lane.
     - Time passes only in `advance`. It starts at `now`, by default 2030-01-01T00:00:00Z.
@@ -64,7 +65,7 @@ class TestDriver(Generic[M]):
         on: Iterable[str],
         out: Iterable[str] | None = None,
         tables: Iterable[str] = (),
-        config: Mapping[str, str] | None = None,
+        config: Mapping[str, ConfigValue] | None = None,
         event_time: EventTime | None = None,
         grace: timedelta = timedelta(0),
         idle: timedelta = timedelta(0),
