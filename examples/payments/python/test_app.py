@@ -1,4 +1,3 @@
-import json
 from datetime import timedelta
 
 import pytest
@@ -37,7 +36,7 @@ def test_an_unpaid_order_is_canceled(driver: Driver) -> None:
 def test_an_order_is_charged_with_the_discount(driver: Driver) -> None:
     [request] = driver.pending_requests
     charge = {"customer": "ada", "order": "o-1", "cents": 1800, "method": "card"}
-    assert json.loads(request.body) == charge
+    assert request.json() == charge
     assert driver.entries("ada")["balance"] == b"-1800"
 
 

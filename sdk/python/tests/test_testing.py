@@ -143,6 +143,16 @@ def test_a_request_has_json_and_secrets() -> None:
     assert [output.json() for output in driver.take_outputs()] == [{"ok": True}]
 
 
+def test_the_body_of_a_request_is_read_as_text_or_json() -> None:
+    with TestHost() as host:
+        http.post("https://shop", json=[1])
+        http.post("https://shop", body=b"\xff")
+    first, second = host.requests
+    assert (first.text, first.json(), first.json(tuple[int])) == ("[1]", [1], (1,))
+    with pytest.raises(logmill.DecodeError, match="the body is not UTF-8"):
+        second.json()
+
+
 def test_settings_are_parsed_or_reported() -> None:
     config = Config({"limit": "20", "strict": "false"})
     assert (config.parse("limit", int), config.parse("strict", bool)) == (20, False)

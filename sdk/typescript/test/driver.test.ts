@@ -199,3 +199,16 @@ test("a driver accepts the config values of a project file", async () => {
     "the config a must be a string, a number or a boolean, got an array",
   );
 });
+
+test("the body of a request is read as text or JSON", async () => {
+  const driver = drive(() => {
+    http.post("https://example.com", { json: [1] });
+    http.post("https://example.com", { body: Uint8Array.of(0xff) });
+    return Verdict.done();
+  });
+  await driver.send("in", {});
+  const [first, second] = driver.pendingRequests();
+  expect([first!.text(), first!.json()]).toEqual(["[1]", [1]]);
+  expect(() => first!.json(z.string())).toThrow("Invalid input");
+  expect(() => second!.json()).toThrow("the body is not UTF-8");
+});

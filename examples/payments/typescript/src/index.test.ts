@@ -28,7 +28,7 @@ test("an unpaid order is canceled", async () => {
 // ANCHOR_END: test
 
 test("an order is charged with the discount", () => {
-  const charges = driver.pendingRequests().map((request) => JSON.parse(String(request.body)));
+  const charges = driver.pendingRequests().map((request) => request.json());
   expect(charges).toEqual([{ customer: "ada", order: "o-1", cents: 1800, method: "card" }]);
   expect(driver.entries("ada").balance).toBe("-1800");
 });

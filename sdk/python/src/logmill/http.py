@@ -8,13 +8,16 @@ another host fails the attempt as `not-granted`.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from typing import Any, TypeVar, overload
 
 from . import _host
 from ._convert import Data, to_bytes, to_text
 from ._message import UNSET
-from .json import encode
+from .json import DecodeError, decode, encode
 
 __all__ = ["Request", "Secret", "delete", "get", "patch", "post", "put", "send"]
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,22 @@ class Request:
     headers: tuple[tuple[str, str | Secret], ...] = ()
     body: bytes = b""
     reply_to: str | None = None
+
+    @property
+    def text(self) -> str:
+        """The body as text. Raises `DecodeError` if it is not UTF-8."""
+        try:
+            return self.body.decode()
+        except UnicodeDecodeError:
+            raise DecodeError("the body is not UTF-8") from None
+
+    @overload
+    def json(self) -> Any: ...
+    @overload
+    def json(self, type: type[T]) -> T: ...
+    def json(self, type: Any = Any) -> Any:
+        """The body as by `logmill.json.decode`. Raises `DecodeError` if it is not a `type`."""
+        return decode(self.text, type)
 
 
 def send(

@@ -4,7 +4,6 @@ import { type Bytes, type Data, toBytes } from "../bytes.js";
 import { checkFields, checkInteger, mismatch } from "../check.js";
 import { Config, type ConfigValue } from "../config.js";
 import type { Host } from "../host.js";
-import type { HttpRequest } from "../http.js";
 import { Message, type MessageInit } from "../message.js";
 import { type Kind, type ModuleClass, kindOf } from "../module.js";
 import {
@@ -22,7 +21,7 @@ import { Attempt, type Failure, type Subject } from "./attempt.js";
 import { Grants, checkCall } from "./checks.js";
 import { HOST_FIELDS, type HostOptions, type LogLine, Memory } from "./host.js";
 import { Lane, keyId } from "./lane.js";
-import { type TestOutput, readableOutput, readableValues } from "./readable.js";
+import { type TestOutput, type TestRequest, readableOutput, readableValues } from "./readable.js";
 import { type Pending, type TestResponse, isRetried, toReply } from "./reply.js";
 import { withHost } from "./scope.js";
 import { type EventTime, Sources, eventTimeReader } from "./sources.js";
@@ -196,7 +195,7 @@ export class TestDriver {
   }
 
   /** Returns the requests of done calls that await a response, oldest first. */
-  pendingRequests(): HttpRequest[] {
+  pendingRequests(): TestRequest[] {
     this.#checkIdle();
     return this.#pending.map((pending) => pending.request);
   }

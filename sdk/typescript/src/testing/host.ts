@@ -5,7 +5,7 @@ import { checkFields, checkInteger } from "../check.js";
 import type { CallHost, ConsumerHost, Host } from "../host.js";
 import type { HttpRequest } from "../http.js";
 import type { Level, Position } from "../services.js";
-import { readable, readableValues } from "./readable.js";
+import { TestRequest, readableValues } from "./readable.js";
 import { withHost } from "./scope.js";
 
 /** The options of a `TestHost`. */
@@ -34,7 +34,7 @@ export class Memory implements CallHost, ConsumerHost {
   state: Map<string, Bytes>;
   readonly claimed: Map<string, Position>;
   readonly claims: string[] = [];
-  readonly requests: HttpRequest[] = [];
+  readonly requests: TestRequest[] = [];
   readonly lines: LogLine[] = [];
   #random: bigint;
 
@@ -83,7 +83,7 @@ export class Memory implements CallHost, ConsumerHost {
   }
 
   send(request: HttpRequest): void {
-    this.requests.push({ ...request, body: readable(request.body) });
+    this.requests.push(new TestRequest(request));
   }
 }
 
@@ -127,7 +127,7 @@ export class TestHost {
   }
 
   /** Returns the HTTP requests so far, in order. */
-  requests(): HttpRequest[] {
+  requests(): TestRequest[] {
     return [...this.#memory.requests];
   }
 

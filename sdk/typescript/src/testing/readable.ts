@@ -1,6 +1,8 @@
 /** Shows bytes as text where possible, so that assertions and their differences are readable. */
 
-import { type Data, tryText } from "../bytes.js";
+import { type Data, toText, tryText } from "../bytes.js";
+import type { HttpRequest } from "../http.js";
+import { type Schema, parse, validate } from "../json.js";
 import type { CheckedOutput } from "../output.js";
 
 /** An output in a test. Data is a string if it is UTF-8, and fields without a value are omitted. */
@@ -11,7 +13,30 @@ export interface TestOutput {
   headers?: [name: string, value: Data][];
 }
 
-export function readable(data: Data): Data {
+/** A request in a test. Its body is a string if it is UTF-8. */
+export class TestRequest implements HttpRequest {
+  declare readonly method: string;
+  declare readonly url: string;
+  declare readonly headers: HttpRequest["headers"];
+  declare readonly body: Data;
+  declare readonly replyTo: string | undefined;
+
+  constructor(request: HttpRequest) {
+    Object.assign(this, request, { body: readable(request.body) });
+  }
+
+  /** Returns the body as text. Throws if it is not UTF-8. */
+  text(): string {
+    return typeof this.body === "string" ? this.body : toText("the body", this.body);
+  }
+
+  /** Parses the body, as `Message.json` does. */
+  json<T = unknown>(schema?: Schema<T>): T {
+    return validate(parse(this.text()), schema);
+  }
+}
+
+function readable(data: Data): Data {
   return typeof data === "string" ? data : (tryText(data) ?? data.slice());
 }
 

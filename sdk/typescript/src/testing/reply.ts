@@ -1,10 +1,10 @@
 /** Scripted HTTP responses, and the records that they become. */
 
 import { type Bytes, type Data, toBytes } from "../bytes.js";
-import type { HttpRequest } from "../http.js";
 import { valueOrJson } from "../message.js";
 import type { CheckedOutput } from "../output.js";
 import type { Position } from "../services.js";
+import type { TestRequest } from "./readable.js";
 
 /** The most bytes of a body that a reply has. */
 const BODY_BYTES_MAX = 256 << 10;
@@ -21,7 +21,7 @@ export interface TestResponse {
 
 /** A request that awaits its response. */
 export interface Pending {
-  readonly request: HttpRequest;
+  readonly request: TestRequest;
   readonly source: Position;
   readonly key: Bytes | undefined;
   /** Among the requests of its source record. */
