@@ -45,7 +45,7 @@ export const random = {
   },
 
   /** Returns a uniformly distributed number from 0 up to, but not including, 1. */
-  number(): number {
+  float(): number {
     const view = new DataView(random.bytes(8).buffer);
     return (view.getUint32(0) * 2 ** 21 + (view.getUint32(4) >>> 11)) / 2 ** 53;
   },

@@ -212,3 +212,9 @@ test("the body of a request is read as text or JSON", async () => {
   expect(() => first!.json(z.string())).toThrow("Invalid input");
   expect(() => second!.json()).toThrow("the body is not UTF-8");
 });
+
+test("random.float is the source of Math.random", () => {
+  const float = new TestHost().run(random.float);
+  expect(Math.floor(float * 256)).toBe(0xaf);
+  expect(new TestHost().run(() => Math.random())).toBe(float);
+});

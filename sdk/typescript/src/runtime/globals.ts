@@ -36,7 +36,7 @@ function replaceDate(): Replacement[] {
 function createMathRandom(): () => number {
   let seed = 1;
   return () =>
-    host().call ? random.number() : (seed = (seed * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;
+    host().call ? random.float() : (seed = (seed * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;
 }
 
 function getRandomValues<T>(array: T): T {
