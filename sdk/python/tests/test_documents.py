@@ -1,9 +1,13 @@
 """Checks the types of the code in the README and in the book, and runs its tests."""
 
+import inspect
 import re
 import subprocess
 import sys
 from pathlib import Path
+
+import logmill
+import logmill.testing
 
 ROOT = Path(__file__).parents[3]
 BLOCK = re.compile(r"(<!-- file: .* -->\n)?```python\n((?s:.*?))```")
@@ -33,3 +37,22 @@ def test_the_samples_pass_mypy_and_their_tests(tmp_path: Path) -> None:
     assert list(tmp_path.glob("test_guides_modules_*.py"))
     for command in (["mypy", "--strict", "."], ["pytest", "-q", "-W", "error"]):
         subprocess.run([sys.executable, "-m", *command], cwd=tmp_path, check=True)
+
+
+def test_the_api_reference_has_each_exported_name() -> None:
+    readme = (ROOT / "sdk/python/README.md").read_text(encoding="utf-8")
+    section = readme.split("\n## API reference\n")[1].split("\n## ")[0]
+    listed = set(re.findall(r"\w+", " ".join(re.findall(r"`(.+?)`", section))))
+    exports = [
+        (name, getattr(package, name))
+        for package in (logmill, logmill.testing)
+        for name in package.__all__
+    ]
+    names = {name for name, _ in exports}
+    for _, value in exports:
+        if inspect.ismodule(value):
+            names.update(value.__all__)
+        elif not issubclass(value, BaseException):
+            names.update(name for name in vars(value) if not name.startswith("_"))
+    # The manual states once that each time has a twin in milliseconds.
+    assert {name.removesuffix("_ms") for name in names} - listed == set()
