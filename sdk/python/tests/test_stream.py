@@ -6,9 +6,11 @@ from enum import Enum
 
 import pytest
 from logmill import (
+    DeadLetter,
     Done,
     Hopping,
     IntervalJoin,
+    Late,
     MapState,
     Message,
     Output,
@@ -154,3 +156,37 @@ def test_invalid_declarations_are_rejected() -> None:
         Tumbling("a", int, size=timedelta(0), reduce=max)
     with pytest.raises(ValueError, match="must not exceed"):
         Hopping("a", int, size=SECOND, slide=2 * SECOND, reduce=max)
+
+
+@pytest.mark.parametrize(
+    ("late", "ignores_verdict", "spent", "outputs"),
+    [
+        (Late.DEAD_LETTER, False, b"5", ["5"]),
+        (Late.DROP, False, b"5", ["5"]),
+        (Late.DEAD_LETTER, True, b"7", ["5"]),
+        (Late.EMIT, False, b"7", ["5", "2"]),
+    ],
+)
+def test_a_redrive_after_the_window_has_closed_keeps_changes_only_if_done(
+    late: Late, ignores_verdict: bool, spent: bytes, outputs: list[str]
+) -> None:
+    total = ValueState("spent", int)
+    sales = Tumbling("sales", int, size=timedelta(minutes=1), reduce=lambda a, b: a + b, late=late)
+
+    def handle(message: Message) -> Verdict:
+        cents = int(message.text)
+        if cents == 2 and message.attempt == 1:
+            return DeadLetter("a bug")
+        total.update(lambda before: before + cents, 0)
+        verdict = sales.add(cents)
+        return Done() if ignores_verdict else verdict
+
+    driver = driver_for(
+        handle, lambda timer: Done(Output(json=sales.close(timer).value)), event_time="create-time"
+    )
+    driver.send("in", Message("5", key="k"))
+    driver.send("in", Message("2", key="k"))
+    driver.advance_watermark(60_000)
+    driver.retry()
+    assert driver.entries("k") == {"spent": spent}
+    assert [output.text for output in driver.take_outputs()] == outputs
