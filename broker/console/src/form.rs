@@ -3,7 +3,8 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use logmill_model::{Error, StartPosition};
+use bytes::Bytes;
+use logmill_model::{Error, StartPosition, parse_key};
 
 use crate::ErrorResponse;
 
@@ -22,6 +23,11 @@ pub(crate) fn parse<T: FromStr<Err: Display>>(
             .map_err(|error| ErrorResponse::bad(format!("invalid {name} {text:?}: {error}")))
     };
     filled(text).map(parse).transpose()
+}
+
+/// Parses a key field; None if it was left empty. A key may begin or end with spaces.
+pub(crate) fn key(text: &str) -> Result<Option<Bytes>, ErrorResponse> {
+    (!text.is_empty()).then(|| parse_key(text)).transpose().map_err(ErrorResponse::bad)
 }
 
 /// Parses a position field. Also accepts times as pages display them, in UTC.

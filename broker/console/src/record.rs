@@ -95,7 +95,7 @@ async fn show(
         frame,
         partition,
         value: value::text(record.value.as_deref()),
-        key: value::preview(record.key.as_deref()),
+        key: value::key(record.key.as_deref()),
         timeline: crate::timeline::path(record.key.as_deref()),
         headers: headers.collect(),
         detail: DeadLetter::from_record(record).map(|cause| cause.latest().detail),

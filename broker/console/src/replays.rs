@@ -190,7 +190,7 @@ impl From<&ReplayDifference> for Difference {
 fn outcome(outcome: &ReplayOutcome) -> String {
     let mut lines = vec![crate::failure::printable(&outcome.to_string())];
     for output in &outcome.outputs {
-        lines.push(format!("→ {} {}", output.topic, value::preview(output.key.as_deref())));
+        lines.push(format!("→ {} {}", output.topic, value::key(output.key.as_deref())));
         lines.push(value::text(output.value.as_deref()));
     }
     lines.extend(outcome.missing.as_ref().map(|why| format!("({why})")));

@@ -5,7 +5,6 @@ use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Router};
-use bytes::Bytes;
 use logmill_model::{Search, SearchPage, StartPosition, Timestamp, TopicName};
 use serde::Deserialize;
 
@@ -36,8 +35,7 @@ impl Fields {
         let search = Search {
             // Not trimmed: an error names a column.
             expression: form::filled(&self.expression).map(|_| self.expression.clone()),
-            // A key may begin or end with spaces.
-            key: (!self.key.is_empty()).then(|| Bytes::from(self.key.clone())),
+            key: form::key(&self.key)?,
             partition: form::parse("partition", &self.partition)?,
             from: time(&self.from, now)?,
             to: time(&self.to, now)?,
@@ -74,9 +72,13 @@ fn bounds(search: &Search) -> Vec<(&'static str, String)> {
 
 /// The command that prints the same records, oldest first.
 fn command(topic: &TopicName, search: &Search) -> String {
-    let key = search.key.as_deref().map(|key| {
+    let key = search.key.as_deref().map(|key| match std::str::from_utf8(key) {
         // A JSON string is also a CEL string.
-        format!("key == {}", serde_json::Value::from(String::from_utf8_lossy(key)))
+        Ok(text) => format!("key == {}", serde_json::Value::from(text)),
+        Err(_) => {
+            let escapes: Vec<_> = key.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+            format!("key == b\"{}\"", escapes.concat())
+        }
     });
     let expression = match (key, search.expression.clone()) {
         (Some(key), Some(expression)) => Some(format!("{key} && ({expression})")),
@@ -217,6 +219,14 @@ mod tests {
         assert_eq!(command(&"t".parse().unwrap(), &search), expected);
         assert!(fields.parse(Timestamp(600_000)).is_err(), "the range is empty");
         assert!(time("4711", Timestamp(0)).is_err(), "an offset belongs to one partition");
+    }
+
+    #[test]
+    fn a_binary_key_is_searched_as_it_is_shown() {
+        let key = crate::value::key(Some(b"\xff\n".as_slice()));
+        let search = Fields { key, ..Fields::default() }.parse(Timestamp(0)).unwrap();
+        let expected = r#"logmill consume t --where 'key == b"\xff\x0a"'"#;
+        assert_eq!(command(&"t".parse().unwrap(), &search), expected);
     }
 
     #[test]

@@ -101,7 +101,7 @@ impl KeyRow {
         let due = due.min_by_key(|due| (due.domain == TimeDomain::Event, due.at));
         Self {
             lane: first.lane.to_string(),
-            key: label(&first.key),
+            key: value::key(Some(&first.key[..])),
             query: selection.query_of_key(&first.key),
             timeline: timeline::path(Some(&first.key[..])),
             values: values.len(),
@@ -169,7 +169,7 @@ impl Clocks<'_> {
     }
 }
 
-/// A key or an entry name as the text of a link or heading, which must not be empty.
+/// An entry name as the text of a heading, which must not be empty.
 fn label(name: &[u8]) -> String {
     if name.is_empty() { "(empty)".to_owned() } else { value::summary(name) }
 }
@@ -221,7 +221,7 @@ async fn show(
         is_linked: deployment.is_some(),
         may_be_stream: deployment.as_ref().is_none_or(|found| found.settings.stream().is_some()),
         total: total.filter(|_| !lanes.is_empty()).map(|bytes| text::bytes(&bytes)),
-        key: request.key.as_deref().map(label),
+        key: request.key.as_deref().map(|key| value::key(Some(key))),
         timeline: timeline::path(request.key.as_deref()),
         keys,
         entries,

@@ -5,8 +5,7 @@ use axum::extract::Query;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Router};
-use bytes::Bytes;
-use logmill_model::{RecordSource, StartPosition, Timestamp, TopicName};
+use logmill_model::{RecordSource, StartPosition, Timestamp, TopicName, format_key};
 use logmill_wire::{
     DeadLetterStatus, TimelineChange, TimelineEvent, TimelineKind, TimelinePage, TimelineQuery,
     TimelineValue, TracedVerdict, ops,
@@ -15,15 +14,15 @@ use serde::Deserialize;
 
 use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, render};
-use crate::{failure, form, text};
+use crate::{failure, form, text, value};
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/timeline", get(show))
 }
 
-/// The path of a key's timeline; None unless the key is text.
+/// The path of a key's timeline; None if the key is missing or empty.
 pub(crate) fn path(key: Option<&[u8]>) -> Option<String> {
-    let key = std::str::from_utf8(key?).ok().filter(|key| !key.is_empty())?;
+    let key = format_key(key.filter(|key| !key.is_empty())?);
     Some(format!("/timeline?key={}", text::encoded(key)))
 }
 
@@ -101,7 +100,7 @@ async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) 
         command: command(&selection.key, &query),
         gaps: page.gaps,
     };
-    let title = format!("Timeline of {}", failure::printable(&selection.key));
+    let title = format!("Timeline of {}", value::key(Some(&query.key[..])));
     let frame = Frame::new(&*broker, "/timeline", title);
     render(&Show { frame, selection, found: Some(found) })
 }
@@ -110,7 +109,7 @@ impl Selection {
     fn query(&self) -> Result<TimelineQuery, ErrorResponse> {
         let topics = self.topics.split([',', ' ']).filter_map(form::filled);
         Ok(TimelineQuery {
-            key: Bytes::from(self.key.clone()),
+            key: form::key(&self.key)?.unwrap_or_default(),
             topics: topics.map(str::parse::<TopicName>).collect::<Result<_, _>>()?,
             from: form::position(&self.from)?,
             to: form::position(&self.to)?,
@@ -222,12 +221,15 @@ mod tests {
     }
 
     #[test]
-    fn the_command_quotes_its_key_and_only_text_keys_have_a_link() {
+    fn the_command_quotes_its_key_and_a_binary_key_has_a_link() {
         let query = TimelineQuery::new("k");
         assert_eq!(command("c-7", &query), "logmill timeline c-7");
         assert_eq!(command("-a'; b", &query), r"logmill timeline -- '-a'\''; b'");
         assert_eq!(command("a'\u{1b}", &query), r"logmill timeline $'a\'\x1b'");
         assert_eq!(path(Some(b"a&b".as_slice())).as_deref(), Some("/timeline?key=a%26b"));
-        assert_eq!(path(Some([0xff_u8].as_slice())), None);
+        let binary = path(Some([0xff_u8].as_slice()));
+        assert_eq!(binary.as_deref(), Some("/timeline?key=b%22%5Cxff%22"));
+        let selection = Selection { key: r#"b"\xff""#.to_owned(), ..Selection::default() };
+        assert_eq!(selection.query().unwrap().key.to_vec(), [0xff_u8]);
     }
 }

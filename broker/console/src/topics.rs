@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use crate::broker::{BrokerExt, optional};
 use crate::layout::{Frame, Page, done, render};
-use crate::text;
+use crate::{form, text};
 use list::{RecordList, RecordQuery};
 pub(crate) use list::{Row, earlier_of_key};
 
@@ -80,7 +80,7 @@ async fn produce(
 ) -> Page {
     let topic: TopicName = topic.parse()?;
     let record = Record {
-        key: (!produced.key.is_empty()).then(|| produced.key.into()),
+        key: form::key(&produced.key)?,
         // Browsers submit line breaks as CRLF.
         value: Some(produced.value.replace("\r\n", "\n").into()),
         create_ts: broker.now(),

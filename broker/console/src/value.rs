@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use logmill_model::format_key;
 use serde::de::IgnoredAny;
 use similar::{ChangeTag, TextDiff};
 
@@ -101,6 +102,11 @@ pub(crate) fn preview(value: Option<&[u8]>) -> String {
         start.push('…');
     }
     failure::printable(&start)
+}
+
+/// Returns a key in the notation that key fields accept, shortened like a [`preview`].
+pub(crate) fn key(key: Option<&[u8]>) -> String {
+    preview(key.map(format_key).as_deref().map(str::as_bytes))
 }
 
 /// Pretty-prints JSON. Returns `None` for other text.

@@ -25,6 +25,7 @@ mod http_output;
 mod idempotency;
 mod ids;
 pub mod internal;
+mod key_text;
 mod later_failure;
 pub mod limits;
 mod module;
@@ -72,6 +73,7 @@ pub use ids::{
     ClusterId, Csn, DeploymentId, Epoch, LaneId, ModuleDigest, Offset, PartitionId, ShardId,
     Timestamp, TopicId,
 };
+pub use key_text::{format_key, parse_key};
 pub use later_failure::LaterFailure;
 pub use module::{
     Failure, FailureReason, LogLevel, Message, ModuleDescription, Output, RetryRequest, Verdict,

@@ -1,7 +1,8 @@
 //! `logmill timeline`: prints the events of one key.
 
 use anyhow::bail;
-use logmill_model::{RecordSource, StartPosition, TopicName};
+use bytes::Bytes;
+use logmill_model::{RecordSource, StartPosition, TopicName, parse_key};
 use logmill_wire::{TimelineEvent, TimelineQuery};
 use serde_json::json;
 
@@ -18,8 +19,9 @@ use crate::{Output, Result, Session};
 #[command(after_help = "Example:\n  logmill timeline customer-7\n  \
     logmill timeline customer-7 --topic orders --from -7d")]
 pub(crate) struct Args {
-    /// Record key
-    key: String,
+    /// Record key; write a binary key as `b"\xff\x00"`
+    #[arg(value_parser = parse_key)]
+    key: Bytes,
     /// Search only this topic, and the deployments that read it; can be repeated
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<TopicName>,
@@ -37,7 +39,7 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { key, topics, from, to, max } = self;
-        let query = TimelineQuery { key: key.into(), topics, from, to, max: Some(max) };
+        let query = TimelineQuery { key, topics, from, to, max: Some(max) };
         let page = session.admin().await?.timeline(query.clone()).await?;
         if let Some(topic) = query.missing_topic(&page) {
             bail!("topic {topic} does not exist; list topics with `logmill topic ls`");

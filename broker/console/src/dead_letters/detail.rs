@@ -86,7 +86,7 @@ async fn show(
         offset,
         lines: value::difference(&value::text(good.value.as_deref()), &value),
     });
-    let key = value::preview(record.key.as_deref());
+    let key = value::key(record.key.as_deref());
     let timeline = crate::timeline::path(source_key(&record, &cause));
     let editable = value::editable(record.value.as_deref());
     let to = Some(offset.next());

@@ -127,7 +127,7 @@ impl Entry {
             partition,
             offset,
             cause: DeadLetter::from_record(record)?.latest(),
-            key: value::preview(record.key.as_deref()),
+            key: value::key(record.key.as_deref()),
             value: value::preview(record.value.as_deref()),
         })
     }

@@ -1,7 +1,6 @@
 //! The part of a module's state that a page shows: as a query, as a request and as a command.
 
-use bytes::Bytes;
-use logmill_model::DeploymentName;
+use logmill_model::{DeploymentName, format_key, parse_key};
 use logmill_wire::{StateLane, StateRequest, StateValue};
 use serde::Deserialize;
 
@@ -18,8 +17,6 @@ type Pairs = Vec<(&'static str, String)>;
 pub(super) struct Selection {
     pub(super) prefix: String,
     key: Option<String>,
-    /// A key that is not UTF-8.
-    key_hex: Option<String>,
     entry: Option<String>,
     topic: String,
     partition: String,
@@ -31,16 +28,9 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn request(&self, name: &DeploymentName) -> Result<StateRequest, ErrorResponse> {
-        let key = match (&self.key, &self.key_hex) {
-            (Some(_), Some(_)) => {
-                return Err(ErrorResponse::bad("key and key_hex are mutually exclusive"));
-            }
-            (None, Some(hex)) => Some(from_hex(hex)?),
-            (key, None) => key.clone().map(Bytes::from),
-        };
         Ok(StateRequest {
-            key,
-            prefix: (!self.prefix.is_empty()).then(|| Bytes::from(self.prefix.clone())),
+            key: self.key.as_deref().map(parse_key).transpose().map_err(ErrorResponse::bad)?,
+            prefix: form::key(&self.prefix)?,
             entry: self.entry.clone(),
             unkeyed: self.unkeyed,
             topic: form::parse("topic", &self.topic)?,
@@ -78,20 +68,12 @@ impl Selection {
 }
 
 fn key_pair(key: &[u8]) -> (&'static str, String) {
-    match std::str::from_utf8(key) {
-        Ok(key) => ("key", key.to_owned()),
-        Err(_) => ("key_hex", hex::encode(key)),
-    }
-}
-
-fn from_hex(text: &str) -> Result<Bytes, ErrorResponse> {
-    let invalid = |_| ErrorResponse::bad(format!("invalid key_hex {text:?}"));
-    hex::decode(text).map(Bytes::from).map_err(invalid)
+    ("key", format_key(key).into_owned())
 }
 
 /// The conditions that have the same name in a query and on the command line.
 fn conditions(request: &StateRequest) -> Pairs {
-    let prefix = request.prefix.as_deref().map(String::from_utf8_lossy);
+    let prefix = request.prefix.as_deref().map(format_key);
     let mut pairs = Pairs::new();
     pairs.extend(prefix.map(|prefix| ("prefix", prefix.into_owned())));
     pairs.extend(request.entry.clone().map(|entry| ("entry", entry)));
@@ -115,15 +97,13 @@ pub(super) fn command(request: &StateRequest) -> String {
     let unkeyed = if request.unkeyed { " --unkeyed" } else { "" };
     let flags: String =
         conditions(request).iter().map(|(flag, value)| text::flag(flag, value)).collect();
-    match request.key.as_deref().map(std::str::from_utf8) {
+    match request.key.as_deref().map(format_key) {
         None => format!("logmill module state {name} ls{flags}{unkeyed}"),
-        Some(Ok(key)) => {
+        Some(key) => {
             let separator = if key.starts_with('-') { " --" } else { "" };
-            let key = text::shell_word(key);
+            let key = text::shell_word(&key);
             format!("logmill module state {name} get{flags}{unkeyed}{separator} {key}")
         }
-        // `get` takes only text.
-        Some(Err(_)) => format!("logmill module state {name} ls{unkeyed} -o json"),
     }
 }
 
@@ -137,11 +117,13 @@ mod tests {
 
     #[test]
     fn a_binary_key_can_be_linked_and_paged() {
-        assert_eq!(Selection::default().query_of_key(&[0xff, 0]), "key_hex=ff00");
-        let request =
-            request(&Selection { key_hex: Some("ff00".to_owned()), ..Selection::default() });
-        assert_eq!(query_after(&request, "x"), "key_hex=ff00&after=x");
-        assert!(from_hex("f").is_err() && from_hex("é").is_err());
+        let query = "key=b%22%5Cxff%5Cx00%22";
+        assert_eq!(Selection::default().query_of_key(&[0xff, 0]), query);
+        let key = Some(r#"b"\xff\x00""#.to_owned());
+        let request = request(&Selection { key, ..Selection::default() });
+        assert_eq!(request.key.as_deref(), Some([0xff_u8, 0].as_slice()));
+        assert_eq!(query_after(&request, "x"), format!("{query}&after=x"));
+        assert_eq!(command(&request), r#"logmill module state m get 'b"\xff\x00"'"#);
     }
 
     #[test]

@@ -67,7 +67,7 @@ impl From<&SearchMatch> for Row {
             partition: found.partition,
             offset: found.offset,
             append_ts: found.append_ts,
-            key: value::preview(found.key.as_deref()),
+            key: value::key(found.key.as_deref()),
             value: value::preview(found.value.as_deref()),
         }
     }
@@ -75,7 +75,7 @@ impl From<&SearchMatch> for Row {
 
 impl Row {
     fn new(partition: u32, ReadRecord { offset, append_ts, record }: &ReadRecord) -> Self {
-        let key = value::preview(record.key.as_deref());
+        let key = value::key(record.key.as_deref());
         let value = value::preview(record.value.as_deref());
         Self { partition, offset: *offset, append_ts: *append_ts, key, value }
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use bytes::Bytes;
 use clap::Subcommand;
 use logmill_model::{DeploymentName, Due, TopicName};
 use logmill_wire::{SourceOffset, StateJson, StateRequest, StateValue};
@@ -29,8 +30,10 @@ enum Commands {
         after_help = "Example:\n  logmill module state counter get orders --topic clicks --partition 0\n  logmill module state counter get orders --processed clicks/0@17"
     )]
     Get {
-        /// The key, as the module uses it; for a stream module, the record key
-        key: String,
+        /// The key, as the module uses it; for a stream module, the record key. Write a binary key as
+        /// `b"\xff\x00"`
+        #[arg(value_parser = logmill_model::parse_key)]
+        key: Bytes,
         /// Only the entry with this name, of a stream module
         #[arg(long, value_name = "NAME", conflicts_with_all = ["entry_prefix", "unkeyed"])]
         entry: Option<String>,
@@ -43,9 +46,9 @@ enum Commands {
     /// List keys and values, by lane
     #[command(after_help = "Example:\n  logmill module state counter ls --prefix eu/ -o json")]
     Ls {
-        /// Only keys that begin with this text
-        #[arg(long, value_name = "TEXT")]
-        prefix: Option<String>,
+        /// Only keys that begin with this text, or with bytes such as `b"\xff"`
+        #[arg(long, value_name = "TEXT", value_parser = logmill_model::parse_key)]
+        prefix: Option<Bytes>,
         #[command(flatten)]
         flags: ReadFlags,
     },
@@ -77,11 +80,9 @@ impl Args {
         let all = StateRequest::new(name.clone());
         let (request, flags) = match self.command {
             Commands::Get { key, entry, entry_prefix, flags } => {
-                (StateRequest { key: Some(key.into()), entry, entry_prefix, ..all }, flags)
+                (StateRequest { key: Some(key), entry, entry_prefix, ..all }, flags)
             }
-            Commands::Ls { prefix, flags } => {
-                (StateRequest { prefix: prefix.map(Into::into), ..all }, flags)
-            }
+            Commands::Ls { prefix, flags } => (StateRequest { prefix, ..all }, flags),
         };
         let ReadFlags { topic, partition, unkeyed, processed, wait } = flags;
         let mut request = StateRequest { topic, partition, unkeyed, ..request };
