@@ -130,6 +130,24 @@ async function readTrace(page) {
   }
 }
 
+// Replaces the text of an element with a long one. The result must fit its panel, and be about a screen high at most.
+async function stretch(page) {
+  for (const [path, selector, length] of [
+    ["/topics/in", "td code:not(.value)", 160], [STATE, "td a code", 160], ["/dead-letters/ledger", "td code:not(.value)", 160],
+    ["/topics/in/0/0", "dt", 160], ["/deployments/ledger", ".reason", 60_000],
+  ]) {
+    where = `${path}: long text in ${selector}`;
+    await page.goto(path);
+    const fits = await page.locator(selector).first().evaluate((element, length) => {
+      element.textContent = "W".repeat(length);
+      const panel = element.closest(".panel");
+      const isNarrow = element.matches(".reason") || element.offsetWidth < panel.clientWidth / 2;
+      return isNarrow && panel.scrollWidth <= panel.clientWidth && element.offsetHeight < innerHeight;
+    }, length);
+    if (!fits) problem("it breaks the layout");
+  }
+}
+
 async function act(page) {
   await click(page, "/deployments/triage", "Pause", "triage is paused");
   await click(page, "/", "Resume", "triage was resumed");
@@ -203,6 +221,7 @@ async function main() {
     await followTopology(page);
     await hoverChart(page);
     await readTrace(page);
+    await stretch(page);
     await act(page);
   } catch (error) {
     problem(String(error).slice(0, 1000));
