@@ -202,7 +202,7 @@ impl Broker for FakeBroker {
     async fn read(
         &self,
         topic: &TopicName,
-        _partition: u32,
+        partition: u32,
         from: StartPosition,
         max: usize,
     ) -> Result<ReadRecords, ErrorResponse> {
@@ -212,7 +212,9 @@ impl Broker for FakeBroker {
             ..Record::default()
         };
         if topic.as_str() == "triage.dlq" {
-            let source = RecordSource { topic: "in".into(), partition: 0, offset: Offset(2) };
+            // Partition 7 has the dead letters of HTTP requests.
+            let source = if partition == 7 { "_requests" } else { "in" };
+            let source = RecordSource { topic: source.into(), partition: 0, offset: Offset(2) };
             let reason = FailureReason::Rejected;
             let digest = ModuleDigest([0; 32]);
             record =
@@ -590,4 +592,12 @@ async fn a_dead_letter_omits_its_source_only_if_that_is_deleted_or_denied() {
         *broker.describe_failure.lock().unwrap() = Some(failure);
         assert_eq!(get(&console, "/dead-letters/triage/0/0").await.0, expected, "{failure}");
     }
+}
+
+#[tokio::test]
+async fn an_internal_topic_is_not_linked() {
+    let (console, _) = console(false);
+    assert!(get(&console, "/dead-letters/triage/0/0").await.1.contains("/topics/in/0/2"));
+    let (_, page) = get(&console, "/dead-letters/triage/7/0").await;
+    assert!(page.contains("<b>_requests</b>") && !page.contains("/topics/_requests"), "{page}");
 }
