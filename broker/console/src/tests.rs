@@ -190,7 +190,11 @@ impl Broker for FakeBroker {
         if let (Request::TopicDescribe(_), Some(status)) = (&request, failure) {
             return Err(ErrorResponse { status, text: "failed to describe".to_owned() });
         }
-        let response = respond(&request);
+        let mut response = respond(&request);
+        // A restricted token sees nothing.
+        if !self.visitor.is_administrator && response["value"].is_array() {
+            response["value"] = json!([]);
+        }
         self.requests.lock().unwrap().push(request);
         Ok(serde_json::from_value(response).unwrap())
     }
@@ -292,6 +296,10 @@ fn console(is_read_only: bool) -> (Router, Arc<FakeBroker>) {
     let name = HOSTILE.to_owned();
     let notice = Some(HOSTILE.to_owned());
     let visitor = Visitor { name, is_read_only, has_session: true, is_administrator: true, notice };
+    console_for(visitor)
+}
+
+fn console_for(visitor: Visitor) -> (Router, Arc<FakeBroker>) {
     let broker = Arc::new(FakeBroker {
         visitor,
         requests: Mutex::default(),
@@ -389,6 +397,7 @@ async fn a_stream_module_is_not_offered_a_replay_of_its_dead_letters() {
         for offer in ["Preview redrive", "--failed"] {
             assert_eq!(page.contains(offer), is_offered, "{offer}: {page}");
         }
+        assert_eq!(page.contains("A stream module has no preview"), !is_offered, "{page}");
     }
 }
 
@@ -600,4 +609,14 @@ async fn an_internal_topic_is_not_linked() {
     assert!(get(&console, "/dead-letters/triage/0/0").await.1.contains("/topics/in/0/2"));
     let (_, page) = get(&console, "/dead-letters/triage/7/0").await;
     assert!(page.contains("<b>_requests</b>") && !page.contains("/topics/_requests"), "{page}");
+}
+
+#[tokio::test]
+async fn a_restricted_token_is_not_told_that_nothing_exists() {
+    let (console, _) = console_for(Visitor::default());
+    for path in ["/topics", "/topology", "/deployments", "/groups", "/replays"] {
+        let (_, page) = get(&console, path).await;
+        assert!(page.contains("are visible to this token"), "{path}: {page}");
+        assert!(!page.contains(" yet.") && !page.contains("creates one"), "{path}: {page}");
+    }
 }
