@@ -159,7 +159,7 @@ impl Row {
 fn marker(kind: &TimelineKind) -> (&'static str, &'static str) {
     match kind {
         TimelineKind::Record { http_status: Some(_), .. } => ("HTTP", "record"),
-        TimelineKind::Record { waiting, .. } if !waiting.is_empty() => ("waiting", "warn"),
+        TimelineKind::Record { waiting, .. } if !waiting.is_empty() => ("no outcome", "warn"),
         TimelineKind::Record { .. } => ("record", "record"),
         TimelineKind::Attempt { verdict, .. } => match verdict {
             TracedVerdict::Done => ("attempt", "ok"),

@@ -210,15 +210,23 @@ impl DeploymentDescription {
         }
         if self.lanes.iter().any(|lane| lane.waiting.as_deref() == Some(LaneDescription::NO_WORKER))
         {
-            let text = format!(
-                "{} records are waiting, and no worker has polled in the last minute; start one, as in `logmill queue work {} -- COMMAND`",
-                self.lag(),
-                self.name
-            );
-            problems.push(new(ProblemKind::NoWorker, text));
+            problems.push(new(ProblemKind::NoWorker, self.no_worker()));
         }
         problems.extend(self.dropping().map(|text| new(ProblemKind::Dropping, text)));
         problems
+    }
+
+    /// The text of a [`ProblemKind::NoWorker`]. The lag includes records that the queue will not select.
+    fn no_worker(&self) -> String {
+        let count = if self.settings.selection().selects_all() {
+            format!("{} records are waiting", self.lag())
+        } else {
+            format!("up to {} records are waiting (not all may match its selection)", self.lag())
+        };
+        format!(
+            "{count}, and no worker has polled in the last minute; start one, as in `logmill queue work {} -- COMMAND`",
+            self.name
+        )
     }
 
     /// The text of a [`ProblemKind::Dropping`], if the deployment has that problem.

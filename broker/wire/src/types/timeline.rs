@@ -484,8 +484,9 @@ fn format_writer(TimelineWriter { deployment, source, copied }: &TimelineWriter)
     format!("{verb} {deployment} from {topic}/{partition}@{offset}")
 }
 
+/// Does not promise a delivery: a queue or webhook may yet drop the record as unselected.
 fn format_waiting(waiting: &Waiting) -> String {
-    format!("waiting for {}{}", waiting.deployment, format_progress(waiting))
+    format!("no outcome from {} yet{}", waiting.deployment, format_progress(waiting))
 }
 
 fn format_progress(waiting: &Waiting) -> String {
@@ -532,6 +533,13 @@ mod tests {
         assert_eq!(merged(9, page(&[9, 2], None), page(&[5], Some(4))), page(&[9, 5], Some(4)));
         assert_eq!(merged(2, page(&[9, 5, 2], None), page(&[5], None)), page(&[9, 5, 5], Some(5)));
         assert_eq!(merged(2, page(&[9], None), page(&[5], None)), page(&[9, 5], None));
+    }
+
+    #[test]
+    fn an_unread_record_is_not_said_to_wait_for_delivery() {
+        let deployment = "picking".parse().unwrap();
+        let waiting = Waiting { deployment, attempts: 0, retry_at: None, leased_until: None };
+        assert_eq!(format_waiting(&waiting), "no outcome from picking yet");
     }
 
     #[test]
