@@ -7,7 +7,6 @@ use logmill_wire::AuditEntry;
 
 const EVENTS_MAX: usize = 500;
 const TEXT_BYTES_MAX: usize = 500;
-const DETAIL_BYTES_MAX: usize = 100;
 
 /// An audit entry or a broker warning.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,32 +47,22 @@ impl Events {
     }
 }
 
+/// Omits the parameters, which `logmill audit` shows.
 impl From<AuditEntry> for Event {
-    fn from(mut entry: AuditEntry) -> Self {
-        entry.detail = summarize(&entry.detail);
-        Self {
-            at: entry.ts,
-            text: format!("{} ({})", entry.summary(), entry.result),
-            who: Some(format!("{} over {}", entry.principal, entry.protocol)),
-            count: 1 + entry.suppressed.unwrap_or(0),
-        }
+    fn from(entry: AuditEntry) -> Self {
+        let AuditEntry { ts, principal, protocol, operation, resource, result, suppressed, .. } =
+            entry;
+        let text = match result.as_str() {
+            "ok" => format!("{operation} on {resource}"),
+            "unauthenticated" => format!("Invalid credentials for {resource}"),
+            "forbidden" => format!("{operation} on {resource} was denied"),
+            "unknown" => format!("{operation} on {resource} has no result"),
+            code => format!("{operation} on {resource} failed: {code}"),
+        };
+        let client = if principal == "-" { "an unknown client" } else { principal.as_str() };
+        let who = Some(format!("{client} over {protocol}"));
+        Self { at: ts, who, text, count: 1 + suppressed.unwrap_or(0) }
     }
-}
-
-/// Shortens the `key=value` parameters of an audit entry, and omits those that are off or empty.
-fn summarize(detail: &str) -> String {
-    let detail = detail.replace('"', "");
-    let words = detail.split(' ').filter_map(|word| match word.split_once('=') {
-        Some((_, "false" | "[]" | "{}")) => None,
-        Some(("digest", digest)) => Some(format!("digest={digest:.12}")),
-        _ => Some(word.to_owned()),
-    });
-    let mut text = words.collect::<Vec<_>>().join(" ");
-    if text.len() > DETAIL_BYTES_MAX {
-        text.truncate(text.floor_char_boundary(DETAIL_BYTES_MAX));
-        text.push('…');
-    }
-    text
 }
 
 #[cfg(test)]
@@ -81,17 +70,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn audit_details_are_summarized() {
-        let text = |detail: &str| {
-            let entry = serde_json::json!({"ts": 1, "principal": "ci", "protocol": "quic",
-                "address": "", "operation": "op", "resource": "m", "detail": detail, "result": "ok"});
-            Event::from(serde_json::from_value::<AuditEntry>(entry).unwrap()).text
+    fn an_audit_entry_is_a_phrase_without_parameters() {
+        let event = |principal: &str, result: &str| {
+            let entry = serde_json::json!({"ts": 1, "principal": principal, "protocol": "quic",
+                "address": "", "operation": "op", "resource": "m", "detail": "a={b:c}", "result": result});
+            Event::from(serde_json::from_value::<AuditEntry>(entry).unwrap())
         };
-        let deploy = format!(r#"digest="{}" aws=false on=["in"] out=[]"#, "ab".repeat(32));
-        assert_eq!(text(&deploy), "op on m: digest=abababababab on=[in] (ok)");
-        assert_eq!(text("nightly at 0 3 * * *"), "op on m: nightly at 0 3 * * * (ok)");
-        assert_eq!(text(""), "op on m (ok)");
-        assert_eq!(text(&"é".repeat(500)), format!("op on m: {}… (ok)", "é".repeat(50)));
+        assert_eq!(event("ci", "ok").text, "op on m");
+        assert_eq!(event("ci", "forbidden").text, "op on m was denied");
+        let unknown = event("-", "unauthenticated");
+        assert_eq!(unknown.text, "Invalid credentials for m");
+        assert_eq!(unknown.who.as_deref(), Some("an unknown client over quic"));
     }
 
     #[test]
