@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use logmill_model::Timestamp;
+use logmill_model::{Timestamp, shell_word};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// `1,204`.
@@ -81,19 +81,6 @@ pub(crate) fn encoded(part: impl Display) -> String {
 pub(crate) fn query(pairs: &[(&str, String)]) -> String {
     let pairs = pairs.iter().map(|(name, value)| format!("{name}={}", encoded(value)));
     pairs.collect::<Vec<_>>().join("&")
-}
-
-/// Quotes a word for a POSIX shell, if necessary.
-pub(crate) fn shell_word(word: &str) -> String {
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || "-_./:@".contains(char);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    // A terminal would interpret these characters when the command is pasted.
-    if word.contains(|char: char| logmill_model::is_unsafe_to_display(char) && char != '\n') {
-        return format!("$'{}'", word.as_bytes().escape_ascii());
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// ` --name value`, to append to a command.

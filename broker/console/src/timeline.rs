@@ -132,7 +132,7 @@ fn command(key: &str, query: &TimelineQuery) -> String {
     words.extend(query.from.map(|from| format!("--from {from}")));
     words.extend(query.to.map(|to| format!("--to {to}")));
     words.extend(key.starts_with('-').then(|| "--".to_owned()));
-    words.push(text::shell_word(key));
+    words.push(logmill_model::shell_word(key));
     words.join(" ")
 }
 

@@ -100,7 +100,7 @@ pub use stream::{
     Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,
     StreamSpec, TimeDomain, Timer,
 };
-pub use text::{NotUtf8, decode_text, is_unsafe_to_display, strip_bom};
+pub use text::{NotUtf8, decode_text, is_unsafe_to_display, shell_word, strip_bom};
 pub use topic::{
     DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,
 };

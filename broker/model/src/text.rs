@@ -26,6 +26,19 @@ pub fn is_unsafe_to_display(character: char) -> bool {
     character.is_control() || ends_line || is_bidi_control
 }
 
+/// Quotes a word for a POSIX shell, if necessary.
+pub fn shell_word(word: &str) -> String {
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || "-_./:@".contains(char);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    // A terminal would interpret these characters when the command is pasted.
+    if word.contains(|char: char| is_unsafe_to_display(char) && char != '\n') {
+        return format!("$'{}'", word.as_bytes().escape_ascii());
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
 /// Returns text without its UTF-8 BOM, if it has one. Does not validate the rest.
 ///
 /// # Errors

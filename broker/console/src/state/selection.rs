@@ -101,7 +101,7 @@ pub(super) fn command(request: &StateRequest) -> String {
         None => format!("logmill module state {name} ls{flags}{unkeyed}"),
         Some(key) => {
             let separator = if key.starts_with('-') { " --" } else { "" };
-            let key = text::shell_word(&key);
+            let key = logmill_model::shell_word(&key);
             format!("logmill module state {name} get{flags}{unkeyed}{separator} {key}")
         }
     }

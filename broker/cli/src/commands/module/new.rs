@@ -131,6 +131,7 @@ impl Args {
 
 /// The commands to type next, one on each line.
 fn next_steps(dir: &str, lang: Lang, is_installed: bool) -> String {
+    let dir = logmill_model::shell_word(dir);
     let install = (format!("logmill module build {dir}"), "to install its dependencies");
     let others = [
         (format!("(cd {dir} && {})", lang.layout().unit_tests), "to run its unit tests"),
@@ -279,6 +280,12 @@ mod tests {
         let first = |is_installed| next_steps("m", Lang::Python, is_installed);
         assert!(first(true).starts_with("  (cd m && .venv/bin/pytest)   to run"));
         assert!(first(false).starts_with("  logmill module build m "));
+    }
+
+    #[test]
+    fn the_next_steps_quote_the_directory() {
+        let steps = next_steps("sp ace/m", Lang::Python, false);
+        assert!(steps.lines().all(|step| step.contains(" 'sp ace/m' ")), "{steps}");
     }
 
     #[test]
