@@ -75,6 +75,23 @@ async fn a_failing_filter_closes_the_subscription_with_the_reason() {
 }
 
 #[tokio::test]
+async fn an_error_keeps_the_instance_of_a_filter_and_its_trace_stays_in_the_log() {
+    let component = guest(SCRIPTED).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    broker.deploy("f", World::Filter, &component, "--on t").await;
+    broker.running("f").await;
+    // Unlike a subscription, a queue continues after a failure.
+    broker.run("queue create q --on t --filter f").await.ok();
+    broker.produce("t", &["0 trace", "1 trace", "2 ok"]).await;
+    assert!(broker.run("queue receive q --wait 20s").await.ok().stdout.contains("2 ok"));
+    let result = broker.run("consume t --filter f").await.rejected(1, "failure 1");
+    assert!(!result.stderr.contains("line of the source"), "{result}");
+    let logs = broker.run("module logs f").await.ok().stdout;
+    assert!(logs.contains("counted 2") && logs.contains("line of the source"), "{logs}");
+}
+
+#[tokio::test]
 async fn a_missing_filter_or_one_of_another_topic_is_rejected() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;

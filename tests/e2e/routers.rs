@@ -102,3 +102,17 @@ async fn a_failing_router_rejects_the_batch_with_a_reason_and_an_index() {
     }
     assert!(values(&client, "t").await.is_empty() && values(&client, "a").await.is_empty());
 }
+
+#[tokio::test]
+async fn an_error_keeps_the_instance_of_a_router_and_its_trace_stays_in_the_log() {
+    let component = guest(SCRIPTED).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    broker.deploy("r", World::Router, &component, "--on t --out a").await;
+    broker.running("r").await;
+    for expected in ["failure 1", "failure 2"] {
+        let result = broker.logmill(&["produce", "t", "0 trace"]).await.rejected(1, expected);
+        assert!(!result.stderr.contains("line of the source"), "{result}");
+    }
+    assert!(broker.run("module logs r").await.ok().stdout.contains("line of the source"));
+}

@@ -49,10 +49,10 @@ impl ActiveVersion {
         idle.map_or_else(|| self.guest.logged_instance(now), Ok)
     }
 
-    /// Returns an instance, for the next batch.
+    /// Returns an instance, for the next batch. A lost one is discarded.
     pub(crate) fn put_instance(&self, instance: Instance) {
         let mut idle = self.idle.lock();
-        if idle.len() < ROUTER_INSTANCES_MAX {
+        if !instance.is_lost() && idle.len() < ROUTER_INSTANCES_MAX {
             idle.push(instance);
         }
     }

@@ -34,6 +34,19 @@ impl Filter {
         }
     }
 
+    /// Like [`matches`](Self::matches), but an error has no stack trace.
+    pub(crate) fn matches_for_subscriber(
+        &mut self,
+        message: &Message,
+        offset: Offset,
+    ) -> Result<bool, Error> {
+        let mut result = self.matches(message, offset);
+        if let Err(Error::FilterFailed { detail, .. }) = &mut result {
+            *detail = self.active.guest.log.withhold_trace(self.clock.now(), Some(message), detail);
+        }
+        result
+    }
+
     pub(crate) fn matches(&mut self, message: &Message, offset: Offset) -> Result<bool, Error> {
         let now = self.clock.now();
         let guest = &self.active.guest;
@@ -48,9 +61,7 @@ impl Filter {
         let result = instance.as_mut().map_err(|failure| failure.clone()).and_then(|instance| {
             instance.matches(message, CallContext { now, seed, log: &mut log, state: None })
         });
-        if result.is_ok() {
-            self.instance = instance.ok();
-        }
+        self.instance = instance.ok().filter(|instance| !instance.is_lost());
         result.map_err(|failure| Error::FilterFailed {
             deployment: self.deployment.clone(),
             offset,

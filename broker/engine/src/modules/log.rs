@@ -63,6 +63,26 @@ impl ModuleLog {
         self.written.notify_waiters();
     }
 
+    /// Returns the first line of a failure's detail, for a producer or subscriber. The rest, such as a
+    /// stack trace with source code, is only for those who may read the log.
+    pub(crate) fn withhold_trace(
+        &self,
+        ts: Timestamp,
+        at: Option<&Message>,
+        detail: &str,
+    ) -> String {
+        let Some((first, _)) = detail.split_once('\n') else { return detail.to_owned() };
+        // The SDKs for Python and TypeScript log a more complete trace themselves.
+        let is_logged =
+            self.lines.lock().kept.back().is_some_and(|last| {
+                last.text.starts_with(first) && last.text.len() >= detail.len()
+            });
+        if !is_logged {
+            self.write(ts, LogLevel::Error, at, &format!("a call failed: {detail}"));
+        }
+        first.to_owned()
+    }
+
     /// Returns at most `max` lines after number `after`, or from the oldest if that is `None`.
     pub(crate) fn read(&self, after: Option<u64>, max: usize) -> Vec<ModuleLogLine> {
         let lines = self.lines.lock();
@@ -101,6 +121,19 @@ mod tests {
         assert!((50..=104).contains(&kept.len()), "{}", kept.len());
         assert_eq!(kept.last().unwrap().sequence, 999);
         assert_eq!(log.read(Some(998), 10).len(), 1);
+    }
+
+    #[test]
+    fn a_withheld_trace_is_logged_once() {
+        let log = ModuleLog::default();
+        let ts = Timestamp(1);
+        log.write(ts, LogLevel::Error, None, "first\n  outer\n  inner");
+        for (detail, shown, lines) in
+            [("first\n  inner", "first", 1), ("alone", "alone", 1), ("other\n  inner", "other", 2)]
+        {
+            assert_eq!(log.withhold_trace(ts, None, detail), shown);
+            assert_eq!(log.read(None, 10).len(), lines, "{detail}");
+        }
     }
 
     #[test]

@@ -178,7 +178,7 @@ impl Subscription {
                 filter_batches(&batches, from, |stored, records, record, offset| {
                     let record = record.to_record(records.bytes());
                     let message = message(&topic, partition, offset, stored, record);
-                    filter.matches(&message, offset)
+                    filter.matches_for_subscriber(&message, offset)
                 })
             }
             Selector::Expression(expression) => {

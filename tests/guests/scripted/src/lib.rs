@@ -9,6 +9,7 @@
 //! | `ID drop` | drops it | |
 //! | `ID reject` | dead-letters it | |
 //! | `ID fail` | an error, at every attempt | an error |
+//! | `ID trace` | | an error of two lines that counts those of its instance; also in the filter |
 //! | `ID retry` | requests a retry, at every attempt | |
 //! | `ID flaky N` | fails `N` attempts, then done | |
 //! | `ID log TEXT` | writes to its log, then done without outputs | |
@@ -28,6 +29,7 @@ struct Scripted {
     tag: String,
     keep: Option<String>,
     fixed: bool,
+    traces: u32,
 }
 
 impl Scripted {
@@ -38,7 +40,12 @@ impl Scripted {
         let tag = config.get("tag").map(|tag| format!(" {tag}")).unwrap_or_default();
         let keep = config.get("keep").map(str::to_owned);
         let fixed = config.get("fixed").is_some();
-        Ok(Self { tag, keep, fixed })
+        Ok(Self { tag, keep, fixed, traces: 0 })
+    }
+
+    fn next_trace(&mut self) -> Error {
+        self.traces += 1;
+        Error::new(format!("failure {}\n  at a line of the source", self.traces))
     }
 
     /// Copies the record to an output.
@@ -125,6 +132,7 @@ impl Router for Scripted {
         let (verb, words) = instruction(&message)?;
         match verb.as_str() {
             "fail" => Err(Error::new("scripted")),
+            "trace" => Err(self.next_trace()),
             "to" => Ok(vec![self.output(&message, words.first().map(String::as_str))?]),
             _ => Ok(vec![]),
         }
@@ -140,6 +148,11 @@ impl Filter for Scripted {
         let words: Vec<&str> = message.value_text()?.split(' ').collect();
         if words.contains(&"fail") {
             return Err(Error::new("scripted"));
+        }
+        if words.get(1) == Some(&"trace") {
+            let error = self.next_trace();
+            info!("counted {}", self.traces);
+            return Err(error);
         }
         Ok(self.keep.as_deref().is_none_or(|keep| words.contains(&keep)))
     }

@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, TopicName, Unrouted,
+    DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, Timestamp, TopicName, Unrouted,
 };
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::seed::seed;
 use logmill_state::views::catalog::Catalog;
-use logmill_wasm::{CallContext, Failure};
+use logmill_wasm::{CallContext, Failure, Instance};
 
 use super::Produce;
 use crate::Error;
@@ -84,12 +84,23 @@ impl<'a> Route<'a> {
         outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
         let now = self.db.clock.now();
+        let taken = router.active.take_instance(now);
+        let mut instance = taken.map_err(|failure| failed(router, now, 0, None, &failure))?;
+        let result = self.route_records(router, &mut instance, now, started, outputs);
+        router.active.put_instance(instance);
+        result
+    }
+
+    fn route_records(
+        &self,
+        router: &Router,
+        instance: &mut Instance,
+        now: Timestamp,
+        started: Instant,
+        outputs: &mut BatchAccumulator,
+    ) -> Result<(), Error> {
         let active = &router.active;
         let name = &router.deployment;
-        let failed = |index, failure: Failure| {
-            rejected(name, index, failure.reason.as_str(), failure.detail)
-        };
-        let mut instance = active.take_instance(now).map_err(|failure| failed(0, failure))?;
         let catalog = self.db.views.catalog();
         let seed = seed(&router.deployment, self.topic, self.partition);
         for record in &self.records {
@@ -106,17 +117,17 @@ impl<'a> Route<'a> {
                 true => Ok(Vec::new()),
                 false => active.grants.writes(returned, 1, now),
             });
+            let reject = |failure: Failure| failed(router, now, index, Some(&message), &failure);
             let mut writes = match (routed, &active.unrouted) {
                 (Err(failure), Unrouted::Alternate(_)) => {
                     let text = format!("{failure}; the record goes to the alternate topic");
                     active.guest.log.write(now, LogLevel::Error, Some(&message), &text);
                     if failure.instance_lost {
-                        instance =
-                            active.take_instance(now).map_err(|failure| failed(index, failure))?;
+                        *instance = active.take_instance(now).map_err(reject)?;
                     }
                     Vec::new()
                 }
-                (routed, _) => routed.map_err(|failure| failed(index, failure))?,
+                (routed, _) => routed.map_err(reject)?,
             };
             demote_inherited_keys(&mut writes, &message.record);
             match &active.unrouted {
@@ -140,7 +151,6 @@ impl<'a> Route<'a> {
             writes.iter().try_for_each(|write| self.add(&catalog, write, name, index, outputs))?;
             check_limits(name, index, started, outputs)?;
         }
-        active.put_instance(instance);
         Ok(())
     }
 
@@ -155,6 +165,18 @@ impl<'a> Route<'a> {
             first_failed_ts: None,
         }
     }
+}
+
+/// The error for the producer of a record on which a router has failed.
+fn failed(
+    router: &Router,
+    now: Timestamp,
+    index: u32,
+    at: Option<&Message>,
+    failure: &Failure,
+) -> Error {
+    let detail = router.active.guest.log.withhold_trace(now, at, &failure.detail);
+    rejected(&router.deployment, index, failure.reason.as_str(), detail)
 }
 
 fn rejected(router: &DeploymentName, index: u32, reason: &str, detail: String) -> Error {
