@@ -18,7 +18,9 @@ PREPARE = """\
 import sys
 from pathlib import Path
 from logmill.build._stage import prepare
-print(*prepare(Path.cwd(), sys.argv[1], Path(sys.argv[2])).inputs, sep="\\n")
+stage = prepare(Path.cwd(), sys.argv[1], Path(sys.argv[2]))
+print(*stage.inputs, sep="\\n")
+sys.stderr.write(stage.note)
 """
 NATIVE = {
     "pydantic": ("pydantic-core", {"pydantic/__init__.py": "import pydantic_core"}),
@@ -90,11 +92,37 @@ def test_a_mistake_is_a_short_error(tmp_path: Path, source: str, error: str) -> 
     assert len(result.stderr.splitlines()) <= 4
 
 
-@pytest.mark.parametrize("name", [".env", "prod.env", ".secrets/token"])
+@pytest.mark.parametrize("name", [".env", "prod.env", ".secrets/token", "server.key"])
 def test_a_private_file_that_is_read_at_import_is_rejected(tmp_path: Path, name: str) -> None:
     files = {"app.py": f"open({name!r}).close()\n{MODULE}", name: "TOKEN=1"}
     result = run(tmp_path, files, "-c", PREPARE, "app.py", str(tmp_path / "stage"))
     assert f"the module reads {name} at import" in result.stderr
+
+
+def test_a_link_to_a_private_file_is_not_read_at_import(tmp_path: Path) -> None:
+    write(tmp_path / "app", {".env": "TOKEN=1"})
+    (tmp_path / "app/settings.txt").symlink_to(".env")
+    assert "the module reads settings.txt" in prepare(tmp_path, "open('settings.txt').close()")
+
+
+def test_secrets_are_left_out_and_data_files_are_listed(tmp_path: Path) -> None:
+    home = tmp_path.resolve() / ".projects"
+    package = home / "app/pkg"
+    kept = ["__init__.py", "credentials.py", "secrets/__init__.py", "rates.json"]
+    private = ["credentials.json", "prod.env.local", "server.key"]
+    write(package, dict.fromkeys(kept + private, ""))
+    write(home, {"shared.txt": "", ".aws/config": "", "settings": ""})
+    (home / "app/.env").symlink_to("../settings")
+    links = {"env.txt": "../.env", "aws": "../../.aws", "config": f"{home}/.aws/config"}
+    for name, target in (links | {"shared.txt": f"{home}/shared.txt"}).items():
+        (package / name).symlink_to(target)
+    included, _, left_out = prepare(home, "import pkg").partition("these files may hold secrets")
+    staged = home / "stage/project/pkg"
+    files = {path.relative_to(staged).as_posix() for path in staged.rglob("*") if path.is_file()}
+    assert files == {*kept, "shared.txt"}
+    listed = [f"  pkg/shared.txt -> {home}/shared.txt", "  pkg/rates.json"]
+    assert included.splitlines()[1:] == listed
+    assert all(f"  pkg/{name}" in left_out for name in [*private, *links])
 
 
 def test_only_what_the_entry_may_use_is_staged(tmp_path: Path) -> None:

@@ -54,6 +54,7 @@ try {
     name === "default" ? `the default export of ${file}` : `${file}:${name}`,
   );
   await write(out, await componentize(bundled, kind));
+  if (bundled.note) console.error(bundled.note);
 } catch (error) {
   console.error(error instanceof BuildError ? `error: ${error.message}` : error);
   process.exitCode = 1;

@@ -13,6 +13,14 @@ import { BuildError, ROOT, SDK, SDK_CODE, ancestors, importTool, isInstalled } f
 export const BUNDLE = "logmill-bundle.js";
 const GENERATED = "logmill-entry";
 const ERRORS_MAX = 5;
+const LISTED_MAX = 30;
+/** Hidden names, and those that are usual for secrets. The same as in the builder for Python. */
+const PRIVATE_NAME = new RegExp(
+  String.raw`^(\.(?!\.$).*|.*\.env(\..*)?|.*\.(key|pem|p8|p12|pfx|ppk|jks|keystore|tfvars|tfstate)` +
+    "|id_(rsa|dsa|ecdsa|ed25519)|(.*[._-])?(credentials|secrets?|service[_-]?account)" +
+    String.raw`(([._-].*)?\.(json|ya?ml|toml|ini|cfg|conf|txt))?)$`,
+  "i",
+);
 
 /** @type {[RegExp, string][]} */
 const ALTERNATIVES = [
@@ -124,6 +132,31 @@ function withImporter(text, path, metafile) {
   return text;
 }
 
+/**
+ * Lists the project's files in the bundle that are not code. A dynamic import includes all files that
+ * it could match. The paths are those of the targets of links.
+ *
+ * @param {Esbuild.Metafile} metafile
+ * @throws {BuildError} if one may hold secrets
+ */
+function describeData(metafile) {
+  const paths = Object.keys(metafile.inputs).map((input) => input.replace(/ with \{.*\}$/, ""));
+  const files = [...new Set(paths)]
+    .filter((path) => !/\.[cm]?[jt]sx?$/.test(path) && !isInstalled(resolve(ROOT, path)))
+    .filter((path) => existsSync(resolve(ROOT, path)))
+    .sort();
+  const secret = files.find((path) => path.split("/").some((name) => PRIVATE_NAME.test(name)));
+  if (secret) {
+    throw new BuildError(
+      `the module imports ${secret}, which would put that file into the component; pass settings as config and credentials as secrets, or, if it is not secret, rename the file`,
+    );
+  }
+  if (files.length === 0) return "";
+  const more = files.length > LISTED_MAX ? [`and ${files.length - LISTED_MAX} more`] : [];
+  const heading = "the component includes these data files, unencrypted:";
+  return [heading, ...files.slice(0, LISTED_MAX), ...more].join("\n  ");
+}
+
 /** @param {Esbuild.Message} message */
 function formatMessage({ text, location }) {
   if (!location || location.file === GENERATED) return text;
@@ -187,13 +220,14 @@ export async function bundle(file, name, observer) {
   const reasons = [...rejected].filter(([, { isAddon }]) => isAddon === hasAddon);
   const texts = reasons.map(([path, { text }]) => withImporter(text, path, result.metafile));
   if (texts.length > 0) throw toError([...new Set(texts)].sort());
+  const note = describeData(result.metafile);
   for (const warning of result.warnings) console.error(`warning: ${formatMessage(warning)}`);
 
   const [sourceMap = "", script = ""] = [".map", ".js"].map(
     (end) => result.outputFiles.find(({ path }) => path.endsWith(end))?.text,
   );
   const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
-  return { code: `const $logmill = { map: ${JSON.stringify(map)} };\n${script}`, map };
+  return { code: `const $logmill = { map: ${JSON.stringify(map)} };\n${script}`, map, note };
 }
 
 /**

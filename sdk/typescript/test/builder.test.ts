@@ -79,6 +79,22 @@ test("a named export selects the world, and the inputs are the files that were r
   );
 });
 
+test("data files are listed, and those that may hold secrets are rejected", () => {
+  const root = createProject({
+    "index.ts": `globalThis.load = (name: string) => import(\`./data/\${name}.json\`);
+      import text from "./a.md" with { type: "text" }; globalThis.text = text;\n${CONSUMER}`,
+    "a.md": "",
+    "data/rates.json": "{}",
+    ".private/a.json": "{}",
+  });
+  expect(build(root).stderr).toMatch(/data files, unencrypted:\n {2}a.md\n {2}data\/rates.json\n$/);
+  fs.writeFileSync(join(root, "data/credentials.json"), "{}");
+  expect(build(root).stderr).toContain("error: the module imports data/credentials.json");
+  fs.rmSync(join(root, "a.md"));
+  link(".private/a.json", join(root, "a.md"));
+  expect(build(root).stderr).toContain("error: the module imports .private/a.json");
+});
+
 test("the inputs cover the files that would change the bundle if they were added", () => {
   const root = createProject({
     "src/index.ts": `import "./a"; import "./b"; import "./c.js"; import "~/d"; import "dep";

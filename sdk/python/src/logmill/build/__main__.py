@@ -41,6 +41,7 @@ def _build(entry: str, out: Path, inputs_file: Path | None) -> None:
     with tempfile.TemporaryDirectory(prefix="logmill-build-") as directory:
         stage = prepare(root, entry, Path(directory).resolve())
         componentize(stage, out)
+    sys.stderr.write(stage.note)
     if inputs_file:
         lines = "".join(f"{path}\n" for path in sorted(stage.inputs))
         (root / inputs_file).write_text(lines, encoding="utf-8")

@@ -155,10 +155,11 @@ def _recorded() -> Iterator[_Accesses]:
 
 def _reject_private(root: Path, opened: set[Path]) -> None:
     for file in sorted(path.relative_to(root) for path in opened):
-        if any(map(is_private, [file, *file.parents])):
+        if any(is_private(root / step) for step in [file, *file.parents[:-1]]):
             raise BuildError(
                 f"the module reads {file.as_posix()} at import, which would put that file into the "
-                "component; pass settings as config and credentials as secrets, or rename the file"
+                "component; pass settings as config and credentials as secrets, or, if it is not "
+                "secret, rename the file or the target of its link"
             )
 
 

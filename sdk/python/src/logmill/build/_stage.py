@@ -15,7 +15,7 @@ from pathlib import Path
 
 from .._module import Consumer, Filter, Module, Router, StreamModule
 from . import BuildError, _dependencies, _project
-from ._files import copy, walk
+from ._files import copy, describe_data, is_hidden, walk
 
 _SDK = Path(__file__).parent.parent
 # In a wheel, or else next to the sources.
@@ -29,6 +29,8 @@ class Stage:
     """The paths that the component depends on: files, which may be missing, and directories, of
     which the names of their entries count.
     """
+    note: str
+    """Lines for the author, about the project's data files."""
 
 
 def prepare(root: Path, entry: str, directory: Path) -> Stage:
@@ -41,7 +43,9 @@ def prepare(root: Path, entry: str, directory: Path) -> Stage:
         packages = [site_packages, Path(host_packages)]
         project = _project.load(root, entry, packages, dependencies.native)
     copy({file.relative_to(root).as_posix(): file for file in project.files}, directory / "project")
-    sdk = {file.relative_to(_SDK).as_posix(): file for file in walk(_SDK)}
+    # An installer may have linked these files to a cache in a hidden directory.
+    sdk = {file.relative_to(_SDK).as_posix(): file for file in walk(_SDK, is_hidden)}
+    wit = {file.name: file for file in walk(_WIT, is_hidden)}
     runtime = {name: sdk[name] for name in sdk if not name.startswith(("build/", "testing/"))}
     copy(runtime, site_packages / "logmill")
     plan = {
@@ -52,11 +56,11 @@ def prepare(root: Path, entry: str, directory: Path) -> Stage:
         "unavailable": dependencies.host_only | dependencies.native,
     }
     (directory / "plan.json").write_text(json.dumps(plan), encoding="utf-8")
-    copy({file.name: file for file in walk(_WIT)}, directory / "wit")
+    copy(wit, directory / "wit")
     includes = "".join(f"include {world}; " for world in _worlds(project.module_class))
     (directory / "wit/python.wit").write_text(f"world python-module {{ {includes}}}\n")
-    inputs = {manifest, *project.files, *dependencies.inputs, *sdk.values(), *walk(_WIT)}
-    return Stage(directory, inputs | project.watched)
+    inputs = {manifest, *project.files, *dependencies.inputs, *sdk.values(), *wit.values()}
+    return Stage(directory, inputs | project.watched, describe_data(project.files, root))
 
 
 def _worlds(module: type[Module]) -> list[str]:
