@@ -13,6 +13,8 @@ use crate::host::Host;
 const FRAMES_SHOWN: usize = 3;
 /// Maximum length of a function's name, in bytes.
 const FRAME_BYTES_MAX: usize = 100;
+/// The function through which a Python module calls the host.
+const PYTHON_HOST_CALL: &str = "componentize_py_runtime::__pyfunction_call_import";
 
 /// The module returned an error. If it was denied memory earlier, that is reported as the cause
 /// and the instance is lost, since its memory stays full.
@@ -99,6 +101,10 @@ fn frames(error: &wasmtime::Error) -> String {
         .filter_map(|frame| frame.func_name())
         .map(|name| format!("{:#}", rustc_demangle::demangle(name)))
         .collect();
+    // The frames of an interpreter that calls the host do not show which code it was running.
+    if names.iter().take(FRAMES_SHOWN).any(|name| name.starts_with(PYTHON_HOST_CALL)) {
+        return String::new();
+    }
     let own: Vec<_> = names
         .iter()
         .filter(|name| !is_runtime(name))

@@ -40,6 +40,7 @@ VALUES = {
     "use('time').time_ns() // 10**6 == clock.now_ms()": "True",
     "use('random').seed(1) or use('random').random()": "0.13436424411240122",
     "print('printed', end=''), logging.debug('logged'), log.info('\\ud800')": "(None, None, None)",
+    r"sys.stdout.buffer.write(b'\xff\n\xc3')": "3",
     "http.post('https://example.com', headers={'a': 'b'}, json=[1])": "None",
 }
 ERRORS = {
@@ -53,10 +54,12 @@ ERRORS = {
     "Verdict()": "TypeError: the result of handle must be Done, Retry, DeadLetter or Drop",
     "use('_time_machine')": "ModuleNotFoundError: time-machine needs the native extension",
 }
+OVERSIZED = "state.set('k' * 2000, '')"
 # `module test` fails if a new instance has other results than one that has handled records.
 RANDOM = [
     "use('plugins.noisy').NUMBERS, use('random').random(), use('random').gauss(0, 1), "
     "use('random').Random().random(), use('secrets').token_hex(), "
+    "next(use('tempfile')._get_candidate_names()), "
     "[getattr(use('uuid'), f'uuid{version}')() for version in (1, 4, 6, 7)]"
 ] * 3
 
@@ -74,7 +77,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
         '[deploy]\non = ["in"]\nout = ["out"]\nmax_attempts = 1\nallow_http = ["example.com"]\n'
         '[expect]\nfile = "expected.ndjson"\n'
     )
-    lines = [json.dumps({"code": code}) + "\n" for code in [*VALUES, *ERRORS, *RANDOM]]
+    lines = [json.dumps({"code": code}) + "\n" for code in [*VALUES, *ERRORS, OVERSIZED, *RANDOM]]
     (project / "input.ndjson").write_text("".join(lines))
     subprocess.run([program, "module", "test", str(project), "--update"], check=True)
     return list(map(json.loads, (project / "expected.ndjson").read_bytes().splitlines()))
@@ -89,6 +92,11 @@ def test_an_expression_has_its_value(results: list[dict[str, Any]], index: int, 
 @pytest.mark.parametrize(("index", "code"), list(enumerate(ERRORS, len(VALUES))))
 def test_an_exception_is_no_trap(results: list[dict[str, Any]], index: int, code: str) -> None:
     assert results[index]["attempts"][0]["reason"].startswith(f"error: {ERRORS[code]}")
+
+
+def test_a_limit_does_not_name_the_interpreter(results: list[dict[str, Any]]) -> None:
+    reason = results[len(VALUES) + len(ERRORS)]["attempts"][0]["reason"]
+    assert reason == "state-limit: uses a state key of 2000 bytes, at most 1024 are allowed"
 
 
 def test_each_record_has_its_own_random_numbers(results: list[dict[str, Any]]) -> None:

@@ -3,6 +3,7 @@ import logging
 import os
 import random
 import secrets
+import tempfile
 import time
 import uuid
 from collections.abc import Iterator
@@ -50,6 +51,7 @@ def test_the_seed_reaches_the_standard_library() -> None:
     def draw(seed: int) -> list[object]:
         with TestHost(seed=seed):
             own = [logmill.random.number(), logmill.random.uuid(), random.Random().random()]
+            own.append(tempfile.mktemp())
             return [*own, random.random(), uuid.uuid1(), uuid.uuid4(), secrets.token_hex()]
 
     urandom = os.urandom

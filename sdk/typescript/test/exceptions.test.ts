@@ -2,6 +2,7 @@ import { ValueState, Verdict, http, idempotency, keyed, state } from "@logmill/m
 import { expect, test } from "vitest";
 import { z } from "zod";
 
+import { type Imports, toHost } from "../src/runtime/bindings.js";
 import { drive, failure } from "./harness.js";
 
 const HERE = /\(exceptions\.test\.ts:\d+\)$/;
@@ -113,4 +114,15 @@ test.each<[string, () => unknown]>([
   ["Error: later", async () => raise(new Error(await Promise.resolve("later")))],
 ])("a mistake is a failed attempt: %s", async (text, handle) => {
   expect((await failure(handle)).detail).toContain(text);
+});
+
+test("a component logs the line of a key or value that the broker will reject", () => {
+  const lines: string[] = [];
+  const log = { write: (_: string, text: string) => lines.push(text.split("\n")[0]!) };
+  const imports = { log, state: { set() {} }, idempotency: {}, http: {} };
+  const { set } = toHost(imports as unknown as Imports).consumer!;
+  set("é".repeat(512), new Uint8Array(1 << 20));
+  set("é".repeat(513), new Uint8Array());
+  set("a", new Uint8Array((1 << 20) + 1));
+  expect(lines).toEqual([expect.stringMatching(HERE), expect.stringMatching(HERE)]);
 });

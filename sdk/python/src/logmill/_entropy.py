@@ -2,6 +2,7 @@
 
 import os
 import random
+import sys
 import uuid
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -36,6 +37,9 @@ def redirect(urandom: Callable[[int], bytes]) -> ExitStack:
     return undo
 
 
-def forget_uuids() -> None:
+def forget() -> None:
     """Call it before each call of the module."""
     vars(uuid).update(_UUID_HISTORY)
+    # It has a generator of its own, which it creates at its first use.
+    if tempfile := sys.modules.get("tempfile"):
+        vars(tempfile)["_name_sequence"] = None

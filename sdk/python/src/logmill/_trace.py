@@ -6,6 +6,7 @@ import os
 import traceback
 from dataclasses import dataclass
 from itertools import groupby, islice
+from types import TracebackType
 
 from ._convert import printable
 
@@ -108,6 +109,14 @@ class Trace:
             inside = path.removeprefix(os.path.abspath(self._root) + os.sep)
             path = os.path.basename(path) if inside == path else inside
         return Frame(_slashes(path), line, function, source, True)
+
+
+def here(error: BaseException) -> str:
+    """The complete trace that an exception would have if the caller raised it."""
+    stack = None
+    for frame, line in traceback.walk_stack(inspect.currentframe()):
+        stack = TracebackType(stack, frame, frame.f_lasti, line)
+    return Trace(error.with_traceback(stack)).complete()
 
 
 def chain(error: BaseException) -> list[BaseException]:

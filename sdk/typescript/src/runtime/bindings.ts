@@ -1,12 +1,16 @@
 /** Converts between the generated bindings of `wit/module.wit` and the SDK's types. No other file knows them. */
 
-import { type Bytes, type Data, toBytes } from "../bytes.js";
+import { type Bytes, type Data, byteLength, toBytes } from "../bytes.js";
 import type { Host } from "../host.js";
 import { type Header, Message } from "../message.js";
 import type { CheckedOutput } from "../output.js";
 import type { Level } from "../services.js";
 import { type Entry, type TimeDomain, Timer } from "../stream/keyed.js";
 import type { Verdict } from "../verdict.js";
+import { completeTrace } from "./trace.js";
+
+const NAME_BYTES_MAX = 1 << 10;
+const VALUE_BYTES_MAX = 1 << 20;
 
 interface RawDue {
   time: TimeDomain;
@@ -89,6 +93,21 @@ export function toHost({
   keyed,
   tables,
 }: Imports): Host {
+  /** Returns the name. Logs the stack if the broker is about to stop the call, since it cannot see it. */
+  function checked(name: string, value?: Bytes): string {
+    // A UTF-16 code unit has at most 3 bytes.
+    if (name.length * 3 > NAME_BYTES_MAX)
+      logExcess("a key or name", byteLength(name), NAME_BYTES_MAX);
+    if (value) logExcess("a value", value.length, VALUE_BYTES_MAX);
+    return name;
+  }
+
+  function logExcess(what: string, bytes: number, bytesMax: number): void {
+    if (bytes <= bytesMax) return;
+    const error = new RangeError(`${what} must have at most ${bytesMax} bytes, got ${bytes}`);
+    log.write("error", completeTrace(error));
+  }
+
   return {
     log: log.write,
     call: {
@@ -98,9 +117,9 @@ export function toHost({
     consumer: state &&
       idempotency &&
       http && {
-        get: (key) => adopt(state.get(key)),
-        set: state.set,
-        delete: state.delete,
+        get: (key) => adopt(state.get(checked(key))),
+        set: (key, value) => state.set(checked(key, value), value),
+        delete: (key) => state.delete(checked(key)),
         claimKey(key) {
           const claim = idempotency.claimKey(key);
           if (claim.tag === "first") return { isFirst: true };
@@ -118,14 +137,14 @@ export function toHost({
       },
     stream: keyed &&
       tables && {
-        get: (name) => adopt(keyed.get(name)),
+        get: (name) => adopt(keyed.get(checked(name))),
         set: (name, value, due) =>
           keyed.set(
-            name,
+            checked(name, value),
             value,
             due && { time: due.domain, at: BigInt(due.atMs), call: due.isTimer },
           ),
-        delete: keyed.delete,
+        delete: (name) => keyed.delete(checked(name)),
         scan: (prefix, after, max) => Array.from(keyed.scan(prefix, after, max), adoptEntry),
         lookUp: (topic, key) => adopt(tables.get(topic, key)),
         eventTimeMs: () => Number(keyed.eventTime()),

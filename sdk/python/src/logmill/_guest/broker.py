@@ -1,8 +1,10 @@
 """The broker's functions, through the generated bindings."""
 
 import importlib
+from collections.abc import Callable
 from typing import Any, NoReturn
 
+from .. import _trace
 from .._host import unavailable
 from ..http import Request, Secret
 from ..idempotency import Position
@@ -36,6 +38,33 @@ _idempotency = interface("idempotency")
 _http = interface("http")
 _keyed = interface("keyed")
 _LEVELS = {level: _log.Level[level.name] for level in Level}
+_NAME_BYTES_MAX = 1 << 10
+_VALUE_BYTES_MAX = 1 << 20
+
+
+class StateLimit(Exception):
+    """Names the entry in the log. It is never raised."""
+
+
+def _log_excess(name: str, value: bytes = b"") -> None:
+    """Logs the stack if the broker is about to stop the call, since it cannot see Python's."""
+    if (size := len(name.encode())) > _NAME_BYTES_MAX:
+        text = f"a key or name must have at most {_NAME_BYTES_MAX} bytes, got {size}"
+    elif len(value) > _VALUE_BYTES_MAX:
+        text = f"a value must have at most {_VALUE_BYTES_MAX} bytes, got {len(value)}"
+    else:
+        return
+    _log.write(_LEVELS[Level.ERROR], _trace.here(StateLimit(text)))
+
+
+def _checked(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps a function whose arguments are a key or name, and possibly a value."""
+
+    def call(*arguments: Any) -> Any:
+        _log_excess(*arguments)
+        return function(*arguments)
+
+    return call
 
 
 class Broker:
@@ -44,11 +73,11 @@ class Broker:
     def __init__(self) -> None:
         self.now_ms = interface("clock").now
         self.random_bytes = interface("random").bytes
-        self.state_get = _state.get
-        self.state_set = _state.set
-        self.state_delete = _state.delete
-        self.keyed_get = _keyed.get
-        self.keyed_delete = _keyed.delete
+        self.state_get = _checked(_state.get)
+        self.state_set = _checked(_state.set)
+        self.state_delete = _checked(_state.delete)
+        self.keyed_get = _checked(_keyed.get)
+        self.keyed_delete = _checked(_keyed.delete)
         self.event_time_ms = _keyed.event_time
         self.watermark_ms = _keyed.watermark
         self.processing_time_ms = _keyed.processing_time
@@ -72,6 +101,7 @@ class Broker:
         if due is not None:
             time = _keyed.Time(0 if due.domain is TimeDomain.PROCESSING else 1)
             raw = _keyed.Due(time, due.at_ms, bool(due.is_timer))
+        _log_excess(name, value)
         _keyed.set(name, value, raw)
 
     def keyed_scan(self, prefix: str, after: str | None, limit: int) -> list[Entry]:

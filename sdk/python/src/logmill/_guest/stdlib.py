@@ -1,5 +1,6 @@
 """Connects `random`, `logging` and `print` to the current call."""
 
+import codecs
 import io
 import logging
 import random
@@ -51,6 +52,33 @@ class _CallRandom(random.Random):
             self.seed(int.from_bytes(_urandom(32), "big"))
 
 
+class _Buffer(io.BufferedIOBase):
+    """The `buffer` of a text stream: decodes bytes, and writes them to that stream."""
+
+    def __init__(self, text: io.TextIOBase) -> None:
+        self._text = text
+        self.name = "<log>"
+        self.rest = b""
+        """The start of an incomplete character."""
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any, /) -> int:
+        view = memoryview(data)
+        self.decode(view.tobytes(), is_final=False)
+        return view.nbytes
+
+    def close(self) -> None:
+        """Stays open for later calls, also when a wrapper around it is collected."""
+
+    def decode(self, data: bytes, *, is_final: bool) -> None:
+        data = self.rest + data
+        text, used = codecs.utf_8_decode(data, "backslashreplace", is_final)
+        self.rest = data[used:]
+        self._text.write(text)
+
+
 class _Lines(io.TextIOBase):
     """Writes each line to the module's log."""
 
@@ -59,6 +87,7 @@ class _Lines(io.TextIOBase):
     def __init__(self, level: Level) -> None:
         self._level = level
         self.rest = ""
+        self.buffer = _Buffer(self)
 
     def writable(self) -> bool:
         return True
@@ -123,8 +152,10 @@ def adopt_logging() -> None:
 def end_call() -> None:
     """Forgets what a call, or the import, has left behind."""
     _generator.seed()
-    _entropy.forget_uuids()
+    _entropy.forget()
     for stream in _streams:
+        if stream.buffer.rest:
+            stream.buffer.decode(b"", is_final=True)
         if stream.rest:
             stream.end_line()
 

@@ -73,8 +73,8 @@ class TestHost:
             _host.current = self._imports
             self._traveler = undo.enter_context(time_machine.travel(self.now, tick=False))
             undo.enter_context(_entropy.redirect(self._imports.random_bytes))
-            undo.callback(_entropy.forget_uuids)
-            _entropy.forget_uuids()
+            undo.callback(_entropy.forget)
+            _entropy.forget()
             undo.callback(random.setstate, random.getstate())
             random.seed(self._seeds.getrandbits(64))
             handler = Handler()
