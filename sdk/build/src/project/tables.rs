@@ -340,7 +340,7 @@ table! {
         /// Default: `false`.
         "allow_private" allow_private: Option<bool> = None;
         /// Secrets for the headers of HTTP requests, such as `{ token = "env:API_TOKEN" }`: `env:VARIABLE` or
-        /// `file:PATH` on the broker's machine. Consumers only. Default: none.
+        /// `file:PATH` on the broker's machine, with mode 600. Consumers only. Default: none.
         "secrets" secrets: Option<BTreeMap<String, String>> as Option<BTreeMap<String, ModuleSecret>> = None;
         /// The policy for a record without a route: `"keep"` it, or `"refuse"` its batch. Routers only.
         /// Default: `"keep"`.
