@@ -53,7 +53,7 @@ async function load({ code, what }) {
     });
   process.on("unhandledRejection", report);
   // Node loads these on first use, with the globals that are deleted next.
-  void [crypto.subtle, performance, Headers, Blob];
+  void [crypto.subtle, performance, Headers, Blob, AbortSignal];
   for (const name of NODE_ONLY) Reflect.deleteProperty(globalThis, name);
   Error.stackTraceLimit = 100;
   try {

@@ -82,6 +82,25 @@ test.each(
   expect((await failure(handle)).detail).toBe(detail);
 });
 
+test("the methods that take a locale depend on none during a call", async () => {
+  const date = new Date(86_399_000);
+  let results;
+  await drive(() => {
+    results = [
+      ["ä", "z", "a", "B"].sort((a, b) => a.localeCompare(b)).join(""),
+      [1234.5, 1000n, null].toLocaleString(),
+      Uint16Array.of(1000).toLocaleString(),
+      [date.toLocaleString(), date.toLocaleDateString(), date.toLocaleTimeString()].join(" "),
+      "Ä".toLocaleLowerCase(),
+      z.string().normalize().parse("plain"),
+    ];
+    return Verdict.done();
+  }).send("in", {});
+  const times = "1970-01-01T23:59:59.000Z 1970-01-01 23:59:59";
+  expect(results).toEqual(["Bazä", "1234.5,1000,", "1000", times, "ä", "plain"]);
+  expect((1234.5).toLocaleString("de-DE")).toBe("1.234,5");
+});
+
 test.each<[string, () => unknown]>([
   ["must be a verdict, such as Verdict.done(), got undefined", () => {}],
   ["must be a verdict, such as Verdict.done(), got an object", () => ({ kind: "done" })],
@@ -111,6 +130,14 @@ test.each<[string, () => unknown]>([
   ["max must be an integer of at least 1", () => keyed.scan("", { max: 0 })],
   ["fetch is not available in a module", () => fetch("http://localhost")],
   ["setTimeout is not available in a module", () => setTimeout(() => {})],
+  ["AbortSignal.timeout is not available in a module", () => AbortSignal.timeout(5)],
+  ["localeCompare with a locale or options is not", () => "a".localeCompare("b", "de")],
+  ["localeCompare with a locale", () => "a".localeCompare("b", undefined, { numeric: true })],
+  ["toLocaleString with a locale", () => (1234.5).toLocaleString("de-DE")],
+  ["toLocaleString with a locale", () => [1].toLocaleString("de-DE")],
+  ["toLocaleDateString with a locale", () => new Date(0).toLocaleDateString("de-DE")],
+  ["toLocaleUpperCase with a locale", () => "i".toLocaleUpperCase("tr")],
+  ["normalize is not available in a module", () => "é".normalize()],
   ["Error: later", async () => raise(new Error(await Promise.resolve("later")))],
 ])("a mistake is a failed attempt: %s", async (text, handle) => {
   expect((await failure(handle)).detail).toContain(text);

@@ -1,13 +1,12 @@
 /**
- * Replaces the globals that would make a call depend on the instance's history or on the build. A
- * component has the replacements from its start, and a test during each call.
+ * Replaces the globals that would make a call depend on the instance's history, the build or the
+ * locale. A component has the replacements from its start, and a test during each call.
  */
 
 import { mismatch } from "../check.js";
 import { host } from "../host.js";
 import { log, random } from "../services.js";
-
-type Replacement = [target: object, name: string, value: unknown];
+import { type Replacement, replaceLocaleMethods } from "./locale.js";
 
 /** Outside a handler, the time is 0: libraries read it while they load. */
 function nowMs(): number {
@@ -49,11 +48,10 @@ function getRandomValues<T>(array: T): T {
   return array;
 }
 
-function unavailable(name: string, alternative: string): Replacement {
-  const reject = () => {
+function unavailable(name: string, alternative: string): () => never {
+  return () => {
     throw new Error(`${name} is not available in a module; ${alternative}`);
   };
-  return [globalThis, name, reject];
 }
 
 /** Returns a function that restores the globals. */
@@ -61,6 +59,7 @@ export function replaceGlobals(): () => void {
   const wait = "use Verdict.retry, deliverAtMs or the timers of a StreamModule";
   const replacements: Replacement[] = [
     ...replaceDate(),
+    ...replaceLocaleMethods(),
     [performance, "now", nowMs],
     [performance, "timeOrigin", 0],
     [Math, "random", createMathRandom()],
@@ -70,9 +69,10 @@ export function replaceGlobals(): () => void {
     [console, "dir", log.info],
     [console, "table", log.info],
     ...Object.entries(log).map(([level, write]): Replacement => [console, level, write]),
-    unavailable("fetch", "use http.get or http.post with replyTo"),
-    unavailable("setTimeout", wait),
-    unavailable("setInterval", wait),
+    [globalThis, "fetch", unavailable("fetch", "use http.get or http.post with replyTo")],
+    [globalThis, "setTimeout", unavailable("setTimeout", wait)],
+    [globalThis, "setInterval", unavailable("setInterval", wait)],
+    [AbortSignal, "timeout", unavailable("AbortSignal.timeout", wait)],
   ];
   const originals = replacements.map(([target, name, value]) => {
     const original = Object.getOwnPropertyDescriptor(target, name);
