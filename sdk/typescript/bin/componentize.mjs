@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 
 import { BUNDLE } from "./bundle.mjs";
-import { lowerGcThresholds } from "./engine.mjs";
+import { patchEngine } from "./engine.mjs";
 import { BuildError, TOOLS, WIT, findTool, importTool } from "./project.mjs";
 
 /** @import { Bundle } from "./bundle.mjs" */
@@ -73,7 +73,7 @@ function explain(message, map) {
  */
 export async function componentize({ code, map }, kind) {
   const tool = await importTool(TOOL);
-  const engine = lowerGcThresholds(
+  const engine = patchEngine(
     await readFile(join(findTool(TOOL), "lib", "starlingmonkey_embedding.wasm")),
   );
   if (!engine) {

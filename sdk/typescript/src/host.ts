@@ -11,8 +11,6 @@ export interface Host {
   readonly call?: CallHost | undefined;
   readonly consumer?: ConsumerHost | undefined;
   readonly stream?: StreamHost | undefined;
-  /** Called with the text of the error if the module uses a missing part. */
-  readonly onMissing?: (text: string) => void;
 }
 
 export interface CallHost {
@@ -69,6 +67,5 @@ function missing(what: string, user: string): never {
     ? `only ${user} can use ${what}`
     : `cannot use ${what} outside a handler: at the top level, in a constructor, in a promise ` +
       "that the handler does not await, or in a test without a TestDriver or TestHost";
-  current.onMissing?.(text);
   throw new Error(text);
 }

@@ -8,7 +8,7 @@ import { fileURLToPath } from "node:url";
 
 import { expect, onTestFinished, test } from "vitest";
 
-import { lowerGcThresholds } from "../bin/engine.mjs";
+import { patchEngine } from "../bin/engine.mjs";
 
 const SDK = fileURLToPath(new URL("..", import.meta.url));
 const LINK = "node_modules/@logmill/module";
@@ -189,11 +189,13 @@ test.each<[string, Record<string, string>, string | RegExp]>([
   expect(stderr.split("\n").length).toBeLessThan(6);
 });
 
-test("the thresholds of garbage collection are changed in the pinned engine, and in no other", () => {
+test("the pinned engine is changed and stays valid, and no other is accepted", () => {
   const engine = fs.readFileSync(join(SDK, "test", TOOL, "lib/starlingmonkey_embedding.wasm"));
-  const changed = lowerGcThresholds(engine)!;
+  const changed = patchEngine(engine)!;
   expect([changed.length, changed.equals(engine)]).toEqual([engine.length, false]);
-  expect(lowerGcThresholds(changed)).toBeUndefined();
+  expect(changed.includes("$logmillHandled")).toBe(true);
+  expect(Reflect.get(globalThis, "WebAssembly").validate(changed)).toBe(true);
+  expect(patchEngine(changed)).toBeUndefined();
 });
 
 test("a vendored SDK builds", () => {

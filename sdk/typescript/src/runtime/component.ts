@@ -15,6 +15,7 @@ import {
   toTimer,
 } from "./bindings.js";
 import { type Handler, checkInstance, handle, matches, onTimer, route } from "./handlers.js";
+import { beginCall, endAsyncCall, logNotAwaited, tryEndCall } from "./rejections.js";
 import { settle } from "./settle.js";
 import { describe } from "./trace.js";
 
@@ -25,26 +26,65 @@ const WAIT_MS = 1;
 export function createExports(moduleClass: ModuleClass, imports: Imports) {
   const kind = kindOf("the module", moduleClass);
   const handling = toHost(imports);
-  const constructing: Host = { log: handling.log };
-  // Only a promise that a handler did not await runs with this host, and its rejection reaches no caller.
-  const idle: Host = { log: handling.log, onMissing: (text) => handling.log("error", text) };
+  const idle: Host = { log: handling.log };
   let module: object;
 
   function fail(thrown: unknown): never {
-    replaceHost(idle);
     const { complete, detail } = describe(thrown);
     handling.log("error", complete);
     throw detail;
   }
 
-  function init(config: [string, string][]): void {
-    replaceHost(constructing);
+  /** Calls the module, and passes its result to `finish` unless an exception has escaped. */
+  function run<Raw>(
+    host: Host,
+    call: (raw: Raw) => unknown,
+    finish: (result: unknown) => unknown,
+    raw: Raw,
+  ): unknown {
+    replaceHost(host);
+    beginCall();
+    let result;
     try {
-      module = checkInstance(kind, new moduleClass(new Config(config)));
+      result = call(raw);
+      if (isPromise(result)) return finishLater(settle(result, WAIT_MS), finish);
+    } catch (thrown) {
+      replaceHost(idle);
+      return finishLater(Promise.reject(thrown), finish);
+    }
+    replaceHost(idle);
+    if (!tryEndCall()) return finishLater(result, finish);
+    try {
+      return finish(result);
     } catch (thrown) {
       fail(thrown);
     }
+  }
+
+  async function finishLater(pending: unknown, finish: (result: unknown) => unknown) {
+    const [outcome] = await Promise.allSettled([pending]);
     replaceHost(idle);
+    try {
+      await endAsyncCall();
+    } catch (thrown) {
+      if (outcome.status === "fulfilled") fail(thrown);
+      // This may be why the method has failed, or its promise has not settled.
+      logNotAwaited(thrown);
+    }
+    try {
+      if (outcome.status === "rejected") throw outcome.reason;
+      return finish(outcome.value);
+    } catch (thrown) {
+      fail(thrown);
+    }
+  }
+
+  function construct(config: [string, string][]): void {
+    module = checkInstance(kind, new moduleClass(new Config(config)));
+  }
+
+  function init(config: [string, string][]): unknown {
+    return run(idle, construct, () => {}, config);
   }
 
   function toExport<Raw, Input, Result>(
@@ -52,21 +92,9 @@ export function createExports(moduleClass: ModuleClass, imports: Imports) {
     toInput: (raw: Raw) => Input,
     fromResult: (result: Result) => unknown,
   ): (raw: Raw) => unknown {
-    function finish(result: unknown): unknown {
-      replaceHost(idle);
-      return fromResult(handler.check(result));
-    }
-    return (raw) => {
-      replaceHost(handling);
-      try {
-        const result = handler.call(module, toInput(raw));
-        return isPromise(result)
-          ? settle(result, WAIT_MS).then(finish).catch(fail)
-          : finish(result);
-      } catch (thrown) {
-        fail(thrown);
-      }
-    };
+    const call = (raw: Raw) => handler.call(module, toInput(raw));
+    const finish = (result: unknown) => fromResult(handler.check(result));
+    return (raw) => run(handling, call, finish, raw);
   }
 
   const exports: Record<"handle" | "route" | "matches", (raw: RawMessage) => unknown> & {

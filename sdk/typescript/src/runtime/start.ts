@@ -7,6 +7,7 @@ import { kindOf } from "../module.js";
 import { createExports } from "./component.js";
 import { replaceGlobals } from "./globals.js";
 import { type LineMap, createLocator } from "./lines.js";
+import { trackRejections } from "./rejections.js";
 import { describe, parseStack, setLocator } from "./trace.js";
 
 /** Defined by the builder, on the first line of the bundle. */
@@ -15,6 +16,7 @@ declare const $logmill: { map: LineMap; runtime?: object };
 setLocator(createLocator($logmill.map));
 replaceGlobals();
 mapStacks();
+trackRejections();
 $logmill.runtime = { createExports, describe, kindOf };
 
 /** Makes `error.stack` show source lines, rather than the bundle and the build's temporary files. */
