@@ -39,13 +39,14 @@ class Probe(Greeter):
         return Done(Output(f"{time.time_ns() // 1000000} {uuid.uuid4()} {random.random()}"))
 "#;
 
-/// Like [`PYTHON_PROBE`], for both TypeScript and JavaScript.
+/// Like [`PYTHON_PROBE`], for both TypeScript and JavaScript. For `forget`, it does not await a failure.
 const NODE_PROBE: &str = r#"
 import { Verdict } from "@logmill/module";
 import Greeter from "./index.js";
 
 export class Probe extends Greeter {
   handle(message) {
+    if (message.text() === "forget") [1].forEach(async () => { throw new Error("lost"); });
     if (message.text() !== "probe") return super.handle(message);
     console.log("handled");
     return Verdict.done({ value: `${Date.now()} ${crypto.randomUUID()} ${Math.random()}` });
@@ -202,6 +203,9 @@ impl Project {
         let broker = Broker::start(PROGRAM).await;
         self.deploy(&broker).await;
         assert_host_functions_work(&broker).await;
+        if self.lang != "python" {
+            assert_an_unhandled_rejection_fails(&broker, file).await;
+        }
     }
 }
 
@@ -228,6 +232,15 @@ async fn assert_host_functions_work(broker: &Broker) {
     assert_eq!(random.len(), 8, "{random:?}");
     assert!(broker.run("module logs m").await.ok().stdout.contains("handled"));
     assert_eq!(broker.json::<Value>("replay m --from earliest").await["differences"], 0);
+}
+
+/// Only the changed engine reports it, so no unit test can cover this.
+async fn assert_an_unhandled_rejection_fails(broker: &Broker, file: &str) {
+    broker.run("module resume m").await.ok();
+    broker.produce("m.in", &["forget"]).await;
+    broker.described("m", |module| module.counts.dead_lettered == 1).await;
+    let shown = broker.run("dlq show m").await.ok().stdout;
+    assert!(shown.contains(&format!("Error: lost ({file}:7)")), "{shown}");
 }
 
 /// Deploys an example, and produces its input.
