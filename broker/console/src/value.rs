@@ -58,12 +58,13 @@ pub(crate) fn excerpt(value: &[u8], bytes_max: usize) -> (String, bool) {
     (format!("{}…", &text[..text.floor_char_boundary(bytes_max)]), false)
 }
 
-/// As [`preview`], but shows binary data in hexadecimal.
+/// As [`preview`], but shows text with control characters in hexadecimal too.
 pub(crate) fn summary(value: &[u8]) -> String {
+    if printable(value).is_some() { preview(Some(value)) } else { hexadecimal_preview(value) }
+}
+
+fn hexadecimal_preview(value: &[u8]) -> String {
     const BYTES: usize = 16;
-    if printable(value).is_some() {
-        return preview(Some(value));
-    }
     let digits: Vec<_> = value.iter().take(BYTES).map(|byte| format!("{byte:02x}")).collect();
     format!("0x{}{}", digits.concat(), if value.len() > BYTES { "…" } else { "" })
 }
@@ -92,11 +93,18 @@ fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// Returns a preview of a value for a table row, with its control characters escaped.
+/// Returns a preview of a value for a table row, with its control characters escaped. Binary data is
+/// shown in hexadecimal.
 pub(crate) fn preview(value: Option<&[u8]>) -> String {
     const CHARS: usize = 160;
     let Some(value) = value else { return "–".to_owned() };
-    let text = String::from_utf8_lossy(&value[..value.len().min(4 * CHARS)]);
+    let prefix = &value[..value.len().min(4 * CHARS)];
+    // A prefix may end within a character.
+    let is_cut = prefix.len() < value.len();
+    if std::str::from_utf8(prefix).is_err_and(|error| error.error_len().is_some() || !is_cut) {
+        return hexadecimal_preview(value);
+    }
+    let text = String::from_utf8_lossy(prefix);
     let mut start: String = text.chars().take(CHARS).collect();
     if start.len() < value.len() {
         start.push('…');
@@ -218,6 +226,8 @@ mod tests {
         assert!(shown.len() < SHOWN_BYTES_MAX + 100 && shown.contains("200000 bytes"));
         assert!(editable(Some(&[b'x'; SHOWN_BYTES_MAX + 1])).is_none(), "it would be saved cut");
         assert_eq!(preview(Some("é".repeat(200).as_bytes())).chars().count(), 161);
+        assert_eq!(preview(Some("€".repeat(300).as_bytes())).chars().count(), 161);
+        assert_eq!(preview(Some(b"\xff\xfe\x00")), "0xfffe00");
     }
 
     #[test]
