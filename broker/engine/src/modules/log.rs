@@ -63,15 +63,20 @@ impl ModuleLog {
         self.written.notify_waiters();
     }
 
-    /// Returns the first line of a failure's detail, for a producer or subscriber. The rest, such as a
-    /// stack trace with source code, is only for those who may read the log.
+    /// Returns the first line of a failure's detail, for a producer or subscriber. Its source position
+    /// and the other lines, such as a stack trace with source code, are only for those who may read the log.
     pub(crate) fn withhold_trace(
         &self,
         ts: Timestamp,
         at: Option<&Message>,
         detail: &str,
     ) -> String {
-        let Some((first, _)) = detail.split_once('\n') else { return detail.to_owned() };
+        let first = detail.split_once('\n').map_or(detail, |(first, _)| first);
+        let shown =
+            logmill_model::split_source_position(first).map_or(first, |(message, _)| message);
+        if shown == detail {
+            return detail.to_owned();
+        }
         // The SDKs for Python and TypeScript log a more complete trace themselves.
         let is_logged =
             self.lines.lock().kept.back().is_some_and(|last| {
@@ -80,7 +85,7 @@ impl ModuleLog {
         if !is_logged {
             self.write(ts, LogLevel::Error, at, &format!("a call failed: {detail}"));
         }
-        first.to_owned()
+        shown.to_owned()
     }
 
     /// Returns at most `max` lines after number `after`, or from the oldest if that is `None`.
@@ -128,9 +133,12 @@ mod tests {
         let log = ModuleLog::default();
         let ts = Timestamp(1);
         log.write(ts, LogLevel::Error, None, "first\n  outer\n  inner");
-        for (detail, shown, lines) in
-            [("first\n  inner", "first", 1), ("alone", "alone", 1), ("other\n  inner", "other", 2)]
-        {
+        for (detail, shown, lines) in [
+            ("first\n  inner", "first", 1),
+            ("alone", "alone", 1),
+            ("other\n  inner", "other", 2),
+            ("no (src/lib.rs:4)", "no", 3),
+        ] {
             assert_eq!(log.withhold_trace(ts, None, detail), shown);
             assert_eq!(log.read(None, 10).len(), lines, "{detail}");
         }
