@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -79,8 +80,14 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     )
     lines = [json.dumps({"code": code}) + "\n" for code in [*VALUES, *ERRORS, OVERSIZED, *RANDOM]]
     (project / "input.ndjson").write_text("".join(lines))
-    subprocess.run([program, "module", "test", str(project), "--update"], check=True)
-    return list(map(json.loads, (project / "expected.ndjson").read_bytes().splitlines()))
+    test = [program, "module", "test", str(project), "--update"]
+    run = subprocess.run(test, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert run.returncode == 0, run.stdout
+    expected = list(map(json.loads, (project / "expected.ndjson").read_bytes().splitlines()))
+    # The expected results omit source positions and details, which the command prints.
+    for line, failure in re.findall(r"line (\d+): an attempt failed:\n +(.*)", run.stdout):
+        expected[int(line) - 1]["failure"] = failure
+    return expected
 
 
 @pytest.mark.parametrize(("index", "code"), list(enumerate(VALUES)))
@@ -91,12 +98,13 @@ def test_an_expression_has_its_value(results: list[dict[str, Any]], index: int, 
 
 @pytest.mark.parametrize(("index", "code"), list(enumerate(ERRORS, len(VALUES))))
 def test_an_exception_is_no_trap(results: list[dict[str, Any]], index: int, code: str) -> None:
-    assert results[index]["attempts"][0]["reason"].startswith(f"error: {ERRORS[code]}")
+    assert results[index]["failure"].startswith(f"error: {ERRORS[code]}")
+    assert ".py" not in results[index]["attempts"][0]["reason"]
 
 
 def test_a_limit_does_not_name_the_interpreter(results: list[dict[str, Any]]) -> None:
-    reason = results[len(VALUES) + len(ERRORS)]["attempts"][0]["reason"]
-    assert reason == "state-limit: uses a state key of 2000 bytes, at most 1024 are allowed"
+    failure = results[len(VALUES) + len(ERRORS)]["failure"]
+    assert failure == "state-limit: uses a state key of 2000 bytes, at most 1024 are allowed"
 
 
 def test_each_record_has_its_own_random_numbers(results: list[dict[str, Any]]) -> None:
