@@ -199,6 +199,30 @@ async fn only_the_version_that_rebuilt_replaces_its_own_value_in_a_replay() {
 }
 
 #[tokio::test]
+async fn a_redriven_record_counts_once_before_or_after_a_rebuild() {
+    let (rebuild, redrive) = ("module rebuild r --yes", "dlq redrive r");
+    for commands in [[rebuild, redrive], [redrive, rebuild]] {
+        let broker = start(Setup::default()).await;
+        deploy(&broker, "--config step=10 --config max=10").await;
+        produce(&broker, "0", &["0 count a"]).await;
+        produce(&broker, "0", &["1 count a"]).await;
+        deploy(&broker, "--config step=1 --config max=100").await;
+        for command in commands {
+            broker.run(command).await.ok();
+            broker.settled("r").await;
+        }
+        produce(&broker, "0", &["2 count a"]).await;
+        assert_eq!(state(&broker).await, "in/0  a  3\n");
+        assert_unchanged(&broker).await;
+        // The second replay begins with the wrong count.
+        for (from, differences) in [("earliest", "; 2 differences"), ("1", "; 1 difference")] {
+            let replay = broker.run(&format!("replay r --partition 0 --from {from}")).await;
+            assert!(replay.stdout.contains(differences), "{commands:?}: {replay}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_replay_from_after_a_swap_begins_with_the_rebuilt_state() {
     let broker = start(Setup::default()).await;
     produce(&broker, "0", &["0 count a"]).await;

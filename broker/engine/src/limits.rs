@@ -294,6 +294,8 @@ pub(crate) const REPLAY_READ_BYTES: usize = 256 << 10;
 pub(crate) const REPLAY_CHANGES_BYTES: usize = 1 << 20;
 /// Redriven dead letters whose positions a replay has in memory: 6 MB.
 pub(crate) const REPLAY_REDRIVEN_MAX: usize = 1 << 16;
+/// Memory for the keys that a replayed version has changed in records whose retry or redrive is still to come.
+pub(crate) const REPLAY_AHEAD_BYTES_MAX: usize = 64 << 20;
 /// How often a replay commits its progress.
 pub(crate) const REPLAY_COMMIT_EVERY: Duration = Duration::from_secs(1);
 /// Differences that are kept of a replay.

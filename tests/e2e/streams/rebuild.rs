@@ -424,6 +424,27 @@ async fn a_replay_across_a_swap_keeps_what_its_version_computed() {
     replay("--from earliest --version 2", "; 0 differences").await;
 }
 
+#[tokio::test]
+async fn a_record_that_is_redriven_after_a_swap_changes_each_entry_once_in_a_replay() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    let scripted = |script: &str| shifted(timed("k", 50_000, script), 5);
+    fixture.deploy_script(&format!("--on in {TIMED} --max-attempts 1")).await;
+    let scripts = ["set e v event +20000", "fail 1; claim once; set e w; count n"];
+    fixture.send_all("in", scripts.map(scripted)).await;
+    fixture.dead_letters(1).await;
+    let fixed = "--event-time header:shifted --max-attempts 2 --backoff fixed:1ms --yes";
+    fixture.deploy_script(fixed).await;
+    // The swap changes `e`, but not `n`.
+    fixture.run("module rebuild s --yes").await.ok();
+    fixture.run("dlq redrive s").await.ok();
+    assert_eq!(fixture.outputs(1).await, ["k n=1"]);
+    assert_eq!(fixture.ask("in", scripted("get e")).await, "k e=w");
+    assert_eq!(fixture.ask("in", scripted("count n")).await, "k n=2");
+    assert_unchanged(&fixture).await;
+    let replay = fixture.run("replay s --from earliest").await;
+    assert!(replay.stdout.contains("; 1 difference"), "{replay}");
+}
+
 /// Adds a second event time to a record.
 fn shifted(mut record: Record, time_ms: u64) -> Record {
     record.headers.push(Header::new("shifted", time_ms.to_string()));

@@ -68,6 +68,8 @@ pub(crate) struct ReplayClaims {
     unapplied_bytes: usize,
     /// Gets the keys of the changes that are applied.
     changed_keys: Option<Arc<LaneState>>,
+    /// The keys of the changes since [`ReplayStore::watch_keys`].
+    watched_keys: Option<Vec<Bytes>>,
     /// The claims of the deployment, and their records; None for a module without one.
     deployment: Option<(Arc<Claims>, FindClaim)>,
     /// The keys that this replay has claimed.
@@ -183,6 +185,7 @@ impl ReplayStore {
             state,
             unapplied_bytes: 0,
             changed_keys: None,
+            watched_keys: None,
             deployment,
             own,
             now: Timestamp::ZERO,
@@ -266,6 +269,9 @@ impl ReplayStore {
         if let Some(keys) = &buffered.claims.changed_keys {
             add_keys(keys, &logged)?;
         }
+        if let Some(keys) = &mut buffered.claims.watched_keys {
+            keys.extend(logged.iter().map(|(key, _)| Bytes::copy_from_slice(key)));
+        }
         buffered.claims.state.restore(logged)?;
         buffered.claims.unapplied_bytes = 0;
         Ok(Arc::clone(&buffered.claims.state))
@@ -274,6 +280,19 @@ impl ReplayStore {
     /// Selects where the keys of the changes are [added](add_keys) when they are applied.
     pub(crate) fn set_changed_keys(&self, keys: Option<Arc<LaneState>>) {
         self.lock().claims.changed_keys = keys;
+    }
+
+    /// Begins to collect the keys of the state that the next call changes.
+    pub(super) fn watch_keys(&self) -> Result<(), ReadError> {
+        self.state()?;
+        self.lock().claims.watched_keys = Some(Vec::new());
+        Ok(())
+    }
+
+    /// Returns the keys that have changed since [`watch_keys`](Self::watch_keys), and stops collecting.
+    pub(super) fn take_watched_keys(&self) -> Result<Vec<Bytes>, ReadError> {
+        self.state()?;
+        Ok(self.lock().claims.watched_keys.take().unwrap_or_default())
     }
 
     /// Continues with another private state, as after a reset. The claims stay.
@@ -380,8 +399,10 @@ impl ReplayClaims {
                     return Claim::First;
                 }
                 let recorded = self.repeated.find(fingerprint);
-                let is_binding = self.repeated.are_binding || !self.has_new_claims;
                 let private = own.owner(fingerprint, self.now);
+                // A record that is handled again after a rebuild is no duplicate of itself.
+                let is_own = private == Some(self.record);
+                let is_binding = self.repeated.are_binding || !self.has_new_claims || is_own;
                 let private = private.filter(|_| recorded.is_none() || !is_binding);
                 if let Some(record) = private.or_else(|| recorded.and_then(RecordedClaim::claimant))
                 {

@@ -4,10 +4,11 @@
 //! it earlier, its outcome waits for that point; if it still fails there, its retries follow at once.
 //! Attempts outside the ranges, after a redrive or after a reset only change the state.
 //!
-//! [`timers`] matches the module's timers with the recorded ones, and [`unrecorded`] handles the records
-//! that have no recorded outcome.
+//! [`timers`] matches the module's timers with the recorded ones, [`unrecorded`] handles the records
+//! that have no recorded outcome, and [`swap`] applies rebuilds.
 
 mod remaining;
+mod swap;
 mod timers;
 mod unrecorded;
 mod window;
@@ -18,9 +19,9 @@ use logmill_model::{
     Clocks, Csn, FailureReason, LaneId, MisplacedKeys, Offset, PartitionId, Timer, Timestamp,
 };
 use logmill_state::internal::{
-    InputPosition, RecordPosition, RecordedAttempt, RecordedOrder, ReplayLane, StateKey,
+    InputPosition, RecordPosition, RecordedAttempt, RecordedOrder, ReplayLane,
 };
-use logmill_state::store::{DiskReads, scratch_state, state_before};
+use logmill_state::store::{scratch_state, state_before};
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, ReplayMode};
 
@@ -31,12 +32,11 @@ use crate::lanes::call::Call;
 use crate::lanes::stream::partitioners::Partitioners;
 use crate::replay::Job;
 use crate::replay::clocks::LaneClocks;
-use crate::replay::history::{
-    History, Parking, RecordedCommit, StoredRecord, incomplete, is_handled, resume,
-};
+use crate::replay::history::{History, Parking, RecordedCommit, StoredRecord, is_handled, resume};
 use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::{Handled, Keys, Runner, holder, stopped};
 use crate::replay::store::RepeatedClaims;
+use swap::Ahead;
 use unrecorded::Input;
 use window::{Point, Survey, Window};
 
@@ -51,6 +51,9 @@ pub(super) struct InOrder<'a> {
     open: HashMap<RecordPosition, Attempts>,
     /// For the records that are redriven later: whether each runner has left no dead letter to redrive.
     redriven: HashMap<RecordPosition, [bool; 2]>,
+    /// What each runner has done before the lane did. It is tracked up to `last_rebuild`.
+    ahead: [Ahead; 2],
+    last_rebuild: Offset,
     /// Set for a stream module.
     clocks: Option<LaneClocks>,
     generation: Option<u32>,
@@ -131,6 +134,8 @@ impl<'a> InOrder<'a> {
             inputs: Vec::new(),
             open: HashMap::new(),
             redriven: HashMap::new(),
+            ahead: [Ahead::default(), Ahead::default()],
+            last_rebuild: Offset::ZERO,
             clocks: LaneClocks::new(&lane.runner.consumer, &order.former_sources),
             generation: None,
             first_clocks: Clocks::default(),
@@ -143,7 +148,9 @@ impl<'a> InOrder<'a> {
 
     pub(super) fn run(mut self) -> Result<(), Error> {
         let LaneReplay { job, id, .. } = self.lane;
-        let Survey { window, lowest, redriven } = Survey::read(job, id, self.order, self.plan)?;
+        let Survey { window, lowest, redriven, last_rebuild } =
+            Survey::read(job, id, self.order, self.plan)?;
+        self.last_rebuild = last_rebuild;
         self.redriven = redriven.into_iter().map(|record| (record, [false; 2])).collect();
         let inputs = self.plan.inputs.iter().zip(lowest);
         let sources = inputs.filter(|(input, _)| !self.is_timers(input.source));
@@ -200,37 +207,6 @@ impl<'a> InOrder<'a> {
         Ok(())
     }
 
-    /// Applies the changes of a rebuild, which lie between its commit and the lane's `next` one. A version
-    /// keeps a value that differs from the one that the swap replaced, so that its effects are still found.
-    fn apply_swap(&mut self, rebuild: &RecordedCommit, next: Csn) -> Result<(), Error> {
-        let LaneReplay { job, id, .. } = self.lane;
-        let (old, from) = job.wait(state_before(&job.db, id, rebuild.csn, rebuild.append_ts))?;
-        // The swap has this version's own results, from the whole history. Two versions are treated alike.
-        let takes_all =
-            self.lane.baseline.is_none() && job.record.version.number == rebuild.decisions.version;
-        let mut history = History::new(&job.db, &job.runtime, id, Offset::ZERO, from);
-        let is_complete = history.changes(rebuild.csn..=Csn(next.0 - 1), |mut changes| {
-            job.check()?;
-            changes.retain(|(key, _)| &key[..] < StateKey::MODULE_END);
-            let reads = &mut DiskReads::default();
-            for runner in self.lane.runners() {
-                let own = runner.store.state().map_err(stopped)?;
-                for (key, value) in &changes {
-                    if takes_all || own.get(key, reads)? == old.get(key, reads)? {
-                        runner.store.change(key.clone(), value.clone()).map_err(stopped)?;
-                    }
-                }
-            }
-            Ok(())
-        })?;
-        if !is_complete {
-            return Err(incomplete("compaction has removed the changes of a rebuild"));
-        }
-        // The lanes were restarted, and an instance may remember old values.
-        self.lane.runners().for_each(Runner::restart);
-        Ok(())
-    }
-
     /// Continues at the commit whose decisions have this offset, with the state that the lane had before it.
     fn start_before(&mut self, decisions: Offset, csn: Csn, time: Timestamp) -> Result<(), Error> {
         let LaneReplay { job, id, .. } = self.lane;
@@ -255,6 +231,7 @@ impl<'a> InOrder<'a> {
         }
         if before.is_some_and(|before| before != stream.generation) {
             self.open.clear();
+            self.ahead = [Ahead::default(), Ahead::default()];
             for runner in self.lane.runners() {
                 runner.store.replace_state(scratch_state(&job.db));
             }
@@ -285,6 +262,11 @@ impl<'a> InOrder<'a> {
         let is_repeated = point < self.lane.position.attempt;
         let is_reported = is_selected && !is_repeated;
         let earlier = self.open.remove(&position).filter(|_| attempt.attempt > 1);
+        if !self.is_attempted_again(attempt) {
+            for ahead in &mut self.ahead {
+                ahead.remove(position);
+            }
+        }
         if is_last && is_repeated && self.is_stateless {
             return Ok(());
         }
@@ -335,6 +317,15 @@ impl<'a> InOrder<'a> {
             self.report(Subject::stored(position, timer.as_ref()), attempts, recorded)?;
         }
         Ok(())
+    }
+
+    /// Whether the lane retries or redrives the record or timer after this attempt.
+    fn is_attempted_again(&self, attempt: &RecordedAttempt<'_>) -> bool {
+        match attempt.decision {
+            Decision::Retried(_) => true,
+            Decision::DeadLettered(_) => self.redriven.contains_key(&attempt.position),
+            _ => false,
+        }
     }
 
     /// Prepares the first attempt at a record or timer, after what has to precede it.
@@ -390,6 +381,7 @@ impl<'a> InOrder<'a> {
         let RecordedAttempt { position, decision, .. } = *attempt;
         let is_last = !matches!(decision, Decision::Retried(_));
         let failure = self.misplaced_key(commit, attempt, stored);
+        let may_get_ahead = commit.offset < self.last_rebuild && self.is_attempted_again(attempt);
         self.lane.use_seeds_of(Some(commit.csn));
         for (index, (runner, run)) in self.lane.runners().zip(&mut attempts.runs).enumerate() {
             let input = runner.input_of(position.partition).filter(|_| !run.is_over());
@@ -405,7 +397,16 @@ impl<'a> InOrder<'a> {
             runner.store.set_commit(Some(commit.csn));
             runner.store.expect(Some(claim_check(decision)));
             runner.store.repeat_claims(RepeatedClaims::for_replay(attempt));
+            if may_get_ahead {
+                runner.store.watch_keys().map_err(stopped)?;
+            }
             run.attempt(runner, &mut call, failure.clone(), is_last)?;
+            if may_get_ahead {
+                let keys = runner.store.take_watched_keys().map_err(stopped)?;
+                if run.handled.as_ref().is_some_and(|handled| handled.decision == Decision::Done) {
+                    self.ahead[index].add(position, keys)?;
+                }
+            }
             runner.store.repeat_claims(RepeatedClaims::default());
             if let Some(clocks) = self.clocks.as_mut().filter(|_| index == 0) {
                 clocks.note_event_time(&call);

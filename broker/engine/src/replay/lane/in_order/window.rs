@@ -32,6 +32,8 @@ pub(super) struct Survey {
     pub(super) lowest: Vec<Option<Offset>>,
     /// The first [`REPLAY_REDRIVEN_MAX`] records that were redriven.
     pub(super) redriven: HashSet<RecordPosition>,
+    /// The offset of the last rebuild in `_decisions`; zero if there is none.
+    pub(super) last_rebuild: Offset,
 }
 
 impl Survey {
@@ -43,7 +45,8 @@ impl Survey {
     ) -> Result<Self, Error> {
         let inputs = &lane.inputs;
         let lowest = vec![None; inputs.len()];
-        let mut survey = Self { window: None, lowest, redriven: HashSet::new() };
+        let mut survey =
+            Self { window: None, lowest, redriven: HashSet::new(), last_rebuild: Offset::ZERO };
         let Some(from) = first_decision(job, id, lane)? else { return Ok(survey) };
         let mut history = History::new(&job.db, &job.runtime, id, from, Offset::ZERO);
         // For each range: the outcomes that are missing, and the offset after its highest attempt.
@@ -51,6 +54,9 @@ impl Survey {
             inputs.iter().map(|input| (input.from.distance_to(input.to), input.from)).collect();
         while let Some(commit) = history.next_commit(order.decisions_end)? {
             job.check()?;
+            if commit.decisions.is_rebuilt {
+                survey.last_rebuild = commit.offset;
+            }
             for (index, attempt) in (0..).zip(commit.decisions.attempts()) {
                 let RecordPosition { partition, offset } = attempt.position;
                 if attempt.is_redriven {
