@@ -1,10 +1,9 @@
 //! Human-readable diffs of a record's outcome.
 
-use logmill_model::HttpOutput;
-use logmill_wire::{ReplayDifference, ReplayOutput};
+use logmill_model::{Header, HttpOutput};
+use logmill_wire::{BytesJson, ReplayDifference, ReplayOutput};
+use serde::Serialize;
 use serde_json::Value;
-
-use crate::record_json::OutputJson;
 
 /// Maximum changed fields listed per value.
 const PARTS_MAX: usize = 20;
@@ -36,12 +35,38 @@ pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
     lines
 }
 
+/// An added or removed output. An HTTP request has its method and URL in place of a topic.
 fn shown(output: &ReplayOutput) -> String {
-    let json = serde_json::to_string(&OutputJson::from(output)).unwrap_or_default();
-    match output.topic.as_str() {
-        HttpOutput::TOPIC => format!("{} {json}", output.destination()),
-        _ => json,
+    let destination = output.destination();
+    let is_request = output.topic.as_str() == HttpOutput::TOPIC;
+    let is_in_destination = |header: &Header| {
+        is_request
+            && HttpOutput::is_reserved(header.name.as_str())
+            && destination.splitn(2, ' ').any(|part| part.as_bytes() == &header.value[..])
+    };
+    let headers = output.headers.iter().filter(|header| !is_in_destination(header));
+    let headers = headers.map(|header| (header.name.as_str(), BytesJson(header.value.clone())));
+    let headers = json(&headers.collect::<Vec<_>>());
+    let value = match output.value.as_deref().and_then(json_line) {
+        Some(line) => line.to_owned(),
+        None => json(&output.value.clone().map(BytesJson)),
+    };
+    if is_request {
+        return format!(r#"{destination} {{"body":{value},"headers":{headers}}}"#);
     }
+    let (topic, key) = (json(&destination), json(&output.key.clone().map(BytesJson)));
+    format!(r#"{{"topic":{topic},"key":{key},"value":{value},"headers":{headers}}}"#)
+}
+
+fn json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default()
+}
+
+/// The text of a value that is a JSON object or array on one line, and so needs no quotes.
+fn json_line(value: &[u8]) -> Option<&str> {
+    let text = std::str::from_utf8(value).ok()?;
+    let is_line = text.starts_with(['{', '[']) && !text.contains(char::is_control);
+    (is_line && serde_json::from_str::<Value>(text).is_ok()).then_some(text)
 }
 
 /// Lists the changed fields if both values are JSON, and otherwise both outputs in full.
@@ -90,7 +115,7 @@ fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{FailureReason, Offset, TimeDomain, Timestamp};
+    use logmill_model::{FailureReason, Offset, TimeDomain, Timestamp, TopicName};
     use logmill_wire::{Decision, ReplayOutcome, ReplayTimer, ReplayVerdict};
 
     use super::*;
@@ -130,6 +155,23 @@ mod tests {
         let line =
             format!(r#"m.timers/1, timer "t" of key "k" at {at} (event time): not fired → done"#);
         assert_eq!(lines(&difference), [line]);
+    }
+
+    #[test]
+    fn json_values_are_not_escaped_and_requests_have_no_topic() {
+        let mut after = outcome(Decision::Done, &[r#"{"a":"b"}"#, "{", "[1]"]);
+        let (method, url) = ("POST".to_owned(), "http://a/".to_owned());
+        let request = HttpOutput { method, url, ..HttpOutput::default() };
+        after.outputs[2].topic = TopicName::requests();
+        after.outputs[2].headers = request.into_output().headers;
+        assert_eq!(
+            shown(outcome(Decision::Done, &[]), after)[1..],
+            [
+                r#"    + {"topic":"out","key":null,"value":{"a":"b"},"headers":[]}"#,
+                r#"    + {"topic":"out","key":null,"value":"{","headers":[]}"#,
+                r#"    + POST http://a/ {"body":[1],"headers":[]}"#,
+            ]
+        );
     }
 
     #[test]
