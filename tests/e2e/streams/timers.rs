@@ -1,7 +1,7 @@
 //! Timers in processing time fire once, never early, and fail as records do.
 
 use logmill_client::{Offset, Timestamp};
-use logmill_tests::{Receiver, Reply, read_all, record, text};
+use logmill_tests::{Receiver, Reply, read_all, record, text, until};
 
 use super::fixture::{Fixture, GATED, MINUTE_MS, of_key, parked};
 
@@ -175,4 +175,49 @@ async fn an_endless_chain_of_timers_becomes_a_dead_letter() {
     fixture.send("in", record("tick", "delete t; delete n")).await;
     fixture.settled("s").await;
     assert!(fixture.entries("tick").await.is_empty());
+}
+
+#[tokio::test]
+async fn redriven_records_and_timers_see_the_current_time_in_an_idle_lane() {
+    let fixture = Fixture::start(&[("in", 1), ("unrelated", 1)]).await;
+    fixture.deploy_script("--on in --table gates --max-attempts 1").await;
+    fixture.send("in", record("record", "gate g; clock")).await;
+    fixture.send("in", record("timer", "timer t processing +0 gate g; clock")).await;
+    fixture.dead_letters(2).await;
+    fixture.send("gates", record("g", "")).await;
+    // The lane has copied the table, and has no more work.
+    fixture.ask("in", record("other", "say ready")).await;
+
+    for (offset, key) in ["record", "timer"].into_iter().enumerate() {
+        let last = read_all(&fixture.client, "out").await.pop().unwrap().append_ts;
+        let idle = until("the broker's clock has passed the lane's last run", async || {
+            let now = fixture.send("unrelated", record("k", "")).await.append_ts;
+            (now > last).then_some(now)
+        })
+        .await;
+        fixture.run(&format!("dlq redrive s --offset {offset}")).await.ok();
+        let seen = Timestamp(of_key(&fixture.outputs(offset + 2).await, key)[0].parse().unwrap());
+        assert!(seen >= idle, "{key}: {seen:?} {idle:?}");
+    }
+    let replay = fixture.run("replay s --from earliest").await.ok();
+    assert!(replay.stdout.contains("; 0 differences"), "{replay}");
+}
+
+#[tokio::test]
+async fn the_entries_that_became_due_during_a_pause_precede_a_redriven_timer() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script("--on in --table gates --max-attempts 1").await;
+    let scripts =
+        ["timer t processing +0 gate g; get e; count n", ORDER, "set e v processing +700000"];
+    let start =
+        fixture.send_all("in", scripts.map(|script| record("k", script))).await[0].append_ts;
+    fixture.dead_letters(1).await;
+    fixture.settled("s").await;
+    fixture.run("module pause s").await.ok();
+    fixture.send("gates", record("g", "")).await;
+    fixture.run("dlq redrive s").await.ok();
+
+    let fixture = fixture.restart_at(start.plus_ms(20 * MINUTE_MS)).await;
+    fixture.run("module resume s").await.ok();
+    assert_eq!(fixture.outputs(3).await, ["k timeout", "k e=-", "k n=1"]);
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Csn, EventTime, Offset, PartitionId, Timestamp};
-use logmill_state::delivery::{InputOffset, LaneDelivery as _};
+use logmill_state::delivery::{Delivery, InputOffset, LaneDelivery as _};
 use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
 
@@ -46,6 +46,21 @@ pub(super) struct NewBatches {
     pub(super) inputs: Vec<Unread>,
     /// The `end` of each input includes all commits up to this one.
     pub(super) cut: Csn,
+}
+
+impl NewBatches {
+    /// Whether each input has its next batch here, or is read to its end.
+    pub(super) fn is_known(&self, deliveries: &[Delivery]) -> bool {
+        self.inputs.iter().zip(deliveries).all(|(unread, delivery)| {
+            !unread.batches.is_empty() || delivery.cursor().next >= unread.end
+        })
+    }
+
+    /// The earliest append time among the next batches of the inputs.
+    pub(super) fn oldest_append_ts(&self) -> Option<Timestamp> {
+        let fronts = self.inputs.iter().filter_map(|unread| unread.batches.front());
+        fronts.map(|batch| batch.stored.envelope.append_ts).min()
+    }
 }
 
 pub(super) struct Unread {

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use itertools::Itertools as _;
 use logmill_log::StoredBatch;
-use logmill_model::{LaneId, Offset, Timestamp};
+use logmill_model::{Clocks, LaneId, Offset, Timestamp};
 use logmill_state::delivery::{
     Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement,
 };
@@ -18,6 +18,7 @@ use super::records::OpenBatch;
 use super::{Blocker, Run, record_info};
 use crate::lanes::call::Call;
 use crate::lanes::read::{Batches, DueRecord, NewBatch, NewBatches};
+use crate::lanes::store::DueEntry;
 use crate::lanes::stream::TIMERS;
 use crate::limits::{IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::in_flight::{InFlightRanges, RUN_SLOTS, Slot};
@@ -39,6 +40,8 @@ pub(in crate::lanes) struct RunOrder {
     due_batches: Vec<StoredBatch>,
     /// The batch of the last due record, by its index.
     open_due: Option<(usize, OpenBatch)>,
+    /// The last redriven record that has let a backlog of due entries go first.
+    behind_backlog: Option<InputOffset>,
     /// `None` if the run handles only due records.
     new: Option<NewBatches>,
     /// The batch of the next new record, and its input.
@@ -100,18 +103,16 @@ impl Run {
             return Ok(None);
         };
         let key_clocks = self.stream.as_ref().and_then(|_| self.deliveries.key_clocks(at));
-        let clocks =
-            self.stream.as_ref().map(|stream| key_clocks.unwrap_or(stream.progress.clocks));
-        if let Some(clocks) = clocks.filter(|_| at.input != TIMERS) {
-            // A redriven record has the lane's clocks. It lets a backlog of timers go first, which would
-            // otherwise all be held.
-            if key_clocks.is_none() && self.order.new.is_some() && self.has_entry_backlog(clocks) {
-                self.order.due.pop_front();
-                return Ok(None);
-            }
-            if let Some(entry) = self.next_entry_before(&parked, clocks)? {
-                return self.take_entry(entry, clocks);
-            }
+        // A redriven record or timer has the lane's clocks, unless parked records hold those of its key.
+        let has_lane_clocks = self.stream.is_some() && key_clocks.is_none();
+        if has_lane_clocks && let Some(entry) = self.catch_up(at)? {
+            return self.take_entry(entry, self.lane_clocks().unwrap_or_default());
+        }
+        let clocks = key_clocks.or(self.lane_clocks());
+        if let Some(clocks) = clocks.filter(|_| has_lane_clocks || at.input != TIMERS)
+            && let Some(entry) = self.next_entry_before(&parked, clocks)?
+        {
+            return self.take_entry(entry, clocks);
         }
         self.order.due.pop_front();
         let open = match self.order.open_due.take_if(|(index, _)| *index == batch) {
@@ -133,12 +134,36 @@ impl Run {
         Ok(Some(self.context.with_clocks(call, clocks.unwrap_or_default())))
     }
 
+    /// Advances the clocks before a redriven record or timer, since those of an idle lane are as old as its
+    /// last run. Returns the next due entry of another key: a backlog of them would otherwise all be held.
+    fn catch_up(&mut self, redriven: InputOffset) -> Result<Option<DueEntry>, Blocker> {
+        let Some(new) = &self.order.new else { return Ok(None) };
+        if new.is_known(&self.deliveries) {
+            self.advance_processing_time(new.oldest_append_ts());
+        }
+        self.advance_watermark();
+        let Some(clocks) = self.lane_clocks().filter(|clocks| self.has_entry_backlog(*clocks))
+        else {
+            return Ok(None);
+        };
+        // Earlier calls of this run may have freed keys, whose held entries precede their other ones.
+        if self.order.behind_backlog.replace(redriven) != Some(redriven) {
+            self.release_entries();
+        }
+        self.next_entry(clocks)
+    }
+
+    /// The clocks of a stream module's lane.
+    fn lane_clocks(&self) -> Option<Clocks> {
+        self.stream.as_ref().map(|stream| stream.progress.clocks)
+    }
+
     /// Takes one step among the new records and the due entries. Returns `None` if it has led to no call.
     fn step_new(&mut self) -> Result<Option<Call>, Blocker> {
         if self.order.open.is_none() && !self.order.is_past_new {
             self.open_next()?;
         }
-        let clocks = self.stream.as_ref().map(|stream| stream.progress.clocks);
+        let clocks = self.lane_clocks();
         if let Some(clocks) = clocks
             && let Some(entry) = self.next_entry(clocks)?
         {
@@ -176,13 +201,12 @@ impl Run {
 
     /// Opens the next batch, if it is known to be next, and advances the clocks to it.
     fn open_next(&mut self) -> Result<(), Blocker> {
-        let Some(NewBatches { inputs, cut }) = &self.order.new else { return Ok(()) };
-        let is_known = inputs.iter().zip(&self.deliveries).all(|(unread, delivery)| {
-            !unread.batches.is_empty() || delivery.cursor().next >= unread.end
-        });
+        let Some(new) = &self.order.new else { return Ok(()) };
+        let NewBatches { inputs, cut } = new;
+        let is_known = new.is_known(&self.deliveries);
+        let oldest = new.oldest_append_ts();
         let fronts = inputs.iter().enumerate();
         let fronts = fronts.filter_map(|(input, unread)| Some((input, &**unread.batches.front()?)));
-        let oldest = fronts.clone().map(|(_, batch)| batch.stored.envelope.append_ts).min();
         // After the cut, a partition that was not read may have an earlier commit.
         let next =
             self.choose(fronts.filter(|(_, batch)| is_known && batch.stored.envelope.csn <= *cut));

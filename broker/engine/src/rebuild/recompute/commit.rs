@@ -224,6 +224,10 @@ impl<'a> RepeatedCommit<'a> {
         let stored = lane.history.record(self.commit, attempt)?;
         if attempt.is_redriven {
             if let Some(key) = stored.as_ref().and_then(|stored| stored.record.key.as_deref()) {
+                // The lane has removed the entries that expired by the clocks of a redriven timer.
+                if !lane.parked.holds(holder(key)) {
+                    self.runner.next_timer_of(Keys::Only(key), clocks)?;
+                }
                 lane.parked.follow(key, self.commit, attempt);
             }
             if !is_handled(attempt) {

@@ -352,7 +352,7 @@ impl<'a> InOrder<'a> {
         let Some(clocks) = attempt.clocks else { return Ok(attempts) };
         let now = commit.time(stored);
         match (timer, key) {
-            // A redriven timer precedes those that are due, but the lane has removed the expired entries.
+            // A redriven timer may precede those that are due, but the lane has removed the expired entries.
             (Some(_), Some(key)) if attempt.is_redriven => {
                 for runner in self.lane.runners() {
                     runner.next_timer_of(Keys::Only(key), clocks)?;
