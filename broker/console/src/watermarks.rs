@@ -8,6 +8,8 @@ use crate::text;
 
 /// Lanes that are shown: stalled ones first, then those with the lowest watermark.
 const LANES_MAX: usize = 50;
+/// A processing time that is this close to the broker's clock has no lag: the two are not read at once.
+const CURRENT_MS: u64 = 1000;
 
 /// The section of a deployment's page about its lanes. It is displayed as HTML.
 #[derive(Template)]
@@ -49,7 +51,7 @@ impl Watermarks {
             Row {
                 watermark: Cell::from_clock(lane.watermark, now),
                 event_timer: Cell::from_timer(lane.next_event_timer, event_clock),
-                processing_time: Cell::from_clock(lane.processing_time, now),
+                processing_time: Cell::from_processing_time(lane.processing_time, now),
                 processing_timer: Cell::from_timer(lane.next_processing_timer, Some(now)),
                 lane,
             }
@@ -71,6 +73,13 @@ impl Cell {
         Self::new(clock, note)
     }
 
+    fn from_processing_time(clock: Option<Timestamp>, now: Timestamp) -> Self {
+        match clock {
+            Some(at) if at.0.abs_diff(now.0) < CURRENT_MS => Self::new(clock, "current".to_owned()),
+            _ => Self::from_clock(clock, now),
+        }
+    }
+
     fn from_timer(due: Option<Timestamp>, clock: Option<Timestamp>) -> Self {
         let note = match (due, clock) {
             (None, _) => String::new(),
@@ -83,5 +92,16 @@ impl Cell {
 
     fn new(time: Option<Timestamp>, note: String) -> Self {
         Self { time: time.as_ref().map_or_else(|| "–".to_owned(), text::time), note }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_processing_time_lags_only_by_a_second_or_more() {
+        let note = |at| Cell::from_processing_time(Some(Timestamp(at)), Timestamp(60_000)).note;
+        assert_eq!([59_990, 60_010, 20_000].map(note), ["current", "current", "lag 40 seconds"]);
     }
 }

@@ -195,6 +195,7 @@ async fn redriven_records_and_timers_see_the_current_time_in_an_idle_lane() {
             (now > last).then_some(now)
         })
         .await;
+        fixture.described("s", |found| found.stream_lanes[0].processing_time >= Some(idle)).await;
         fixture.run(&format!("dlq redrive s --offset {offset}")).await.ok();
         let seen = Timestamp(of_key(&fixture.outputs(offset + 2).await, key)[0].parse().unwrap());
         assert!(seen >= idle, "{key}: {seen:?} {idle:?}");

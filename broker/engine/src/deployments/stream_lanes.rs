@@ -63,6 +63,11 @@ impl Deployments {
         let cursors = BTreeMap::from_iter(self.db.views.lanes_of(record.id));
         let timed = cursors.iter().filter(|(_, cursor)| cursor.record.event_ts.is_some());
         let timed_lanes = BTreeSet::from_iter(timed.map(|(id, _)| stream.lane_of(id.source.index)));
+        let now = self.db.clock.now();
+        let unread = cursors
+            .iter()
+            .filter(|(id, cursor)| cursor.record.next < self.db.log.end_offset(id.source));
+        let behind = BTreeSet::from_iter(unread.map(|(id, _)| stream.lane_of(id.source.index)));
         let mut writers = BTreeMap::<TopicId, Holder>::new();
         let mut holder = |source: PartitionId| {
             let cursor = cursors.get(&LaneId { deployment: record.id, source })?;
@@ -85,8 +90,16 @@ impl Deployments {
         for home in catalog.lanes(record.id, [&stream.timers]) {
             let progress = cursors.get(&home).and_then(|cursor| cursor.record.stream.as_deref());
             let clocks = progress.map(|progress| progress.clocks).unwrap_or_default();
-            let status = running.as_ref().and_then(|running| running.lane_status(home)?.stream);
+            let status = running.as_ref().and_then(|running| running.lane_status(home));
             let status = status.unwrap_or_default();
+            // A lane without work commits nothing, but its next call sees the current time.
+            let is_current = record.state == DesiredState::Running
+                && status.stream.is_some()
+                && status.waiting.is_none()
+                && !behind.contains(&home.source.index);
+            let processing =
+                if is_current { clocks.processing.max(now) } else { clocks.processing };
+            let status = status.stream.unwrap_or_default();
             let timer_lags = TimeDomain::ALL.into_iter().filter_map(|domain| {
                 Some(status.next_due[domain as usize]?.ms_until(clocks.get(domain)))
             });
@@ -98,7 +111,7 @@ impl Deployments {
             lanes.push(StreamLaneDescription {
                 lane: home.source.index,
                 watermark: moved(clocks.watermark).filter(|_| !stream.event_time.is_none()),
-                processing_time: moved(clocks.processing),
+                processing_time: moved(processing),
                 state_bytes: store.as_ref().map(|store| store.lane(home.source).bytes()),
                 is_stalled: held.as_ref().is_some_and(|holder| holder.is_stalled),
                 watermark_held_by: held.map(|holder| holder.cause),

@@ -309,7 +309,8 @@ pub struct StreamLaneDescription {
     pub lane: u32,
     /// Its committed watermark; None until it has moved, and without event time.
     pub watermark: Option<Timestamp>,
-    /// Its committed processing time; None before its first commit.
+    /// Its processing time: the current time while it runs and has no unread records, and otherwise the
+    /// committed one, which is None before its first commit.
     pub processing_time: Option<Timestamp>,
     /// The size of its state as it counts towards the limit, in bytes; None until the state is loaded.
     pub state_bytes: Option<u64>,
