@@ -208,7 +208,7 @@ async fn long_values_of_dead_letters_are_truncated_in_text_output() {
     broker.described("c", |status| status.counts.dead_lettered == 2).await;
     let shown = broker.run("dlq show c").await.ok().stdout;
     assert!(shown.len() < 1000 && shown.contains("xx… (10.0 KiB; -o json shows all)"), "{shown}");
-    assert!(shown.contains("  failed again 20"), "{shown}");
+    assert!(shown.contains("  first failed 20"), "{shown}");
     let whole: Value = broker.json("dlq show c").await;
     assert_eq!(whole["value"], value);
 }

@@ -222,3 +222,20 @@ async fn the_entries_that_became_due_during_a_pause_precede_a_redriven_timer() {
     fixture.run("module resume s").await.ok();
     assert_eq!(fixture.outputs(3).await, ["k timeout", "k e=-", "k n=1"]);
 }
+
+#[tokio::test]
+async fn the_latest_failure_of_a_dead_letter_is_shown_first() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script("--on in --table gates --max-attempts 1").await;
+    fixture.send("in", record("k", "gate g")).await;
+    fixture.dead_letters(1).await;
+    fixture.send("gates", record("g", "reject")).await;
+    fixture.run("dlq redrive s").await.ok();
+    // The JSON fields and the filter have the first failure.
+    assert_eq!(fixture.dead_letters(2).await.0, ["retry: gate g"]);
+    let shown = fixture.run("dlq show s --reason retry").await.ok().stdout;
+    assert!(shown.lines().next().unwrap().contains("  rejected after 1 attempt"), "{shown}");
+    assert!(shown.contains("by s version 1: retry after 1 attempt"), "{shown}");
+    let listed = fixture.run("dlq ls").await.ok().stdout;
+    assert!(listed.contains("1 rejected (first: retry)"), "{listed}");
+}

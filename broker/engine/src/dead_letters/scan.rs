@@ -128,11 +128,15 @@ impl Dlq {
                 .views
                 .dead_letters()
                 .status(RecordPosition { partition: self.partition, offset });
+            let reason = provenance.reason.clone();
+            let latest = provenance.latest();
+            let latest_reason = Some(latest.reason).filter(|latest| *latest != reason);
             into.push(DeadLetterSummary {
                 offset,
                 status,
-                reason: provenance.reason,
-                source: provenance.source,
+                reason,
+                latest_reason,
+                source: latest.source,
             });
         }
         end

@@ -24,8 +24,11 @@ pub struct DeadLetterSummary {
     pub offset: Offset,
     /// Its status.
     pub status: DeadLetterStatus,
-    /// Why the record failed.
+    /// Why the record failed first.
     pub reason: String,
+    /// Why it failed after its last redrive, if that is another reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latest_reason: Option<String>,
     /// The position of the record.
     pub source: RecordSource,
 }

@@ -16,7 +16,11 @@ struct Summary {
     deployment: DeploymentName,
     topic: TopicName,
     open: u64,
+    /// By the reason of the first failure, which `--reason` selects.
     reasons: BTreeMap<String, u64>,
+    /// By the reason of the latest failure, followed by that of the first if it differs.
+    #[serde(skip)]
+    labels: BTreeMap<String, u64>,
 }
 
 pub(super) async fn run(session: &mut Session) -> Result<()> {
@@ -26,6 +30,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
     deployments.retain(|deployment| deployment.world.has_lanes());
     for deployment in deployments.into_iter().map(|deployment| deployment.name) {
         let mut reasons = BTreeMap::new();
+        let mut labels = BTreeMap::new();
         let mut selection =
             match Selection::open(admin.clone(), &deployment, Filter::default()).await {
                 Err(error)
@@ -40,14 +45,19 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
             };
         while let Some((_, dead_letters)) = selection.next().await? {
             for dead_letter in dead_letters {
+                let label = match &dead_letter.latest_reason {
+                    Some(latest) => format!("{latest} (first: {})", dead_letter.reason),
+                    None => dead_letter.reason.clone(),
+                };
+                *labels.entry(label).or_insert(0) += 1;
                 *reasons.entry(dead_letter.reason).or_insert(0) += 1;
             }
         }
         let open = reasons.values().sum();
-        summaries.push(Summary { deployment, topic: selection.topic, open, reasons });
+        summaries.push(Summary { deployment, topic: selection.topic, open, reasons, labels });
     }
     session.output.list(&summaries, &["deployment", "topic", "open", "reasons"], |summary| {
-        let reasons = summary.reasons.iter().map(|(why, count)| format!("{count} {why}"));
+        let reasons = summary.labels.iter().map(|(why, count)| format!("{count} {why}"));
         row![summary.deployment, summary.topic, summary.open, reasons.format(", ")]
     })
 }

@@ -56,22 +56,37 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
         return output.json(&record);
     }
     let ConsumedRecord { partition, offset, .. } = consumed;
-    let DeadLetter { reason, detail, source, deployment, version, .. } = cause;
-    let at = format_time(cause.last_failed_ts);
+    let DeadLetter { reason, detail, source, deployment, attempts, last_failed_ts, .. } =
+        cause.clone().latest();
+    let last = cause.history.last().and_then(|entry| LaterFailure::parse(entry));
+    let version = last.as_ref().map_or(cause.version, |last| last.version);
+    let at = format_time(last_failed_ts);
     let status = match status {
         DeadLetterStatus::Open => String::new(),
         status => format!("{}: ", status.as_str()),
     };
-    let failure = format!("{reason} after {}: {detail}", counted(cause.attempts, "attempt"));
+    let failure = format!("{reason} after {}: {detail}", counted(attempts, "attempt"));
     output.block(format_args!("{topic}/{partition}@{offset}  {at}  {status}{failure}"))?;
     let source = format!("{}/{}@{}", source.topic, source.partition, source.offset);
     output
         .text(format_args!("  source {source}, dead-lettered by {deployment} version {version}"))?;
-    for later in &cause.history {
+    for later in cause.history.iter().rev().skip(usize::from(last.is_some())) {
         output.block(format_args!("  {}", later_failure(later)))?;
+    }
+    if last.is_some() {
+        output.block(format_args!("  {}", first_failure(cause)))?;
     }
     let record = DeadLetter::original(&consumed.record);
     output.text(format_args!("  {}", record_text::excerpt(&record)))
+}
+
+fn first_failure(cause: &DeadLetter) -> String {
+    let DeadLetter { reason, detail, deployment, version, .. } = cause;
+    let at = format_time(cause.last_failed_ts);
+    let attempts = counted(cause.attempts, "attempt");
+    format!(
+        "first failed {at} by {deployment} version {version}: {reason} after {attempts}: {detail}"
+    )
 }
 
 fn later_failure(entry: &str) -> String {
