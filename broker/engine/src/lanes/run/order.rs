@@ -108,7 +108,7 @@ impl Run {
         if has_lane_clocks && let Some(entry) = self.catch_up(at)? {
             return self.take_entry(entry, self.lane_clocks().unwrap_or_default());
         }
-        let clocks = key_clocks.or(self.lane_clocks());
+        let clocks = key_clocks.or_else(|| self.lane_clocks());
         if let Some(clocks) = clocks.filter(|_| has_lane_clocks || at.input != TIMERS)
             && let Some(entry) = self.next_entry_before(&parked, clocks)?
         {
