@@ -16,7 +16,7 @@ struct Summary {
     deployment: DeploymentName,
     topic: TopicName,
     open: u64,
-    /// By the reason of the first failure, which `--reason` selects.
+    /// By the reason of the first failure, which `logmill dlq show --reason` selects.
     reasons: BTreeMap<String, u64>,
     /// By the reason of the latest failure, followed by that of the first if it differs.
     #[serde(skip)]
