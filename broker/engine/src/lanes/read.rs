@@ -147,10 +147,8 @@ impl Lane {
     /// Reads the parked records that are due, and new ones if they may be handled.
     pub(super) async fn read(&mut self, due: &[InputOffset]) -> Flow<Batches> {
         let mut batches = self.read_due(due).await?;
-        // A single-record run prefers the due record.
-        let is_enough = self.records_max == 1 && batches.has_due();
-        // Settling due records may make room.
-        if !is_enough && (self.drivers.has_room() || batches.has_due()) {
+        // Settling due records may make room. A redriven record also needs the new ones for its clocks.
+        if self.drivers.has_room() || batches.has_due() {
             batches.new = Some(self.read_new().await?);
         }
         // Last, so that a record finds the rows that were written before it.

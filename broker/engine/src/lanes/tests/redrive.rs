@@ -1,12 +1,15 @@
 //! Redriven dead letters are handled in order, once, as the original records.
 
 use logmill_model::{Header, Timestamp};
+use logmill_state::clock::Clock;
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::{RedriveCandidate, RedriveOutcome};
 use logmill_state::internal::RecordPosition;
 use logmill_state::seed::key_hash;
+use logmill_state::testing::MockClock;
 use logmill_wire::DeadLetterStatus;
 
+use super::streams::{prepare_inputs, stream_lane};
 use super::*;
 use crate::lanes::redrive::redrive;
 use crate::limits::HOPS_MAX;
@@ -471,5 +474,49 @@ async fn a_redrive_adds_no_hop_to_a_record() {
     assert!(all_accepted(&bench.redrive(&bench.open_dead_letters()).await.unwrap()));
     bench.drain(&module(healthy), 2).await;
     assert_eq!((outputs(&bench), hops(OUT)), (vec![0], vec![HOPS_MAX + 1]));
+    bench.close().await;
+}
+
+/// A stream module that either rejects each record, or outputs the processing time.
+#[derive(Clone, Copy)]
+struct ReportsTime {
+    rejects: bool,
+}
+
+impl Handler for ReportsTime {
+    fn handle(&mut self, _: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
+        let now = call.state.unwrap().lock().clocks().processing;
+        Ok(Called::Verdict(match self.rejects {
+            true => Verdict::DeadLetter("bad".into()),
+            false => Verdict::Done(vec![output(now.0, 0)]),
+        }))
+    }
+}
+
+impl HandlerFactory for ReportsTime {
+    fn instantiate(&self, _: CallContext<'_>) -> Result<Box<dyn Handler>, Failure> {
+        Ok(Box::new(*self))
+    }
+}
+
+#[tokio::test]
+async fn a_run_of_a_single_redriven_record_has_the_current_clocks() {
+    let mock_clock = MockClock::new();
+    let bench = Bench::open_at(&MemoryStore::default(), Clock::new(Box::new(mock_clock.clone())));
+    prepare_inputs(&bench).await;
+    bench.add_keyed(1).await;
+    let lane = stream_lane(&bench, ReportsTime { rejects: true });
+    bench.run_lane(lane, 1).await;
+
+    mock_clock.advance(60_000);
+    let redriven_ts = mock_clock.now();
+    bench.redrive(&bench.dead_letters()).await.unwrap();
+    mock_clock.advance(1_000);
+    let mut lane = stream_lane(&bench, ReportsTime { rejects: false });
+    lane.records_max = 1;
+    bench.run_lane_until(lane, |cursor| cursor.record.counts.done == 1).await;
+    let value = bench.read(OUT).pop().unwrap().value.unwrap();
+    let (seen, _) = std::str::from_utf8(&value).unwrap().split_once('.').unwrap();
+    assert!(Timestamp(seen.parse().unwrap()) >= redriven_ts, "{seen} {redriven_ts:?}");
     bench.close().await;
 }

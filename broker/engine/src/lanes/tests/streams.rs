@@ -85,8 +85,8 @@ fn input(source: PartitionId) -> LaneId {
     LaneId { source, ..LANE }
 }
 
-/// Writes records that are slightly out of order to two sources, each in a batch of its own.
-async fn prepare(bench: &Bench, seed: u64) {
+/// Creates the topics and cursors of a [`stream_lane`].
+pub(super) async fn prepare_inputs(bench: &Bench) {
     bench.prepare(0).await;
     for (name, source) in [("more", MORE), ("timers", HOME)] {
         bench.create(name, source.topic).await;
@@ -94,6 +94,11 @@ async fn prepare(bench: &Bench, seed: u64) {
             CursorsRecord::Cursor(input(source), Some(LaneCursor::new(1, Offset(0)).record));
         bench.append(PartitionId::CURSORS, &[cursor.encode()]).await;
     }
+}
+
+/// Writes records that are slightly out of order to two sources, each in a batch of its own.
+async fn prepare(bench: &Bench, seed: u64) {
+    prepare_inputs(bench).await;
     let record = |key: String, time| Record {
         key: Some(key.into()),
         create_ts: Timestamp(time),
@@ -109,7 +114,7 @@ async fn prepare(bench: &Bench, seed: u64) {
     }
 }
 
-fn stream_lane(bench: &Bench, module: Windows) -> Lane {
+pub(super) fn stream_lane(bench: &Bench, module: impl HandlerFactory + 'static) -> Lane {
     let spec = StreamSpec {
         lanes: 1,
         timers: "timers".parse().unwrap(),
