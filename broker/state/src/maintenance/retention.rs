@@ -111,7 +111,10 @@ impl Retention {
             if let Some(timers) = version.settings.timers().and_then(|topic| catalog.topic(topic)) {
                 rules.extend(self.timers_rules(db, deployment, timers, now));
             }
-            let on = version.settings.inputs().filter_map(|topic| catalog.topic(topic));
+            let versions = catalog.stored_versions(name);
+            let inputs = versions.flat_map(|(_, version)| version.settings.inputs());
+            let inputs = inputs.chain(&deployment.former_inputs.topics).collect::<HashSet<_>>();
+            let on = inputs.into_iter().filter_map(|topic| catalog.topic(topic));
             let since = version.settings.stream().map(|_| db.state_since_of(deployment.id));
             rules.extend(self.decisions_rule(deployment, on.map(|topic| &**topic), since, now));
             rules.extend(self.requests_rule(db, deployment, now));
@@ -163,8 +166,9 @@ impl Retention {
         timers.partition_ids().filter_map(rule).collect()
     }
 
-    /// Decisions are kept as long as the records and timers that they are about. A stream module's are also
-    /// kept `since` the start of its state history: its lanes copy tables before their first record.
+    /// Decisions are kept as long as the records and timers that they are about, also those in the sources
+    /// of earlier versions. A stream module's are also kept `since` the start of its state history: its
+    /// lanes copy tables before their first record.
     fn decisions_rule<'a>(
         &mut self,
         deployment: &DeploymentRecord,

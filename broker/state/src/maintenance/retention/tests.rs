@@ -300,10 +300,13 @@ fn consumer(window_ms: u64) -> [Record; 2] {
     deployment(name, settings)
 }
 
+fn version(settings: DeploymentSpec) -> VersionRecord {
+    let digest = Some(ModuleDigest([7; 32]));
+    VersionRecord { digest, settings, created_ts: Timestamp(0), note: None, records: 0 }
+}
+
 /// The catalog records of deployment 3.
 fn deployment(name: DeploymentName, settings: DeploymentSpec) -> [Record; 2] {
-    let digest = Some(ModuleDigest([7; 32]));
-    let created_ts = Timestamp(0);
     let deployment = DeploymentRecord {
         id: DeploymentId(3),
         world: World::Consumer,
@@ -318,10 +321,9 @@ fn deployment(name: DeploymentName, settings: DeploymentSpec) -> [Record; 2] {
         owner: None,
         former_inputs: logmill_model::internal::FormerInputs::default(),
     };
-    let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
     [
         CatalogRecord::Deployment(name.clone(), Some(deployment)).encode(),
-        CatalogRecord::Version(name, 1, Some(version)).encode(),
+        CatalogRecord::Version(name, 1, Some(version(settings))).encode(),
     ]
 }
 
@@ -349,6 +351,34 @@ fn claims_older_than_their_window_are_removed_permanently() {
         bench.close().await;
         let bench = Bench::open(&storage, &mock_clock);
         assert_eq!((start(&bench), bench.db.log.end_offset(claims)), (Offset(16), Offset(20)));
+        bench.close().await;
+    });
+}
+
+#[test]
+fn decisions_are_kept_as_long_as_the_records_of_an_earlier_versions_source() {
+    run(async {
+        let mock_clock = MockClock::new();
+        let bench = Bench::open(&FaultyStorage::new(), &mock_clock);
+        let policy = TopicPolicy { retention_time_ms: Some(10_000), ..TopicPolicy::default() };
+        bench.set(policy).await;
+        let name: DeploymentName = "c".parse().unwrap();
+        let mut settings = DeploymentSpec::new(&name, World::Consumer);
+        settings.on = vec!["t".parse().unwrap()];
+        let earlier = CatalogRecord::Version(name.clone(), 0, Some(version(settings.clone())));
+        settings.on = vec!["other".parse().unwrap()];
+        bench.append(PartitionId::CATALOG, &deployment(name, settings)).await;
+        bench.append(PartitionId::CATALOG, &[earlier.encode()]).await;
+        let decisions = PartitionId::decisions_of(DeploymentId(3)).unwrap();
+        bench.produce(10).await;
+        bench.append(decisions, &[Record::default()]).await;
+        for start in [0, 1] {
+            mock_clock.advance(6_000);
+            // Decisions follow their records in the next pass.
+            bench.pass().await;
+            bench.pass().await;
+            assert_eq!(bench.db.log.start_offset(decisions), Offset(start));
+        }
         bench.close().await;
     });
 }
