@@ -165,6 +165,9 @@ async fn only_an_administrator_sees_a_source_in_a_deleted_topic() {
     let broker = Broker::start(PROGRAM).await;
     let component = guest("scripted").await;
     broker.deploy("m", World::Consumer, &component, "--on old --out out --from earliest").await;
+    // Retention keeps only the decisions that are as new as the oldest record of a source that exists.
+    broker.create_topic("new", 1).await;
+    send(&broker, "new", "other", "0 drop").await;
     send(&broker, "old", "k", "0 done").await;
     broker.described("m", |module| module.counts.done == 1).await;
     let reader = broker.with_token("reader", "--allow consume").await;
