@@ -223,6 +223,30 @@ async fn a_redriven_record_counts_once_before_or_after_a_rebuild() {
 }
 
 #[tokio::test]
+async fn a_record_that_awaits_a_retry_during_a_rebuild_counts_once() {
+    let broker = start(Setup::default()).await;
+    produce(&broker, "0", &["0 count a"]).await;
+    deploy(&broker, "--config step=x --max-attempts 10000 --backoff fixed:50ms").await;
+    broker.logmill(&["produce", "in", "1 count a", "--partition", "0"]).await.ok();
+    broker.described("r", |found| found.lanes[0].parked == 1).await;
+    // The pause keeps the record parked until the state is replaced.
+    broker.deploy("r", World::Consumer, &guest("stateful").await, "--config step=1 --paused").await;
+    broker.run("module rebuild r --yes").await.ok();
+    assert_eq!(broker.describe("r").await.lanes[0].parked, 1);
+    assert_eq!(state(&broker).await, "in/0  a  1\n");
+
+    broker.run("module resume r").await.ok();
+    produce(&broker, "0", &["2 count a"]).await;
+    assert_eq!(state(&broker).await, "in/0  a  3\n");
+    assert_unchanged(&broker).await;
+    // In a replay, the record succeeds before the swap. Only the first record had a wrong output.
+    for (from, differences) in [("1", "; 0 differences"), ("earliest", "; 1 difference")] {
+        let replay = broker.run(&format!("replay r --partition 0 --from {from}")).await;
+        assert!(replay.stdout.contains(differences), "{replay}");
+    }
+}
+
+#[tokio::test]
 async fn a_replay_from_after_a_swap_begins_with_the_rebuilt_state() {
     let broker = start(Setup::default()).await;
     produce(&broker, "0", &["0 count a"]).await;
