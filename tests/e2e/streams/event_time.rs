@@ -142,6 +142,16 @@ async fn idle_partitions_and_lanes_do_not_hold_the_watermark() {
 }
 
 #[tokio::test]
+async fn the_reported_watermark_advances_while_all_lanes_are_idle() {
+    let fixture = Fixture::start(&[("in", 2)]).await;
+    fixture.deploy_script(&format!("--on in --lanes 2 {TIMED} --idle 50ms")).await;
+    fixture.ask("in", timed("k", MINUTE_MS, "say ready")).await;
+    // No timer and no downstream module makes the lanes commit their watermarks.
+    let first = watermark(&fixture.described("s", |found| watermark(found) > MINUTE_MS).await);
+    fixture.described("s", |found| watermark(found) > first + 200).await;
+}
+
+#[tokio::test]
 async fn nothing_is_late_behind_a_module_that_changes_keys() {
     let fixture = Fixture::start(&[("in", 2), ("mid", 2), ("gates", 1)]).await;
     let flags = format!("--on in --out mid {TIMED} {GATED} --backoff fixed:5ms");

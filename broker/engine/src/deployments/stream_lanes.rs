@@ -92,7 +92,7 @@ impl Deployments {
             let clocks = progress.map(|progress| progress.clocks).unwrap_or_default();
             let status = running.as_ref().and_then(|running| running.lane_status(home));
             let status = status.unwrap_or_default();
-            // A lane without work commits nothing, but its next call sees the current time.
+            // A lane without work commits nothing, but its clocks advance.
             let is_current = record.state == DesiredState::Running
                 && status.stream.is_some()
                 && status.waiting.is_none()
@@ -100,6 +100,8 @@ impl Deployments {
             let processing =
                 if is_current { clocks.processing.max(now) } else { clocks.processing };
             let status = status.stream.unwrap_or_default();
+            let idle_watermark = status.idle_watermark.filter(|_| is_current);
+            let watermark = clocks.watermark.max(idle_watermark.unwrap_or_default());
             let timer_lags = TimeDomain::ALL.into_iter().filter_map(|domain| {
                 Some(status.next_due[domain as usize]?.ms_until(clocks.get(domain)))
             });
@@ -110,7 +112,7 @@ impl Deployments {
             let moved = |time: Timestamp| Some(time).filter(|time| *time > Timestamp::ZERO);
             lanes.push(StreamLaneDescription {
                 lane: home.source.index,
-                watermark: moved(clocks.watermark).filter(|_| !stream.event_time.is_none()),
+                watermark: moved(watermark).filter(|_| !stream.event_time.is_none()),
                 processing_time: moved(processing),
                 state_bytes: store.as_ref().map(|store| store.lane(home.source).bytes()),
                 is_stalled: held.as_ref().is_some_and(|holder| holder.is_stalled),

@@ -32,7 +32,8 @@ impl Lane {
             .map(|(_, unread)| unread.start.distance_to(unread.end))
             .sum();
         let next_due = self.store.due.next_times().map(|at| at.filter(|at| *at > Timestamp::ZERO));
-        let mut status = StreamStatus { next_due, table_lag, watermark_holder: None };
+        let mut status = StreamStatus { next_due, table_lag, ..StreamStatus::default() };
+        let accepts_new = self.accepts_new();
         if let Some(watermarks) =
             self.watermarks.as_mut().filter(|_| !context.spec.event_time.is_none())
         {
@@ -54,6 +55,9 @@ impl Lane {
                 let activity = watermarks.activity(&self.drivers, watermark);
                 watermarks.followed =
                     activities.report(self.drivers[TIMERS].id.source.index, activity, now);
+            }
+            if accepts_new && let Some(Followed::Clock(by_clock)) = watermarks.followed {
+                status.idle_watermark = Some(by_clock);
             }
             let holder = watermarks.lowest(&self.drivers);
             status.watermark_holder = holder.map(|(_, input)| self.drivers[input].id.source);

@@ -32,6 +32,8 @@ pub(crate) struct LaneStatus {
 pub(crate) struct StreamStatus {
     /// The source partition that holds the watermark; `None` if all are idle or there is no event time.
     pub(crate) watermark_holder: Option<PartitionId>,
+    /// The watermark that advances with the clock while all lanes are idle. Only work commits it.
+    pub(crate) idle_watermark: Option<Timestamp>,
     /// The earliest due time, by `TimeDomain as usize`. If it is before its clock, timers have a backlog.
     pub(crate) next_due: [Option<Timestamp>; 2],
     /// The number of table records that are not copied yet.

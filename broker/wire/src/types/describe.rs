@@ -307,7 +307,8 @@ impl LaneDescription {
 pub struct StreamLaneDescription {
     /// Its number, from 0.
     pub lane: u32,
-    /// Its committed watermark; None until it has moved, and without event time.
+    /// Its committed watermark; None until it has moved, and without event time. While all lanes are idle,
+    /// it is the one that advances with the clock, so it may fall back when that ends.
     pub watermark: Option<Timestamp>,
     /// Its processing time: the current time while it runs and has no unread records, and otherwise the
     /// committed one, which is None before its first commit.
