@@ -434,7 +434,8 @@ pub struct ReplayOutcome {
     /// The outcome.
     #[serde(flatten)]
     pub verdict: ReplayVerdict,
-    /// Details of the failure, if known.
+    /// Details of the last failed attempt, if known. That is an earlier attempt unless the verdict is
+    /// `retry` or `dead-letter`.
     pub detail: Option<String>,
     /// The records that it wrote.
     pub outputs: Vec<ReplayOutput>,
@@ -444,9 +445,13 @@ pub struct ReplayOutcome {
 
 impl fmt::Display for ReplayOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = self.verdict;
+        let has_failed =
+            matches!(verdict.verdict, Some(TracedVerdict::Retry | TracedVerdict::DeadLetter));
         match &self.detail {
-            Some(detail) => write!(f, "{}: {detail}", self.verdict),
-            None => write!(f, "{}", self.verdict),
+            Some(detail) if has_failed => write!(f, "{verdict}: {detail}"),
+            Some(detail) => write!(f, "{verdict}, after an earlier attempt failed: {detail}"),
+            None => write!(f, "{verdict}"),
         }
     }
 }

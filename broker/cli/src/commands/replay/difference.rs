@@ -158,6 +158,18 @@ mod tests {
     }
 
     #[test]
+    fn the_failure_of_an_earlier_attempt_is_labeled() {
+        let detailed =
+            |decision| ReplayOutcome { detail: Some("busy".into()), ..outcome(decision, &[]) };
+        let failed = detailed(Decision::DeadLettered(FailureReason::Trap));
+        for (decision, verdict) in [(Decision::Done, "done"), (Decision::Dropped, "drop")] {
+            let after = format!("{verdict}, after an earlier attempt failed: busy");
+            let line = format!("in/0@7: dead-letter (trap): busy → {after}");
+            assert_eq!(shown(failed.clone(), detailed(decision)), [line]);
+        }
+    }
+
+    #[test]
     fn json_values_are_not_escaped_and_requests_have_no_topic() {
         let mut after = outcome(Decision::Done, &[r#"{"a":"b"}"#, "{", "[1]"]);
         let (method, url) = ("POST".to_owned(), "http://a/".to_owned());
