@@ -27,7 +27,12 @@ pub(crate) fn parse<T: FromStr<Err: Display>>(
 
 /// Parses a key field; None if it was left empty. A key may begin or end with spaces.
 pub(crate) fn key(text: &str) -> Result<Option<Bytes>, ErrorResponse> {
-    (!text.is_empty()).then(|| parse_key(text)).transpose().map_err(ErrorResponse::bad)
+    (!text.is_empty()).then(|| any_key(text)).transpose()
+}
+
+/// Parses a key, which may be empty.
+pub(crate) fn any_key(text: &str) -> Result<Bytes, ErrorResponse> {
+    parse_key(text).map_err(|error| ErrorResponse::bad(error.to_string()))
 }
 
 /// Parses a position field. Also accepts times as pages display them, in UTC.

@@ -9,6 +9,14 @@ use bytes::Bytes;
 
 use crate::text::is_unsafe_to_display;
 
+/// Why a text is not a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidKey {
+    /// A bytes literal has an unknown or incomplete escape sequence.
+    #[error(r"invalid escape sequence in the key; write a byte as \xff")]
+    Escape,
+}
+
 /// The text between the quotes of a bytes literal.
 fn literal(text: &str) -> Option<&str> {
     text.strip_prefix("b\"")?.strip_suffix('"')
@@ -32,14 +40,17 @@ pub fn format_key(key: &[u8]) -> Cow<'_, str> {
 ///
 /// # Errors
 ///
-/// A message, if a literal has an invalid escape sequence.
-pub fn parse_key(text: &str) -> Result<Bytes, String> {
+/// [`InvalidKey::Escape`] if a literal has an invalid escape sequence.
+pub fn parse_key(text: &str) -> Result<Bytes, InvalidKey> {
     let Some(escaped) = literal(text) else { return Ok(Bytes::copy_from_slice(text.as_bytes())) };
-    let invalid = || r"invalid escape sequence in the key; write a byte as \xff".to_owned();
     let mut bytes = escaped.bytes();
     let mut key = Vec::new();
     while let Some(byte) = bytes.next() {
-        key.push(if byte == b'\\' { unescape(&mut bytes).ok_or_else(invalid)? } else { byte });
+        key.push(if byte == b'\\' {
+            unescape(&mut bytes).ok_or(InvalidKey::Escape)?
+        } else {
+            byte
+        });
     }
     Ok(Bytes::from(key))
 }
@@ -79,7 +90,7 @@ mod tests {
             assert_eq!(parse_key(&shown).unwrap().to_vec(), key);
         }
         for invalid in [r#"b"\xf""#, r#"b"\q""#, r#"b"\""#] {
-            assert!(parse_key(invalid).is_err(), "{invalid}");
+            assert_eq!(parse_key(invalid), Err(InvalidKey::Escape), "{invalid}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The part of a module's state that a page shows: as a query, as a request and as a command.
 
-use logmill_model::{DeploymentName, format_key, parse_key};
+use logmill_model::{DeploymentName, format_key};
 use logmill_wire::{StateLane, StateRequest, StateValue};
 use serde::Deserialize;
 
@@ -29,7 +29,7 @@ pub(super) struct Selection {
 impl Selection {
     pub(super) fn request(&self, name: &DeploymentName) -> Result<StateRequest, ErrorResponse> {
         Ok(StateRequest {
-            key: self.key.as_deref().map(parse_key).transpose().map_err(ErrorResponse::bad)?,
+            key: self.key.as_deref().map(form::any_key).transpose()?,
             prefix: form::key(&self.prefix)?,
             entry: self.entry.clone(),
             unkeyed: self.unkeyed,
