@@ -15,6 +15,11 @@ pub enum InvalidKey {
     /// A bytes literal has an unknown or incomplete escape sequence.
     #[error(r"invalid escape sequence in the key; write a byte as \xff")]
     Escape,
+    /// A bytes literal is required, and the text is not one.
+    #[error(
+        r#"the key is not a bytes literal; write it as b"\xff\x00", in single quotes in a shell"#
+    )]
+    NotLiteral,
 }
 
 /// The text between the quotes of a bytes literal.
@@ -42,7 +47,19 @@ pub fn format_key(key: &[u8]) -> Cow<'_, str> {
 ///
 /// [`InvalidKey::Escape`] if a literal has an invalid escape sequence.
 pub fn parse_key(text: &str) -> Result<Bytes, InvalidKey> {
-    let Some(escaped) = literal(text) else { return Ok(Bytes::copy_from_slice(text.as_bytes())) };
+    match literal(text) {
+        Some(_) => parse_binary_key(text),
+        None => Ok(Bytes::copy_from_slice(text.as_bytes())),
+    }
+}
+
+/// Parses a key that must be a bytes literal.
+///
+/// # Errors
+///
+/// [`InvalidKey`] if the text is not a literal, or has an invalid escape sequence.
+pub fn parse_binary_key(text: &str) -> Result<Bytes, InvalidKey> {
+    let escaped = literal(text).ok_or(InvalidKey::NotLiteral)?;
     let mut bytes = escaped.bytes();
     let mut key = Vec::new();
     while let Some(byte) = bytes.next() {

@@ -73,7 +73,7 @@ pub use ids::{
     ClusterId, Csn, DeploymentId, Epoch, LaneId, ModuleDigest, Offset, PartitionId, ShardId,
     Timestamp, TopicId,
 };
-pub use key_text::{InvalidKey, format_key, parse_key};
+pub use key_text::{InvalidKey, format_key, parse_binary_key, parse_key};
 pub use later_failure::LaterFailure;
 pub use module::{
     Failure, FailureReason, LogLevel, Message, ModuleDescription, Output, RetryRequest, Verdict,

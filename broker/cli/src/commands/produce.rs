@@ -5,8 +5,9 @@ mod sending;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use bytes::Bytes;
 use logmill_client::{Ack, Producer, ProducerOptions};
-use logmill_model::{DeliverAt, Header, Idempotency, Pointer, Record, TopicName};
+use logmill_model::{DeliverAt, Header, Idempotency, Pointer, Record, TopicName, parse_binary_key};
 use logmill_wire::{ScheduleDescription, ScheduleRequest};
 use serde::Serialize;
 
@@ -40,6 +41,9 @@ pub(crate) struct Args {
     /// The record's key; records with the same key stay in order
     #[arg(long, value_name = "K", conflicts_with = "file", allow_hyphen_values = true)]
     key: Option<String>,
+    /// The record's key as a bytes literal, such as `b"\xff\x00"`
+    #[arg(long, value_name = "LITERAL", value_parser = parse_binary_key, conflicts_with_all = ["key", "file"])]
+    binary_key: Option<Bytes>,
     /// Header of the record, or of every record of the file; repeatable
     #[arg(long, value_name = "N=V", value_parser = parse_header, allow_hyphen_values = true)]
     header: Vec<(String, String)>,
@@ -160,7 +164,7 @@ impl Args {
                     "nothing to produce; give a VALUE, a --file (- is stdin), or --tombstone",
                 ));
             }
-            let key = self.key.map(Into::into);
+            let key = self.key.map(Bytes::from).or(self.binary_key);
             let value = self.value.map(Into::into);
             return Ok(Plan::One(Record { key, value, headers, ..Record::default() }));
         };
@@ -294,6 +298,25 @@ mod tests {
             ("t v --compression zstd", Record { value: Some("v".into()), ..Record::default() }),
         ] {
             assert_eq!(plan(line), Ok(Plan::One(record)), "{line}");
+        }
+    }
+
+    #[test]
+    fn only_a_binary_key_is_unescaped() {
+        for (line, key) in [
+            (r#"t --tombstone --binary-key b"\xff\x00""#, Bytes::from_static(b"\xff\x00")),
+            (r#"t --tombstone --key b"\xff""#, Bytes::from(r#"b"\xff""#)),
+        ] {
+            let record = Record { key: Some(key), ..Record::default() };
+            assert_eq!(plan(line), Ok(Plan::One(record)), "{line}");
+        }
+        for line in [
+            r"t v --binary-key b\xff",
+            r#"t v --binary-key b"\q""#,
+            r#"t v --binary-key b"a" --key a"#,
+            r#"t --file f --binary-key b"a""#,
+        ] {
+            assert!(plan(line).is_err(), "{line}");
         }
     }
 
