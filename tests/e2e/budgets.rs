@@ -85,8 +85,7 @@ async fn an_unsigned_sqs_request_is_authenticated_before_its_body() {
 #[tokio::test]
 async fn unverified_bodies_have_their_own_budget_and_deadline() {
     let broker = Broker::start(PROGRAM).await;
-    let secret = broker.data().path().join("secret");
-    std::fs::write(&secret, SECRET).unwrap();
+    let secret = broker.data().write_secret("secret", SECRET);
     broker.run("topic create hooks").await.ok();
     broker
         .run(&format!("topic alter hooks --webhook-secret github:file:{}", secret.display()))

@@ -110,9 +110,8 @@ async fn a_policy_that_removes_existing_records_needs_confirmation() {
 async fn replacing_a_webhook_secret_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
-    let file = broker.data().path().join("secret");
     let set = async |secret, flags| {
-        std::fs::write(&file, secret).unwrap();
+        let file = broker.data().write_secret("secret", secret);
         broker
             .run(&format!("topic alter t --webhook-secret github:file:{} {flags}", file.display()))
             .await

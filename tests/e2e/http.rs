@@ -188,8 +188,7 @@ async fn github_deliveries_need_only_a_signature_and_are_deduplicated() {
     for advice in ["--webhook-secret", "project file"] {
         deliver(&broker, &lines[0], "s3cret").await.rejected(401, advice);
     }
-    std::fs::write(data.path().join("secret"), "s3cret\n").unwrap();
-    let secret = format!("github:file:{}", data.path().join("secret").display());
+    let secret = format!("github:file:{}", data.write_secret("secret", "s3cret\n").display());
     broker.run(&format!("topic alter github.events --webhook-secret {secret}")).await.ok();
     for line in &lines {
         assert_eq!(

@@ -408,8 +408,7 @@ async fn a_reply_names_its_source_record_and_request_and_continues_the_trace() {
 
 /// The flag for the secret header `x-key`, with the value in a file.
 fn secret_header(broker: &Broker, value: &str) -> String {
-    let file = broker.data().path().join("header");
-    std::fs::write(&file, format!("{value}\n")).unwrap();
+    let file = broker.data().write_secret("header", format!("{value}\n"));
     format!("--header x-key=file:{}", file.display())
 }
 
@@ -421,8 +420,7 @@ async fn a_webhook_sends_its_headers_and_never_reveals_the_secret_ones() {
     };
     let receiver = Receiver::start(echo).await;
     let broker = Broker::start(PROGRAM).await;
-    let file = broker.data().path().join("token");
-    std::fs::write(&file, "hunter2\n").unwrap();
+    let file = broker.data().write_secret("token", "hunter2\n");
     let secret = format!("Authorization: Bearer file:{}", file.display());
     let url = receiver.url("/");
     let line = format!("webhook create w --on in --url {url} --allow-private --header X-Tenant=eu");

@@ -15,8 +15,7 @@ const SECRET: &str = "whsec_MDEyMzQ1Njc4OWFiY2RlZg==";
 const STANDARD_KEY: &[u8] = b"0123456789abcdef";
 
 async fn set_secret(broker: &Broker, topic: &str, scheme: &str, secret: &str) -> CommandResult {
-    let file = broker.data().path().join("secret");
-    std::fs::write(&file, secret).unwrap();
+    let file = broker.data().write_secret("secret", secret);
     let flag = format!("{scheme}:file:{}", file.display());
     broker.logmill(&["topic", "alter", topic, "--webhook-secret", &flag]).await
 }

@@ -260,8 +260,7 @@ async fn add_slow_queue(broker: &Broker) -> String {
 
 /// Topic settings, a consumer group, a delayed record and a cron schedule.
 async fn add_topics(broker: &Broker) {
-    let secret = broker.data().path().join("secret");
-    std::fs::write(&secret, SECRET).unwrap();
+    let secret = broker.data().write_secret("secret", SECRET);
     for line in [
         "topic create hooks --dedupe-window 1h",
         &format!("topic alter hooks --webhook-secret github:file:{}", secret.display()),

@@ -1,5 +1,7 @@
 //! Data directories of tests.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -48,6 +50,15 @@ impl DataDir {
     #[must_use]
     pub fn path(&self) -> &Path {
         self.0.dir.path()
+    }
+
+    /// Writes a file that only its owner can access, and returns its path.
+    #[must_use]
+    pub fn write_secret(&self, name: &str, secret: impl AsRef<[u8]>) -> PathBuf {
+        let path = self.path().join(name);
+        std::fs::write(&path, secret).unwrap();
+        std::fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
+        path
     }
 
     /// Copies all files.

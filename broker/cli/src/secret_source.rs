@@ -1,5 +1,7 @@
 //! Reads the secrets that flags name as `env:VARIABLE` or `file:PATH`. Errors never quote a secret.
 
+use std::path::Path;
+
 use anyhow::{Context as _, bail};
 use logmill_build::values::SecretSource;
 
@@ -17,8 +19,7 @@ pub(crate) fn read(source: &SecretSource, owner: &str) -> Result<String> {
         }
         SecretSource::File(path) => {
             let place = path.display().to_string();
-            let text = std::fs::read(path)
-                .and_then(logmill_model::decode_text)
+            let text = read_file(path)
                 .with_context(|| format!("cannot read the secret of {owner} in {place}"))?;
             (text, place)
         }
@@ -30,8 +31,21 @@ pub(crate) fn read(source: &SecretSource, owner: &str) -> Result<String> {
     Ok(secret.to_owned())
 }
 
+/// Reads a file, unless other users can access it.
+fn read_file(path: &Path) -> Result<String> {
+    let metadata = std::fs::metadata(path)?;
+    // A pipe or terminal, such as /dev/stdin, does not store the secret.
+    if metadata.is_file() {
+        logmill_server::check_secret_file(path, &metadata)?;
+    }
+    Ok(std::fs::read(path).and_then(logmill_model::decode_text)?)
+}
+
 #[cfg(test)]
 mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     #[test]
@@ -40,9 +54,20 @@ mod tests {
         let path = dir.path().join("secret");
         let read = |content: &str| {
             std::fs::write(&path, content).unwrap();
+            std::fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
             read(&SecretSource::File(path.clone()), "header a")
         };
         assert_eq!(read("\u{feff}hunter2\r\n").unwrap(), "hunter2");
         assert!(read("\n").unwrap_err().to_string().ends_with("is empty"));
+    }
+
+    #[test]
+    fn a_file_that_other_users_can_read_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("secret");
+        std::fs::write(&path, "hunter2").unwrap();
+        std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+        let text = format!("{:#}", read(&SecretSource::File(path), "header a").unwrap_err());
+        assert!(text.ends_with("has mode 644; run chmod 600 on it"), "{text}");
     }
 }

@@ -25,6 +25,7 @@ pub use connection_file::ConnectionFile;
 pub use credentials::Reloader;
 pub use error::Error;
 pub use logmill_http::{ConsoleMode, add_warning};
+pub use private_file::check_secret_file;
 pub use raw::{RawConnection, RawEndpoint};
 pub use server::{Server, ServerFuture, create_data_directory, serve, serve_cluster};
 

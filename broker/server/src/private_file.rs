@@ -79,29 +79,46 @@ fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Reads a file with a secret; None if it is missing. Fails if others could have read it too.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, Error> {
-    read_unless(path, |_| OTHERS)
+    read_checked(path, |path, metadata| check_mode(path, metadata, OTHERS))
 }
 
-/// Like [`read`], for an operator-provided file. If root owns it, its group may read it, which is
-/// how Kubernetes provides secrets to a non-root broker.
+/// Like [`read`], for an operator-provided file; see [`check_secret_file`].
 pub(crate) fn read_provided(path: &Path) -> Result<Option<String>, Error> {
-    read_unless(path, |metadata| if metadata.uid() == 0 { OTHERS & !GROUP_READS } else { OTHERS })
+    read_checked(path, check_secret_file)
 }
 
-/// Reads a file, unless its mode has one of the `forbidden` bits.
-fn read_unless(path: &Path, forbidden: fn(&Metadata) -> u32) -> Result<Option<String>, Error> {
+/// Checks the mode of an operator-provided file with a secret. If root owns it, its group may read
+/// it, which is how Kubernetes provides secrets to a non-root process.
+///
+/// # Errors
+///
+/// [`Error::File`] if other users can access it.
+pub fn check_secret_file(path: &Path, metadata: &Metadata) -> Result<(), Error> {
+    check_mode(path, metadata, if metadata.uid() == 0 { OTHERS & !GROUP_READS } else { OTHERS })
+}
+
+/// Rejects a file whose mode has one of the `forbidden` bits.
+fn check_mode(path: &Path, metadata: &Metadata, forbidden: u32) -> Result<(), Error> {
+    let mode = metadata.permissions().mode() & 0o7777;
+    if mode & forbidden != 0 {
+        let problem = format!("contains a secret but has mode {mode:o}; run chmod 600 on it");
+        return Err(Error::content(path, problem));
+    }
+    Ok(())
+}
+
+/// Reads a file, if it passes the `check`.
+fn read_checked(
+    path: &Path,
+    check: fn(&Path, &Metadata) -> Result<(), Error>,
+) -> Result<Option<String>, Error> {
     match fs::metadata(path) {
         Ok(metadata) if metadata.is_dir() => Err(Error::content(
             path,
             "is a directory, but the broker needs a file there; move it elsewhere",
         )),
         Ok(metadata) => {
-            let mode = metadata.permissions().mode() & 0o7777;
-            if mode & forbidden(&metadata) != 0 {
-                let problem =
-                    format!("contains a secret but has mode {mode:o}; run chmod 600 on it");
-                return Err(Error::content(path, problem));
-            }
+            check(path, &metadata)?;
             read_public(path).map(Some)
         }
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),

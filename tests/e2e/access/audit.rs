@@ -248,8 +248,7 @@ async fn a_rollback_is_logged_with_the_version_that_it_activated() {
 #[tokio::test]
 async fn an_invalid_signature_is_logged_with_its_topic_if_that_has_a_secret() {
     let broker = Broker::start(PROGRAM).await;
-    let file = broker.data().path().join("secret");
-    std::fs::write(&file, "s3cret").unwrap();
+    let file = broker.data().write_secret("secret", "s3cret");
     broker.create_topic("t", 1).await;
     broker
         .run(&format!("topic alter t --webhook-secret gitlab:file:{}", file.display()))
