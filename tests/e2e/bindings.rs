@@ -62,6 +62,12 @@ async fn a_record_is_copied_to_each_topic_whose_binding_matches() {
     assert_eq!(listed.len(), 4);
     assert_eq!(listed[2]["settings"]["built_in"]["binding"]["where"], "value.amount > 100");
     assert!(broker.run("binding ls").await.ok().stdout.contains("key *.eu.#"));
+    // A binding counts nothing, so it shows no numbers.
+    let listed = broker.run("module ls").await.ok().stdout;
+    let row = listed.lines().find(|line| line.starts_with("eu ")).unwrap();
+    assert_eq!(row.split_whitespace().skip(5).collect::<Vec<_>>(), ["-"; 3], "{listed}");
+    let versions = broker.run("module versions eu").await.ok().stdout;
+    assert!(versions.contains(" - "), "{versions}");
     broker
         .logmill(&["topic", "delete", "eu", "--yes"])
         .await

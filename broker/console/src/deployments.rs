@@ -40,6 +40,8 @@ pub(crate) struct Row {
     pub(crate) rate: f32,
     pub(crate) lag: String,
     pub(crate) dead_letters: u64,
+    /// Whether it has lanes, without which it has no rate, lag or dead letters.
+    pub(crate) has_lanes: bool,
     pub(crate) state: String,
     pub(crate) class: &'static str,
     /// Whether the visitor may open the deployment's pages.
@@ -64,12 +66,9 @@ impl Row {
             on: on.join(", "),
             version: deployment.active_version,
             rate: history.deployment_rate(&deployment.name),
-            lag: if deployment.world.has_lanes() {
-                text::count(&deployment.lag())
-            } else {
-                "–".to_owned()
-            },
+            lag: text::count(&deployment.lag()),
             dead_letters: deployment.open_dead_letters,
+            has_lanes: deployment.world.has_lanes(),
             state: deployment.display_state(),
             class,
             is_linked: true,

@@ -57,6 +57,9 @@ fn described(name: &str) -> Value {
         deployment["stream_lanes"] = json!([{"lane": 0, "watermark": 20_000, "next_event_timer": 50_000,
             "watermark_held_by": "in/0, which has no newer records"}]);
     }
+    if name == "router" {
+        deployment["world"] = json!("router");
+    }
     deployment
 }
 
@@ -314,6 +317,13 @@ async fn get(console: &Router, path: &str) -> (StatusCode, String) {
     let status = response.status();
     let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
     (status, String::from_utf8(body.into()).unwrap())
+}
+
+#[tokio::test]
+async fn a_deployment_without_lanes_shows_no_counts() {
+    let (console, _) = console(false);
+    let (_, page) = get(&console, "/deployments/router").await;
+    assert!(page.contains(r#"data-as="records">–<"#), "{page}");
 }
 
 const PAGES: [&str; 23] = [

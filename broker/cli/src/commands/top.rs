@@ -13,6 +13,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, Row, Table, Wrap};
 use ratatui::{DefaultTerminal, Frame};
 
+use crate::commands::module::describe::lane_figure;
 use crate::quantity::{format_bytes, format_duration};
 use crate::terminal::escaped;
 use crate::{Result, Session};
@@ -152,9 +153,9 @@ impl View {
                 deployment.name.to_string(),
                 deployment.display_state(),
                 deployment.active_version.to_string(),
-                format!("{:.0}/s", rate(deployment).unwrap_or(0.0)),
-                deployment.lag().to_string(),
-                deployment.open_dead_letters.to_string(),
+                lane_figure(deployment.world, format!("{:.0}/s", rate(deployment).unwrap_or(0.0))),
+                lane_figure(deployment.world, deployment.lag()),
+                lane_figure(deployment.world, deployment.open_dead_letters),
             ])
         });
         let widths = [

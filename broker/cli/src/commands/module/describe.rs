@@ -44,8 +44,14 @@ fn summary(deployment: &DeploymentDescription) -> Vec<String> {
     let world = if deployment.settings.stream().is_some() { "stream" } else { world.as_str() };
     let state = deployment.display_state();
     let on = deployment.sources.iter().join(",");
-    let lag = deployment.lag();
-    row![name, world, state, active_version, on, lag, counts.done, counts.dead_lettered]
+    let [lag, done, dead_lettered] = [deployment.lag(), counts.done, counts.dead_lettered]
+        .map(|count| lane_figure(deployment.world, count));
+    row![name, world, state, active_version, on, lag, done, dead_lettered]
+}
+
+/// The cell for a figure that lanes keep; `-` for a world without lanes, which counts nothing.
+pub(crate) fn lane_figure(world: World, figure: impl Display) -> String {
+    if world.has_lanes() { figure.to_string() } else { "-".to_owned() }
 }
 
 /// Prints a deployment with its settings, lanes and counts.

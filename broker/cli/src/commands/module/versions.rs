@@ -5,13 +5,16 @@ use logmill_model::{DeploymentName, LimitsChange, format_duration, optional_dige
 use logmill_wire::{SettingChange, VersionDescription};
 
 use super::deploy::format_value;
+use super::describe::lane_figure;
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::{format_bytes, format_time};
 use crate::{Result, Session};
 
 pub(super) async fn list(session: &mut Session, name: DeploymentName) -> Result<()> {
-    let versions = session.admin().await?.versions(name).await?;
+    let admin = session.admin().await?;
+    let versions = admin.versions(name.clone()).await?;
+    let world = admin.deployment(name).await?.world;
     let head = ["version", "", "deployed", "records", "digest", "changed", "note"];
     session.output.list(&versions, &head, |description| {
         let VersionDescription { version, created_ts, records, digest, note, .. } = description;
@@ -19,6 +22,7 @@ pub(super) async fn list(session: &mut Session, name: DeploymentName) -> Result<
         let digest = &optional_digest::to_text(*digest)[..12];
         let changed = description.changed.iter().map(|change| &change.setting).join(", ");
         let note = note.as_deref().unwrap_or_default();
+        let records = lane_figure(world, records);
         row![version, active, format_time(*created_ts), records, digest, changed, note]
     })
 }
