@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_engine::{Engine, Error, Principal};
+use logmill_engine::{Engine, Error, MissingGrants, Principal};
 use logmill_model::Right;
 use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
 use tokio::runtime::Handle;
@@ -330,24 +330,24 @@ impl Context {
     ) -> Result<()> {
         let writes =
             effect == Effect::Admin || matches!(permission, Permission::Topic(Right::Produce, _));
+        let mut missing = MissingGrants::default();
         let authorized = if writes && self.caller.is_read_only {
             let text = "this console is read-only; start the broker with --console full, or use the command line";
             Err(Fault::new(ErrorCode::Forbidden, text))
         } else {
-            self.verify().and_then(|()| Ok(permission.check(self.principal(), self.engine())?))
+            self.verify().and_then(|()| {
+                Ok(permission.check_grants(self.principal(), self.engine(), &mut missing)?)
+            })
         };
-        authorized.inspect_err(|fault| match permission {
-            // The fault may omit the missing grants. Only administrators read the audit log.
-            Permission::State(name) if fault.code == ErrorCode::Forbidden => {
-                let missing =
-                    self.engine().deployments().missing_state_grants(self.principal(), name);
+        authorized.inspect_err(|fault| {
+            if missing.is_empty() {
+                self.audit_denial(operation, permission, fault);
+            } else {
+                // The fault may omit the missing grants. Only administrators read the audit log.
                 let mut audit = self.audit(operation, permission.to_string());
-                if !missing.is_empty() {
-                    audit.prepend_detail(&missing.to_string());
-                }
+                audit.prepend_detail(&missing.to_string());
                 audit.deny(fault.code);
             }
-            _ => self.audit_denial(operation, permission, fault),
         })
     }
 

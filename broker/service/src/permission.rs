@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use logmill_engine::{Engine, Error, Principal};
+use logmill_engine::{Engine, Error, MissingGrants, Principal};
 use logmill_model::Right::{self, Admin, Consume, Deploy, Produce, ReadState};
 use logmill_model::{
     CronName, DeploymentName, GroupName, ProducerName, ResourceKind, ScheduleId, TokenName,
@@ -59,6 +59,16 @@ pub enum Permission<'a> {
 impl Permission<'_> {
     /// A denial names only resources that the request itself names, or that the principal may see.
     pub(crate) fn check(&self, principal: &Principal, engine: &Engine) -> Result<(), Error> {
+        self.check_grants(principal, engine, &mut MissingGrants::default())
+    }
+
+    /// Like [`check`](Self::check). A state read also sets `missing`, which its denial may omit.
+    pub(crate) fn check_grants(
+        &self,
+        principal: &Principal,
+        engine: &Engine,
+        missing: &mut MissingGrants,
+    ) -> Result<(), Error> {
         if principal.is_administrator() {
             return Ok(());
         }
@@ -102,7 +112,7 @@ impl Permission<'_> {
                 deployment(Deploy, name)?;
                 topics(Deploy, &engine.deployments().topics_of_all_versions(name))
             }
-            Self::State(name) => authorize_state(principal, engine, name),
+            Self::State(name) => authorize_state(principal, engine, name, missing),
             Self::Queue(right, name) | Self::LocalQueue(right, name) => {
                 match right {
                     // Sending to a queue is producing to its topic.
@@ -152,12 +162,13 @@ fn authorize_state(
     principal: &Principal,
     engine: &Engine,
     name: &DeploymentName,
+    missing: &mut MissingGrants,
 ) -> Result<(), Error> {
     let exists = !engine.deployments().topics_of(name).is_empty();
-    let missing = engine.deployments().missing_state_grants(principal, name);
+    *missing = engine.deployments().missing_state_grants(principal, name);
     let is_allowed = principal.may_read_state(name)
         && if exists { missing.is_empty() } else { covers_unknown(principal, engine, name) };
-    is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name, &missing))
+    is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name, missing))
 }
 
 /// Whether a principal's topic grants allow a state read for a deployment that this shard does not have.
