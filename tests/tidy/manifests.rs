@@ -99,7 +99,8 @@ const EDGES: [(&str, &[&str]); 18] = [
 const TEST_PACKAGES: [&str; 3] = ["logmill-tests", "logmill-benches", "logmill-fuzz"];
 
 /// Additional dependencies of tests: fakes in other packages.
-const TEST_EDGES: [(&str, &str); 1] = [("logmill-server", "logmill-log")];
+const TEST_EDGES: [(&str, &str); 2] =
+    [("logmill-server", "logmill-log"), ("logmill-service", "logmill-log")];
 
 /// The allowed dependencies of packages outside of the product, by directory.
 fn edges_of_dir(dir: &str) -> &'static [&'static str] {

@@ -441,3 +441,6 @@ async fn run_at_low_priority<T: Send + 'static>(
     thread.map_err(|source| Error::Io { what: "failed to spawn a thread".to_owned(), source })?;
     receiver.await.map_err(|_| Error::Panicked("an operation panicked"))?
 }
+
+#[cfg(test)]
+mod tests;
