@@ -18,7 +18,7 @@ const READ_BYTES_MAX: usize = 512 << 10;
 /// A small read of compressed batches may have any amount of records.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 
-/// The read quota of the client that a search or a timeline scans for.
+/// The read quota of the client that a search, a timeline or a trace scans for.
 pub struct ScanQuota {
     pub(crate) bytes_max: usize,
     charge: Box<dyn Fn(usize) + Send + Sync>,
@@ -30,6 +30,12 @@ impl ScanQuota {
     /// also counts.
     pub fn new(bytes_max: usize, charge: impl Fn(usize) + Send + Sync + 'static) -> Self {
         Self { bytes_max, charge: Box::new(charge) }
+    }
+
+    /// A quota that limits and charges nothing.
+    #[must_use]
+    pub fn unlimited() -> Self {
+        Self::new(usize::MAX, |_| {})
     }
 
     pub(crate) fn charge(&self, bytes: usize) {

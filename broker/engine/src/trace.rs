@@ -3,6 +3,9 @@
 //! A trace needs only the log of decisions. A consumer's decisions are stored in the order in which they were
 //! made, and none is older than its record, so the search starts at the record's time. The same commit has
 //! appended the outputs of a decision, so its number identifies their batches.
+//!
+//! Every record that a trace examines counts against the caller's [`ScanQuota`]. Locating a batch by its
+//! envelope does not.
 
 mod copies;
 mod links;
@@ -10,10 +13,11 @@ pub(crate) mod timeline;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use logmill_log::StoredBatch;
 use logmill_model::{
-    Csn, DeadLetter, DeploymentId, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
-    Timestamp, TopicId, TopicName,
+    Csn, DeadLetter, DeploymentId, DeploymentName, Envelope, HttpOutput, LaneId, Offset,
+    PartitionId, Record, Timestamp, TopicId, TopicName,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{
@@ -25,6 +29,7 @@ use logmill_wire::{
 };
 
 use crate::Error;
+use crate::backward::{ScanQuota, batch_bytes};
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
 use crate::rules::Rules;
 use crate::supervisor::Supervisor;
@@ -52,6 +57,7 @@ impl Traces {
         partition: u32,
         offset: Offset,
         shows: impl Fn(Option<&TopicName>) -> bool,
+        quota: &ScanQuota,
     ) -> Result<Trace, Error> {
         let db = &self.db;
         let source = db.partition(topic, partition)?;
@@ -68,16 +74,16 @@ impl Traces {
             let lane = LaneId { deployment: record.id, source };
             waiting.extend(db.views.cursor(lane).and_then(|cursor| cursor.waiting(name, offset)));
         }
-        let search = Search { db, catalog: &catalog, source, offset };
+        let search = Search { db, quota, catalog: &catalog, source, offset };
         let (mut attempts, mut is_whole) = search.run(&consumers).await?;
-        is_whole &= self.add_dropped_copies(topic, source, offset, &mut attempts).await?;
+        is_whole &= self.add_dropped_copies(topic, source, offset, quota, &mut attempts).await?;
         let mut copies = Vec::new();
-        let links = LinkSearch::new(self, &catalog, (source, offset)).await?;
+        let links = LinkSearch::new(self, &catalog, (source, offset), quota).await?;
         if let Some(mut links) = links {
             copies = links.copies().await?;
             is_whole &= links.is_whole();
         }
-        let sources = self.sources(source, offset).await?;
+        let sources = self.sources(source, offset, quota).await?;
         let is_copy = sources.first().is_some_and(|(_, source)| source.copied);
         let shown = sources.into_iter().take_while(|(id, _)| shows(catalog.topic_name(*id)));
         let sources = shown.map(|(_, source)| source).collect();
@@ -86,7 +92,8 @@ impl Traces {
                 .active_version(name)
                 .is_some_and(|version| version.settings.dlq() == Some(topic))
         });
-        let stored = if is_dlq && !is_copy { db.record_at(source, offset).await? } else { None };
+        let stored =
+            if is_dlq && !is_copy { read_record(db, source, offset, quota).await? } else { None };
         let is_dead_letter =
             stored.is_some_and(|(_, record)| record.control(DeadLetter::MARKER).is_some());
         let position = RecordPosition { partition: source, offset };
@@ -100,11 +107,12 @@ impl Traces {
         &self,
         mut partition: PartitionId,
         mut offset: Offset,
+        quota: &ScanQuota,
     ) -> Result<Vec<(TopicId, TracedSource)>, Error> {
         let mut sources = Vec::new();
         // A record at the limit of hops may still pass as many bindings.
         while sources.len() <= 2 * usize::from(HOPS_MAX)
-            && let Some((source_partition, source)) = self.origin(partition, offset).await?
+            && let Some((source_partition, source)) = self.origin(partition, offset, quota).await?
         {
             (partition, offset) = (source_partition, source.offset);
             sources.push((partition.topic, source));
@@ -117,12 +125,13 @@ impl Traces {
         &self,
         partition: PartitionId,
         offset: Offset,
+        quota: &ScanQuota,
     ) -> Result<Option<(PartitionId, TracedSource)>, Error> {
-        if let Some(found) = self.source(partition, offset).await? {
+        if let Some(found) = self.source(partition, offset, quota).await? {
             return Ok(Some(found));
         }
         let catalog = self.db.views.catalog();
-        let links = LinkSearch::new(self, &catalog, (partition, offset)).await?;
+        let links = LinkSearch::new(self, &catalog, (partition, offset), quota).await?;
         let Some(mut links) = links else { return Ok(None) };
         links.source().await
     }
@@ -132,6 +141,7 @@ impl Traces {
         &self,
         partition: PartitionId,
         offset: Offset,
+        quota: &ScanQuota,
     ) -> Result<Option<(PartitionId, TracedSource)>, Error> {
         let db = &self.db;
         let stored = match db.read(partition, offset, 1).await {
@@ -153,6 +163,7 @@ impl Traces {
             let Some(decisions) = PartitionId::decisions_of(record.id) else { continue };
             let Some(at) = find_in_commit(db, decisions, csn, ts, 0).await? else { continue };
             let batches = db.read(decisions, at, 1).await?;
+            quota.charge(batches.iter().map(batch_bytes).sum());
             let stored = batches.iter().find_map(|stored| stored.batch.plain());
             for record in stored.iter().flatten() {
                 let decisions = DecisionsRecord::decode(record.value)?;
@@ -177,11 +188,15 @@ impl Traces {
         Ok(None)
     }
 
-    /// The decisions of a deployment, a page at a time.
+    /// The decisions of a deployment, a page at a time. `quota` lowers the size of a page.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::Corrupt`].
-    pub async fn decisions(&self, query: &DecisionQuery) -> Result<DecisionsPage, Error> {
+    pub async fn decisions(
+        &self,
+        query: &DecisionQuery,
+        quota: &ScanQuota,
+    ) -> Result<DecisionsPage, Error> {
         let name = &query.name;
         let catalog = self.db.views.catalog();
         let deployment = catalog.existing(name)?;
@@ -193,7 +208,8 @@ impl Traces {
             Some(next) => next.max(self.db.log.start_offset(partition)),
             None => self.db.position(partition, query.from).await?,
         };
-        let batches = self.db.read(partition, next, TRACE_READ_BYTES).await?;
+        let batches = self.db.read(partition, next, TRACE_READ_BYTES.min(quota.bytes_max)).await?;
+        quota.charge(batches.iter().map(batch_bytes).sum());
         let mut page = DecisionsPage::default();
         for stored in &batches {
             let ts = stored.envelope.append_ts;
@@ -227,6 +243,7 @@ impl Traces {
 
 struct Search<'a> {
     db: &'a Database,
+    quota: &'a ScanQuota,
     catalog: &'a Catalog,
     source: PartitionId,
     offset: Offset,
@@ -269,6 +286,7 @@ impl Search<'_> {
             next = last.envelope.end_offset();
             for stored in &batches {
                 bytes += stored.bytes();
+                self.quota.charge(batch_bytes(stored));
                 let Some(records) = stored.batch.plain() else { continue };
                 for record in &records {
                     let entry = DecisionsRecord::decode(record.value)?;
@@ -282,7 +300,7 @@ impl Search<'_> {
                     }
                 }
             }
-            if bytes >= TRACE_BYTES_MAX {
+            if bytes >= search_bytes_max(self.quota) {
                 return Ok(next >= end);
             }
         }
@@ -313,7 +331,7 @@ impl Search<'_> {
                 StoredOutput::At(_) => (partition, None),
             };
             let record = match offset.filter(|_| http) {
-                Some(offset) => self.db.record_at(partition, offset).await?,
+                Some(offset) => read_record(self.db, partition, offset, self.quota).await?,
                 None => None,
             };
             let request = record.map(|(_, record)| {
@@ -337,6 +355,28 @@ impl Search<'_> {
         let redriven = found.is_redriven;
         Ok(TracedAttempt { deployment, version, attempt, redriven, verdict, reason, ts, outputs })
     }
+}
+
+/// The bytes after which one search of a trace stops. A trace has no next page, so a low quota still
+/// allows a full read.
+fn search_bytes_max(quota: &ScanQuota) -> usize {
+    quota.bytes_max.clamp(TRACE_READ_BYTES, TRACE_BYTES_MAX)
+}
+
+/// Reads a record and charges it to the quota; None if it was removed.
+async fn read_record(
+    db: &Database,
+    partition: PartitionId,
+    offset: Offset,
+    quota: &ScanQuota,
+) -> Result<Option<(Envelope, Record)>, Error> {
+    let found = db.record_at(partition, offset).await?;
+    if let Some((_, Record { key, value, headers, .. })) = &found {
+        let payload = [key, value].into_iter().flatten().map(Bytes::len);
+        let headers = headers.iter().map(|header| header.name.len() + header.value.len());
+        quota.charge(payload.chain(headers).sum());
+    }
+    Ok(found)
 }
 
 /// The offset of a commit's `position`th record in a partition; None if it was removed.

@@ -26,7 +26,8 @@ pub trait Handler: Operation {
     const SCOPE: Scope = Scope::Owner;
     /// The resources that it takes.
     const COST: Cost = Cost::Small;
-    /// Whether its response has records, so that it waits for the token's quota like other reads.
+    /// Whether its response has records or is derived from a scan of them, so that it waits for the
+    /// token's quota like other reads.
     const RETURNS_RECORDS: bool = false;
 
     /// The resource that it uses, and the right that it needs there.

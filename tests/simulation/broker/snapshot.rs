@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use logmill_engine::ScanQuota;
 use logmill_model::{
     DeadLetter, DeliverAt, Envelope, FailureReason, HeaderRole, Idempotency, Offset, Record,
     RecordBatch, StartPosition, TTL_HEADER, TopicName, World,
@@ -248,7 +249,7 @@ impl Broker {
                 from: StartPosition::Earliest,
                 next: progress.next_decision,
             };
-            let page = self.engine.traces().decisions(&query).await?;
+            let page = self.engine.traces().decisions(&query, &ScanQuota::unlimited()).await?;
             progress.decisions.extend(page.decisions);
             let Some(next) = page.next else { break };
             progress.next_decision = Some(next);

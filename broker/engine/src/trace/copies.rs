@@ -12,14 +12,16 @@ use logmill_state::database::Database;
 use logmill_state::internal::TopicRecord;
 use logmill_wire::{TracedAttempt, TracedOutput, TracedVerdict};
 
-use super::Traces;
+use super::{Traces, read_record, search_bytes_max};
 use crate::Error;
-use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
+use crate::backward::{ScanQuota, batch_bytes};
+use crate::limits::{HOPS_MAX, TRACE_READ_BYTES};
 use crate::matching::MatchInput;
 
 /// A search for the records that have the idempotency key of one record.
 struct KeySearch<'a> {
     db: &'a Database,
+    quota: &'a ScanQuota,
     envelope: Envelope,
     record: Record,
     /// Bytes read so far.
@@ -43,6 +45,7 @@ impl Traces {
         topic: &TopicName,
         source: PartitionId,
         offset: Offset,
+        quota: &ScanQuota,
         attempts: &mut Vec<TracedAttempt>,
     ) -> Result<bool, Error> {
         let table = self.rules.table();
@@ -52,7 +55,7 @@ impl Traces {
         if !reachable.any(|name| window_of(name).is_some()) {
             return Ok(true);
         }
-        let Some((envelope, record)) = self.db.record_at(source, offset).await? else {
+        let Some((envelope, record)) = read_record(&self.db, source, offset, quota).await? else {
             return Ok(true);
         };
         let has_key = record.control(Idempotency::HEADER).is_some_and(|key| !key.is_empty());
@@ -63,7 +66,7 @@ impl Traces {
         let Some(encoded) = records.iter().next() else { return Ok(true) };
         let destinations = table.bindings.destinations(topic, &MatchInput::new(encoded)).found;
         let ts = envelope.append_ts;
-        let mut search = KeySearch { db: &self.db, envelope, record, bytes: 0 };
+        let mut search = KeySearch { db: &self.db, quota, envelope, record, bytes: 0 };
         for destination in destinations {
             let Some(name) = destination.binding else { continue };
             let Some(binding) = catalog.deployment(name) else { continue };
@@ -97,7 +100,7 @@ impl Traces {
                 }],
             });
         }
-        Ok(search.bytes < TRACE_BYTES_MAX)
+        Ok(search.bytes < search_bytes_max(quota))
     }
 }
 
@@ -112,7 +115,7 @@ impl KeySearch<'_> {
             let mut next = self.db.log.offset_at(partition, since).await?;
             let end = self.db.log.end_offset(partition);
             while next < end {
-                if self.bytes >= TRACE_BYTES_MAX {
+                if self.bytes >= search_bytes_max(self.quota) {
                     return Ok(Found::Nothing);
                 }
                 let batches = self.db.read(partition, next, TRACE_READ_BYTES).await?;
@@ -120,6 +123,7 @@ impl KeySearch<'_> {
                 next = if last.envelope.csn > csn { end } else { last.envelope.end_offset() };
                 for stored in batches.iter().filter(|stored| stored.envelope.csn <= csn) {
                     self.bytes += stored.bytes();
+                    self.quota.charge(batch_bytes(stored));
                     let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
                     for record in &records {
                         if record.control(Idempotency::HEADER) != key {

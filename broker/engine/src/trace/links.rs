@@ -16,9 +16,10 @@ use logmill_state::internal::VersionRecord;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{TracedCopy, TracedSource};
 
-use super::Traces;
+use super::{Traces, read_record, search_bytes_max};
 use crate::Error;
-use crate::limits::{TRACE_BYTES_MAX, TRACE_READ_BYTES};
+use crate::backward::{ScanQuota, batch_bytes};
+use crate::limits::TRACE_READ_BYTES;
 use crate::matching::MatchInput;
 use crate::matching::bindings::{Binding, Bindings};
 
@@ -35,6 +36,7 @@ struct Step {
 /// A search for the source and the copies of one record.
 pub(super) struct LinkSearch<'a> {
     traces: &'a Traces,
+    quota: &'a ScanQuota,
     catalog: &'a Catalog,
     position: Position,
     envelope: Envelope,
@@ -51,17 +53,19 @@ impl<'a> LinkSearch<'a> {
         traces: &'a Traces,
         catalog: &'a Catalog,
         position: Position,
+        quota: &'a ScanQuota,
     ) -> Result<Option<Self>, Error> {
-        let found = traces.db.record_at(position.0, position.1).await?;
+        let found = read_record(&traces.db, position.0, position.1, quota).await?;
         let Some((envelope, record)) = found else { return Ok(None) };
         let bindings = bindings_at(catalog, envelope.append_ts);
-        let search = Self { traces, catalog, position, envelope, record, bindings, bytes: 0 };
+        let search =
+            Self { traces, quota, catalog, position, envelope, record, bindings, bytes: 0 };
         Ok((!search.bindings.is_empty()).then_some(search))
     }
 
     /// Whether the search has stayed within its limit.
     pub(super) fn is_whole(&self) -> bool {
-        self.bytes < TRACE_BYTES_MAX
+        self.bytes < search_bytes_max(self.quota)
     }
 
     /// The copies that the bindings of the record's topic made.
@@ -170,7 +174,7 @@ impl<'a> LinkSearch<'a> {
         copy: Position,
     ) -> Result<bool, Error> {
         let is_routed = !self.traces.rules.table().routers_of(&step.from).is_empty();
-        if is_routed || self.traces.source(copy.0, copy.1).await?.is_some() {
+        if is_routed || self.traces.source(copy.0, copy.1, self.quota).await?.is_some() {
             return Ok(true);
         }
         let others = self.steps_to(&step.to)?;
@@ -199,6 +203,7 @@ impl<'a> LinkSearch<'a> {
                 next = if last.envelope.csn > csn { end } else { last.envelope.end_offset() };
                 for stored in batches.iter().filter(|stored| stored.envelope.csn <= csn) {
                     self.bytes += stored.bytes();
+                    self.quota.charge(batch_bytes(stored));
                     if stored.envelope.csn != csn || stored.envelope.hops != hops {
                         continue;
                     }

@@ -1,6 +1,6 @@
 //! Settling a lease after it has ended.
 
-use logmill_engine::Principal;
+use logmill_engine::{Principal, ScanQuota};
 use logmill_model::{DeploymentPatch, Offset, StartPosition};
 use logmill_wire::SettleOutcome::{Done, LeaseLost};
 use logmill_wire::{DeployRequest, Disposition, LeaseId, ResetRequest, TracedVerdict};
@@ -112,12 +112,15 @@ async fn a_trace_shows_a_lease_and_then_a_late_ack() {
     let bench = Bench::new(settings()).await;
     bench.produce(&["a"]).await;
     let (id, ..) = bench.receive(1).await.pop().expect("one record is due");
-    let trace = bench.engine.traces().trace(&topic(), 0, Offset(0), |_| true).await.unwrap();
+    let quota = ScanQuota::unlimited();
+    let trace =
+        bench.engine.traces().trace(&topic(), 0, Offset(0), |_| true, &quota).await.unwrap();
     let leased = &trace.waiting[0];
     assert_eq!((leased.attempts, leased.retry_at, leased.leased_until.is_some()), (0, None, true));
     bench.mock_clock.advance(LEASE_MS);
     assert_eq!(bench.answer(id, Disposition::Ack).await, Done);
-    let trace = bench.engine.traces().trace(&topic(), 0, Offset(0), |_| true).await.unwrap();
+    let trace =
+        bench.engine.traces().trace(&topic(), 0, Offset(0), |_| true, &quota).await.unwrap();
     let attempts: Vec<_> =
         trace.attempts.iter().map(|found| (found.verdict, found.is_late_ack())).collect();
     assert_eq!(attempts, [(TracedVerdict::Retry, false), (TracedVerdict::Done, true)]);

@@ -2,13 +2,21 @@
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::Duration;
 
-use logmill_engine::{Engine, Error, Options};
+use logmill_engine::{Engine, Error, Options, Principal, WaitReason};
 use logmill_log::MemoryStore;
-use logmill_model::{Right, Rights, ShardId};
-use logmill_wire::{Effect, ErrorCode, Operation, Protocol, ops};
+use logmill_model::{
+    DeploymentName, DeploymentPatch, Offset, Record, RecordBatch, Right, Rights, ShardId,
+    StartPosition, TopicName, TopicPolicy,
+};
+use logmill_wire::{
+    DecisionQuery, DeployRequest, Disposition, Effect, ErrorCode, Operation, Protocol, QueuePoll,
+    ops,
+};
 use tempfile::TempDir;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::{Caller, Context, Handler};
 use crate::{Permission, Phase, Service, Shard, hash_token};
@@ -84,4 +92,44 @@ async fn a_token_that_is_revoked_during_a_scan_gets_no_records() {
     let tenant = fixture.tenant("tenant", None).await;
     tenant.authorize(RevokedScan::NAME, &RevokedScan.permission()).unwrap();
     assert_eq!(tenant.call(RevokedScan).await.unwrap_err().code, ErrorCode::Unauthenticated);
+}
+
+/// Creates a topic with one record, and a queue that has delivered it and received its ack.
+async fn process_a_record(engine: &Engine, topic: &TopicName, queue: &DeploymentName) {
+    let operator = Principal::Operator;
+    engine.topics().create(topic, 1, TopicPolicy::default()).await.unwrap();
+    let patch = DeploymentPatch { on: Some(vec![topic.clone()]), ..DeploymentPatch::default() };
+    let request = DeployRequest::queue(queue.clone(), None, patch);
+    engine.deployments().deploy(&operator, request).await.unwrap();
+    let record = Record { value: Some(vec![0_u8; 1000].into()), ..Record::default() };
+    let batch = RecordBatch::from_records([&record]).unwrap();
+    engine.topics().produce(topic, 0, batch).await.unwrap().await.unwrap();
+    let poll = QueuePoll { max: 1, ..QueuePoll::new(queue.clone()) };
+    let polled = engine.queues().poll(&operator, poll, &WaitReason::to_string).await.unwrap();
+    let answers = vec![(polled.records[0].0, Disposition::Ack)];
+    let poll = QueuePoll { max: 0, answers, ..QueuePoll::new(queue.clone()) };
+    engine.queues().poll(&operator, poll, &WaitReason::to_string).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn traces_and_decisions_count_against_the_read_quota() {
+    /// At one byte per second, the debt of a request lasts far longer than this.
+    const WAIT: Duration = Duration::from_millis(100);
+    let fixture = Fixture::start().await;
+    let topic: TopicName = "t".parse().unwrap();
+    let name: DeploymentName = "q".parse().unwrap();
+    Box::pin(process_a_record(&fixture.operator.home().engine, &topic, &name)).await;
+
+    let tenant = fixture.tenant("traces", NonZeroU64::new(1)).await;
+    let trace = ops::Trace { topic, partition: 0, offset: Offset::ZERO };
+    assert_eq!(tenant.call(trace.clone()).await.unwrap().attempts.len(), 1);
+    assert!(tenant.throttle().unwrap().consume.blocked_until().is_some());
+    assert!(timeout(WAIT, tenant.call(trace)).await.is_err());
+
+    let tenant = fixture.tenant("decisions", NonZeroU64::new(1)).await;
+    let from = StartPosition::Earliest;
+    let list = ops::TraceOf(DecisionQuery { name, version: None, reason: None, from, next: None });
+    assert_eq!(tenant.call(list.clone()).await.unwrap().decisions.len(), 1);
+    assert!(tenant.throttle().unwrap().consume.blocked_until().is_some());
+    assert!(timeout(WAIT, tenant.call(list)).await.is_err());
 }

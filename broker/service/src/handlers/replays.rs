@@ -10,6 +10,7 @@ use crate::permission::Permission;
 
 impl Handler for ops::Trace {
     const COST: Cost = Cost::Slow;
+    const RETURNS_RECORDS: bool = true;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Consume, &self.topic)
@@ -17,8 +18,10 @@ impl Handler for ops::Trace {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let shows = |topic: Option<&TopicName>| cx.principal().sees_source(topic);
-        let mut trace =
-            cx.engine().traces().trace(&self.topic, self.partition, self.offset, shows).await?;
+        let quota = cx.caller.scan_quota();
+        let search =
+            cx.engine().traces().trace(&self.topic, self.partition, self.offset, shows, &quota);
+        let mut trace = Box::pin(search).await?;
         let sees = |topic: &TopicName| cx.principal().sees(topic);
         // The chain ends at a hidden link; skipping it would join records that are not adjacent.
         let visible = trace.sources.iter().take_while(|source| cx.is_granted(&source.deployment));
@@ -45,13 +48,14 @@ impl Handler for ops::Trace {
 
 impl Handler for ops::TraceOf {
     const COST: Cost = Cost::Slow;
+    const RETURNS_RECORDS: bool = true;
 
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.0.name)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().traces().decisions(&self.0).await
+        cx.engine().traces().decisions(&self.0, &cx.caller.scan_quota()).await
     }
 }
 

@@ -16,6 +16,7 @@ use super::read::{Budget, Cursor, Stop};
 use super::scope::{Scope, Source};
 use super::{Place, Search, Stage, TimelinePart};
 use crate::Error;
+use crate::backward::ScanQuota;
 use crate::limits::{TIMELINE_EARLIER_BYTES_MAX, TIMELINE_LOOKUP_TIME_MAX};
 use crate::modules::failures::RecentFailure;
 use crate::trace::find_in_commit;
@@ -223,8 +224,10 @@ impl Search<'_> {
     async fn writer(&self, place: Place) -> Result<Option<TimelineWriter>, Error> {
         let RecordPosition { partition, offset } = place.position;
         let allows = self.scope.allows;
+        // The events of a page share batches, which each lookup would charge again.
+        let quota = ScanQuota::unlimited();
         let writer =
-            match Box::pin(self.traces.origin(partition, offset)).await? {
+            match Box::pin(self.traces.origin(partition, offset, &quota)).await? {
                 Some((origin, source)) => {
                     // `source.topic` is for display, and may equal the name of another topic.
                     let topic = self.scope.catalog.topic_name(origin.topic);
