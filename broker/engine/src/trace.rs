@@ -15,9 +15,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_log::StoredBatch;
+use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Csn, DeadLetter, DeploymentId, DeploymentName, Envelope, HttpOutput, LaneId, Offset,
-    PartitionId, Record, Timestamp, TopicId, TopicName,
+    PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicName,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{
@@ -31,6 +32,7 @@ use logmill_wire::{
 use crate::Error;
 use crate::backward::{ScanQuota, batch_bytes};
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
+use crate::matching::{Expression, MatchInput};
 use crate::rules::Rules;
 use crate::supervisor::Supervisor;
 use links::LinkSearch;
@@ -68,11 +70,28 @@ impl Traces {
         }
         let catalog = db.views.catalog();
         let mut waiting = Vec::new();
+        // The expressions that have yet to see the record, each with its index in `waiting`.
+        let mut expressions = Vec::new();
         let mut consumers = Vec::new();
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             consumers.push((name.clone(), record.id));
             let lane = LaneId { deployment: record.id, source };
-            waiting.extend(db.views.cursor(lane).and_then(|cursor| cursor.waiting(name, offset)));
+            let Some(cursor) = db.views.cursor(lane) else { continue };
+            let Some(found) = cursor.waiting(name, offset) else { continue };
+            if !cursor.has_reached(offset)
+                && let Some(version) = catalog.active_version(name)
+                && let Some(expression) = version.settings.selection().expression
+            {
+                expressions.push((waiting.len(), expression));
+            }
+            waiting.push(found);
+        }
+        if !expressions.is_empty()
+            && let Some((_, record)) = read_record(db, source, offset, quota).await?
+        {
+            for (index, expression) in expressions {
+                waiting[index].unselected = is_unselected(&expression, topic, &record)?;
+            }
         }
         let search = Search { db, quota, catalog: &catalog, source, offset };
         let (mut attempts, mut is_whole) = search.run(&consumers).await?;
@@ -355,6 +374,15 @@ impl Search<'_> {
         let redriven = found.is_redriven;
         Ok(TracedAttempt { deployment, version, attempt, redriven, verdict, reason, ts, outputs })
     }
+}
+
+/// Whether a queue or webhook with this expression drops a record. An evaluation that takes too long is a
+/// failed attempt instead.
+fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result<bool, Error> {
+    let records = RecordBatch::from_records([record])?.decompressed(BATCH_BYTES_MAX)?;
+    let Some(encoded) = records.iter().next() else { return Ok(false) };
+    let matches = Expression::new(expression)?.matches(topic.as_str(), &MatchInput::new(encoded));
+    Ok(matches == Ok(false))
 }
 
 /// The bytes after which one search of a trace stops. A trace has no next page, so a low quota still

@@ -1,11 +1,11 @@
 //! Tests that a queue gives each record to one worker at a time, and counts attempts exactly.
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Engine, Error, Options, Polled, Principal, Token, WaitReason};
+use logmill_engine::{Engine, Error, Options, Polled, Principal, ScanQuota, Token, WaitReason};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, Offset, OnExpired, OnFull, Order, PolicyChange,
-    Record, RecordBatch, RetentionLimit, Right, Rights, TopicPolicy,
+    Record, RecordBatch, RecordSelection, RetentionLimit, Right, Rights, TopicPolicy,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{
@@ -298,6 +298,27 @@ async fn a_queue_without_workers_reports_it() {
     assert_eq!(bench.answer(id, Disposition::Ack).await, SettleOutcome::Done);
     bench.mock_clock.advance(61_000);
     assert_eq!(waiting(), None, "it is empty");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_reports_that_a_queue_will_not_select_a_record() {
+    let expression = Some("key == 'a'".to_owned());
+    let selection = Some(RecordSelection { expression, filter: None });
+    let patch = DeploymentPatch { selection, ..settings().patch };
+    let bench = Bench::new(DeployRequest { patch, ..settings() }).await;
+    // Without a worker, the queue stops at the first record.
+    bench.produce(&["a", "b", "a"]).await;
+    let quota = ScanQuota::unlimited();
+    for (offset, expected) in [(0, false), (1, true), (2, false)] {
+        let trace = bench
+            .engine
+            .traces()
+            .trace(&topic(), 0, Offset(offset), |_| true, &quota)
+            .await
+            .unwrap();
+        assert_eq!(trace.waiting[0].unselected, expected, "offset {offset}");
+    }
+    bench.engine.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -214,7 +214,10 @@ fn format_attempt(
 }
 
 fn format_waiting(waiting: &Waiting) -> String {
-    let Waiting { deployment, attempts, retry_at, leased_until } = waiting;
+    let Waiting { deployment, attempts, retry_at, leased_until, unselected } = waiting;
+    if *unselected {
+        return format!("{deployment}: will drop this record, which does not match its expression");
+    }
     if let Some(until) = leased_until {
         let attempt = attempts.saturating_add(1);
         return format!(
@@ -271,7 +274,7 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     for waiting in &trace.waiting {
         let mut object = json!({
             "deployment": waiting.deployment,
-            "verdict": "waiting",
+            "verdict": if waiting.unselected { "unselected" } else { "waiting" },
             "attempts": waiting.attempts,
             "retry_at": waiting.retry_at,
         });
@@ -333,10 +336,30 @@ mod tests {
     use crate::test_args::parse;
 
     #[test]
+    fn an_unselected_record_is_not_shown_as_waiting() {
+        let deployment = "q".parse().unwrap();
+        let unselected = Waiting {
+            deployment,
+            attempts: 0,
+            retry_at: None,
+            leased_until: None,
+            unselected: true,
+        };
+        let expected = "q: will drop this record, which does not match its expression";
+        assert_eq!(format_waiting(&unselected), expected);
+    }
+
+    #[test]
     fn a_lease_and_a_late_ack_are_not_shown_as_further_attempts() {
         let until = logmill_model::Timestamp(1000);
         let deployment = "q".parse().unwrap();
-        let leased = Waiting { deployment, attempts: 0, retry_at: None, leased_until: Some(until) };
+        let leased = Waiting {
+            deployment,
+            attempts: 0,
+            retry_at: None,
+            leased_until: Some(until),
+            unselected: false,
+        };
         let expected = format!("q: leased for attempt 1, until {}", format_time(until));
         assert_eq!(format_waiting(&leased), expected);
         let late = format_attempt(TracedAttempt::LATE_ACK, false, TracedVerdict::Done, None);

@@ -137,7 +137,14 @@ impl LaneCursor {
         let attempts = failed.map_or(0, |failed| failed.attempts);
         let leased_until = leased.map(|leased| leased.until);
         let retry_at = failed.filter(|_| leased.is_none()).map(|failed| failed.retry_at);
-        Some(Waiting { deployment, attempts, retry_at, leased_until })
+        Some(Waiting { deployment, attempts, retry_at, leased_until, unselected: false })
+    }
+
+    /// Whether the lane has reached a record, so that it is settled, leased or parked.
+    pub fn has_reached(&self, offset: Offset) -> bool {
+        offset < self.record.next
+            || self.parked_records.contains_key(&offset)
+            || self.leased().any(|leased| leased.offset == offset)
     }
 }
 

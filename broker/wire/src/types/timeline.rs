@@ -538,7 +538,13 @@ mod tests {
     #[test]
     fn an_unread_record_is_not_said_to_wait_for_delivery() {
         let deployment = "picking".parse().unwrap();
-        let waiting = Waiting { deployment, attempts: 0, retry_at: None, leased_until: None };
+        let waiting = Waiting {
+            deployment,
+            attempts: 0,
+            retry_at: None,
+            leased_until: None,
+            unselected: false,
+        };
         assert_eq!(format_waiting(&waiting), "no outcome from picking yet");
     }
 

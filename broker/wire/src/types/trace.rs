@@ -199,6 +199,10 @@ pub struct Waiting {
     /// When its lease expires, if it is leased.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leased_until: Option<Timestamp>,
+    /// Whether it is a queue or webhook that will drop the record when it reaches it, because the
+    /// record does not match its expression. Only a [`Trace`] determines this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unselected: bool,
 }
 
 impl From<Decision> for TracedVerdict {
