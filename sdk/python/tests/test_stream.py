@@ -3,11 +3,13 @@
 import operator
 from datetime import timedelta
 from enum import Enum
+from typing import Any, NamedTuple
 
 import pytest
 from logmill import (
     DeadLetter,
     Done,
+    Due,
     Hopping,
     IntervalJoin,
     Late,
@@ -16,6 +18,8 @@ from logmill import (
     Output,
     Pair,
     Sessions,
+    TimeDomain,
+    Timer,
     Tumbling,
     ValueState,
     Verdict,
@@ -74,6 +78,61 @@ def test_an_enum_as_a_key_is_stored_as_its_value() -> None:
     driver = driver_for(handle)
     driver.send("in", Message(key="k"))
     assert driver.entries("k") == {"plans/free": b"1", "tiers/00000000000000000003": b"2"}
+
+
+class Seat(NamedTuple):
+    row: str
+    number: int
+
+    def format_key(self) -> str:
+        return f"{self.row}-{self.number:03}"
+
+    @classmethod
+    def parse_key(cls, text: str) -> "Seat":
+        row, number = text.split("-")
+        return cls(row, int(number))
+
+
+def test_custom_keys_are_stored_and_sorted_as_their_text() -> None:
+    seats = MapState("seats", Seat, int)
+    shows = MapState("shows", tuple[int, Seat], int)
+    ordered = [Seat("a", 9), Seat("a", 10), Seat("b", 1)]
+
+    def handle(message: Message) -> Verdict:
+        for seat in reversed(ordered):
+            seats.set(seat, seat.number)
+        assert list(seats) == ordered
+        assert list(seats.items(ordered[1], ordered[2])) == [(ordered[1], 10)]
+        shows.set((7, ordered[0]), 1, Due.timer(1000, TimeDomain.EVENT))
+        return Done()
+
+    def on_timer(timer: Timer) -> Verdict:
+        (show, seat), _ = shows.fired(timer)
+        return Done(Output(f"{show} {seat.row} {seat.number}"))
+
+    driver = driver_for(handle, on_timer, event_time="create-time")
+    assert driver.send("in", Message(key="k", create_time=0)) == Done()
+    assert driver.entries("k") == {
+        "seats/a-009": b"9",
+        "seats/a-010": b"10",
+        "seats/b-001": b"1",
+        "shows/00000000000000000007/a-009": b"1",
+    }
+    driver.advance_watermark(1001)
+    assert driver.take_outputs()[0].text == "7 a 9"
+
+
+def test_invalid_custom_keys_are_rejected() -> None:
+    seats: MapState[Any, int] = MapState("seats", Seat, int)
+
+    def read_foreign(message: Message) -> None:
+        keyed.set("seats/a", b"1")
+        list(seats)
+
+    assert 'entry seats/a does not belong to "seats"' in failure_of(read_foreign).detail
+    assert "a key must be Seat, got tuple" in failure_of(lambda _: seats.get(("a", 1))).detail
+    with pytest.raises(TypeError, match="a class with format_key and parse_key"):
+        MapState("hex", Hex, int)
 
 
 def test_a_map_is_read_across_pages() -> None:

@@ -10,6 +10,7 @@ from ._config import Config, ConfigError
 from ._join import IntervalJoin, Pair
 from ._message import Message, Output
 from ._module import Consumer, Filter, Router, StreamModule
+from ._owner import MapKey
 from ._table import Table
 from ._typed import MapState, ValueState
 from ._verdict import DeadLetter, Done, Drop, Retry, Verdict
@@ -34,6 +35,7 @@ __all__ = [
     "Hopping",
     "IntervalJoin",
     "Late",
+    "MapKey",
     "MapState",
     "Message",
     "Output",

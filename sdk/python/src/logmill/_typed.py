@@ -82,9 +82,9 @@ class ValueState(_State[T]):
 class MapState(_State[T], Generic[K, T]):
     """A sorted map for each record key: `MapState("cart", str, int)`.
 
-    Keys are `str`, non-negative `int`, or pairs of an `int` and another key. Each value is an entry
-    with its own due time, so the cost of an access does not depend on the map's size. `ttl` and
-    `domain` apply to each value as in `ValueState`.
+    Keys are `str`, non-negative `int`, instances of a `MapKey` class, or pairs of an `int` and
+    another key. Each value is an entry with its own due time, so the cost of an access does not
+    depend on the map's size. `ttl` and `domain` apply to each value as in `ValueState`.
     """
 
     def __init__(
