@@ -6,6 +6,7 @@ import { join, relative, resolve } from "node:path";
 
 import { createLineMap } from "./lines.mjs";
 import { BuildError, ROOT, SDK, SDK_CODE, ancestors, importTool, isInstalled } from "./project.mjs";
+import { findUnsupported } from "./unsupported.mjs";
 
 /** @import * as Esbuild from "esbuild" */
 /** @typedef {Awaited<ReturnType<typeof bundle>>} Bundle */
@@ -226,6 +227,9 @@ export async function bundle(file, name, observer) {
   const [sourceMap = "", script = ""] = [".map", ".js"].map(
     (end) => result.outputFiles.find(({ path }) => path.endsWith(end))?.text,
   );
+  const unsupported = await findUnsupported(esbuild, script, sourceMap, sourceName);
+  if (unsupported.errors.length > 0) throw toError(unsupported.errors);
+  for (const warning of unsupported.warnings) console.error(`warning: ${warning}`);
   const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
   return { code: `const $logmill = { map: ${JSON.stringify(map)} };\n${script}`, map, note };
 }

@@ -123,6 +123,26 @@ test("the inputs cover the files that would change the bundle if they were added
   for (const directory of [root, join(root, "src")]) expect(inputs).not.toContain(directory);
 });
 
+test("Intl and constructed property escapes are warnings, in the project's own code only", () => {
+  const root = createProject({
+    "index.ts": String.raw`import "dep"; import "./guarded.js"; import "./harmless.js";
+      globalThis.a = () => new Intl.NumberFormat("en");
+      globalThis.b = () => new RegExp("\\p{L}", "u");
+      globalThis.c = () => /[\p{L}]/v;
+      ${CONSUMER}`,
+    "guarded.ts": 'globalThis.d = () => typeof Intl === "object" && Intl.Collator;',
+    "harmless.ts": String.raw`// Intl.Collator, /\p{L}/u
+      globalThis.e = (a: Intl.Collator) => ["Intl.Collator", a.Intl, /\\p{2}/u, /\p{L}/];
+      globalThis.f = (Intl) => Intl.name;`,
+    "node_modules/dep/index.js": String.raw`globalThis.g = () => [Intl.Collator, RegExp("\\p{L}", "u")];`,
+  });
+  expect(build(root).stderr.trimEnd().split("\n")).toEqual([
+    expect.stringMatching(/^warning: index\.ts:2: Intl is not available.*locale data$/),
+    expect.stringMatching(/^warning: index\.ts:3: .*list the characters instead/),
+    expect.stringMatching(/^warning: index\.ts:4: .*list the characters instead/),
+  ]);
+});
+
 test("a failed build lists its inputs", () => {
   const root = createProject({ "index.ts": 'import "./a"; import "./b";', "a.ts": "(" });
   const { inputs } = build(root);
@@ -153,6 +173,11 @@ test.each<[string, Record<string, string>, string | RegExp]>([
       "node_modules/dep/index.js": "\nexport const f = () => process.pid;",
     },
     /^error: the module fails to load: ReferenceError: process is not defined \(index\.ts:3\)\n {4}at f \(node_modules\/dep\/index\.js:2\)\n/,
+  ],
+  [
+    "a Unicode property escape",
+    { "index.ts": `type A = 1;\nglobalThis.f = () => [/\\p{L}/u,\n/["\\P{L}]/gu];\n${CONSUMER}` },
+    /^error: index\.ts:2: .*list the characters instead.*\nerror: index\.ts:3: .*\n$/,
   ],
   [
     "random bytes at the top level",
