@@ -1,5 +1,7 @@
 //! The broker's checks of a verdict, its outputs and its HTTP requests, in the broker's order.
 
+use std::fmt;
+
 use super::Failure;
 use super::times::{parse_duration_ms, parse_time_ms};
 use crate::http::{HeaderValue, Request};
@@ -30,6 +32,56 @@ const OWN_HEADERS: [&str; 9] = [
     "upgrade",
 ];
 
+/// The reason that an output or an HTTP request is invalid. Its text follows the name of either.
+#[derive(Debug)]
+enum Problem {
+    BadDeliverAt,
+    DelayTooLong,
+    BadTtl,
+    TooLarge { bytes: usize },
+    TooManyHeaders,
+    HeaderNameTooLong,
+    ReservedHeader { name: String },
+    BadMethod { method: String },
+    BadUrl,
+    BadHeaderName { name: String },
+    BrokerHeader { name: String },
+    ControlCharacter { name: String },
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::BadDeliverAt => {
+                f.write_str("has a bad deliver-at header; use milliseconds since 1970, or RFC 3339")
+            }
+            Self::DelayTooLong => f.write_str("has a delay of more than 365 days"),
+            Self::BadTtl => {
+                f.write_str("has a bad ttl header; use milliseconds or a duration such as 30s")
+            }
+            Self::TooLarge { bytes } => {
+                write!(f, "has {bytes} bytes, at most {RECORD_BYTES_MAX} are allowed")
+            }
+            Self::TooManyHeaders => write!(f, "has more than {HEADERS_MAX} headers"),
+            Self::HeaderNameTooLong => f.write_str("has a header name longer than 65,535 bytes"),
+            Self::ReservedHeader { name } => {
+                write!(f, "has the header {name:?}, which is reserved for the broker")
+            }
+            Self::BadMethod { method } => write!(f, "bad method {method:?}"),
+            Self::BadUrl => f.write_str(
+                "bad URL; use https://HOST/PATH of at most 8 KiB, without spaces, user name or password",
+            ),
+            Self::BadHeaderName { name } => write!(f, "bad header name {name:?}"),
+            Self::BrokerHeader { name } => {
+                write!(f, "header {name} is set by the broker; leave it out")
+            }
+            Self::ControlCharacter { name } => write!(f, "header {name} has a control character"),
+        }
+    }
+}
+
+impl std::error::Error for Problem {}
+
 /// The inputs of the checks of one call.
 pub(super) struct Checks<'a> {
     /// The names of the granted outputs; None if all are.
@@ -51,7 +103,7 @@ impl Checks<'_> {
                 .map_err(|problem| invalid(format!("output {index} {problem}")))?;
         }
         for request in requests {
-            let reject = |problem: String| invalid(format!("HTTP request: {problem}"));
+            let reject = |problem: Problem| invalid(format!("HTTP request: {problem}"));
             let host = check_request(request).map_err(reject)?;
             if let Some(name) = request.reply_to.as_deref() {
                 self.check_grant(Some(name))?;
@@ -77,17 +129,16 @@ impl Checks<'_> {
         Err(Failure { reason: "not-granted", detail })
     }
 
-    fn check_output(&self, output: &Output) -> Result<(), String> {
+    fn check_output(&self, output: &Output) -> Result<(), Problem> {
         // A control header that had no effect in the input has none in its copy.
         let is_control = |header: &Header, name: &str| {
             header.name == name && !self.input_headers.contains(header)
         };
         let mut headers: Vec<&Header> = output.headers.iter().collect();
         if let Some(index) = headers.iter().position(|header| is_control(header, "deliver-at")) {
-            let at_ms = parse_time_ms(&headers.remove(index).value)
-                .ok_or("has a bad deliver-at header; use milliseconds since 1970, or RFC 3339")?;
+            let at_ms = parse_time_ms(&headers.remove(index).value).ok_or(Problem::BadDeliverAt)?;
             if at_ms.saturating_sub(self.now_ms) > DELAY_MS_MAX {
-                return Err("has a delay of more than 365 days".to_owned());
+                return Err(Problem::DelayTooLong);
             }
         }
         let bytes = record_bytes(output, headers.iter().copied());
@@ -95,15 +146,13 @@ impl Checks<'_> {
         for header in headers {
             let Header { name, value } = header;
             if name.len() > HEADER_NAME_BYTES_MAX {
-                return Err("has a header name longer than 65,535 bytes".to_owned());
+                return Err(Problem::HeaderNameTooLong);
             }
             if name.starts_with("dlq-") || name.starts_with("logmill-") {
-                return Err(format!("has the header {name:?}, which is reserved for the broker"));
+                return Err(Problem::ReservedHeader { name: name.clone() });
             }
             if is_control(header, "ttl") && parse_duration_ms(value).is_none() {
-                return Err(
-                    "has a bad ttl header; use milliseconds or a duration such as 30s".to_owned()
-                );
+                return Err(Problem::BadTtl);
             }
         }
         Ok(())
@@ -142,12 +191,12 @@ fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure>
     Err(Failure { reason: "output-limit", detail })
 }
 
-fn check_record(bytes: usize, headers: usize) -> Result<(), String> {
+fn check_record(bytes: usize, headers: usize) -> Result<(), Problem> {
     if bytes > RECORD_BYTES_MAX {
-        return Err(format!("has {bytes} bytes, at most {RECORD_BYTES_MAX} are allowed"));
+        return Err(Problem::TooLarge { bytes });
     }
     if headers > HEADERS_MAX {
-        return Err(format!("has more than {HEADERS_MAX} headers"));
+        return Err(Problem::TooManyHeaders);
     }
     Ok(())
 }
@@ -176,28 +225,26 @@ fn request_size(request: &Request) -> (usize, usize) {
 }
 
 /// Returns the request's `HOST:PORT`.
-fn check_request(request: &Request) -> Result<String, String> {
+fn check_request(request: &Request) -> Result<String, Problem> {
     let method = request.method.as_str();
     if !is_token(method) || matches!(method, "CONNECT" | "TRACE") {
-        return Err(format!("bad method {method:?}"));
+        return Err(Problem::BadMethod { method: method.to_owned() });
     }
-    let host = parse_host(&request.url).ok_or(
-        "bad URL; use https://HOST/PATH of at most 8 KiB, without spaces, user name or password",
-    )?;
+    let host = parse_host(&request.url).ok_or(Problem::BadUrl)?;
     for (name, value) in &request.headers {
         if !is_token(name) {
-            return Err(format!("bad header name {name:?}"));
+            return Err(Problem::BadHeaderName { name: name.clone() });
         }
         let lower = name.to_ascii_lowercase();
         if OWN_HEADERS.contains(&lower.as_str())
             || lower.starts_with("proxy-")
             || lower.starts_with("http-")
         {
-            return Err(format!("header {name} is set by the broker; leave it out"));
+            return Err(Problem::BrokerHeader { name: name.clone() });
         }
         let (HeaderValue::Text(text) | HeaderValue::Secret { prefix: text, .. }) = value;
         if text.bytes().any(|byte| byte.is_ascii_control() && byte != b'\t') {
-            return Err(format!("header {name} has a control character"));
+            return Err(Problem::ControlCharacter { name: name.clone() });
         }
     }
     Ok(host)
