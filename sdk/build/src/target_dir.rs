@@ -6,6 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use rustix::io::{FdFlags, fcntl_setfd};
+
 use crate::toolchain::TARGET;
 use crate::{Error, Options};
 
@@ -118,12 +120,13 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// A lock on the target directory or on a package, released when this is dropped or the process exits.
+/// A lock on the target directory or on a package, released when this is dropped.
 ///
 /// Cargo's own lock covers neither the installation of the toolchain nor reading the library.
-pub(crate) struct BuildLock(#[expect(dead_code, reason = "holds the lock while it lives")] File);
+pub(crate) struct BuildLock(File);
 
 impl BuildLock {
+    /// Locks the target directory. Child processes don't inherit this lock: cargo has its own, and may start a daemon.
     pub(crate) fn take(dir: &Path, options: &Options<'_>) -> Result<Self, Error> {
         let path = dir.join(".lock");
         let file = File::options().create(true).truncate(false).write(true).open(&path);
@@ -132,10 +135,14 @@ impl BuildLock {
     }
 
     /// Locks a directory itself, which leaves no file in the user's project.
+    ///
+    /// Child processes inherit the descriptor. If this process is killed, the directory therefore stays locked until
+    /// its package manager or builder has exited.
     pub(crate) fn on_directory(dir: &Path, options: &Options<'_>) -> Result<Self, Error> {
-        File::open(dir)
-            .and_then(|file| Self::lock(file, options))
-            .map_err(|error| Error::io("failed to lock", dir, error))
+        let failed = |error: io::Error| Error::io("failed to lock", dir, error);
+        let lock = File::open(dir).and_then(|file| Self::lock(file, options)).map_err(failed)?;
+        fcntl_setfd(&lock.0, FdFlags::empty()).map_err(io::Error::from).map_err(failed)?;
+        Ok(lock)
     }
 
     fn lock(file: File, options: &Options<'_>) -> io::Result<Self> {
@@ -147,9 +154,36 @@ impl BuildLock {
     }
 }
 
+impl Drop for BuildLock {
+    fn drop(&mut self) {
+        // Closing is not enough while another process has the descriptor. If this fails, the lock lasts until it exits.
+        let _ = self.0.unlock();
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::process::{Command, Stdio};
+
     use super::*;
+
+    #[test]
+    fn a_child_keeps_the_package_lock_only_if_its_parent_is_killed() {
+        for is_killed in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut lock = BuildLock::on_directory(dir.path(), &Options::default()).unwrap();
+            // Runs until `wait` closes its input.
+            let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+            if is_killed {
+                // Closes the descriptor without unlocking it, as the kernel does.
+                lock.0 = tempfile::tempfile().unwrap();
+            }
+            drop(lock);
+            let is_locked = File::open(dir.path()).unwrap().try_lock().is_err();
+            child.wait().unwrap();
+            assert_eq!(is_locked, is_killed);
+        }
+    }
 
     #[test]
     fn modules_in_the_repository_use_its_target_directory() {
