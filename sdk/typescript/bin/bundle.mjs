@@ -15,13 +15,13 @@ export const BUNDLE = "logmill-bundle.js";
 const GENERATED = "logmill-entry";
 const ERRORS_MAX = 5;
 const LISTED_MAX = 30;
-/** Hidden names, and those that are usual for secrets. The same as in the builder for Python. */
-const PRIVATE_NAME = new RegExp(
-  String.raw`^(\.(?!\.$).*|.*\.env(\..*)?|.*\.(key|pem|p8|p12|pfx|ppk|jks|keystore|tfvars|tfstate)` +
-    "|id_(rsa|dsa|ecdsa|ed25519)|(.*[._-])?(credentials|secrets?|service[_-]?account)" +
-    String.raw`(([._-].*)?\.(json|ya?ml|toml|ini|cfg|conf|txt))?)$`,
-  "i",
-);
+/** Names that are usual for secrets. A test compares this with the pattern of the Python builder. */
+export const SECRET_NAME =
+  String.raw`.*\.env(\..*)?|.*\.(key|pem|p8|p12|pfx|ppk|jks|keystore|tfvars|tfstate)` +
+  "|id_(rsa|dsa|ecdsa|ed25519)|(.*[._-])?(credentials|secrets?|service[_-]?account)" +
+  String.raw`(([._-].*)?\.(json|ya?ml|toml|ini|cfg|conf|txt))?`;
+/** Hidden names, and those of secrets. */
+const PRIVATE_NAME = new RegExp(String.raw`^(\.(?!\.$).*|${SECRET_NAME})$`, "i");
 
 /** @type {[RegExp, string][]} */
 const ALTERNATIVES = [

@@ -8,6 +8,7 @@ import { fileURLToPath } from "node:url";
 
 import { expect, onTestFinished, test } from "vitest";
 
+import { SECRET_NAME } from "../bin/bundle.mjs";
 import { patchEngine } from "../bin/engine.mjs";
 
 const SDK = fileURLToPath(new URL("..", import.meta.url));
@@ -93,6 +94,12 @@ test("data files are listed, and those that may hold secrets are rejected", () =
   fs.rmSync(join(root, "a.md"));
   link(".private/a.json", join(root, "a.md"));
   expect(build(root).stderr).toContain("error: the module imports .private/a.json");
+});
+
+test("the Python builder has the same pattern for the names of secrets", () => {
+  const source = fs.readFileSync(join(SDK, "../python/src/logmill/build/_files.py"), "utf8");
+  const call = /^_SECRET_NAME = re\.compile\(([^]*?)re\.IGNORECASE,\n\)/m.exec(source)?.[1] ?? "";
+  expect([...call.matchAll(/r"(.*)"/g)].map(([, part]) => part).join("")).toBe(SECRET_NAME);
 });
 
 test("the inputs cover the files that would change the bundle if they were added", () => {

@@ -5,7 +5,7 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
-# The same as in the builder for TypeScript.
+# sdk/typescript/test/builder.test.ts compares this with the pattern of the TypeScript builder.
 _SECRET_NAME = re.compile(
     r".*\.env(\..*)?|.*\.(key|pem|p8|p12|pfx|ppk|jks|keystore|tfvars|tfstate)"
     r"|id_(rsa|dsa|ecdsa|ed25519)"
