@@ -139,6 +139,9 @@ function directories(directory) {
 /**
  * Reads tsconfig.json files and those that they extend. A missing or invalid one is undefined.
  *
+ * The `typescript` package cannot do this, because JavaScript projects do not install it, and esbuild
+ * has no API for the configuration that it uses.
+ *
  * @param {string[]} files
  */
 function readConfigurations(files) {
