@@ -4,8 +4,18 @@ import { existsSync } from "node:fs";
 import { isBuiltin } from "node:module";
 import { join, relative, resolve } from "node:path";
 
+import { findUndeclared } from "./dependencies.mjs";
 import { createLineMap } from "./lines.mjs";
-import { BuildError, ROOT, SDK, SDK_CODE, ancestors, importTool, isInstalled } from "./project.mjs";
+import {
+  BuildError,
+  ROOT,
+  SDK,
+  SDK_CODE,
+  ancestors,
+  importTool,
+  isInstalled,
+  packageOf,
+} from "./project.mjs";
 import { findUnsupported } from "./unsupported.mjs";
 
 /** @import * as Esbuild from "esbuild" */
@@ -46,16 +56,6 @@ const ADDON_ALTERNATIVES = {
   "better-sqlite3": "use state or a table",
   sqlite3: "use state or a table",
 };
-
-/**
- * The installed package that a file belongs to.
- *
- * @param {string} path
- */
-function packageOf(path) {
-  const match = /^(.*node_modules\/((?:@[^/]+\/)?[^/]+))\//.exec(path.replaceAll("\\", "/"));
-  return match ? { directory: String(match[1]), name: String(match[2]) } : undefined;
-}
 
 /**
  * Marks what only Node can run as external, and collects the reasons. The metafile then shows which of
@@ -221,6 +221,8 @@ export async function bundle(file, name, observer) {
   const reasons = [...rejected].filter(([, { isAddon }]) => isAddon === hasAddon);
   const texts = reasons.map(([path, { text }]) => withImporter(text, path, result.metafile));
   if (texts.length > 0) throw toError([...new Set(texts)].sort());
+  const undeclared = findUndeclared(result.metafile);
+  if (undeclared.length > 0) throw toError([...new Set(undeclared)].sort());
   const note = describeData(result.metafile);
   for (const warning of result.warnings) console.error(`warning: ${formatMessage(warning)}`);
 

@@ -7,7 +7,7 @@ import { existsSync, readFileSync, readdirSync, statSync } from "node:fs";
 import { createRequire } from "node:module";
 import { basename, dirname, extname, isAbsolute, join, resolve } from "node:path";
 
-import { ROOT, ancestors, isInstalled, ownFiles } from "./project.mjs";
+import { ROOT, ancestors, isInstalled, ownFiles, packageName } from "./project.mjs";
 
 /** @import * as Esbuild from "esbuild" */
 /**
@@ -117,7 +117,7 @@ function variants(path) {
  * @param {string} directory
  */
 function packageManifests(specifier, directory) {
-  const name = /^(@[^/]+\/)?[^/]*/.exec(specifier)?.[0] ?? specifier;
+  const name = packageName(specifier);
   const all = ancestors(directory).map((path) => join(path, "node_modules", name, "package.json"));
   return all.slice(0, all.findIndex((path) => existsSync(path)) + 1 || all.length);
 }

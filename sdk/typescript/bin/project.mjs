@@ -58,6 +58,25 @@ export function isInstalled(path) {
   return path.split(sep).includes("node_modules");
 }
 
+/**
+ * The installed package that a file belongs to.
+ *
+ * @param {string} path
+ */
+export function packageOf(path) {
+  const match = /^(.*node_modules\/((?:@[^/]+\/)?[^/]+))\//.exec(path.replaceAll("\\", "/"));
+  return match ? { directory: String(match[1]), name: String(match[2]) } : undefined;
+}
+
+/**
+ * The name of the package in an import such as `@scope/name/file`.
+ *
+ * @param {string} specifier
+ */
+export function packageName(specifier) {
+  return /^(@[^/]+\/)?[^/]*/.exec(specifier)?.[0] ?? specifier;
+}
+
 /** The builder's files and the WIT, which are not part of the bundle. */
 export function ownFiles() {
   const files = [join(SDK, "bin"), WIT].flatMap((directory) =>

@@ -16,6 +16,7 @@ const LINK = "node_modules/@logmill/module";
 const TOOL = "node_modules/@bytecodealliance/componentize-js";
 const CONSUMER = `import { Consumer, Verdict } from "@logmill/module";
 export default class extends Consumer { handle() { return Verdict.done(); } }`;
+const DECLARES_DEP = { "package.json": '{ "type": "module", "dependencies": { "dep": "1" } }' };
 const COMPONENTIZE = {
   [`${TOOL}/package.json`]: '{ "main": "index.mjs" }',
   [`${TOOL}/index.mjs`]: `import { readFileSync } from "node:fs";
@@ -63,6 +64,7 @@ test("a named export selects the world, and the inputs are the files that were r
       'import { StreamModule } from "@logmill/module"; export class Ledger extends StreamModule {}',
     "tsconfig.json": '{ "extends": "./base" }',
     "base.json": "{}",
+    ...DECLARES_DEP,
     "node_modules/dep/index.js": "globalThis.dep = 1;",
   });
   const { component, inputs } = build(root, "index.ts:Ledger");
@@ -115,6 +117,7 @@ test("the inputs cover the files that would change the bundle if they were added
     "src/c.ts": "",
     "src/plugins/more/one.ts": "",
     "lib/d.ts": "",
+    ...DECLARES_DEP,
     "node_modules/dep/index.js": "",
   });
   const { stderr, inputs } = build(root, "src/index.ts");
@@ -132,6 +135,7 @@ test("the inputs cover the files that would change the bundle if they were added
 
 test("Intl and constructed property escapes are warnings, in the project's own code only", () => {
   const root = createProject({
+    ...DECLARES_DEP,
     "index.ts": String.raw`import "dep"; import "./guarded.js"; import "./harmless.js";
       globalThis.a = () => new Intl.NumberFormat("en");
       globalThis.b = () => new RegExp("\\p{L}", "u");
@@ -148,6 +152,33 @@ test("Intl and constructed property escapes are warnings, in the project's own c
     expect.stringMatching(/^warning: index\.ts:3: .*list the characters instead/),
     expect.stringMatching(/^warning: index\.ts:4: .*list the characters instead/),
   ]);
+});
+
+test("the project's sources may import only declared packages", () => {
+  const root = createProject({
+    ...DECLARES_DEP,
+    "index.ts": `import "dep"; import "alias"; import "./lib/a";\n${CONSUMER}`,
+    "tsconfig.json": '{ "compilerOptions": { "paths": { "alias": ["./lib/a.ts"] } } }',
+    "lib/a.ts": "",
+    "local/index.js": "",
+    "node_modules/alias/index.js": "",
+    "node_modules/dep/index.js": 'import "@scope/hoisted/part";',
+    "node_modules/@scope/hoisted/part.js": "",
+  });
+  link(join(root, "local"), join(root, "node_modules/linked"));
+  expect(build(root).stderr).toBe("");
+  fs.writeFileSync(join(root, "lib/a.ts"), 'import "@scope/hoisted/part"; require("linked");');
+  const errors = ["@scope/hoisted", "linked"].map(
+    (name) =>
+      `error: lib/a.ts imports the package ${name}, which package.json does not declare; run: npm install ${name}\n`,
+  );
+  expect(build(root).stderr).toBe(errors.join(""));
+  const manifest = {
+    dependencies: { dep: "1", linked: "file:local" },
+    devDependencies: { "@scope/hoisted": "1" },
+  };
+  fs.writeFileSync(join(root, "package.json"), JSON.stringify(manifest));
+  expect(build(root).stderr).toBe("");
 });
 
 test("a failed build lists its inputs", () => {
@@ -177,6 +208,7 @@ test.each<[string, Record<string, string>, string | RegExp]>([
     "an error at the top level",
     {
       "index.ts": `import { f } from "dep";\ntype A = 1;\nf();\n${CONSUMER}`,
+      ...DECLARES_DEP,
       "node_modules/dep/index.js": "\nexport const f = () => process.pid;",
     },
     /^error: the module fails to load: ReferenceError: process is not defined \(index\.ts:3\)\n {4}at f \(node_modules\/dep\/index\.js:2\)\n/,
