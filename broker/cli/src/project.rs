@@ -114,13 +114,6 @@ fn parse_input<T: FromStr<Err: Display>>(text: &str) -> Result<T> {
     text.parse().map_err(|why| anyhow!("invalid `input` in logmill.toml: {why}"))
 }
 
-/// A component and its bytes.
-#[derive(Debug, Clone)]
-pub(crate) struct Component {
-    pub(crate) built: Built,
-    pub(crate) bytes: Vec<u8>,
-}
-
 /// The paths that builds depend on.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Inputs {
@@ -140,19 +133,19 @@ impl Inputs {
 /// The components that one command has built. Modules with the same directory and source share a build.
 #[derive(Default)]
 pub(crate) struct Builds {
-    components: Vec<((PathBuf, Source), Component)>,
+    components: Vec<((PathBuf, Source), Built)>,
     /// Includes those of failed builds.
     pub(crate) inputs: Inputs,
 }
 
 impl Builds {
     /// Like [`component`], unless the same source was built before.
-    pub(crate) async fn component(&mut self, module: &Module) -> Result<Component> {
+    pub(crate) async fn component(&mut self, module: &Module) -> Result<Built> {
         // If the directory is missing, the build reports that.
         let dir = module.dir.canonicalize().unwrap_or_else(|_| module.dir.clone());
         let key = (dir, module.source.clone());
         if let Some((_, component)) = self.components.iter().find(|(built, _)| *built == key) {
-            component.built.check_world(module)?;
+            component.check_world(module)?;
             return Ok(component.clone());
         }
         let module = module.clone();
@@ -160,17 +153,14 @@ impl Builds {
             .await
             .context("the build was canceled")?;
         self.inputs.merge(inputs);
-        let built = built?;
-        let bytes = std::fs::read(&built.path);
-        let bytes = bytes.with_context(|| format!("cannot read {}", built.path.display()))?;
-        let component = Component { built, bytes };
+        let component = built?;
         self.components.push((key, component.clone()));
         Ok(component)
     }
 }
 
 /// Builds a module's component, and shows the progress on a terminal.
-pub(crate) async fn component(module: &Module) -> Result<Component> {
+pub(crate) async fn component(module: &Module) -> Result<Built> {
     Builds::default().component(module).await
 }
 

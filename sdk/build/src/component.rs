@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use logmill_model::World;
-use sha2::{Digest, Sha256};
 use wit_component::{ComponentEncoder, DecodedWasm};
 
+use crate::digest::digest_bytes;
 use crate::own_crates::BuiltFrom;
 use crate::project::{Module, Source};
 use crate::{Error, Options, cargo, package, target_dir, toolchain};
@@ -15,10 +15,13 @@ use crate::{Error, Options, cargo, package, target_dir, toolchain};
 const PACKAGE: &str = "logmill:module/";
 
 /// A component that was built.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(derive_more::Debug, Clone, PartialEq, Eq)]
 pub struct Built {
-    /// The file.
+    /// The file. Another build may replace or remove it at any time, so use `content` instead of reading it.
     pub path: PathBuf,
+    /// The component.
+    #[debug(skip)]
+    pub content: Vec<u8>,
     /// Its size.
     pub bytes: u64,
     /// SHA-256 of it, in hex.
@@ -29,10 +32,11 @@ pub struct Built {
 }
 
 impl Built {
-    fn new(path: PathBuf, component: &[u8]) -> Self {
-        let bytes = component.len() as u64;
-        let worlds = worlds(component);
-        Self { path, bytes, digest: format!("{:x}", Sha256::digest(component)), worlds }
+    fn new(path: PathBuf, content: Vec<u8>) -> Self {
+        let bytes = content.len() as u64;
+        let worlds = worlds(&content);
+        let digest = digest_bytes(&content);
+        Self { path, content, bytes, digest, worlds }
     }
 
     /// Checks that it can be the component of a module, for modules that share one build.
@@ -101,13 +105,13 @@ pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
     let component = encode(&library, &crate_.dir)?;
     let built = Built::new(
         target_dir.join(target_dir::COMPONENTS).join(crate_.component_name()),
-        &component,
+        component,
     );
     if built.worlds.is_empty() {
         let what = "exports no consumer, router or filter; write `logmill_module::consumer!(YourType);` (or stream!, router!, filter!) in it";
         return Err(Error::not_module(crate_.dir, what));
     }
-    write(&built.path, &component)?;
+    write(&built.path, &built.content)?;
     target_dir::limit_components(&built.path)?;
     Ok(built)
 }
@@ -135,7 +139,7 @@ pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
 
 pub(crate) fn read(path: &Path) -> Result<Built, Error> {
     let bytes = fs::read(path).map_err(|error| Error::io("failed to read", path, error))?;
-    Ok(Built::new(path.to_owned(), &bytes))
+    Ok(Built::new(path.to_owned(), bytes))
 }
 
 fn worlds(component: &[u8]) -> Vec<World> {

@@ -13,7 +13,12 @@ pub(crate) type Digests = BTreeMap<PathBuf, Option<String>>;
 /// SHA-256 of a file, or of the names in a directory, in hex; `None` if it cannot be read.
 pub(crate) fn digest(file: &Path) -> Option<String> {
     let bytes = if file.is_dir() { listing(file) } else { fs::read(file) };
-    Some(format!("{:x}", Sha256::digest(bytes.ok()?)))
+    Some(digest_bytes(&bytes.ok()?))
+}
+
+/// SHA-256, in hex.
+pub(crate) fn digest_bytes(bytes: &[u8]) -> String {
+    format!("{:x}", Sha256::digest(bytes))
 }
 
 /// The sorted names in a directory, without those that editors and Python create beside source files.

@@ -148,6 +148,18 @@ fn a_changed_input_is_built_without_an_installation() {
 }
 
 #[test]
+fn a_result_keeps_its_component_when_another_build_replaces_the_file() {
+    let fixture = Fixture::new("app.ts");
+    let new = fixture.try_build().unwrap();
+    let cached = fixture.try_build().unwrap();
+    fixture.write("imported", "two\n");
+    assert_eq!(fixture.build(), "entry\ntwo\n");
+    for built in [new, cached] {
+        assert_eq!(built.content, b"entry\none\n");
+    }
+}
+
+#[test]
 fn a_changed_manifest_or_lock_file_is_installed() {
     for (entry, installer, files) in [
         ("app.py", PIP, ["pyproject.toml", "sdk/pyproject.toml", "uv.lock"]),

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
+use logmill_build::Built;
 use logmill_client::{Client, Offset};
 use logmill_model::{DeploymentName, Record, TopicName};
 use logmill_wire::{DeadLetterStatus, DeploymentStatus};
@@ -23,7 +24,7 @@ use crate::broker::{Stop, temporary_dir};
 use crate::commands::dlq::DeadLetterPages;
 use crate::commands::module::deploy::{Flags, deploy};
 use crate::output::row;
-use crate::project::{self, Component};
+use crate::project;
 use crate::{Output, Result, Session, terminal};
 use check::{Outcomes, Wait};
 use child::Broker;
@@ -149,8 +150,8 @@ impl Demo<'_> {
     async fn deploy(
         &mut self,
         client: &Client,
-        router: Component,
-        consumer: Component,
+        router: Built,
+        consumer: Built,
     ) -> Result<DeploymentName> {
         let admin = client.admin();
         let router = deploy(&admin, &self.example.router, router, &Flags::default()).await?.name;
@@ -191,7 +192,7 @@ impl Demo<'_> {
         &mut self,
         client: &Client,
         name: &DeploymentName,
-        component: Component,
+        component: Built,
     ) -> Result<u64> {
         let admin = client.admin();
         let deployment = admin.deployment(name.clone()).await?;

@@ -186,7 +186,7 @@ pub(super) async fn delete(session: &mut Session, name: DeploymentName) -> Resul
 async fn build(session: &mut Session, dir: &Path) -> Result<()> {
     let mut builds = project::Builds::default();
     for module in project::load(dir)?.modules {
-        let built = builds.component(&module).await?.built;
+        let built = builds.component(&module).await?;
         let object = serde_json::json!({
             "name": module.name,
             "path": built.path,

@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::digest::{Digests, digest, digests};
+use crate::digest::{Digests, digest_bytes, digests};
 use crate::{Built, EntryPoint, Error, World, component, target_dir};
 
 /// The file whose change time tells the time of its file system.
@@ -78,9 +78,10 @@ impl CachedBuild {
     /// The component and its inputs, if it is intact and was built from the current files.
     pub(super) fn load(&self) -> Option<(Built, Digests)> {
         let record: Record = serde_json::from_slice(&fs::read(&self.record).ok()?).ok()?;
+        let content = fs::read(&self.component).ok()?;
         let is_current = record.dependencies == self.dependencies
             && record.inputs == digests(&self.root, record.inputs.keys())
-            && digest(&self.component)? == record.digest;
+            && digest_bytes(&content) == record.digest;
         if !is_current {
             return None;
         }
@@ -88,9 +89,9 @@ impl CachedBuild {
             // If this fails, the file is only evicted earlier.
             let _ = mark_used(file);
         }
-        let bytes = fs::metadata(&self.component).ok()?.len();
+        let bytes = content.len() as u64;
         let Record { inputs, digest, worlds, .. } = record;
-        Some((Built { path: self.component.clone(), bytes, digest, worlds }, inputs))
+        Some((Built { path: self.component.clone(), content, bytes, digest, worlds }, inputs))
     }
 
     /// The names differ between processes, because the builder of a killed one may still be running.
@@ -126,7 +127,8 @@ impl CachedBuild {
         let built = component::read(&self.component)?;
         // An earlier record may stay: it has the digest of its own component.
         if is_unchanged {
-            let Built { digest, worlds, .. } = built.clone();
+            let digest = built.digest.clone();
+            let worlds = built.worlds.clone();
             let record = Record { dependencies: self.dependencies, inputs, digest, worlds };
             let json = serde_json::to_vec(&record).map_err(|error| {
                 Error::io("failed to write", &self.record, io::Error::from(error))

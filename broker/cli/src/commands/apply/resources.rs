@@ -243,7 +243,7 @@ async fn module(
 ) -> Result<Converted> {
     let module = declared.module(dir);
     let component = builds.component(&module).await?;
-    let world = match (module.world, component.built.worlds.as_slice()) {
+    let world = match (module.world, component.worlds.as_slice()) {
         (Some(world), _) | (None, &[world]) => world,
         (None, []) => bail!("its component is not a module; `logmill module check` shows why"),
         (None, _) => bail!("its component exports several worlds; choose one with `world`"),
@@ -252,9 +252,9 @@ async fn module(
         world: Some(world),
         declared: Some(module.deploy.names()),
         patch: module.deploy,
-        ..DeployRequest::new(declared.name.clone(), component.built.digest.parse()?)
+        ..DeployRequest::new(declared.name.clone(), component.digest.parse()?)
     };
-    Ok(deployment(request, declared.deploy.paused, Some(component.bytes.into())))
+    Ok(deployment(request, declared.deploy.paused, Some(component.content.into())))
 }
 
 fn binding(binding: &file::Binding) -> Converted {

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use itertools::Itertools as _;
+use logmill_build::Built;
 use logmill_model::{World, is_default};
 use logmill_wasm::Runtime;
 use serde::Serialize;
 
-use crate::project::{self, Component};
+use crate::project;
 use crate::quantity::format_bytes;
 use crate::{Failure, Result, Session, code_cache};
 
@@ -63,17 +64,17 @@ impl Args {
     }
 }
 
-fn examine(runtime: &Runtime, name: String, component: Component) -> Finding {
-    let (module, reason) = match runtime.compile(&component.bytes) {
+fn examine(runtime: &Runtime, name: String, component: Built) -> Finding {
+    let (module, reason) = match runtime.compile(&component.content) {
         Ok(module) => (Some(module), None),
         Err(error) => (None, Some(error.to_string())),
     };
     let module = module.as_ref().map(|module| module.description());
     Finding {
         name,
-        path: component.built.path,
-        bytes: component.built.bytes,
-        digest: component.built.digest,
+        path: component.path,
+        bytes: component.bytes,
+        digest: component.digest,
         accepted: module.is_some(),
         reason,
         exports: module.map(|module| module.worlds.clone()).unwrap_or_default(),

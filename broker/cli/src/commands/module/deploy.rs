@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
+use logmill_build::Built;
 use logmill_build::project::Module;
 use logmill_client::{Admin, Error, ErrorCode};
 use logmill_model::{DeploymentName, StartPosition, TopicName, optional_digest};
@@ -17,7 +18,7 @@ use logmill_wire::{
 use crate::commands::replay;
 use crate::confirm::ConfirmFlag;
 use crate::error::exit_code;
-use crate::project::{self, Component, EnvironmentFlag};
+use crate::project::{self, EnvironmentFlag};
 use crate::quantity::counted;
 use crate::terminal::{self, escaped};
 use crate::{Result, Session, usage};
@@ -215,9 +216,9 @@ fn select(mut modules: Vec<Module>, plan: &Plan) -> Result<Vec<Module>> {
 
 /// Rejects flags that do not apply to the module's world. If it exports several, the broker
 /// decides.
-fn check_fit(flags: &Flags, module: &Module, component: &Component) -> Result<()> {
+fn check_fit(flags: &Flags, module: &Module, component: &Built) -> Result<()> {
     let name = module.name.parse().map_err(usage)?;
-    match (flags.world.or(module.world), component.built.worlds.as_slice()) {
+    match (flags.world.or(module.world), component.worlds.as_slice()) {
         (Some(world), _) | (None, &[world]) => flags.check_fit(&name, world),
         (None, _) => Ok(()),
     }
@@ -227,7 +228,7 @@ fn check_fit(flags: &Flags, module: &Module, component: &Component) -> Result<()
 pub(crate) async fn deploy(
     admin: &Admin,
     module: &Module,
-    component: Component,
+    component: Built,
     flags: &Flags,
 ) -> Result<Deployed> {
     Ok(admin.deploy(request(admin, module, component, flags).await?).await?)
@@ -237,10 +238,10 @@ pub(crate) async fn deploy(
 async fn request(
     admin: &Admin,
     module: &Module,
-    component: Component,
+    component: Built,
     flags: &Flags,
 ) -> Result<DeployRequest> {
-    let uploaded = admin.upload(component.bytes.into()).await?;
+    let uploaded = admin.upload(component.content.into()).await?;
     let mut request = flags.request(module, uploaded.digest)?;
     // `from` in the file applies only to the first deployment. The broker rejects `--from`
     // afterward.

@@ -59,7 +59,7 @@ impl Args {
         let mut builds = project::Builds::default();
         for module in project.modules {
             let component = builds.component(&module).await?;
-            modules.push((module, component.bytes));
+            modules.push((module, component.content));
         }
         let work = move || -> Result<_> {
             let runtime = code_cache::runtime()?;

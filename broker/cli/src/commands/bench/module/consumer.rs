@@ -58,7 +58,7 @@ pub(super) async fn build() -> Result<Vec<u8>> {
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     write_rust_project(dir.path(), "bench", SOURCE, DEPENDENCIES)?;
     let project = project::load(dir.path())?;
-    Ok(project::component(&project.modules[0]).await?.bytes)
+    Ok(project::component(&project.modules[0]).await?.content)
 }
 
 /// Handles a record in native code. Values are copied, as between the broker and a module.
