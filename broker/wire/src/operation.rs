@@ -10,6 +10,17 @@ pub trait Operation: Clone + Send + Sync + 'static {
     type Response: Send + 'static;
     /// The kind of change that it makes.
     fn effect(&self) -> Effect;
+
+    /// Converts it for sending on a control stream; None if it is not a [`Control`] operation.
+    fn to_request(&self) -> Option<Request> {
+        None
+    }
+
+    /// Extracts its result from the response to [`to_request`](Self::to_request); None if that has another type.
+    #[must_use]
+    fn from_response(_response: Response) -> Option<Self::Response> {
+        None
+    }
 }
 
 /// The kind of change that an operation makes.
@@ -81,6 +92,8 @@ macro_rules! operations {
                     $(let $this = self; if $condition { return Effect::$other; })?
                     Effect::$effect
                 }
+                fn to_request(&self) -> Option<Request> { Some(self.clone().into()) }
+                fn from_response(response: Response) -> Option<$response> { response.try_into().ok() }
             }
 
             impl From<$name> for Request {
