@@ -38,7 +38,9 @@ mod topics;
 mod trace;
 mod usage;
 
-pub use logmill_log::{BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, spawn_logged};
+pub use logmill_log::{
+    BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, LinkCredential, spawn_logged,
+};
 pub use logmill_state::corrupt::CorruptRange;
 pub use logmill_state::internal::AuditRecord;
 pub use logmill_state::recovery::expected::expected_state;

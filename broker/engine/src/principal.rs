@@ -433,6 +433,12 @@ impl Token {
         &self.name
     }
 
+    /// The SHA-256 of its secret; None for anonymous access and for a transient token.
+    #[must_use]
+    pub fn hash(&self) -> Option<[u8; 32]> {
+        self.token.hash
+    }
+
     /// The token's rights.
     #[must_use]
     pub fn rights(&self) -> &Rights {

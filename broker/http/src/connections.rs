@@ -15,37 +15,37 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
 use axum::serve::Listener;
+use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use logmill_service::admission::ConnectionPermit;
-use logmill_service::{Peer, Service};
+use logmill_service::{Origin, Peer, Service, Tunnel};
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{SetOnce, oneshot};
+use tokio::sync::{SetOnce, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::guard::Arrival;
 use super::write_timeout::Sending;
 use super::{Endpoint, Failure};
-use crate::limits;
+use crate::{forwarding, limits};
 
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// Set when a connection becomes a client.
-type Slot = Arc<SetOnce<ConnectionPermit>>;
+pub(super) type Slot = Arc<SetOnce<ConnectionPermit>>;
 
 /// The state of a client connection.
 pub(crate) struct Connection {
-    pub(super) address: SocketAddr,
-    pub(super) arrival: Arrival,
+    /// The client, also if another broker forwards its request.
+    pub(super) origin: Origin,
     /// The connection slot, once admitted.
     slot: Slot,
     /// The memory budgets, once the log is open.
@@ -53,12 +53,16 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    pub(super) fn new(origin: Origin, slot: Slot) -> Self {
+        Self { origin, slot, peer: OnceLock::new() }
+    }
+
     /// Promotes the connection from visitor to client.
     pub(super) fn admit(&self, service: &Service) -> Result<(), Failure> {
         if self.slot.get().is_some() {
             return Ok(());
         }
-        let permit = service.admission.admit(self.address.ip()).ok_or_else(|| {
+        let permit = service.admission.admit(self.origin.address.ip()).ok_or_else(|| {
             let text = "connection limit reached; try again later";
             Fault::new(ErrorCode::Overloaded, text)
         })?;
@@ -68,13 +72,14 @@ impl Connection {
     }
 
     pub(super) fn peer(&self, service: &Arc<Service>) -> &Peer {
-        self.peer.get_or_init(|| service.peer(Protocol::Http, self.address))
+        self.peer.get_or_init(|| service.peer(Protocol::Http, self.origin.address))
     }
 }
 
-/// Accepts connections until `stop` is canceled, then waits for in-flight responses.
+/// Accepts connections, and tunnels from other brokers, until `stop` is canceled, then waits for in-flight responses.
 pub(super) async fn accept(
     mut listener: TcpListener,
+    mut tunnels: mpsc::Receiver<Tunnel>,
     endpoint: Arc<Endpoint>,
     routes: Router,
     stop: CancellationToken,
@@ -82,24 +87,25 @@ pub(super) async fn accept(
     let mut visitors = Visitors::new(limits::HTTP_VISITORS_MAX, limits::HTTP_VISIT_MAX);
     let mut connections = JoinSet::new();
     loop {
-        tokio::select! {
-            biased;
+        let slot = Slot::default();
+        let served: BoxFuture<'static, ()> = tokio::select! {
             () = stop.cancelled() => break,
-            Some(_) = connections.join_next() => {}
+            Some(_) = connections.join_next() => continue,
             (stream, address) = Listener::accept(&mut listener) => {
                 let endpoint = Arc::clone(&endpoint);
-                let routes = routes.clone();
-                let stop = stop.clone();
-                let slot = Slot::default();
-                let visit = visitors.admit(Arc::clone(&slot));
-                connections.spawn(async move {
-                    tokio::select! {
-                        () = serve(stream, address, slot, endpoint, routes, stop) => {}
-                        () = visit => {}
-                    }
-                });
+                Box::pin(serve(stream, address, Arc::clone(&slot), endpoint, routes.clone(), stop.clone()))
             }
-        }
+            Some(tunnel) = tunnels.recv() => {
+                Box::pin(forwarding::serve(tunnel, Arc::clone(&slot), routes.clone(), stop.clone()))
+            }
+        };
+        let visit = visitors.admit(slot);
+        connections.spawn(async move {
+            tokio::select! {
+                () = served => {}
+                () = visit => {}
+            }
+        });
     }
     while connections.join_next().await.is_some() {}
 }
@@ -151,8 +157,8 @@ async fn serve(
     // Best effort: a failure only adds latency.
     let _ = stream.set_nodelay(true);
     let is_tls = first[0] == TLS_HANDSHAKE;
-    let arrival = Arrival { is_loopback: local.ip().to_canonical().is_loopback(), is_tls };
-    let peer = Arc::new(Connection { address, arrival, slot, peer: OnceLock::new() });
+    let is_loopback = local.ip().to_canonical().is_loopback();
+    let peer = Arc::new(Connection::new(Origin { address, is_loopback, is_tls, hops: 0 }, slot));
     if !is_tls {
         return serve_requests(stream, peer, routes, stop).await;
     }
@@ -167,13 +173,13 @@ async fn serve(
 }
 
 /// Serves requests until the client disconnects or the idle timeout expires.
-async fn serve_requests(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+pub(super) async fn serve_requests(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send,
     peer: Arc<Connection>,
     routes: Router,
     stop: CancellationToken,
 ) {
-    let address = peer.address;
+    let address = peer.origin.address;
     let routes = TowerToHyperService::new(routes);
     let service = service_fn(move |mut request| {
         Request::extensions_mut(&mut request).insert(Arc::clone(&peer));

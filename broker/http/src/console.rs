@@ -26,6 +26,8 @@ use logmill_model::named_enum;
 use super::{Endpoint, no_such_path};
 use crate::limits;
 
+pub(super) use session::session_broker;
+
 /// The content security policy: scripts, styles and requests are restricted to the broker's origin.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";

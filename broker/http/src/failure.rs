@@ -1,7 +1,7 @@
 //! Error responses: a status, and JSON with the same message and code as in other protocols.
 
 use axum::Json;
-use axum::http::header::{HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use logmill_console::ErrorResponse;
@@ -39,13 +39,6 @@ impl Failure {
     pub(crate) fn into_error_response(self) -> ErrorResponse {
         metrics::fault(self.fault.code);
         ErrorResponse { status: self.status, text: self.fault.text }
-    }
-
-    /// Creates a redirect to the broker at `url`.
-    pub(crate) fn redirect(url: &str, fault: Fault) -> Self {
-        let moved = Self::new(StatusCode::TEMPORARY_REDIRECT, fault);
-        let header = HeaderValue::from_str(url).ok().map(|url| (LOCATION, url));
-        Self { header, ..moved }
     }
 }
 

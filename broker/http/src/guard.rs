@@ -29,9 +29,9 @@ pub struct Exposure {
 
 /// Transport properties of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Arrival {
-    pub(super) is_loopback: bool,
-    pub(super) is_tls: bool,
+struct Arrival {
+    is_loopback: bool,
+    is_tls: bool,
 }
 
 /// Middleware for all non-public routes.
@@ -56,8 +56,9 @@ pub(super) async fn check(
 pub(super) fn visitor(started: &Started, request: &Request) -> Result<Visitor, Failure> {
     let peer = request.extensions().get::<Arc<Connection>>();
     let peer = Arc::clone(peer.expect("each connection adds it"));
-    check_access(peer.arrival, started.exposure, request.headers())?;
-    Ok(Visitor::new(started, peer, request.uri().clone()))
+    let arrival = Arrival { is_loopback: peer.origin.is_loopback, is_tls: peer.origin.is_tls };
+    check_access(arrival, started.exposure, request.headers())?;
+    Ok(Visitor::new(started, peer))
 }
 
 /// Checks the transport, host and origin of a request.

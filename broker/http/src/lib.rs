@@ -12,7 +12,8 @@
 //! | webhook signatures | `signature.rs` |
 //! | Amazon SQS API | `sqs.rs` |
 //! | TLS, host and origin checks | `guard.rs` |
-//! | authentication and redirects | `client.rs` |
+//! | authentication | `client.rs` |
+//! | forwarding to the owner in a cluster | `forwarding.rs` |
 //! | path parameters and request bodies | `path.rs`, `body.rs` |
 //! | errors | `failure.rs` |
 //! | the `OpenAPI` document | `openapi.rs` |
@@ -22,7 +23,8 @@
 //! Write `pub(super) fn routes() -> Routes` in a new file, and merge it in `guarded` and in
 //! [`openapi()`]. `Routes` takes each handler together with its documentation. The handler takes an
 //! `Extension<Visitor>`, and gets a `Caller` from `Visitor::sign_in`. Run the tests with
-//! `LOGMILL_BLESS=1` to update the reference.
+//! `LOGMILL_BLESS=1` to update the reference. If its path names a topic or deployment, add it to
+//! `forwarding::resource`.
 //!
 //! Always read bodies with `body::receive`, which limits their size and charges the client's memory
 //! budget. If authentication needs the body, use `body::receive_signed`.
@@ -34,6 +36,7 @@ mod client;
 mod connections;
 mod console;
 mod failure;
+mod forwarding;
 mod guard;
 mod limits;
 mod monitor;
@@ -53,11 +56,13 @@ use std::sync::{Arc, OnceLock};
 use axum::Router;
 use axum::middleware::from_fn_with_state;
 use logmill_console::{History, SAMPLE_INTERVAL};
-use logmill_service::{EssentialTasks, Phase, SecretsKey, Service, clock, metrics, spawn_logged};
-use logmill_wire::Fault;
+use logmill_service::{
+    EssentialTasks, Phase, SecretsKey, Service, Tunnel, clock, metrics, spawn_logged,
+};
+use logmill_wire::{Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -79,6 +84,7 @@ pub struct HttpServer {
     endpoint: Arc<Endpoint>,
     serving: JoinHandle<()>,
     maintenance: AbortOnDropHandle<()>,
+    tunnels: mpsc::Sender<Tunnel>,
     stop: DropGuard,
 }
 
@@ -156,18 +162,21 @@ impl HttpServer {
         let stop = CancellationToken::new();
         let routes = public(&endpoint).merge(guarded(&endpoint));
         let routes = routes.fallback(|| async { no_such_path() });
-        let accepting = connections::accept(listener, Arc::clone(&endpoint), routes, stop.clone());
+        let (tunnels, incoming) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
+        let accepting =
+            connections::accept(listener, incoming, Arc::clone(&endpoint), routes, stop.clone());
         let serving = tasks.spawn("HTTP listener", accepting);
         let history = Arc::clone(&endpoint).sample_metrics();
         let maintenance = spawn_logged("metrics maintenance", async {
             tokio::join!(metrics::run_maintenance(), history);
         });
         let maintenance = AbortOnDropHandle::new(maintenance);
-        Ok(Self { address, endpoint, serving, maintenance, stop: stop.drop_guard() })
+        Ok(Self { address, endpoint, serving, maintenance, tunnels, stop: stop.drop_guard() })
     }
 
     /// Enables the guarded routes. Call once.
     pub fn start(&self, started: Started) {
+        started.service.accept_tunnels(Protocol::Http, self.tunnels.clone());
         // Fails if already started.
         let _ = self.endpoint.started.set(started);
     }
@@ -193,8 +202,10 @@ fn guarded(endpoint: &Arc<Endpoint>) -> Router {
         .into_router()
         .merge(queues::routes().into_router())
         .merge(state::routes().into_router())
-        .merge(sqs::routes())
-        .merge(console::routes(endpoint));
+        .merge(console::routes(endpoint))
+        .route_layer(from_fn_with_state(Arc::clone(endpoint), forwarding::route))
+        // These name their queue in the body.
+        .merge(sqs::routes());
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))
 }
 

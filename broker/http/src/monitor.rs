@@ -111,7 +111,7 @@ async fn authorize(endpoint: &Endpoint, request: Request) -> Result<Option<Calle
         return Ok(anonymous.filter(|caller| caller.principal().allows_everywhere(Right::Consume)));
     }
     let visitor = visitor?;
-    let token = visitor.bearer_token(&headers).await?;
+    let token = visitor.bearer_token(&headers)?;
     let caller = visitor.peer.authenticate(&shard, None, token).await?;
     caller.authorize("metrics", &Permission::Monitor)?;
     Ok(Some(caller))

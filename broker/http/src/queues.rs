@@ -201,7 +201,7 @@ fn parse_disposition(
     }
 }
 
-/// Authenticates a worker and opens its queue, or redirects it to the queue's broker.
+/// Authenticates a worker and opens its queue.
 async fn open(
     visitor: &Visitor,
     headers: &HeaderMap,
@@ -210,12 +210,10 @@ async fn open(
 ) -> Result<Queue, Failure> {
     let caller = visitor.sign_in(headers).await?;
     let name = name.parse::<DeploymentName>()?;
-    // Authorize first, because a redirect reveals the queue's location.
     caller.authorize("queue.open", &Permission::Queue(Right::Consume, &name))?;
     if body.size_hint().exact() != Some(0) {
         return Err(Failure::bad("this request takes no body; put its parameters in the URL"));
     }
-    visitor.locate_queue(&name).await?;
     Ok(caller.queue(name, Some(Right::Consume))?)
 }
 

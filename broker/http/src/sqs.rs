@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
 use axum::http::{HeaderName, StatusCode};
@@ -9,12 +10,13 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
 use bytes::Bytes;
-use logmill_service::{Fault, Owner, random_token};
-use logmill_sqs::{Api, Client, Error, Kind, Signature};
+use logmill_service::{Fault, Resource, Route, Tunnel, random_token};
+use logmill_sqs::{Api, Client, Error, Signature};
 use logmill_wire::Protocol;
 
 use super::body::{charged, receive, receive_signed};
 use super::client::Visitor;
+use super::forwarding::forward;
 use super::guard::FORWARDED_HOST;
 use crate::limits;
 
@@ -48,7 +50,8 @@ async fn serve(
     let operation = operation.to_owned();
     let result = handle(&api, &visitor.speaking(Protocol::Sqs), &operation, request).await;
     let mut response = match result {
-        Ok(body) => (StatusCode::OK, body).into_response(),
+        Ok(Handled::Here(body)) => (StatusCode::OK, body).into_response(),
+        Ok(Handled::Forwarded(response)) => return response,
         Err(SqsFailure::Error(error)) => error_response(&error),
         Err(SqsFailure::Response(response)) => return *response,
     };
@@ -60,6 +63,24 @@ async fn serve(
         headers.insert(REQUEST_ID, id);
     }
     response
+}
+
+/// The response to an SQS request.
+enum Handled {
+    /// JSON.
+    Here(Bytes),
+    /// The response of the queue's owner, which may be an error.
+    Forwarded(Response),
+}
+
+impl Handled {
+    async fn forward(
+        visitor: &Visitor,
+        tunnel: Tunnel,
+        request: Request,
+    ) -> Result<Self, SqsFailure> {
+        Ok(Self::Forwarded(forward(visitor, tunnel, request).await?))
+    }
 }
 
 /// A failed SQS request.
@@ -92,10 +113,11 @@ async fn handle(
     visitor: &Visitor,
     operation: &str,
     request: Request,
-) -> Result<Bytes, SqsFailure> {
-    let Owner::Here(shard) = visitor.peer.service.locate(None).await? else {
-        let text = "this broker owns no shard; send the request to the owner of the queue's shard (shard 0 for CreateQueue), whose HTTP address `logmill cluster status` shows";
-        return Err(Error::new(Kind::Unavailable, text).into());
+) -> Result<Handled, SqsFailure> {
+    // Only a broker with a shard has the tokens, so another one must not read the body.
+    let shard = match visitor.route(&Resource::Any).await? {
+        Route::Local(shard) => shard,
+        Route::Remote(tunnel) => return Handled::forward(visitor, tunnel, request).await,
     };
     let (head, body) = request.into_parts();
     let signature = Signature::read(&head.headers, shard.now())
@@ -115,12 +137,19 @@ async fn handle(
             receive(body, max, &visitor.peer.requests).await?,
         ),
     };
+    if visitor.peer.service.is_clustered()
+        && let Some(resource) = Api::resource(operation, &body)
+        && let Route::Remote(tunnel) = visitor.route(&resource).await?
+    {
+        return Handled::forward(visitor, tunnel, Request::from_parts(head, Body::from(body)))
+            .await;
+    }
     let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
     let client = Client { caller, url: endpoint_url(visitor, &head.headers), region };
     let json = api.handle(&client, operation, &body).await?;
     let mut memory = visitor.peer.responses.permit();
     memory.grow(json.len(), 0).await;
-    Ok(charged(json, memory))
+    Ok(Handled::Here(charged(json, memory)))
 }
 
 /// Returns the URL at which the client reaches this API.

@@ -125,9 +125,8 @@ async fn read(
     let query = Query::parse(&uri)?;
     let name = query.request.name.clone();
     let needs_value = !query.request.is_list() && query.request.after.is_none();
-    // Authorize first, because a redirect reveals the deployment's location.
+    // Before a wait for a record, which has a permission of its own.
     caller.authorize(ops::StateRead::NAME, &Permission::State(&name))?;
-    visitor.locate_deployment(&name).await?;
     let page = query.run(&caller).await?;
     if needs_value && page.values.is_empty() {
         let text = format!("the state of {name} has no such key or entry");

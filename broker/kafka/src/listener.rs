@@ -6,13 +6,15 @@
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use logmill_service::admission::{self, ConnectionPermit, Handshake, Handshakes};
 use logmill_service::{
-    BrokerView, Caller, Fault, MemoryBudget, MemoryPermit, Owner, Peer, Service,
+    Caller, Fault, LinkStream, MemoryBudget, MemoryPermit, Origin, Peer, Resource, Route, Service,
+    Tunnel,
 };
 use logmill_wire::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
@@ -24,7 +26,7 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
 
 use crate::Rejected;
-use crate::limits::{self, FRAME_DEADLINE, HELLO_DEADLINE, REPLY_DEADLINE};
+use crate::limits::{self, FRAME_DEADLINE, REPLY_DEADLINE};
 use crate::session::{ResponseFuture, Session};
 
 /// The first byte of a TLS handshake. A request starts with 0, given the size limit.
@@ -64,12 +66,6 @@ enum Closed {
     TooManyRequests,
     #[error("connection limit reached")]
     ConnectionLimit,
-    #[error("the owner of the log serves no Kafka clients")]
-    NoOwnerListener,
-    #[error("timed out connecting to {0}")]
-    ConnectTimeout(String),
-    #[error("failed to connect to {0}: {1}")]
-    Connect(String, io::Error),
     #[error("request of {length} bytes exceeds the limit of {max}")]
     RequestTooLarge { length: usize, max: usize },
     #[error("timed out reading a request")]
@@ -89,24 +85,31 @@ pub async fn serve(
 ) {
     let mut clients = JoinSet::new();
     let handshakes = Handshakes::default();
+    let (sender, mut tunnels) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
+    service.accept_tunnels(Protocol::Kafka, sender);
     loop {
-        tokio::select! {
-            biased;
+        let (peer, served): (_, Pin<Box<dyn Future<Output = _> + Send>>) = tokio::select! {
             () = service.ending() => break,
-            Some(_) = clients.join_next() => {}
+            Some(_) = clients.join_next() => continue,
             (stream, peer) = next_connection(&listener) => {
                 let visitor = Visitor::new(&handshakes, peer);
                 let acceptor = TlsAcceptor::from(Arc::clone(&tls.borrow()));
                 let service = Arc::clone(&service);
-                let advertised = advertised.clone();
-                let served = async move {
-                    if let Err(reason) = accept(&service, stream, visitor, acceptor, advertised).await {
-                        info!(%peer, reason = reason.to_string(), "Kafka connection closed");
-                    }
-                };
-                clients.spawn(served.instrument(debug_span!("kafka", %peer)));
+                (peer, Box::pin(accept(service, stream, visitor, acceptor, advertised.clone())) as _)
             }
-        }
+            Some(tunnel) = tunnels.recv() => {
+                let peer = tunnel.origin.address;
+                let visitor = Visitor::new(&handshakes, peer);
+                (peer, Box::pin(accept_tunnel(Arc::clone(&service), tunnel, visitor)) as _)
+            }
+        };
+        let served = async move {
+            let result: Result<(), Closed> = served.await;
+            if let Err(reason) = result {
+                info!(%peer, reason = reason.to_string(), "Kafka connection closed");
+            }
+        };
+        clients.spawn(served.instrument(debug_span!("kafka", %peer)));
     }
     // Let in-flight requests complete.
     let _ =
@@ -144,8 +147,8 @@ impl Visitor {
 }
 
 async fn accept(
-    service: &Arc<Service>,
-    mut stream: TcpStream,
+    service: Arc<Service>,
+    stream: TcpStream,
     visitor: Visitor,
     tls: TlsAcceptor,
     advertised: Advertised,
@@ -159,42 +162,51 @@ async fn accept(
     let Ok(Ok(1)) = visitor.step(stream.peek(&mut first)).await else { return Ok(()) };
     visitor.handshake.set_silent(false);
     let is_tls = first[0] == TLS_HANDSHAKE;
-    if !is_tls && !local.ip().is_loopback() {
-        return Err(Closed::TlsRequired);
-    }
-    // The connection reaches all local shards, and Metadata lists the owners of the others.
-    let broker = match visitor.step(service.locate(None)).await?.map_err(Closed::Fault)? {
-        Owner::Here(broker) => broker,
-        Owner::Elsewhere(owner) => {
-            // The owner authenticates the client, and closes the connection if that fails.
-            return tokio::select! {
-                end = relay(service, &mut stream, &owner) => end,
-                () = visitor.handshake.displaced() => Ok(()),
-            };
-        }
-    };
-    let session = Session::new(service.peer(Protocol::Kafka, visitor.peer), broker, address);
+    let is_loopback = local.ip().is_loopback();
+    let origin = Origin { address: visitor.peer, is_loopback, is_tls, hops: 0 };
     if is_tls {
         let stream = visitor.step(tls.accept(stream)).await??;
-        return serve_client(session, stream, visitor).await;
+        return route(&service, Box::new(stream), origin, visitor, address).await;
     }
-    serve_client(session, stream, visitor).await
+    route(&service, Box::new(stream), origin, visitor, address).await
 }
 
-/// Proxies a client to the shard's owner, from which it learns all broker addresses.
-async fn relay(
-    service: &Service,
-    client: &mut TcpStream,
-    owner: &BrokerView,
+/// Serves a client that has connected to a broker without a shard.
+async fn accept_tunnel(
+    service: Arc<Service>,
+    tunnel: Tunnel,
+    visitor: Visitor,
 ) -> Result<(), Closed> {
-    let id = owner.id;
-    let owner = owner.address.kafka.as_ref().ok_or(Closed::NoOwnerListener)?;
-    let connected = timeout(HELLO_DEADLINE, TcpStream::connect(owner)).await;
-    let connected = connected.map_err(|_| Closed::ConnectTimeout(owner.clone()))?;
-    let mut owner = connected.map_err(|error| Closed::Connect(owner.clone(), error))?;
-    owner.set_nodelay(true)?;
-    let (mut from_client, mut to_client) = client.split();
-    let (mut from_owner, mut to_owner) = owner.split();
+    // A connection may last for hours, so a shutdown does not wait for it.
+    let Tunnel { stream, origin, .. } = tunnel;
+    let own = service.brokers().into_iter().find(|broker| broker.is_self);
+    let address = own.and_then(|broker| split_host(&broker.address.kafka?));
+    route(&service, stream, origin, visitor, address.unwrap_or_default()).await
+}
+
+/// Serves a client, or relays it to a broker that has a shard. The connection reaches all shards of that
+/// broker, and Metadata lists the owners of the others. `address` is where clients reach this broker.
+async fn route(
+    service: &Arc<Service>,
+    mut stream: Box<dyn LinkStream>,
+    origin: Origin,
+    visitor: Visitor,
+    address: (String, u16),
+) -> Result<(), Closed> {
+    if !origin.is_tls && !origin.is_loopback {
+        return Err(Closed::TlsRequired);
+    }
+    let route = visitor.step(service.route(&Resource::Any, Protocol::Kafka, origin)).await?;
+    let mut owner = match route.map_err(Closed::Fault)? {
+        Route::Local(shard) => {
+            let session = Session::new(service.peer(Protocol::Kafka, visitor.peer), shard, address);
+            return serve_client(session, stream, visitor).await;
+        }
+        Route::Remote(Tunnel { stream, .. }) => stream,
+    };
+    // The owner authenticates the client, and closes the tunnel if that fails.
+    let (mut from_client, mut to_client) = tokio::io::split(&mut stream);
+    let (mut from_owner, mut to_owner) = tokio::io::split(&mut owner);
     let requests = async {
         tokio::io::copy(&mut from_client, &mut to_owner).await?;
         to_owner.shutdown().await
@@ -202,8 +214,8 @@ async fn relay(
     tokio::select! {
         // Metadata now names this broker as a leader, and the client would keep using this connection.
         () = service.serves_a_shard() => {}
-        () = service.coordinator_left(id) => {}
         () = service.ending() => {}
+        () = visitor.handshake.displaced() => {}
         // A client that has sent its last request still gets the responses.
         Err(_) = requests => {}
         _ = tokio::io::copy(&mut from_owner, &mut to_client) => {}

@@ -80,6 +80,18 @@ pub struct BrokerAddress {
     /// The SHA-256 of the token that it has created, in hexadecimal.
     #[serde(default)]
     pub token: Option<String>,
+    /// The credential of its links to other brokers; None for a broker of an earlier release.
+    #[serde(default)]
+    pub link: Option<LinkCredential>,
+}
+
+/// The public half of the credentials with which a broker process authenticates to other brokers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkCredential {
+    /// The SHA-256 of the certificate that it presents when it accepts a link, in hexadecimal.
+    pub fingerprint: String,
+    /// The SHA-256 of the secret that it sends when it opens a link, in hexadecimal.
+    pub secret_hash: String,
 }
 
 /// A live broker.

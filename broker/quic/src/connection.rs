@@ -15,7 +15,7 @@ use crate::error::StreamError;
 use crate::hello::{self, Authenticated, NotServed};
 use crate::stream::{FrameReader, FrameWriter};
 use crate::transport::WindowBudget;
-use crate::{handlers, limits};
+use crate::{handlers, limits, link};
 use logmill_service::admission::{ConnectionPermit, HandshakePermit};
 
 /// Performs the handshake, then serves the client until it disconnects or the broker stops.
@@ -30,9 +30,20 @@ pub(crate) async fn serve(
         () = service.ending() => return,
         client = accept_client(&service, incoming, permit) => client,
     };
-    if let Some((connection, connection_permit, client)) = client {
-        serve_client(&connection, &windows, connection_permit, client).await;
+    match client {
+        Some((connection, Accepted::Client(permit, client))) => {
+            serve_client(&connection, &windows, permit, *client).await;
+        }
+        Some((connection, Accepted::Broker)) => link::serve(&service, &connection).await,
+        None => {}
     }
+}
+
+/// The authenticated other end of a connection.
+enum Accepted {
+    Client(ConnectionPermit, Box<Authenticated>),
+    /// Another broker of the cluster. It takes no slot; the requests that it forwards do.
+    Broker,
 }
 
 /// Performs the handshake and receives the hello; None if there is no client to serve.
@@ -40,7 +51,7 @@ async fn accept_client(
     service: &Arc<Service>,
     incoming: Incoming,
     permit: HandshakePermit,
-) -> Option<(Connection, ConnectionPermit, Authenticated)> {
+) -> Option<(Connection, Accepted)> {
     let deadline = Instant::now() + limits::HELLO_DEADLINE;
     let mut displaced = pin!(permit.displaced());
     let connection = tokio::select! {
@@ -52,6 +63,14 @@ async fn accept_client(
         return None;
     };
     permit.connected();
+    if link::is_link(&connection) {
+        let authenticated = tokio::select! {
+            done = timeout_at(deadline, link::authenticate(&connection, service)) => done.ok()?,
+            () = &mut displaced => return None,
+        };
+        authenticated.inspect_err(|fault| reject(&connection, fault)).ok()?;
+        return Some((connection, Accepted::Broker));
+    }
     let hello_result = tokio::select! {
         hello = timeout_at(deadline, hello::receive(&connection, service)) => hello,
         () = &mut displaced => {
@@ -90,7 +109,7 @@ async fn accept_client(
         reject(&connection, &Fault::new(ErrorCode::Overloaded, full));
         return None;
     };
-    Some((connection, connection_permit, client))
+    Some((connection, Accepted::Client(connection_permit, Box::new(client))))
 }
 
 fn reject(connection: &Connection, fault: &Fault) {

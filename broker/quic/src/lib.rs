@@ -1,5 +1,6 @@
 //! The native protocol over QUIC. `endpoint.rs` accepts connections, `hello.rs` authenticates them, and
 //! `connection.rs` passes each stream to one of the `handlers/`. `logmill-wire` has the format.
+//! `link.rs` connects the brokers of a cluster.
 
 #![forbid(unsafe_code)]
 
@@ -10,8 +11,10 @@ mod error;
 mod handlers;
 mod hello;
 mod limits;
+mod link;
 mod read_ahead;
 mod stream;
 pub mod transport;
 
 pub use endpoint::accept;
+pub use link::{LINK_ALPN, QuicLinks};

@@ -53,6 +53,18 @@ pub(crate) const LARGE_RESPONSE_BYTES: usize = 64 * 1024;
 /// Time limit of an upload.
 pub(crate) const UPLOAD_DEADLINE: Duration = Duration::from_secs(600);
 
+/// Time without a packet after which a link between brokers fails, with the requests in flight on it.
+/// A broker that is silent for this long has also lost its shards.
+pub(crate) const LINK_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a broker pings an idle link.
+pub(crate) const LINK_KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// Maximum concurrent requests on a link, including long polls.
+pub(crate) const LINK_STREAMS_MAX: u32 = 4096;
+/// Maximum bytes in flight on a link, in each direction.
+pub(crate) const LINK_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
+/// Maximum bytes in flight of one response on a link, so that slow clients leave room for the others.
+pub(crate) const LINK_RESPONSE_WINDOW_BYTES: u32 = 256 * 1024;
+
 const _: () = assert!(HELLO_WINDOW_BYTES <= WINDOW_BYTES_MIN);
 const _: () = assert!(WINDOW_BYTES_MIN < WINDOW_BYTES[2]);
 const _: () = assert!(WINDOW_BYTES[2] < WINDOW_BYTES[1] && WINDOW_BYTES[1] < WINDOW_BYTES[0]);

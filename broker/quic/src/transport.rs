@@ -85,6 +85,29 @@ fn before_hello(is_loopback: bool) -> TransportConfig {
     transport
 }
 
+/// The settings of the broker that opens a link. The shorter idle timeout of the two ends applies.
+pub(crate) fn outgoing_link() -> TransportConfig {
+    let idle = IdleTimeout::try_from(limits::LINK_IDLE_TIMEOUT).expect("seconds fit 62 bits of ms");
+    let mut transport = TransportConfig::default();
+    transport
+        .max_concurrent_bidi_streams(VarInt::from_u32(0))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .datagram_receive_buffer_size(None)
+        .stream_receive_window(limits::LINK_RESPONSE_WINDOW_BYTES.into())
+        .receive_window(limits::LINK_WINDOW_BYTES.into())
+        .send_window(limits::LINK_WINDOW_BYTES.into())
+        .max_idle_timeout(Some(idle))
+        .keep_alive_interval(Some(limits::LINK_KEEP_ALIVE));
+    transport
+}
+
+/// Raises the limits of an incoming link, once the other broker is authenticated.
+pub(crate) fn widen_link(connection: &Connection) {
+    connection.set_receive_window(limits::LINK_WINDOW_BYTES.into());
+    connection.set_send_window(limits::LINK_WINDOW_BYTES.into());
+    connection.set_max_concurrent_bi_streams(limits::LINK_STREAMS_MAX.into());
+}
+
 /// Number of buffers that a client's window bounds: receive, send and subscription read-ahead.
 const WINDOWS: usize = 3;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use logmill_engine::BrokerAddress;
 use logmill_model::ModuleDigest;
-use logmill_service::hash_token;
+use logmill_service::{LinkCredential, hash_token};
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
@@ -48,7 +48,11 @@ impl ConnectionFile {
 
     /// The address advertised to other brokers and their clients: `host`, or else the local
     /// address.
-    pub(crate) fn advertised(&self, host: Option<&str>) -> BrokerAddress {
+    pub(crate) fn advertised(
+        &self,
+        host: Option<&str>,
+        link: Option<LinkCredential>,
+    ) -> BrokerAddress {
         let at = |address: SocketAddr| match host {
             Some(host) => format!("{host}:{}", address.port()),
             None => address.to_string(),
@@ -59,6 +63,7 @@ impl ConnectionFile {
             http: at(self.http),
             fingerprint: self.fingerprint.clone(),
             token: self.token.as_deref().map(|token| ModuleDigest(hash_token(token)).to_string()),
+            link,
         }
     }
 }

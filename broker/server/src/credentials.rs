@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tracing::error;
 
 use crate::connection_file::{ConnectionFile, reachable};
-use crate::identity::TlsIdentity;
+use crate::identity::{LinkIdentity, TlsIdentity};
 use crate::server::{CONNECTION_FILE, DIRECTORY, IDENTITY_FILE, TOKEN_FILE};
 use crate::token::TokenSet;
 use crate::{Error, Settings};
@@ -75,6 +75,8 @@ pub struct Reloader {
     pub(crate) endpoint: Endpoint,
     pub(crate) service: Arc<Service>,
     pub(crate) connection: ConnectionFile,
+    /// None for a standalone broker.
+    pub(crate) link: Option<LinkIdentity>,
     /// The TLS configuration for TCP clients.
     pub(crate) tls: watch::Sender<Arc<rustls::ServerConfig>>,
 }
@@ -90,7 +92,7 @@ impl Reloader {
         let ConnectionFile { address, http, kafka, data, .. } = self.connection.clone();
         let connection = credentials.connection_file(address, http, kafka, data);
         let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
-        let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
+        let tls = credentials.identity.to_quic_tls(self.link.as_ref())?;
         let is_loopback = self.settings.listen.ip().is_loopback();
         let config = transport::server_config(tls, is_loopback)
             .map_err(|cause| Error::create("QUIC configuration", cause))?;

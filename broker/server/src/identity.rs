@@ -4,10 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use ::ring::hmac;
+use logmill_quic::LINK_ALPN;
+use logmill_service::{LinkCredential, hash_token, random_token};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use sha2::{Digest, Sha256};
 
@@ -93,6 +96,20 @@ impl TlsIdentity {
         hmac::sign(&self.secret, name)
     }
 
+    /// The TLS configuration of the QUIC endpoint. With a `link` identity, it also accepts other brokers.
+    pub(crate) fn to_quic_tls(
+        &self,
+        link: Option<&LinkIdentity>,
+    ) -> Result<rustls::ServerConfig, Error> {
+        let mut tls = self.to_tls(Some(logmill_wire::ALPN))?;
+        if let Some(link) = link {
+            tls.alpn_protocols.push(LINK_ALPN.to_vec());
+            let link = Arc::new(link.tls.certified.clone());
+            tls.cert_resolver = Arc::new(ByProtocol { clients: tls.cert_resolver, link });
+        }
+        Ok(tls)
+    }
+
     /// TLS 1.3 for this protocol alone, without session resumption.
     pub(crate) fn to_tls(&self, alpn: Option<&[u8]>) -> Result<rustls::ServerConfig, Error> {
         let provider = Arc::new(ring::default_provider());
@@ -104,6 +121,40 @@ impl TlsIdentity {
         tls.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         tls.send_tls13_tickets = 0;
         Ok(tls)
+    }
+}
+
+/// The credentials of this process for links between brokers. They are independent of the operator's
+/// certificate and tokens, which a proxy or a client may also have.
+pub(crate) struct LinkIdentity {
+    tls: TlsIdentity,
+    pub(crate) secret: String,
+}
+
+impl LinkIdentity {
+    pub(crate) fn generate() -> Result<Self, Error> {
+        let secret = random_token().map_err(|fault| Error::create("link secret", fault.text))?;
+        Ok(Self { tls: TlsIdentity::temporary()?, secret })
+    }
+
+    /// The hashes by which other brokers recognize this one.
+    pub(crate) fn credential(&self) -> LinkCredential {
+        let secret_hash = hex::encode(hash_token(&self.secret));
+        LinkCredential { fingerprint: self.tls.fingerprint(), secret_hash }
+    }
+}
+
+/// Presents the link's certificate to brokers, and the server's to clients.
+#[derive(Debug)]
+struct ByProtocol {
+    clients: Arc<dyn ResolvesServerCert>,
+    link: Arc<CertifiedKey>,
+}
+
+impl ResolvesServerCert for ByProtocol {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let is_link = hello.alpn().is_some_and(|mut offered| offered.any(|id| id == LINK_ALPN));
+        if is_link { Some(Arc::clone(&self.link)) } else { self.clients.resolve(hello) }
     }
 }
 

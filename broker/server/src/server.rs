@@ -9,7 +9,7 @@ use logmill_engine::{Cluster, Engine, EssentialTasks, HttpClient, Options, Secre
 use logmill_http::{Exposure, HttpServer, Started};
 use logmill_kafka::split_host;
 use logmill_model::ClusterId;
-use logmill_quic::transport;
+use logmill_quic::{QuicLinks, transport};
 use logmill_service::{Fault, Phase, Service, Shard};
 use quinn::VarInt;
 use tokio::net::TcpListener;
@@ -23,6 +23,7 @@ use tracing::{error, info, warn};
 use crate::connection_file::{ConnectionFile, reachable};
 use crate::credentials::{Credentials, Reloader};
 use crate::http_client::{Proxy, Requests};
+use crate::identity::LinkIdentity;
 use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
 use crate::traces::SpanExporter;
@@ -128,7 +129,8 @@ async fn serve_shards(
     let advertised = settings.advertise.clone();
     let mut server = bound.start(settings, cluster.id(), Some(Arc::clone(&cluster))).await?;
     let service = Arc::clone(&server.reloader.service);
-    let address = server.connection().advertised(advertised.as_deref());
+    let link = server.reloader.link.as_ref().map(LinkIdentity::credential);
+    let address = server.connection().advertised(advertised.as_deref(), link);
     let tasks = server.tasks.clone();
     tokio::select! {
         () = Arc::clone(&cluster).join(address, &tasks) => {}
@@ -273,7 +275,8 @@ fn listen(
     );
     let secret = credentials.identity.derive_secret(&id.0);
     let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
-    let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
+    let link = cluster.is_some().then(LinkIdentity::generate).transpose()?;
+    let tls = credentials.identity.to_quic_tls(link.as_ref())?;
     // Written before accepting connections: clients of the previous process read it again.
     connection.write(&settings.data.join(CONNECTION_FILE))?;
     let endpoint = transport::endpoint(tls, &secret, socket, address)
@@ -285,8 +288,11 @@ fn listen(
         cluster,
     ));
     service.set_operator_tokens(credentials.tokens.hashes);
+    if let Some(link) = &link {
+        service.set_links(Arc::new(QuicLinks::new(endpoint.clone(), link.secret.clone())));
+    }
     let tls = watch::Sender::new(tcp_tls);
-    Ok((Reloader { settings, endpoint, service, connection, tls }, address))
+    Ok((Reloader { settings, endpoint, service, connection, link, tls }, address))
 }
 
 impl Server {
@@ -395,6 +401,8 @@ impl Server {
     /// Waits for the last responses to be sent, then closes all connections.
     async fn close_connections(self) {
         self.phase.send_replace(Phase::Settled);
+        // Closing the links leaves the outcome of the remaining requests unknown.
+        let _ = timeout(limits::GOODBYE_DEADLINE, self.reloader.service.forwarding_idle()).await;
         for task in std::iter::once(self.accepting).chain(self.kafka) {
             let _ = timeout(limits::GOODBYE_DEADLINE, AbortOnDropHandle::new(task)).await;
         }

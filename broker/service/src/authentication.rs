@@ -98,14 +98,24 @@ impl Peer {
         name: Option<&str>,
         token: &str,
     ) -> Result<Caller> {
-        let hash = hash_token(token);
+        self.authenticate_hash(shard, name, (!token.is_empty()).then(|| hash_token(token))).await
+    }
+
+    /// Like [`authenticate`](Self::authenticate), with the token's hash. That is no secret, so only
+    /// another broker may present it.
+    pub(crate) async fn authenticate_hash(
+        &self,
+        shard: &Arc<Shard>,
+        name: Option<&str>,
+        hash: Option<TokenHash>,
+    ) -> Result<Caller> {
         // A new token takes a moment to reach the other shards.
         let deadline = Instant::now() + limits::TOKEN_WAIT;
         loop {
-            if self.service.accepts(&hash) {
+            if let Some(hash) = hash.filter(|hash| self.service.accepts(hash)) {
                 return Ok(Caller::new(self, shard, Credential::Operator(hash)));
             }
-            let found = shard.engine.tokens().grant((!token.is_empty()).then_some(&hash));
+            let found = shard.engine.tokens().grant(hash.as_ref());
             if let Some(token) =
                 found.filter(|token| name.is_none_or(|name| name == token.name().as_str()))
             {
@@ -113,7 +123,7 @@ impl Peer {
             }
             if shard.engine.require_first_shard().is_ok() || Instant::now() >= deadline {
                 let text = "unknown token: it is invalid, was revoked or has expired; ask the broker's operator for a new one";
-                let known = shard.engine.tokens().identify(&hash);
+                let known = hash.and_then(|hash| shard.engine.tokens().identify(&hash));
                 let principal = known.as_ref().map_or(UNAUTHENTICATED, TokenName::as_str);
                 self.deny(shard, principal, None);
                 return Err(Fault::new(ErrorCode::Unauthenticated, text));
@@ -224,6 +234,21 @@ impl Credential {
         match self {
             Self::Operator(_) => Principal::Operator,
             Self::Token(token) | Self::Signature(token) => Principal::Token(token.clone()),
+        }
+    }
+
+    /// The hash with which another broker finds the token; None for anonymous access.
+    ///
+    /// # Errors
+    /// Not owner, for a signature: only its topic's shard can verify that.
+    pub(crate) fn token_hash(&self) -> Result<Option<TokenHash>> {
+        match self {
+            Self::Operator(hash) => Ok(Some(*hash)),
+            Self::Token(token) => Ok(token.hash()),
+            Self::Signature(_) => Err(Fault::new(
+                ErrorCode::NotOwner,
+                "the topic has moved to another shard; try again",
+            )),
         }
     }
 

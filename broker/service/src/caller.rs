@@ -10,7 +10,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::audit::Audit;
-use crate::authentication::{Credential, Peer};
+use crate::authentication::{Credential, Peer, TokenHash};
+use crate::forwarding::calls::{Call, Reply, mismatch};
 use crate::permission::Permission;
 use crate::quota::Throttle;
 use crate::service::Service;
@@ -125,6 +126,18 @@ impl Caller {
         &self.identity.principal
     }
 
+    pub(crate) fn token_hash(&self) -> Result<Option<TokenHash>> {
+        self.identity.credential.token_hash()
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.is_read_only
+    }
+
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.pinned.is_some()
+    }
+
     pub(crate) fn throttle(&self) -> Option<&Throttle> {
         self.identity.throttle.as_deref()
     }
@@ -139,10 +152,11 @@ impl Caller {
         fault
     }
 
-    /// Runs an operation on the local shard that has its resource.
+    /// Runs an operation on the shard that has its resource. A control operation is forwarded to that
+    /// shard's owner, unless the caller is [pinned](Self::pinned).
     ///
     /// # Errors
-    /// Unauthenticated, forbidden, other shard, or those of the operation.
+    /// Unauthenticated, forbidden, other shard, not owner, unknown, or those of the operation.
     pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
         // This waits before an audited operation starts, since a disconnect does not cancel that.
         if let Some((throttle, bytes)) = self.throttle().zip(operation.stored_bytes()) {
@@ -155,14 +169,30 @@ impl Caller {
             let ready = self.route(|_| true).interruptible(self.ready_to_read()).await;
             ready.or_else(|fault| self.count(O::NAME, Err(fault)))?;
         }
-        let mut result = Err(Fault::shutting_down());
+        let mut redirects = Vec::new();
         for cx in self.contexts() {
-            result = cx.start(operation.clone()).await;
-            if !result.as_ref().is_err_and(|fault| fault.code == ErrorCode::OtherShard) {
-                break;
+            match cx.start(operation.clone()).await {
+                Err(fault) if fault.code == ErrorCode::OtherShard => redirects.push(fault),
+                result => return self.count(O::NAME, result),
             }
         }
-        self.count(O::NAME, result)
+        match operation.to_request().filter(|_| !self.is_pinned()) {
+            // The owner counts it.
+            Some(request) => {
+                O::from_response(self.forward(request, redirects).await?).ok_or_else(mismatch)
+            }
+            None => self.count(O::NAME, Err(redirects.pop().unwrap_or_else(Fault::shutting_down))),
+        }
+    }
+
+    fn forward(&self, request: Request, redirects: Vec<Fault>) -> Work<Response> {
+        let caller = self.clone();
+        Box::pin(async move {
+            match caller.follow(&Call::Control(request), redirects).await? {
+                Reply::Control(response) => Ok(response),
+                Reply::Queues(_) => Err(mismatch()),
+            }
+        })
     }
 
     /// Runs a decoded control request.
@@ -176,16 +206,16 @@ impl Caller {
         }))
     }
 
-    /// Runs a request on each local shard.
+    /// Runs a request on each shard of the cluster.
     ///
     /// # Errors
     /// As [`call`](Self::call).
     pub async fn broadcast(&self, request: Request) -> Result<Vec<Response>> {
-        let mut responses = Vec::new();
-        for cx in self.contexts() {
-            responses.push(self.clone().pinned(cx.shard).dispatch(request.clone()).await?);
-        }
-        Ok(responses)
+        let response = |reply| match reply {
+            Reply::Control(response) => Ok(response),
+            Reply::Queues(_) => Err(mismatch()),
+        };
+        self.call_all(&Call::Control(request)).await?.into_iter().map(response).collect()
     }
 
     /// Whether the cluster has non-empty shards that this broker does not serve.

@@ -1,5 +1,5 @@
 //! The service layer between the protocols and the engine. It authenticates, authorizes, routes to a
-//! shard, confirms ownership, enforces quotas, records metrics and audits.
+//! shard and forwards to its owner, confirms ownership, enforces quotas, records metrics and audits.
 //!
 //! A protocol gets a [`Caller`] from the [`Service`] in exchange for credentials, and reaches the engine
 //! only through it: [`Caller::call`] runs a typed operation, and [`TopicWriter`], [`TopicReader`],
@@ -13,6 +13,7 @@ mod audit;
 mod authentication;
 mod batch_validator;
 mod caller;
+mod forwarding;
 mod handlers;
 mod handles;
 pub mod limits;
@@ -26,6 +27,9 @@ mod shard;
 
 pub use authentication::{AccessKey, Peer, TokenHash, hash_token, random_token};
 pub use caller::{Caller, Cost, Handler};
+pub use forwarding::{
+    InFlight, LinkStream, Links, OpeningStream, Origin, Resource, Route, Tunnel, unknown_outcome,
+};
 pub use handles::group::{Group, GroupError};
 pub use handles::metadata::TopicPlacement;
 pub use handles::queue::{Queue, QueueStats};
@@ -34,13 +38,13 @@ pub use handles::scan::Scan;
 pub use handles::writer::{Batches, Published, TopicWriter};
 pub use logmill_engine::{
     Ack, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, EssentialTasks, Join, Joined,
-    MemberError, PartitionChunk, Polled, Produce, QueuedRecord, SecretsKey, Unavailable, clock,
-    spawn_logged,
+    LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueuedRecord, SecretsKey,
+    Unavailable, clock, spawn_logged,
 };
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};
 pub use permission::Permission;
-pub use service::{NotReady, Owner, Service};
+pub use service::{NotReady, Service};
 pub use shard::{Phase, Shard};
 
 /// The control operations, and those that only uploads and other protocols offer.

@@ -6,7 +6,7 @@ use logmill_model::limits::{BATCH_BYTES_MAX, MODULE_BYTES_MAX};
 
 /// Time for the handshake and the hello.
 pub const HELLO_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a Kafka client waits for a new owner of the log.
+/// How long a request waits for a shard's owner that this broker can reach.
 pub const OWNER_WAIT: Duration = Duration::from_secs(10);
 /// How long a shard waits for a token that another one may have created.
 pub const TOKEN_WAIT: Duration = Duration::from_millis(2500);
@@ -22,6 +22,8 @@ pub const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
 /// that the connection is closed.
 pub const CLOSE_DEADLINE: Duration = Duration::from_millis(100);
 
+/// Maximum tunnels from other brokers that wait for a listener to take them.
+pub const TUNNELS_QUEUED_MAX: usize = 64;
 /// Maximum concurrent handshakes.
 pub const HANDSHAKES_MAX: usize = 256;
 /// The number of concurrent handshakes from which address validation is required.

@@ -26,10 +26,10 @@ use catalog::{
     ACK_SECONDS, ACKED_FRAMES, CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES,
     CLEANER_JOBS, CLEANER_RECLAIMED, CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED,
     CONNECTIONS_TOTAL, CORRUPTIONS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS,
-    DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, GROUP_LAG, JOURNAL_BYTES,
-    Kind, LAG_RECORDS, LAG_SECONDS, Metric, OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY,
-    RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES,
-    SENT_RECORDS, STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, WATERMARK_LAG,
+    DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED, GROUP_LAG,
+    JOURNAL_BYTES, Kind, LAG_RECORDS, LAG_SECONDS, Metric, OPEN_DEAD_LETTERS, PARKED,
+    PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS,
+    SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, WATERMARK_LAG,
 };
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
@@ -290,6 +290,11 @@ pub(crate) fn sent(protocol: Protocol, records: usize, bytes: usize) {
 pub(crate) fn request(operation: &'static str, protocol: Protocol, result: &'static str) {
     counter!(REQUESTS, "op" => operation, "protocol" => protocol.as_str(), "result" => result)
         .increment(1);
+}
+
+/// Counts a request for a shard of another broker. `result` is `ok` or the name of an error code.
+pub(crate) fn forwarded(protocol: Protocol, result: &'static str) {
+    counter!(FORWARDED, "protocol" => protocol.as_str(), "result" => result).increment(1);
 }
 
 /// Counts an error sent to a client.

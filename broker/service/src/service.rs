@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use logmill_engine::{BrokerView, Cluster, Engine, Error, Unavailable};
-use logmill_model::{DeploymentName, DiskLevel, ShardId, TopicName};
+use logmill_engine::{BrokerView, Cluster, Contents, Engine, Error, Unavailable};
+use logmill_model::{DiskLevel, ShardId, TopicName};
 use logmill_wire::{BrokerDescription, ClusterDescription, ErrorCode, Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::admission::{self, Admission};
 use crate::audit::DenialLimiter;
 use crate::authentication::{Peer, TokenHash};
 use crate::batch_validator::BatchValidator;
+use crate::forwarding::Forwarding;
 use crate::memory::Memory;
 use crate::quota::Throttles;
 use crate::shard::{Phase, Shard};
@@ -52,6 +53,7 @@ pub struct Service {
     pub(crate) denials: DenialLimiter,
     pub(crate) throttles: Throttles,
     pub(crate) cluster: Option<Arc<dyn Cluster>>,
+    pub(crate) forwarding: Forwarding,
     request_memory: Memory,
     upload_memory: Memory,
     response_memory: Memory,
@@ -60,14 +62,6 @@ pub struct Service {
     shards: watch::Sender<BTreeMap<ShardId, Arc<Shard>>>,
     /// The assigned shards that failed to open, with the time and the reason.
     failures: Mutex<BTreeMap<ShardId, (Instant, String)>>,
-}
-
-/// The broker that serves a shard.
-pub enum Owner {
-    /// This broker.
-    Here(Arc<Shard>),
-    /// Another broker of the cluster.
-    Elsewhere(BrokerView),
 }
 
 impl Service {
@@ -89,6 +83,7 @@ impl Service {
             denials: DenialLimiter::default(),
             throttles: Throttles::default(),
             cluster,
+            forwarding: Forwarding::default(),
             request_memory: Memory::new(request_bytes, limits::PRODUCE_CLIENT_BYTES_MAX),
             upload_memory: Memory::new(limits::UPLOAD_BYTES_MAX, limits::UPLOAD_BYTES_MAX),
             response_memory: Memory::new(limits::RESPONSE_BYTES_MAX, limits::RESPONSE_BYTES_MAX),
@@ -121,63 +116,32 @@ impl Service {
         self.operator_tokens.send_replace(tokens);
     }
 
-    /// Finds the broker that serves a topic or, without one, any shard. Waits during a failover.
+    /// The local shard that has a topic, or else the first local one, whose errors name the topic's shard.
     ///
     /// # Errors
-    /// Not owner, shutting down.
-    pub async fn locate(&self, topic: Option<&TopicName>) -> Result<Owner> {
+    /// Not owner, if no shard is served here; shutting down.
+    pub fn local_shard(&self, topic: Option<&TopicName>) -> Result<Arc<Shard>> {
         if let Some(shard) = topic.and_then(|topic| self.shard_of(topic)) {
-            return Ok(Owner::Here(shard));
+            return Ok(shard);
         }
-        self.locate_missing(topic.cloned().map(Error::UnknownTopic)).await
-    }
-
-    /// Like [`locate`](Self::locate), for a queue.
-    ///
-    /// # Errors
-    /// Not owner, shutting down.
-    pub async fn locate_queue(&self, name: &DeploymentName) -> Result<Owner> {
-        let has_queue = |shard: &&Arc<Shard>| shard.engine.queues().settings(name).is_ok();
-        let local = self.shards.borrow().values().find(has_queue).cloned();
-        match local {
-            Some(shard) => Ok(Owner::Here(shard)),
-            None => self.locate_missing(Some(Error::UnknownDeployment(name.clone()))).await,
+        match self.shards.borrow().values().next() {
+            Some(shard) if shard.is_stopping() => Err(Fault::shutting_down()),
+            Some(shard) => Ok(Arc::clone(shard)),
+            None => Err(Fault::new(
+                ErrorCode::NotOwner,
+                "this broker no longer owns a shard; try again",
+            )),
         }
     }
 
-    /// Like [`locate`](Self::locate), for a deployment of any kind.
-    ///
-    /// # Errors
-    /// Not owner, shutting down.
-    pub async fn locate_deployment(&self, name: &DeploymentName) -> Result<Owner> {
-        let has_it = |shard: &&Arc<Shard>| !shard.engine.deployments().topics_of(name).is_empty();
-        let local = self.shards.borrow().values().find(has_it).cloned();
-        match local {
-            Some(shard) => Ok(Owner::Here(shard)),
-            None => self.locate_missing(Some(Error::UnknownDeployment(name.clone()))).await,
-        }
+    /// Whether this broker is part of a cluster.
+    pub fn is_clustered(&self) -> bool {
+        self.cluster.is_some()
     }
 
-    /// Finds the owner of a name that no local shard has, or any owner for None.
-    async fn locate_missing(&self, unknown: Option<Error>) -> Result<Owner> {
-        let unowned =
-            || Fault::new(ErrorCode::NotOwner, "no broker currently owns the log; try again");
-        let owner = self.owner(self.first_shard()).await.ok_or_else(unowned)?;
-        let Owner::Here(local) = &owner else { return Ok(owner) };
-        match unknown.map(|unknown| local.engine.redirect(unknown)) {
-            _ if local.is_stopping() => Err(Fault::shutting_down()),
-            Some(Error::OtherShard { shard, .. }) => self.owner(shard).await.ok_or_else(unowned),
-            // The topic may be created on demand.
-            _ => Ok(owner),
-        }
-    }
-
-    /// Waits until the broker with this ID no longer owns the first shard.
-    pub async fn coordinator_left(&self, id: u32) {
-        let Some(cluster) = &self.cluster else { return };
-        let owns = |broker: &BrokerView| broker.id == id && broker.shards.contains(&ShardId::FIRST);
-        // Fails only during shutdown.
-        let _ = cluster.brokers().wait_for(|brokers| !brokers.iter().any(owns)).await;
+    /// Whether the process accepts no new clients.
+    pub(crate) fn is_ending(&self) -> bool {
+        *self.phase.borrow() >= Phase::Stopping
     }
 
     /// Waits until the process accepts no new clients.
@@ -203,39 +167,6 @@ impl Service {
         shards.values().find(|shard| shard.engine.topics().id(topic).is_ok()).cloned()
     }
 
-    /// The first local shard, or the cluster's first shard if there is none.
-    fn first_shard(&self) -> ShardId {
-        self.shards.borrow().keys().next().copied().unwrap_or_default()
-    }
-
-    /// Waits until a shard has a known owner. Returns `None` on timeout.
-    async fn owner(&self, shard: ShardId) -> Option<Owner> {
-        let deadline = Instant::now() + limits::OWNER_WAIT;
-        let mut here = self.shards.subscribe();
-        let mut brokers = self.cluster.as_ref().map(|cluster| cluster.brokers());
-        loop {
-            if let Some(broker) = here.borrow_and_update().get(&shard) {
-                return Some(Owner::Here(Arc::clone(broker)));
-            }
-            let brokers = brokers.as_mut()?;
-            let owner = brokers
-                .borrow_and_update()
-                .iter()
-                .find(|broker| broker.shards.contains(&shard))
-                .cloned();
-            if let Some(owner) = owner.filter(|broker| !broker.is_self) {
-                return Some(Owner::Elsewhere(owner));
-            }
-            let changed = async {
-                tokio::select! {
-                    _ = here.changed() => {}
-                    _ = brokers.changed() => {}
-                }
-            };
-            timeout_at(deadline, changed).await.ok()?;
-        }
-    }
-
     /// The brokers that are alive, with this one; none if it is standalone.
     pub fn brokers(&self) -> Vec<BrokerView> {
         let brokers = self.cluster.as_ref().map(|cluster| cluster.brokers());
@@ -244,8 +175,13 @@ impl Service {
 
     /// The cluster's non-empty shards.
     pub fn known_shards(&self) -> BTreeSet<ShardId> {
-        let contents = self.cluster.as_ref().map(|cluster| cluster.contents());
-        contents.map(|all| all.borrow().keys().copied().collect()).unwrap_or_default()
+        self.contents().keys().copied().collect()
+    }
+
+    /// The contents that the owners of all shards have published; none if this broker is standalone.
+    pub(crate) fn contents(&self) -> Arc<Contents> {
+        let cluster = self.cluster.as_ref();
+        cluster.map(|cluster| Arc::clone(&cluster.contents().borrow())).unwrap_or_default()
     }
 
     /// Starts serving a shard, or stops for `None`.

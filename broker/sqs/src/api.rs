@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use logmill_model::{DeploymentName, Right, Timestamp};
-use logmill_service::{Caller, ErrorCode, Fault, Queue as Handle};
-use serde::Serialize;
+use logmill_service::{Caller, ErrorCode, Queue as Handle, Resource};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use crate::attempts::Attempts;
@@ -39,7 +39,32 @@ pub struct Api {
     changes: Mutex<()>,
 }
 
+/// The fields by which requests name their queue.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Addressed {
+    queue_url: String,
+    queue_name: String,
+    source_arn: String,
+    task_handle: String,
+}
+
 impl Api {
+    /// The queue whose owner must handle a request in a cluster, since it has the queue's leases, receive
+    /// attempts and move tasks. None if any broker can handle the request, or will reject it.
+    #[must_use]
+    pub fn resource(operation: &str, body: &[u8]) -> Option<Resource> {
+        let request: Addressed = parse(body).ok()?;
+        let address = match operation {
+            "ListQueues" => return None,
+            "CreateQueue" | "GetQueueUrl" => request.queue_name,
+            "StartMessageMoveTask" | "ListMessageMoveTasks" => request.source_arn,
+            "CancelMessageMoveTask" => request.task_handle,
+            _ => request.queue_url,
+        };
+        parse_queue_name(&address).ok().map(Resource::Deployment)
+    }
+
     /// Handles an operation such as `SendMessage`. The request and response bodies are JSON.
     ///
     /// # Errors
@@ -70,7 +95,7 @@ impl Api {
             "DeleteQueue" => done(queues::delete(client, parse(body)?).await),
             "PurgeQueue" => done(queues::purge(client, parse(body)?).await),
             "GetQueueUrl" => json(&queues::url(client, parse(body)?)?),
-            "ListQueues" => json(&queues::list(client, parse(body)?)?),
+            "ListQueues" => json(&queues::list(client, parse(body)?).await?),
             "ListDeadLetterSourceQueues" => json(&queues::list_sources(client, parse(body)?)?),
             "GetQueueAttributes" => json(&queues::attributes(client, parse(body)?).await?),
             "SetQueueAttributes" => done(queues::set_attributes(client, parse(body)?).await),
@@ -147,17 +172,23 @@ impl Client {
                 let text = format!("queue {name} does not exist; create it with CreateQueue");
                 return Err(Error::new(Kind::NoQueue, text));
             }
-            Err(fault @ Fault { code: ErrorCode::OtherShard, index: Some(shard), .. }) => {
-                let text = format!(
-                    "queue {name} is not on this broker; send the request to the owner of shard {shard}, whose HTTP address `logmill cluster status` shows"
-                );
-                return Err(Fault { text, ..fault }.into());
-            }
             handle => handle?,
         };
         let mut queue = Queue::new(name, handle.settings.clone());
         queue.upgrade_own_topic(&handle);
         Ok((handle, queue))
+    }
+
+    /// Returns a second queue of a request, like [`find`](Self::find). It must be on the same broker.
+    pub(crate) fn find_other(&self, address: &str, right: Option<Right>) -> Result<Queue, Error> {
+        let name = parse_queue_name(address)?;
+        match self.find(name.clone(), right) {
+            Err(Error { kind: Kind::Unavailable, .. }) => {
+                let hint = "it does not exist in the shard of the request's queue; bring their topics together with `logmill topic move`";
+                Err(Error::parameter("queue", name, hint))
+            }
+            found => found.map(|(_, queue)| queue),
+        }
     }
 
     pub(crate) fn now(&self) -> Timestamp {

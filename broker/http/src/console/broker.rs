@@ -9,7 +9,7 @@ use logmill_model::{
     BatchBuilder, Offset, Record, RecordSource, Search, SearchPage, StartPosition, Timestamp,
     TopicName,
 };
-use logmill_service::{Batches, Caller, ErrorCode, Fault, Published, Scan, ops};
+use logmill_service::{Batches, Caller, Fault, Published, Scan, ops};
 use logmill_wire::{DeadLetterEdit, Request, Response};
 
 use crate::{Failure, warnings};
@@ -105,9 +105,6 @@ impl Broker for ConsoleBroker {
     }
 }
 
-fn rejection(mut fault: Fault) -> ErrorResponse {
-    if fault.code == ErrorCode::OtherShard {
-        fault.text += "; the Cluster page links to the broker that owns it";
-    }
+fn rejection(fault: Fault) -> ErrorResponse {
     Failure::from(fault).into_error_response()
 }

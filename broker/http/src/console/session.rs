@@ -1,5 +1,8 @@
 //! Console sessions. A session is an `HttpOnly` cookie that holds the token, encrypted with a
-//! broker key. It survives restarts, expires with the token, and is useless on other brokers.
+//! broker key. It survives restarts, expires with the token, and is useless on brokers with another key.
+//!
+//! In a cluster, the cookie starts with the ID of its broker. If the brokers share no key, they forward the
+//! session's requests to that one.
 
 use std::sync::Arc;
 
@@ -12,7 +15,7 @@ use axum::{Extension, Form};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use logmill_console::{Broker as Pages, Notice, Visitor as Person, sign_in_page};
 use logmill_model::{SealedSecret, Secret, Timestamp};
-use logmill_service::{SecretsKey, clock};
+use logmill_service::{Resource, SecretsKey, clock};
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use serde::Deserialize;
 
@@ -119,7 +122,10 @@ pub(super) async fn sign_in(
     let until = clock::now().plus_ms(SESSION_TTL_MS);
     let sealed = started.session_key.seal(PURPOSE, &Secret::new(format!("{until} {token}")));
     let sealed = sealed.map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
-    let session = BASE64_URL_SAFE_NO_PAD.encode(sealed.sealed);
+    let mut session = BASE64_URL_SAFE_NO_PAD.encode(sealed.sealed);
+    if let Some(broker) = started.service.brokers().iter().find(|broker| broker.is_self) {
+        session = format!("{}.{session}", broker.id);
+    }
     let cookie = cookie(&headers, &session, SESSION_TTL_MS / 1000, visitor.is_private());
     Ok(redirect(local_path(&to), &cookie))
 }
@@ -158,10 +164,18 @@ fn local_path(to: &str) -> &str {
     if is_path { to } else { "/" }
 }
 
+/// The broker that has issued a session which this one cannot decrypt.
+pub(crate) fn session_broker(started: &Started, headers: &HeaderMap) -> Option<Resource> {
+    let session = logmill_console::cookie(headers, &cookie_name(headers))?;
+    let broker = session.split_once('.')?.0.parse().ok()?;
+    let is_foreign = session_token(&started.session_key, headers, Timestamp::ZERO).is_none();
+    is_foreign.then_some(Resource::Broker(broker))
+}
+
 /// Returns the token of an unexpired session.
 fn session_token(key: &SecretsKey, headers: &HeaderMap, now: Timestamp) -> Option<String> {
     let session = logmill_console::cookie(headers, &cookie_name(headers))?;
-    let sealed = BASE64_URL_SAFE_NO_PAD.decode(session).ok()?.into();
+    let sealed = BASE64_URL_SAFE_NO_PAD.decode(session.rsplit('.').next()?).ok()?.into();
     let opened = key.open(PURPOSE, &SealedSecret { key_id: key.id().to_owned(), sealed }).ok()?;
     let (until, token) = std::str::from_utf8(opened.expose()).ok()?.split_once(' ')?;
     (Timestamp(until.parse().ok()?) > now).then(|| token.to_owned())

@@ -34,14 +34,18 @@ pub(crate) const ACCESS_ERRORS: [Cause; 3] = [
 ];
 
 /// The other errors of every operation on a topic or queue.
-const SHARD_ERRORS: [Cause; 5] = [
+const SHARD_ERRORS: [Cause; 6] = [
     (ErrorCode::BadRequest, "A parameter, a header or the body is invalid."),
     (ErrorCode::BadName, "The name in the path is invalid."),
     (ErrorCode::Internal, "The broker failed unexpectedly."),
     (ErrorCode::Overloaded, "The broker has reached a limit on connections, memory or time."),
     (
         ErrorCode::NotOwner,
-        "The broker is recovering its log, or another broker is the owner and a redirect is not possible, as behind a proxy.",
+        "The broker is recovering its log, or cannot reach the owner of the shard. The request had no effect.",
+    ),
+    (
+        ErrorCode::Unknown,
+        "The request may or may not have taken effect, for example because the owner of the shard failed. Retry records with the same idempotency key.",
     ),
 ];
 
@@ -105,15 +109,11 @@ pub(crate) fn response_header(schema: impl Into<RefOr<Schema>>, text: &str) -> H
     HeaderBuilder::new().schema(Some(schema)).description(Some(text)).build()
 }
 
-/// Adds what all operations on a topic or queue have in common: the token, the redirect in a cluster
-/// and the errors. `causes` are the operation's own errors.
+/// Adds what all operations on a topic or queue have in common: the token and the errors. `causes` are
+/// the operation's own errors.
 pub(crate) fn guarded(operation: OperationBuilder, causes: &[Cause]) -> OperationBuilder {
-    let text = "In a cluster, another broker is the owner. Repeat the request there, with the \
-                token: most clients drop it when they follow a redirect.";
-    let location = response_header(string(), "The same path and query at the owner.");
-    let redirect = error_response(text).header("Location", location);
     let causes = [&ACCESS_ERRORS[..], &SHARD_ERRORS[..], causes].concat();
-    errors(operation, &causes).security(requires(BEARER)).response("307", redirect)
+    errors(operation, &causes).security(requires(BEARER))
 }
 
 /// Adds a response for each status that these errors have.

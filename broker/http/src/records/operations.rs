@@ -28,7 +28,7 @@ const UNKNOWN_PARTITION: Cause = (ErrorCode::UnknownPartition, "The partition do
 const TOPIC_REPLACED: Cause =
     (ErrorCode::TopicReplaced, "The topic was deleted and created again during the request.");
 
-const PRODUCE_ERRORS: [Cause; 12] = [
+const PRODUCE_ERRORS: [Cause; 11] = [
     UNKNOWN_TOPIC,
     UNKNOWN_PARTITION,
     TOPIC_REPLACED,
@@ -38,7 +38,6 @@ const PRODUCE_ERRORS: [Cause; 12] = [
     (ErrorCode::BatchTooLarge, "The records for one partition are too large."),
     (ErrorCode::RouterRejected, "A router of the topic rejected the records."),
     (ErrorCode::RouterNotReady, "A router of the topic cannot run yet."),
-    (ErrorCode::Unknown, "The records may have been stored. Retry with the same idempotency key."),
     (ErrorCode::DiskFull, "The broker's disk is full."),
     (ErrorCode::TopicFull, "The topic is at its size limit, and rejects new records."),
 ];

@@ -36,15 +36,13 @@ pub(super) async fn produce(
 ) -> Result<Response, Failure> {
     let topic = parse_topic(&topic)?;
     let (head, body) = request.into_parts();
-    let has_token = !visitor.bearer_token(&head.headers).await?.is_empty();
+    let has_token = !visitor.bearer_token(&head.headers)?.is_empty();
     // A token takes precedence over a signature, which a proxy may have added.
     let is_signed = !has_token && is_signed(&head.headers);
     let max = Form::from_headers(&head.headers).bytes_max();
     let (caller, provider, (body, mut memory)) = if is_signed {
-        // Reported after the body, so that the sender is ready to read a redirect.
-        let shard = visitor.locate(Some(&topic)).await;
         let authenticate = |body: &[u8]| {
-            let shard = shard?;
+            let shard = visitor.shard(Some(&topic))?;
             let verify = |scheme, key: &_| verify(scheme, key, &head.headers, body, shard.now());
             Ok::<_, Failure>(visitor.peer.authenticate_webhook(&shard, &topic, verify)?)
         };
@@ -56,7 +54,7 @@ pub(super) async fn produce(
         caller.authorize("produce", &Permission::Topic(Right::Produce, &topic))?;
         (caller, None, receive(body, max, &visitor.peer.requests).await?)
     };
-    let shard = visitor.locate(Some(&topic)).await?;
+    let shard = visitor.shard(Some(&topic))?;
     if !has_token && !is_signed {
         visitor.peer.authorize_unsigned(&shard, &topic)?;
     }

@@ -9,8 +9,8 @@ use axum::Extension;
 use axum::extract::RawQuery;
 use axum::http::header::{CONTENT_TYPE, HeaderMap, HeaderName};
 use axum::response::{IntoResponse as _, Response};
-use logmill_model::{Offset, Record, Right, StartPosition, parse_duration};
-use logmill_service::{Permission, Scan};
+use logmill_model::{Offset, Record, StartPosition, parse_duration};
+use logmill_service::Scan;
 use logmill_wire::{ErrorCode, Fault, RecordJson};
 use tokio::time::{Instant, timeout_at};
 
@@ -73,9 +73,6 @@ pub(super) async fn read(
     let caller = visitor.sign_in(&headers).await?;
     let topic = parse_topic(&topic)?;
     let params = ReadQuery::read(query.as_deref())?;
-    // Authorize first, because a redirect reveals the topic's location.
-    caller.authorize("fetch", &Permission::Topic(Right::Consume, &topic))?;
-    visitor.locate(Some(&topic)).await?;
     let reader = caller.reader(&topic)?;
     let partitions = reader.partitions().await?;
     let partition = match params.partition {

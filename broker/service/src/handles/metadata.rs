@@ -2,9 +2,8 @@
 //! second old.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use logmill_engine::{Contents, Error};
+use logmill_engine::Error;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{Right, ShardId, Timestamp, TopicName, TopicPolicy};
 use logmill_wire::ErrorCode;
@@ -50,8 +49,13 @@ impl Caller {
 
     /// The topics on which it has any right.
     pub fn topics(&self) -> BTreeMap<TopicName, TopicPlacement> {
-        let mut names: Vec<_> =
-            self.contents().values().flat_map(|shard| shard.topics.keys().cloned()).collect();
+        let mut names: Vec<_> = self
+            .peer()
+            .service
+            .contents()
+            .values()
+            .flat_map(|shard| shard.topics.keys().cloned())
+            .collect();
         names.extend(
             self.contexts().flat_map(|cx| cx.engine().topics().list()).map(|topic| topic.name),
         );
@@ -117,15 +121,10 @@ impl Caller {
             Some(TopicPlacement::new(cx.shard.id(), &*cx.engine().topics().record(topic).ok()?))
         };
         self.contexts().find_map(local).or_else(|| {
-            let contents = self.contents();
+            let contents = self.peer().service.contents();
             let mut remote =
                 contents.iter().filter(|(id, _)| self.peer().service.shard(**id).is_none());
             remote.find_map(|(id, shard)| Some(TopicPlacement::new(*id, shard.topics.get(topic)?)))
         })
-    }
-
-    fn contents(&self) -> Arc<Contents> {
-        let cluster = self.peer().service.cluster.as_ref();
-        cluster.map(|cluster| Arc::clone(&cluster.contents().borrow())).unwrap_or_default()
     }
 }

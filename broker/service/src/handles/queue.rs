@@ -1,5 +1,7 @@
 //! Queues, for protocols that address them instead of topics.
 
+use std::collections::BTreeMap;
+
 use logmill_engine::{Error, Polled};
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName,
@@ -9,6 +11,7 @@ use logmill_wire::{
 };
 
 use crate::caller::{Caller, Context};
+use crate::forwarding::calls::{Call, Reply, mismatch};
 use crate::handlers::queues::{QueueRedrive, may_have_other_readers, poll};
 use crate::permission::Permission;
 use crate::{Result, metrics};
@@ -54,25 +57,26 @@ impl Caller {
         Ok(Queue { cx, name, settings, worker: None, key_runs: false })
     }
 
-    /// The local queues on which it has any right, by name.
-    pub fn queues(&self) -> Vec<Queue> {
+    /// The queues of all shards on which it has any right, with their settings.
+    ///
+    /// # Errors
+    /// Not owner or unknown, if a shard is unavailable.
+    pub async fn queues(&self) -> Result<BTreeMap<DeploymentName, DeploymentSpec>> {
+        let mut all = BTreeMap::new();
+        for reply in self.call_all(&Call::Queues).await? {
+            let Reply::Queues(queues) = reply else { return Err(mismatch()) };
+            all.extend(queues);
+        }
+        Ok(all)
+    }
+
+    /// Like [`queues`](Self::queues), for the shards of this broker.
+    pub fn local_queues(&self) -> Vec<(DeploymentName, DeploymentSpec)> {
         let mut queues = Vec::new();
         for cx in self.contexts() {
-            let visible = cx
-                .engine()
-                .queues()
-                .list()
-                .into_iter()
-                .filter(|(name, _)| any_right(&cx, name).is_some());
-            queues.extend(visible.map(|(name, settings)| Queue {
-                cx: cx.clone(),
-                name,
-                settings,
-                worker: None,
-                key_runs: false,
-            }));
+            let all = cx.engine().queues().list().into_iter();
+            queues.extend(all.filter(|(name, _)| any_right(&cx, name).is_some()));
         }
-        queues.sort_by(|a, b| a.name.cmp(&b.name));
         metrics::request("queue.ls", self.peer().protocol, "ok");
         queues
     }

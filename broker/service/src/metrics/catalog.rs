@@ -113,6 +113,8 @@ catalog! {
             "1 if the broker is in service, as reported by /readyz, else 0.";
         REQUESTS = "logmill_requests_total", Counter, "requests", [OPERATION, PROTOCOL, RESULT],
             "Requests, by operation, protocol and result.";
+        FORWARDED = "logmill_forwarded_requests_total", Counter, "requests", [PROTOCOL, RESULT],
+            "Requests for the shards of other brokers: ok if the owner accepted one, else the reason that it was not sent.";
         FAULTS = "logmill_faults_total", Counter, "errors", [CODE],
             "Errors sent to clients, by code.";
         TASK_PANICS = "logmill_task_panics_total", Counter, "panics", [],

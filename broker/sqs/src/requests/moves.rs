@@ -114,22 +114,20 @@ pub(crate) async fn start(
     let (handle, queue) = source(client, &request.source_arn)?;
     let target = match &request.destination_arn {
         Some(arn) => {
-            let (_, target) = client.queue(arn, Right::Produce)?;
+            let target = client.find_other(arn, Some(Right::Produce))?;
             Some(client.caller.writer(target.topic()?)?)
         }
         None => {
             let topic = queue.topic()?;
-            let sources = client.caller.queues();
+            let sources = client.caller.local_queues();
             let mut sources =
-                sources.iter().filter(|source| source.settings.dlq() == Some(topic)).peekable();
+                sources.iter().filter(|(_, settings)| settings.dlq() == Some(topic)).peekable();
             if sources.peek().is_none() {
                 let hint = "not the dead-letter queue of any queue; specify a DestinationArn";
                 return Err(Error::parameter("SourceArn", &request.source_arn, hint));
             }
-            sources.try_for_each(|source| {
-                client
-                    .caller
-                    .authorize("dlq.redrive", &Permission::Queue(Right::Produce, &source.name))
+            sources.try_for_each(|(source, _)| {
+                client.caller.authorize("dlq.redrive", &Permission::Queue(Right::Produce, source))
             })?;
             None
         }
@@ -141,8 +139,10 @@ pub(crate) async fn start(
     }
     let started = client.now();
     let seed = format!("{}/{}", queue.name, started.0);
+    let id = as_uuid(ring::digest::digest(&ring::digest::SHA256, seed.as_bytes()).as_ref());
     let task = Arc::new(Task {
-        handle: as_uuid(ring::digest::digest(&ring::digest::SHA256, seed.as_bytes()).as_ref()),
+        // Ends with the queue, like an ARN, so that any broker of a cluster finds the task's owner.
+        handle: format!("{id}:{}", queue.name),
         source: queue.name.clone(),
         topics: handle.settings.on.clone(),
         source_arn: request.source_arn,
@@ -165,10 +165,11 @@ pub(crate) async fn start(
 pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<Tasks, Error> {
     let (handle, _) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
-    let queues = client.caller.queues();
+    let queues = client.caller.local_queues();
     let sees = |arn: &str| {
         client.caller.principal().is_administrator()
-            || parse_queue_name(arn).is_ok_and(|name| queues.iter().any(|queue| queue.name == name))
+            || parse_queue_name(arn)
+                .is_ok_and(|name| queues.iter().any(|(queue, _)| *queue == name))
     };
     let tasks = moves.0.lock();
     let tasks = tasks
@@ -187,7 +188,6 @@ pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result
         let text = "no such task is running; list tasks with ListMessageMoveTasks";
         return Err(Error::new(Kind::NoTask, text));
     };
-    // The request does not name the queue, so the error must not either.
     source(client, &task.source_arn)
         .map_err(|error| Error::new(error.kind, "can't access the source queue of this task"))?;
     task.is_canceled.store(true, Ordering::Relaxed);

@@ -8,7 +8,7 @@ use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, PolicyChange, Right, StartPosition, TopicName,
     TopicPolicy,
 };
-use logmill_service::{ErrorCode, Fault, Queue as Handle, TopicPlacement, ops};
+use logmill_service::{ErrorCode, Fault, TopicPlacement, ops};
 use logmill_wire::DeployRequest;
 use serde::{Deserialize, Serialize};
 
@@ -204,9 +204,10 @@ fn dead_letter_topic(
     let bad = |reason: &str| {
         Error::new(Kind::BadParameter, format!("invalid deadLetterTargetArn {target}: {reason}"))
     };
-    let (_, queue) = client
-        .find(parse_queue_name(target)?, None)
-        .map_err(|_| bad("the queue does not exist, or the token has no right on it"))?;
+    let queue = client.find_other(target, None).map_err(|error| match error.kind {
+        Kind::BadParameter => error,
+        _ => bad("the queue does not exist, or the token has no right on it"),
+    })?;
     if queue.name == *source {
         return Err(bad("a queue cannot be its own dead-letter queue"));
     }
@@ -326,16 +327,13 @@ impl List {
     fn page(
         &self,
         client: &Client,
-        wants: impl Fn(&Handle) -> bool,
+        queues: impl Iterator<Item = DeploymentName>,
     ) -> (Vec<String>, Option<String>) {
-        let queues = client.caller.queues().into_iter();
-        let mut found: Vec<DeploymentName> = queues
-            .filter(|queue| {
-                self.next_token.as_ref().is_none_or(|last| queue.name.as_str() > last.as_str())
-            })
-            .filter(wants)
-            .map(|queue| queue.name)
-            .collect();
+        let is_new = |name: &DeploymentName| {
+            self.next_token.as_ref().is_none_or(|last| name.as_str() > last.as_str())
+        };
+        let mut found: Vec<DeploymentName> = queues.filter(is_new).collect();
+        found.sort();
         let max = self.max_results.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
         let has_more = found.len() > max;
         found.truncate(max);
@@ -352,10 +350,11 @@ pub(crate) struct Listed {
     next_token: Option<String>,
 }
 
-pub(crate) fn list(client: &Client, request: List) -> Result<Listed, Error> {
+pub(crate) async fn list(client: &Client, request: List) -> Result<Listed, Error> {
     let prefix = &request.queue_name_prefix;
+    let queues = client.caller.queues().await?.into_keys();
     let (queue_urls, next_token) =
-        request.page(client, |queue| queue.name.as_str().starts_with(prefix.as_str()));
+        request.page(client, queues.filter(|name| name.as_str().starts_with(prefix.as_str())));
     Ok(Listed { queue_urls, next_token })
 }
 
@@ -372,8 +371,9 @@ pub(crate) struct Sources {
 pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Error> {
     let (_, target) = client.queue(&request.queue_url, Right::Consume)?;
     let topic = target.topic()?;
-    let (queue_urls, next_token) =
-        request.page(client, |queue| queue.settings.dlq() == Some(topic));
+    let queues = client.caller.local_queues().into_iter();
+    let sources = queues.filter(|(_, settings)| settings.dlq() == Some(topic));
+    let (queue_urls, next_token) = request.page(client, sources.map(|(name, _)| name));
     Ok(Sources { queue_urls, next_token })
 }
 

@@ -1,0 +1,185 @@
+//! Serves a request on the broker of a cluster that owns its topic or deployment.
+//!
+//! The request and its response pass through a [`Tunnel`] unchanged, as HTTP/1.1, so the owner verifies tokens
+//! and signatures itself. Bodies are streamed, and their framing reveals a truncation.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::EXPECT;
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Router};
+use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use logmill_service::{Fault, InFlight, Resource, Route, Tunnel, unknown_outcome};
+use percent_encoding::percent_decode_str;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::client::Visitor;
+use crate::connections::{Connection, Slot, serve_requests};
+use crate::{Endpoint, Failure, console, limits};
+
+/// The interim response by which the owner reports that it has authenticated the client. The client's
+/// connection then gets a slot, so that it is not evicted during a long poll.
+const ADMITTED: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
+
+/// Middleware that forwards a request unless this broker serves the resource in its path.
+pub(super) async fn route(
+    State(endpoint): State<Arc<Endpoint>>,
+    Extension(visitor): Extension<Visitor>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let resource = resource(request.uri().path())
+        .or_else(|| console::session_broker(endpoint.started(), request.headers()))
+        .unwrap_or(Resource::Any);
+    let response = match visitor.route(&resource).await {
+        Ok(Route::Local(_)) => return next.run(request).await,
+        Ok(Route::Remote(tunnel)) => forward(&visitor, tunnel, request).await,
+        Err(fault) => Err(fault),
+    };
+    response.unwrap_or_else(|fault| Failure::from(fault).into_response())
+}
+
+/// The resource of a path of the API. The handler rejects an invalid name.
+fn resource(path: &str) -> Option<Resource> {
+    let mut segments = path.split('/').skip(1);
+    let collection = segments.next()?;
+    let name = percent_decode_str(segments.next()?).decode_utf8().ok()?;
+    match (collection, segments.next()?) {
+        ("topics", "records") => name.parse().ok().map(Resource::Topic),
+        ("queues", "receive" | "leases") | ("modules", "state") => {
+            name.parse().ok().map(Resource::Deployment)
+        }
+        _ => None,
+    }
+}
+
+/// Sends a request through a tunnel, and returns the owner's response.
+///
+/// # Errors
+/// Unknown, if the response does not arrive.
+pub(super) async fn forward(
+    visitor: &Visitor,
+    tunnel: Tunnel,
+    mut request: Request,
+) -> Result<Response, Fault> {
+    // This broker sends `100 Continue` when it reads the body.
+    request.headers_mut().remove(EXPECT);
+    let client = visitor.clone();
+    hyper::ext::on_informational(&mut request, move |response| {
+        if response.status() == StatusCode::PROCESSING {
+            // At the limit, the connection remains a visitor; the owner has accepted the request.
+            let _ = client.admit();
+        }
+    });
+    let failed = |error: hyper::Error| unknown_outcome(&error);
+    let mut http = http1::Builder::new();
+    http.max_buf_size(limits::HTTP_BUFFER_BYTES);
+    let (mut sender, connection) =
+        http.handshake(TokioIo::new(tunnel.stream)).await.map_err(failed)?;
+    // Its errors also fail the response or its body.
+    let connection = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
+    let response = sender.send_request(request).await.map_err(failed)?;
+    let held = (connection, tunnel.in_flight);
+    Ok(response.map(|body| Body::new(ForwardedBody { body, _held: held })))
+}
+
+/// The body of the owner's response. Dropping it closes the tunnel, which cancels the request.
+struct ForwardedBody {
+    body: Incoming,
+    _held: (AbortOnDropHandle<()>, InFlight),
+}
+
+impl HttpBody for ForwardedBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Serves the request in a tunnel from another broker.
+pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: CancellationToken) {
+    let Tunnel { stream, origin, in_flight: _in_flight } = tunnel;
+    let (mut requests, mut responses) = tokio::io::split(stream);
+    let (written, unsent) = tokio::io::duplex(limits::HTTP_BUFFER_BYTES);
+    let connection = Arc::new(Connection::new(origin, Arc::clone(&slot)));
+    let serving = async {
+        serve_requests(tokio::io::join(&mut requests, written), connection, routes, stop).await;
+        // Closing the stream while the rest of a rejected body arrives would fail the response.
+        let mut sink = tokio::io::sink();
+        timeout(limits::HELLO_DEADLINE, tokio::io::copy(&mut requests, &mut sink)).await??;
+        Ok(())
+    };
+    let sending = async {
+        let mut unsent = BufReader::with_capacity(limits::HTTP_BUFFER_BYTES, unsent);
+        tokio::select! {
+            _ = slot.wait() => {}
+            first = unsent.fill_buf() => drop(first?),
+        }
+        if slot.initialized() {
+            responses.write_all(ADMITTED).await?;
+        }
+        tokio::io::copy_buf(&mut unsent, &mut responses).await?;
+        responses.shutdown().await
+    };
+    if let Err(error) = tokio::try_join!(serving, sending) {
+        tracing::debug!(address = %origin.address, %error, "HTTP tunnel closed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_paths_of_the_api_name_their_resource() {
+        let topic = Some(Resource::Topic("a.b".parse().unwrap()));
+        let deployment = Some(Resource::Deployment("a.b".parse().unwrap()));
+        for (path, expected) in [
+            ("/topics/a.b/records", &topic),
+            ("/topics/a%2Eb/records", &topic),
+            ("/queues/a.b/receive", &deployment),
+            ("/queues/a.b/leases/1/ack", &deployment),
+            ("/modules/a.b/state", &deployment),
+            ("/modules/a.b/state/%ff", &deployment),
+            ("/topics/a%20b/records", &None),
+            ("/topics/a.b", &None),
+            ("/", &None),
+        ] {
+            assert_eq!(&resource(path), expected, "{path}");
+        }
+    }
+
+    /// A route that is missing here would fail on all brokers but one.
+    #[test]
+    fn every_documented_path_with_a_name_is_routed() {
+        let document = serde_json::to_value(crate::openapi()).unwrap();
+        let paths = document["paths"].as_object().unwrap().keys();
+        for path in paths.filter(|path| path.contains('{')) {
+            assert!(resource(&path.replace(['{', '}'], "")).is_some(), "{path}");
+        }
+    }
+}

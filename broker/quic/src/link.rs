@@ -1,0 +1,211 @@
+//! Links between the brokers of a cluster, over which the service forwards requests.
+//!
+//! A link is a QUIC connection to the port that clients use, with an ALPN of its own. Each process generates
+//! a certificate and a secret for its links, and publishes their SHA-256 in its heartbeat. So only a process
+//! that can write to the cluster's store can be either end, and neither credential is ever stored.
+//! The connecting broker pins the certificate, and then sends its secret on the first stream.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use logmill_service::{BrokerView, LinkStream, Links, OpeningStream, Service};
+use logmill_wire::{ErrorCode, Fault};
+use parking_lot::Mutex;
+use quinn::crypto::rustls::{HandshakeData, QuicClientConfig};
+use quinn::{ClientConfig, Connection, Endpoint};
+use ring::digest::{SHA256, digest};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, DigitallySignedStruct, SignatureScheme};
+use tokio::net::lookup_host;
+use tokio::task::JoinSet;
+use tracing::{Instrument as _, debug, error};
+
+use crate::{limits, transport};
+
+/// The ALPN protocol ID of a link. It includes the release, since the messages may differ in another.
+pub const LINK_ALPN: &[u8] = concat!("logmill-link/", env!("CARGO_PKG_VERSION")).as_bytes();
+
+/// A link that may not be connected yet. Locked while it connects.
+type Link = Arc<tokio::sync::Mutex<Option<Connection>>>;
+
+/// The links that this broker opens.
+pub struct QuicLinks {
+    endpoint: Endpoint,
+    secret: String,
+    /// By the fingerprint of the other process. Idle ones are removed once their connection has closed.
+    links: Mutex<HashMap<String, Link>>,
+}
+
+impl QuicLinks {
+    /// Connects from `endpoint`, and authenticates with the `secret` whose hash this broker publishes.
+    #[must_use]
+    pub fn new(endpoint: Endpoint, secret: String) -> Self {
+        Self { endpoint, secret, links: Mutex::default() }
+    }
+
+    async fn connection(&self, broker: &BrokerView) -> io::Result<Connection> {
+        let Some(credential) = &broker.address.link else {
+            return Err(io::Error::other("it runs an earlier release, which accepts no links"));
+        };
+        let link = self.link(&credential.fingerprint);
+        let mut link = link.lock().await;
+        if let Some(connection) = link.as_ref().filter(|open| open.close_reason().is_none()) {
+            return Ok(connection.clone());
+        }
+        let connection = self.connect(&broker.address.quic, &credential.fingerprint).await?;
+        Ok(link.insert(connection).clone())
+    }
+
+    fn link(&self, fingerprint: &str) -> Link {
+        let mut links = self.links.lock();
+        if let Some(link) = links.get(fingerprint) {
+            return Arc::clone(link);
+        }
+        let is_open = |link: &Option<Connection>| {
+            link.as_ref().is_some_and(|connection| connection.close_reason().is_none())
+        };
+        links.retain(|_, link| {
+            Arc::strong_count(link) > 1 || link.try_lock().is_ok_and(|link| is_open(&link))
+        });
+        Arc::clone(links.entry(fingerprint.to_owned()).or_default())
+    }
+
+    async fn connect(&self, address: &str, fingerprint: &str) -> io::Result<Connection> {
+        let is_ipv4 = self.endpoint.local_addr()?.is_ipv4();
+        let address = lookup_host(address).await?.min_by_key(|found| found.is_ipv4() != is_ipv4);
+        let address = address.ok_or_else(|| io::Error::other("its host name has no address"))?;
+        let connecting =
+            self.endpoint.connect_with(client_config(fingerprint)?, address, "logmill");
+        let connection = connecting.map_err(io::Error::other)?.await?;
+        let (mut send, mut recv) = connection.open_bi().await?;
+        send.write_all(self.secret.as_bytes()).await?;
+        send.finish()?;
+        // The other broker finishes the stream if it accepts the secret, and else closes the connection.
+        if let Err(error) = recv.read_to_end(0).await {
+            return Err(connection
+                .close_reason()
+                .map_or_else(|| io::Error::other(error), Into::into));
+        }
+        Ok(connection)
+    }
+}
+
+impl Links for QuicLinks {
+    fn open<'a>(&'a self, broker: &'a BrokerView) -> OpeningStream<'a> {
+        Box::pin(async move {
+            let (send, recv) = self.connection(broker).await?.open_bi().await?;
+            Ok(Box::new(tokio::io::join(recv, send)) as Box<dyn LinkStream>)
+        })
+    }
+}
+
+fn client_config(fingerprint: &str) -> io::Result<ClientConfig> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = Pinned { fingerprint: fingerprint.to_owned(), provider: Arc::clone(&provider) };
+    let mut tls = rustls::ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
+    tls.alpn_protocols = vec![LINK_ALPN.to_vec()];
+    let crypto = QuicClientConfig::try_from(tls).map_err(io::Error::other)?;
+    let mut config = ClientConfig::new(Arc::new(crypto));
+    config.transport_config(Arc::new(transport::outgoing_link()));
+    Ok(config)
+}
+
+/// Accepts one certificate, by its SHA-256 in hexadecimal.
+#[derive(Debug)]
+struct Pinned {
+    fingerprint: String,
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for Pinned {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if hex::encode(digest(&SHA256, certificate)) == self.fingerprint {
+            return Ok(ServerCertVerified::assertion());
+        }
+        Err(CertificateError::ApplicationVerificationFailure.into())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::Error::General("QUIC does not support TLS 1.2".to_owned()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Whether the other end of an incoming connection claims to be a broker.
+pub(crate) fn is_link(connection: &Connection) -> bool {
+    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+    data.is_some_and(|data| data.protocol.as_deref() == Some(LINK_ALPN))
+}
+
+/// Checks the secret on the first stream of a link, and confirms it.
+///
+/// # Errors
+/// Unauthenticated.
+pub(crate) async fn authenticate(connection: &Connection, service: &Service) -> Result<(), Fault> {
+    let denied = || {
+        let text = "unknown link secret: only the live brokers of this cluster may open a link";
+        Fault::new(ErrorCode::Unauthenticated, text)
+    };
+    let (mut send, mut recv) = connection.accept_bi().await.map_err(|_| denied())?;
+    let secret = recv.read_to_end(2 * limits::TOKEN_BYTES).await.map_err(|_| denied())?;
+    if !str::from_utf8(&secret).is_ok_and(|secret| service.accepts_link(secret)) {
+        return Err(denied());
+    }
+    transport::widen_link(connection);
+    send.finish().map_err(|_| denied())
+}
+
+/// Serves the streams of an authenticated link until it closes, or the broker has stopped.
+pub(crate) async fn serve(service: &Arc<Service>, connection: &Connection) {
+    let mut streams = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(result) = streams.join_next() => {
+                if let Err(error) = result {
+                    error!(%error, "link stream task failed");
+                }
+            }
+            () = async { service.ending().await; service.forwarding_idle().await } => return,
+            opened = connection.accept_bi() => match opened {
+                Ok((send, recv)) => {
+                    let stream = Box::new(tokio::io::join(recv, send));
+                    streams.spawn(Arc::clone(service).serve_link_stream(stream).in_current_span());
+                }
+                Err(error) => return debug!(%error, "link closed"),
+            },
+        }
+    }
+}

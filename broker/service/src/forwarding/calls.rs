@@ -1,0 +1,183 @@
+//! Runs one operation on a shard of any broker, for a client that has authenticated with this one.
+//!
+//! The owner gets the hash of the client's token, not its rights, and looks it up in its own copy of the tokens.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use logmill_model::limits::RECORD_BYTES_MAX;
+use logmill_model::{DeploymentName, DeploymentSpec, ShardId};
+use logmill_wire::{ErrorCode, Fault, Message, Protocol, Request, Response};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
+
+use super::messages::{self, Purpose, SentFault, embedded};
+use super::{LinkStream, Reached, Resource, redirect, unknown_outcome};
+use crate::authentication::TokenHash;
+use crate::caller::Caller;
+use crate::memory::MemoryPermit;
+use crate::service::Service;
+use crate::shard::Shard;
+use crate::{Result, limits};
+
+/// Smaller replies need no memory from the budget for responses, so that the result of a change is
+/// always delivered.
+const UNCHARGED_BYTES_MAX: usize = 64 * 1024;
+
+/// The client that a call runs for.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Client {
+    address: SocketAddr,
+    /// None for anonymous access.
+    token: Option<TokenHash>,
+    is_read_only: bool,
+}
+
+impl Client {
+    pub(super) async fn authenticate(
+        self,
+        service: &Arc<Service>,
+        protocol: Protocol,
+        shard: Arc<Shard>,
+    ) -> Result<Caller> {
+        let peer = service.peer(protocol, self.address);
+        let caller = peer.authenticate_hash(&shard, None, self.token).await?.pinned(shard);
+        Ok(if self.is_read_only { caller.read_only() } else { caller })
+    }
+}
+
+/// An operation on one shard.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Call {
+    Control(#[serde(with = "embedded")] Request),
+    /// Lists the queues on which the caller has any right.
+    Queues,
+}
+
+/// The result of the [`Call`] of the same name.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Reply {
+    Control(#[serde(with = "embedded")] Response),
+    Queues(Vec<(DeploymentName, DeploymentSpec)>),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Outcome(Result<Reply, SentFault>);
+
+impl Message for Call {
+    const NAME: &'static str = "forwarded call";
+    const BYTES_MAX: usize = 2 * RECORD_BYTES_MAX;
+}
+
+impl Message for Outcome {
+    const NAME: &'static str = "reply to a forwarded call";
+    const BYTES_MAX: usize = limits::RESPONSE_BYTES_MAX;
+}
+
+/// The fault for a reply of another type than its call has.
+pub(crate) fn mismatch() -> Fault {
+    let text = "the response of another broker does not match the request; all brokers of a cluster must run the same release";
+    Fault::new(ErrorCode::Internal, text)
+}
+
+impl Caller {
+    /// Runs a call on the shard that it is pinned to.
+    async fn run_here(&self, call: Call) -> Result<Reply> {
+        Ok(match call {
+            Call::Control(request) => Reply::Control(self.dispatch(request).await?),
+            Call::Queues => Reply::Queues(self.local_queues()),
+        })
+    }
+
+    /// Runs a call on a shard, whichever broker owns it.
+    async fn call_shard(&self, shard: ShardId, call: &Call) -> Result<Reply> {
+        let peer = self.peer();
+        let client = Client {
+            address: peer.address,
+            token: self.token_hash()?,
+            is_read_only: self.is_read_only(),
+        };
+        // An error here is known to have had no effect.
+        let encoded = call.to_bytes()?;
+        let resource = Resource::Shard(shard);
+        match peer.service.reach(&resource, peer.protocol, Purpose::Call(client)).await? {
+            Reached::Local(shard) => self.clone().pinned(shard).run_here(call.clone()).await,
+            Reached::Remote(mut stream, _in_flight) => {
+                let mut memory = peer.responses.permit();
+                let exchange = async {
+                    messages::write_bytes(&mut stream, &encoded).await?;
+                    let length = stream.read_u32().await? as usize;
+                    if let Err(fault) = reserve(&mut memory, length) {
+                        return Ok(Outcome(Err(fault.into())));
+                    }
+                    messages::read_body(&mut stream, length).await
+                };
+                let exchanged: io::Result<Outcome> = exchange.await;
+                exchanged.map_err(|error| unknown_outcome(&error))?.0.map_err(Fault::from)
+            }
+        }
+    }
+
+    /// Runs a call on the shards that errors redirect it to, starting with those of the local shards.
+    ///
+    /// # Errors
+    /// The last redirect, if it leads to a shard that has rejected the call before.
+    pub(crate) async fn follow(&self, call: &Call, mut redirects: Vec<Fault>) -> Result<Reply> {
+        let mut tried: BTreeSet<_> = self.contexts().map(|cx| cx.shard.id()).collect();
+        while let Some(shard) =
+            redirects.iter().filter_map(redirect).find(|shard| !tried.contains(shard))
+        {
+            tried.insert(shard);
+            match self.call_shard(shard, call).await {
+                Err(fault) if fault.code == ErrorCode::OtherShard => redirects.push(fault),
+                result => return result,
+            }
+        }
+        Err(redirects.pop().unwrap_or_else(Fault::shutting_down))
+    }
+
+    /// Runs a call on all shards that it can reach, concurrently, and returns the replies in shard order.
+    pub(crate) async fn call_all(&self, call: &Call) -> Result<Vec<Reply>> {
+        let mut shards: BTreeSet<_> = self.contexts().map(|cx| cx.shard.id()).collect();
+        if !self.is_pinned() {
+            shards.extend(self.peer().service.known_shards());
+        }
+        try_join_all(shards.into_iter().map(|shard| self.call_shard(shard, call))).await
+    }
+}
+
+/// Reserves the memory of a reply without waiting, which would hold it outside the budget.
+fn reserve(memory: &mut MemoryPermit, bytes: usize) -> Result<()> {
+    if bytes <= UNCHARGED_BYTES_MAX || memory.try_grow(bytes, 0) {
+        return Ok(());
+    }
+    let text = "too many large responses are in flight; try again later";
+    Err(Fault::new(ErrorCode::Overloaded, text))
+}
+
+/// Reads a call, runs it and replies. Cancels it if the sender closes the stream first.
+pub(super) async fn serve(caller: &Caller, mut stream: Box<dyn LinkStream>) -> io::Result<()> {
+    let call = timeout(limits::FRAME_DEADLINE, messages::read(&mut stream)).await??;
+    let result = tokio::select! {
+        result = caller.run_here(call) => result,
+        _ = stream.read_u8() => return Ok(()),
+    };
+    let mut memory = caller.peer().responses.permit();
+    let encoded = result.and_then(|reply| {
+        let bytes = Outcome(Ok(reply)).to_bytes()?;
+        reserve(&mut memory, bytes.len()).map(|()| bytes)
+    });
+    let reply = async {
+        match encoded {
+            Ok(bytes) => messages::write_bytes(&mut stream, &bytes).await?,
+            Err(fault) => messages::write(&mut stream, &Outcome(Err(fault.into()))).await?,
+        }
+        // The sender closes the stream once it has the reply.
+        stream.read(&mut [0]).await.map(drop)
+    };
+    timeout(limits::REPLY_DEADLINE, reply).await?
+}

@@ -1,0 +1,117 @@
+//! The messages on a stream between brokers: each is CBOR, after its length as a big-endian `u32`.
+//!
+//! The format is private to one release, since all brokers of a cluster are upgraded at once.
+
+use std::io;
+
+use logmill_model::ShardId;
+use logmill_wire::{ErrorCode, Fault, Message, Protocol};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+
+use super::Origin;
+use super::calls::Client;
+
+/// The first message of a stream.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Header {
+    /// The shard that the receiver must serve.
+    pub(super) shard: ShardId,
+    pub(super) protocol: Protocol,
+    pub(super) purpose: Purpose,
+}
+
+/// The content of the rest of a stream.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Purpose {
+    Tunnel(Origin),
+    Call(Client),
+}
+
+/// The response to a [`Header`]. After an error, the request is not sent.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Receipt(pub(super) Result<(), SentFault>);
+
+/// A [`Fault`] in a message.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SentFault {
+    code: u16,
+    retryable: bool,
+    no_side_effects: bool,
+    index: Option<u32>,
+    text: String,
+}
+
+impl From<Fault> for SentFault {
+    fn from(Fault { code, retryable, no_side_effects, index, text, .. }: Fault) -> Self {
+        Self { code: code.number(), retryable, no_side_effects, index, text }
+    }
+}
+
+impl From<SentFault> for Fault {
+    fn from(SentFault { code, retryable, no_side_effects, index, text }: SentFault) -> Self {
+        Self { retryable, no_side_effects, index, ..Self::new(ErrorCode::from_number(code), text) }
+    }
+}
+
+impl Message for Header {
+    const NAME: &'static str = "forwarding header";
+    const BYTES_MAX: usize = 1024;
+}
+
+impl Message for Receipt {
+    const NAME: &'static str = "forwarding receipt";
+    const BYTES_MAX: usize = logmill_wire::limits::FAULT_TEXT_BYTES_MAX + 1024;
+}
+
+pub(super) async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &impl Message,
+) -> io::Result<()> {
+    write_bytes(stream, &message.to_bytes().map_err(io::Error::other)?).await
+}
+
+/// Writes an encoded message.
+pub(super) async fn write_bytes(
+    stream: &mut (impl AsyncWrite + Unpin),
+    bytes: &[u8],
+) -> io::Result<()> {
+    stream.write_u32(u32::try_from(bytes.len()).map_err(io::Error::other)?).await?;
+    stream.write_all(bytes).await
+}
+
+pub(super) async fn read<M: Message>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<M> {
+    let length = stream.read_u32().await? as usize;
+    read_body(stream, length).await
+}
+
+/// Reads a message whose length has been read.
+pub(super) async fn read_body<M: Message>(
+    stream: &mut (impl AsyncRead + Unpin),
+    length: usize,
+) -> io::Result<M> {
+    M::check_length(length).map_err(io::Error::other)?;
+    let mut bytes = vec![0; length];
+    stream.read_exact(&mut bytes).await?;
+    M::from_bytes(&bytes).map_err(io::Error::other)
+}
+
+/// Embeds a message as a byte string, which reuses the encoder that `logmill_wire` has compiled.
+pub(super) mod embedded {
+    use bytes::Bytes;
+    use logmill_wire::Message;
+    use serde::{Deserialize as _, Deserializer, Serializer, de, ser};
+
+    pub(in super::super) fn serialize<S: Serializer>(
+        message: &impl Message,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&message.to_bytes().map_err(ser::Error::custom)?)
+    }
+
+    pub(in super::super) fn deserialize<'de, M: Message, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<M, D::Error> {
+        M::from_bytes(&Bytes::deserialize(deserializer)?).map_err(de::Error::custom)
+    }
+}
