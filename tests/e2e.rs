@@ -32,6 +32,7 @@ mod e2e {
     mod filters;
     mod first_minutes;
     mod following;
+    mod forwarding;
     mod groups;
     mod growth;
     mod headers;

@@ -89,7 +89,7 @@ async fn each_page_and_each_button_works_in_a_browser() {
 }
 
 /// Signs in, and returns the cookie.
-async fn sign_in(broker: &Connector) -> String {
+pub(crate) async fn sign_in(broker: &Connector) -> String {
     let form = format!("to=/topics&token={}", broker.token());
     let content_type = [("content-type", "application/x-www-form-urlencoded")];
     let response = http(broker, "POST /sign-in", &content_type, form.as_bytes()).await;

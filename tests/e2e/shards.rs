@@ -15,7 +15,6 @@ use logmill_tests::{
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::cluster::post_to_queue;
 use crate::PROGRAM;
 
 /// Three brokers, each with a shard, and a topic `tN` in each.
@@ -41,44 +40,9 @@ async fn count(client: &Client, topic: &str) -> usize {
     read_all(client, topic).await.len()
 }
 
-/// Checks that HTTP requests for a queue on `t1` lead a worker to the owner of shard 1.
-async fn check_queue_redirects(cluster: &mut Cluster) {
-    let number = cluster.owner_of(1).await;
-    cluster.brokers[&number].run("queue create q --on t1 --lease 1h").await.ok();
-    let owner = &cluster.brokers[&number];
-    let address = owner.connection().http.clone().unwrap();
-    let leased: Vec<Value> = post_to_queue(owner, "q/receive?wait=20s").await.json(200);
-    let ack = format!("q/leases/{}/ack", leased[0]["lease"]["id"].as_str().unwrap());
-    let paths = ["q/receive?max=2", ack.as_str()];
-    for path in paths {
-        let location = format!("location: http://{address}/queues/{path}");
-        // Other brokers learn of a new queue with a delay.
-        until("the request is redirected to the owner", async || {
-            let response = post_to_queue(cluster.other(number), path).await;
-            let is_redirected = response.head.lines().any(|line| line == location);
-            (response.status == 307 && is_redirected).then_some(())
-        })
-        .await;
-    }
-    assert_eq!(post_to_queue(owner, &ack).await.status, 200, "a redirect settles nothing");
-
-    // The clients of a proxy cannot reach other brokers.
-    cluster.add(3, &DataDir::new(), &["--http-behind-proxy"]).await;
-    for path in paths {
-        let response = until("the new broker knows the owners", async || {
-            let response = post_to_queue(&cluster.brokers[&3], path).await;
-            response.body.contains("is on another broker").then_some(response)
-        })
-        .await;
-        response.rejected(503, "send the request there");
-        assert!(response.head.contains("retry-after: 1"), "{response:?}");
-        assert!(!response.head.contains("location:"), "{response:?}");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sharding_is_transparent_to_clients() {
-    let mut cluster = start_three_shards().await;
+    let cluster = start_three_shards().await;
     let owners = [0, 1, 2].map(async |shard| cluster.owner_of(shard).await);
     let mut different = BTreeSet::new();
     for owner in owners {
@@ -106,15 +70,11 @@ async fn sharding_is_transparent_to_clients() {
     assert_eq!(names, ["count.dlq", "counts", "t0", "t1", "t2"]);
     let duplicate = broker.run("topic create counts --shard 2").await;
     duplicate.rejected(1, "topic counts already exists");
-    let create = json!({"QueueName": "new"});
-    let misdirected = sqs(cluster.other(cluster.owner().await), "CreateQueue", &create).await;
-    misdirected.rejected(503, "send the request to the owner of shard 0");
     broker.run("topic delete t2 --yes").await.ok();
     broker.run("topic describe t2").await.rejected(1, "does not exist");
     broker.run("topic create t1 --shard 0").await.rejected(1, "already exists");
     let again: Value = broker.json("topic create t2").await;
     assert_eq!((&again["shard"], count(&client, "t2").await), (&json!(0), 0));
-    check_queue_redirects(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

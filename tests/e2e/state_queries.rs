@@ -232,13 +232,8 @@ async fn queries_reach_the_owner_of_the_deployment() {
     let printed = other.run("module state r get a --processed in/0@0 --wait 30s").await.ok();
     assert_eq!(printed.stdout, "in/0  a  1\n");
 
-    let owner = &cluster.brokers[&number];
-    let path = "/modules/r/state/a";
-    let location = format!("location: http://{}{path}", owner.connection().http.as_ref().unwrap());
-    until("the request is redirected to the owner", async || {
-        let response = get(other, path).await;
-        (response.status == 307 && response.head.lines().any(|line| line == location)).then_some(())
-    })
-    .await;
-    assert_eq!(get(owner, path).await.json::<Value>(200)[0]["value"], "1");
+    for broker in cluster.brokers.values() {
+        let response = get(broker, "/modules/r/state/a?processed=in/0@0").await;
+        assert_eq!(response.json::<Value>(200)[0]["value"], "1");
+    }
 }
