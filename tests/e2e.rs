@@ -42,6 +42,7 @@ mod e2e {
     mod installed;
     mod kafka;
     mod kafka_protocol;
+    mod kubernetes;
     mod languages;
     mod module_test;
     mod monitoring;
