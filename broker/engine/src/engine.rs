@@ -406,8 +406,8 @@ impl Engine {
         self.0.supervisor.stop().await;
         self.0.stop.token().cancel();
         self.0.background.wait().await;
-        self.0.snapshot_task.save().await;
-        self.0.state_task.close().await;
+        // In a cluster, clients wait for both writes.
+        tokio::join!(self.0.snapshot_task.save(), self.0.state_task.close());
         self.0.supervisor.workers.close();
         self.0.supervisor.lane_services().in_flight.remove();
         self.0.db.sequencer.close().await

@@ -5,7 +5,7 @@ pub mod expected;
 
 use std::collections::HashMap;
 
-use logmill_log::{Log, LogStore, OnFatal, OpenLog, Recovered, StoredBatch};
+use logmill_log::{ExpectedState, Log, LogStore, OnFatal, OpenLog, Recovered, StoredBatch};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
 
@@ -40,9 +40,15 @@ pub async fn recover(
     on_fatal: OnFatal,
 ) -> Result<(OpenLog, RecoveredState), Error> {
     let objects = store.objects();
-    let snapshot = snapshot::load(&*objects).await;
-    let known = expected_state_with(&*objects, snapshot.as_ref()).await;
-    let opened = store.open(known, on_fatal).await?;
+    let (snapshot, opened) = if store.is_shared() {
+        // A shared store has its own evidence of lost entries, and clients wait for each round trip.
+        tokio::join!(snapshot::load(&*objects), store.open(ExpectedState::default(), on_fatal))
+    } else {
+        let snapshot = snapshot::load(&*objects).await;
+        let known = expected_state_with(&*objects, snapshot.as_ref()).await;
+        (snapshot, store.open(known, on_fatal).await)
+    };
+    let opened = opened?;
     let state = recover_state(&*opened.log, &opened.recovered, snapshot).await?;
     Ok((opened, state))
 }
