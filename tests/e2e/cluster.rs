@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use logmill_client::{Client, ConsumedRecord, World};
 use logmill_tests::{
-    Broker, Cluster, DataDir, HttpResponse, ObjectStore, guest, http, read_all, record, text,
-    until, within,
+    Broker, Cluster, DataDir, HttpResponse, ObjectStore, guest, http, metric, read_all, record,
+    text, until, within,
 };
 use serde_json::Value;
 
@@ -205,4 +205,46 @@ async fn backups_migrate_a_standalone_broker_to_a_cluster_and_back() {
     }
     produce(&standalone, (0..100).map(|key| key.to_string())).await;
     until("the module continues", async || (counted(&standalone).await == 300).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_broker_takes_a_shard_and_drained_and_dead_brokers_are_shown() {
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
+    for shard in 0..3 {
+        cluster.brokers[&0].run(&format!("topic create t{shard} --shard {shard}")).await.ok();
+    }
+    cluster.add(2, &DataDir::new(), &[]).await;
+    until("each broker owns a shard", async || {
+        let client = cluster.brokers[&2].try_client().await.ok()?;
+        let brokers = client.admin().cluster().await.ok()?.brokers;
+        brokers.iter().map(|broker| broker.shards.len()).eq([1, 1, 1]).then_some(())
+    })
+    .await;
+
+    // The owner of shard 0 also serves the command.
+    let drained = cluster.owner().await;
+    let [killed, last] = [(drained + 1) % 3, (drained + 2) % 3];
+    let [address, killed_address, last_address] =
+        [drained, killed, last].map(|number| cluster.brokers[&number].connection().address.clone());
+    let report = cluster.brokers[&last].run(&format!("cluster drain {address}")).await.ok().stdout;
+    assert!(report.contains("shard 0 moved to broker"), "{report}");
+    cluster.brokers[&drained].produce("t0", &["through the drained broker"]).await;
+    let audit = cluster.brokers[&last].run("audit").await.ok().stdout;
+    assert!(audit.contains("cluster.drain"), "{audit}");
+
+    cluster.brokers.remove(&killed).unwrap().kill().await;
+    let broker = &cluster.brokers[&drained];
+    until("the last eligible broker owns all shards", async || {
+        let status = broker.try_client().await.ok()?.admin().cluster().await.ok()?;
+        let is_dead = status.dead.iter().map(|dead| &dead.address).eq([&killed_address]);
+        (is_dead && status.find(&last_address)?.shards.len() == 3).then_some(())
+    })
+    .await;
+    let status = broker.run("cluster status").await.ok().stdout;
+    assert!(status.contains("drained") && status.contains("dead, no heartbeat for"), "{status}");
+    assert_eq!(metric(&cluster.brokers[&last], "logmill_cluster_dead_brokers").await, 1);
+    let rejected = broker.run(&format!("cluster drain {last_address}")).await;
+    assert!(rejected.stderr.contains("no other broker can take its shards"), "{rejected}");
+    broker.run(&format!("cluster drain {address} --undo")).await.ok();
+    assert!(!broker.run("cluster status").await.ok().stdout.contains("drained"));
 }

@@ -7,6 +7,9 @@
 //! Fencing does not cover reads, so a broker *claims* a shard before taking it. An owner stops
 //! serving reads when it sees a claim, or at the latest after [`READ_LEASE`]. The new owner therefore
 //! waits that long after its claim.
+//!
+//! A live owner gives a shard away by a *handoff*: it names the next owner in its heartbeat, closes
+//! the log and releases the shard. The handoff stays in the heartbeat until the shard has an owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,6 +17,8 @@ use std::time::Duration;
 use logmill_log::BrokerAddress;
 use logmill_model::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
+
+pub(crate) mod balance;
 
 /// Heartbeat interval.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,6 +30,9 @@ const SUSPECT_AFTER: Duration = Duration::from_millis(1700);
 const DEAD_AFTER: Duration = Duration::from_millis(4000);
 /// Minimum time a shard stays with its owner before it may be rebalanced.
 const REBALANCE_DELAY: Duration = Duration::from_secs(10);
+/// How long an imbalance must last before a shard moves. Views are stale for much less, so two
+/// brokers do not act on the same imbalance.
+const IMBALANCE_DELAY: Duration = Duration::from_secs(5);
 
 /// The state that a broker publishes in its heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +48,12 @@ pub(crate) struct Member {
     /// The last published contents version of each of its shards.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) contents: BTreeMap<ShardId, ContentsVersion>,
+    /// The load of each shard that it owns or hands off, in KiB per second.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) loads: BTreeMap<ShardId, u64>,
+    /// The next owner of each shard that it gives away.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) handoffs: BTreeMap<ShardId, u32>,
 }
 
 /// Version of a shard's contents, ordered by epoch, then by number.
@@ -57,15 +71,33 @@ pub(crate) struct Seen {
     pub(crate) changed: Duration,
 }
 
-/// The shards that this broker should own and claim.
+/// What one broker knows about the cluster at one moment.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(crate) id: u32,
+    pub(crate) me: &'a Member,
+    pub(crate) others: &'a BTreeMap<u32, Seen>,
+    pub(crate) drained: &'a BTreeSet<u32>,
+    pub(crate) now: Duration,
+}
+
+/// The shards that this broker should own, claim and hand off.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) owns: BTreeSet<ShardId>,
     pub(crate) claims: BTreeSet<ShardId>,
+    /// The part of `owns` that former owners have just handed off to this broker.
+    pub(crate) received: BTreeSet<ShardId>,
+    pub(crate) handoffs: BTreeMap<ShardId, u32>,
+    /// Since when it has been this broker's turn to give a shard away.
+    pub(crate) overloaded_since: Option<Duration>,
 }
 
+/// Brokers by ID.
+type Brokers<'a> = BTreeMap<u32, &'a Member>;
+
 impl Seen {
-    fn silent(&self, now: Duration) -> Duration {
+    pub(crate) fn silent(&self, now: Duration) -> Duration {
         now.saturating_sub(self.changed)
     }
 
@@ -73,77 +105,145 @@ impl Seen {
         self.silent(now) >= DEAD_AFTER
     }
 
-    fn is_suspect(&self, now: Duration) -> bool {
+    pub(crate) fn is_suspect(&self, now: Duration) -> bool {
         self.silent(now) >= SUSPECT_AFTER
     }
 }
 
-/// Computes the plan for broker `id`. `since` holds the time it acquired each shard.
-pub(crate) fn plan(
-    id: u32,
-    me: &Member,
-    others: &BTreeMap<u32, Seen>,
-    since: &BTreeMap<ShardId, Duration>,
-    now: Duration,
-) -> Plan {
-    let mut plan = Plan { owns: me.owns.clone(), claims: BTreeSet::new() };
-    // Shard count of each broker that is eligible for more shards.
-    let eligible =
-        others.iter().filter(|(_, peer)| !peer.is_suspect(now) && !peer.member.is_leaving);
-    let mut loads: BTreeMap<u32, usize> =
-        eligible.map(|(id, peer)| (*id, peer.member.owns.len())).collect();
-    if !me.is_leaving {
-        loads.insert(id, me.owns.len());
+impl<'a> View<'a> {
+    /// This broker and the peers that satisfy `filter`.
+    fn brokers(self, filter: impl Fn(&Seen) -> bool) -> Brokers<'a> {
+        let peers = self.others.iter().filter(|(_, peer)| filter(peer));
+        peers.map(|(id, peer)| (*id, &peer.member)).chain([(self.id, self.me)]).collect()
     }
-    for shard in me.shards.iter().copied().filter(|shard| !me.owns.contains(shard)) {
-        let owners = || others.values().filter(|peer| peer.member.owns.contains(&shard));
-        if owners().any(|peer| !peer.is_suspect(now)) {
+
+    /// The brokers that are eligible for more shards. Drained ones are the last resort.
+    fn takers(self) -> Brokers<'a> {
+        let mut takers = self.brokers(|peer| !peer.is_suspect(self.now));
+        takers.retain(|_, member| !member.is_leaving);
+        if takers.keys().any(|id| !self.drained.contains(id)) {
+            takers.retain(|id, _| !self.drained.contains(id));
+        }
+        takers
+    }
+
+    /// The shards that no live broker owns.
+    pub(crate) fn unowned(self) -> BTreeSet<ShardId> {
+        let live = self.brokers(|peer| !peer.is_dead(self.now));
+        let is_owned = |shard: &ShardId| live.values().any(|member| member.owns.contains(shard));
+        self.me.shards.iter().copied().filter(|shard| !is_owned(shard)).collect()
+    }
+
+    /// Whether a shard is about to get a new owner, by a handoff or a failover.
+    pub(crate) fn is_changing(self) -> bool {
+        let live = self.brokers(|peer| !peer.is_dead(self.now));
+        let is_giving = |member: &&Member| {
+            !member.handoffs.is_empty() || (member.is_leaving && !member.owns.is_empty())
+        };
+        let is_failing = |peer: &Seen| {
+            peer.is_suspect(self.now) && !peer.is_dead(self.now) && !peer.member.owns.is_empty()
+        };
+        live.values().any(is_giving)
+            || self.others.values().any(is_failing)
+            || !(self.unowned().is_empty() || self.takers().is_empty())
+    }
+
+    /// Whether another broker claims a shard, believes that it owns it, or hands it to a third one.
+    pub(crate) fn is_disputed(self, shard: ShardId) -> bool {
+        let wants = |member: &Member| {
+            member.owns.contains(&shard)
+                || member.claims.contains(&shard)
+                || member.handoffs.get(&shard).is_some_and(|to| *to != self.id)
+        };
+        self.others.values().any(|peer| !peer.is_dead(self.now) && wants(&peer.member))
+    }
+}
+
+/// Computes the plan. `since` holds the time at which this broker acquired each shard that it may
+/// hand off. `overloaded_since` is that of the previous plan.
+pub(crate) fn plan(
+    view: View<'_>,
+    since: &BTreeMap<ShardId, Duration>,
+    overloaded_since: Option<Duration>,
+) -> Plan {
+    let View { id, me, now, .. } = view;
+    let active = view.brokers(|peer| !peer.is_suspect(now));
+    let takers = view.takers();
+    let mut plan = take_unowned(view, &active, &takers);
+    plan.handoffs.clone_from(&me.handoffs);
+    plan.handoffs.retain(|shard, to| {
+        let is_taken = active.values().any(|member| member.owns.contains(shard));
+        takers.contains_key(to) && (me.owns.contains(shard) || !is_taken)
+    });
+    if !takers.contains_key(&id) {
+        let shards = me.owns.iter().copied().filter(|shard| since.contains_key(shard));
+        balance::give_away(me, shards, &takers, &mut plan.handoffs);
+    } else if is_at_rest(&me.shards, &active, &takers)
+        && let Some(next) = balance::next_move(&takers).filter(|next| next.from == id)
+    {
+        let begin = overloaded_since.unwrap_or(now);
+        plan.overloaded_since = Some(begin);
+        let may_move = since.get(&next.shard).is_some_and(|since| now >= *since + REBALANCE_DELAY);
+        if may_move && now >= begin + IMBALANCE_DELAY {
+            plan.handoffs.insert(next.shard, next.to);
+        }
+    }
+    plan
+}
+
+/// Whether each shard has exactly one owner, which keeps it.
+fn is_at_rest(shards: &BTreeSet<ShardId>, active: &Brokers<'_>, takers: &Brokers<'_>) -> bool {
+    let owners = |brokers: &Brokers<'_>, shard: &ShardId| {
+        brokers.values().filter(|member| member.owns.contains(shard)).count()
+    };
+    active.values().all(|member| member.handoffs.is_empty() && member.claims.is_empty())
+        && shards.iter().all(|shard| owners(active, shard) == 1 && owners(takers, shard) == 1)
+}
+
+/// Takes or claims this broker's part of the shards that have no responsive owner. They are divided
+/// by count, on which views agree more often than on loads.
+fn take_unowned(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> Plan {
+    let View { id, me, others, now, .. } = view;
+    let mut plan = Plan { owns: me.owns.clone(), ..Plan::default() };
+    let mut counts: BTreeMap<u32, usize> =
+        takers.iter().map(|(id, member)| (*id, member.owns.len())).collect();
+    for shard in me.shards.iter().copied() {
+        if active.values().any(|member| member.owns.contains(&shard)) {
             continue;
         }
-        let Some(next) = next_owner(shard, &loads) else { return plan };
-        *loads.entry(next).or_default() += 1;
+        let named = active
+            .values()
+            .filter_map(|member| member.handoffs.get(&shard).copied())
+            .find(|to| takers.contains_key(to));
+        let Some(next) = named.or_else(|| next_owner(shard, &counts)) else { break };
+        *counts.entry(next).or_default() += 1;
         if next != id {
             continue;
         }
-        match owners().all(|peer| peer.is_dead(now)) {
-            true => plan.owns.insert(shard),
-            false => plan.claims.insert(shard),
-        };
-    }
-    // The first shard moves last because it hosts the groups.
-    for shard in me.owns.iter().rev() {
-        let stays =
-            since.get(shard).is_none_or(|since| now.saturating_sub(*since) < REBALANCE_DELAY);
-        let others = loads.iter().filter(|(other, _)| **other != id);
-        let least = others.min_by_key(|(_, load)| **load).map(|(other, load)| (*other, *load));
-        let mine = loads.get(&id).copied().unwrap_or_default();
-        if let Some((other, load)) = least.filter(|(_, least)| mine >= least + 2)
-            && !stays
-            && !me.is_leaving
-        {
-            loads.extend([(id, mine - 1), (other, load + 1)]);
-            plan.owns.remove(shard);
+        if others.values().any(|peer| peer.member.owns.contains(&shard) && !peer.is_dead(now)) {
+            plan.claims.insert(shard);
+            continue;
+        }
+        plan.owns.insert(shard);
+        if named.is_some() {
+            plan.received.insert(shard);
         }
     }
     plan
 }
 
 /// The broker with the fewest shards. Ties are broken by a hash of the shard and broker IDs.
-fn next_owner(shard: ShardId, loads: &BTreeMap<u32, usize>) -> Option<u32> {
+fn next_owner(shard: ShardId, counts: &BTreeMap<u32, usize>) -> Option<u32> {
     let mixed =
         |id: u32| (u64::from(id) ^ u64::from(shard.0) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    loads.iter().min_by_key(|(id, load)| (**load, mixed(**id))).map(|(id, _)| *id)
-}
-
-/// Whether another broker claims a shard, or believes that it owns it.
-pub(crate) fn is_disputed(shard: ShardId, others: &BTreeMap<u32, Seen>, now: Duration) -> bool {
-    let wants =
-        |peer: &Seen| peer.member.owns.contains(&shard) || peer.member.claims.contains(&shard);
-    others.values().any(|peer| !peer.is_dead(now) && wants(peer))
+    counts.iter().min_by_key(|(id, count)| (**count, mixed(**id))).map(|(id, _)| *id)
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::{ProptestConfig, proptest};
+
     use super::*;
 
     fn shards(numbers: &[u16]) -> BTreeSet<ShardId> {
@@ -161,10 +261,22 @@ mod tests {
         Seen { member, changed: seconds(100.0 - silent) }
     }
 
-    fn plan_of(id: u32, all: &[Seen]) -> Plan {
+    /// The plan of a broker that acquired its shards, and became overloaded, at `times`.
+    fn plan_with(id: u32, all: &[Seen], drained: &[u32], times: (f64, f64)) -> Plan {
         let mut others: BTreeMap<u32, Seen> = (0..).zip(all.iter().cloned()).collect();
         let me = others.remove(&id).unwrap().member;
-        plan(id, &me, &others, &BTreeMap::new(), seconds(100.0))
+        let drained = drained.iter().copied().collect();
+        let since = me.owns.iter().map(|shard| (*shard, seconds(times.0))).collect();
+        let view = View { id, me: &me, others: &others, drained: &drained, now: seconds(100.0) };
+        plan(view, &since, Some(seconds(times.1)))
+    }
+
+    fn plan_of(id: u32, all: &[Seen]) -> Plan {
+        plan_with(id, all, &[], (100.0, 100.0))
+    }
+
+    fn handoffs(pairs: &[(u16, u32)]) -> BTreeMap<ShardId, u32> {
+        pairs.iter().map(|(shard, to)| (ShardId(*shard), *to)).collect()
     }
 
     #[test]
@@ -190,16 +302,113 @@ mod tests {
 
     #[test]
     fn rebalancing_is_delayed_and_never_moves_the_only_shard() {
-        let me = seen(&[0, 1, 2], 0.0).member;
-        let others = BTreeMap::from([(2, seen(&[3], 0.5))]);
-        let since = |at| shards(&[0, 1, 2]).into_iter().map(|shard| (shard, seconds(at))).collect();
-        assert_eq!(plan(1, &me, &others, &since(95.0), seconds(100.0)).owns.len(), 3);
-        assert_eq!(plan(1, &me, &others, &since(80.0), seconds(100.0)).owns, shards(&[0, 1]));
-        let idle = BTreeMap::from([(2, seen(&[], 0.5))]);
-        let left = plan(1, &me, &idle, &since(80.0), seconds(100.0)).owns;
-        assert_eq!(left, shards(&[0, 1]), "releases no more than the peer will take");
-        let me = Member { owns: shards(&[0]), shards: shards(&[0]), ..Member::default() };
-        let others = BTreeMap::from([(2, seen(&[], 0.5))]);
-        assert_eq!(plan(1, &me, &others, &since(80.0), seconds(100.0)).owns, shards(&[0]));
+        let moved = |all: &[Seen], times| plan_with(0, all, &[], times).handoffs;
+        let all = [seen(&[0, 1, 2], 0.0), seen(&[3], 0.5)];
+        assert_eq!(moved(&all, (95.0, 80.0)), handoffs(&[]));
+        assert_eq!(moved(&all, (80.0, 98.0)), handoffs(&[]));
+        assert_eq!(moved(&all, (80.0, 80.0)), handoffs(&[(2, 1)]));
+        let mut all = [seen(&[0], 0.0), seen(&[], 0.5)];
+        all[0].member.shards = shards(&[0]);
+        assert_eq!(moved(&all, (80.0, 80.0)), handoffs(&[]));
+    }
+
+    #[test]
+    fn two_busy_shards_are_separated_although_the_counts_are_equal() {
+        let mut all = [seen(&[0, 1], 0.0), seen(&[2, 3], 0.5)];
+        all[0].member.loads = [(ShardId(0), 5000), (ShardId(1), 5000)].into();
+        assert_eq!(plan_with(0, &all, &[], (80.0, 80.0)).handoffs, handoffs(&[(1, 1)]));
+    }
+
+    #[test]
+    fn drained_broker_hands_off_everything_unless_it_is_the_last_one() {
+        let plan = |all: &[Seen]| plan_with(0, all, &[0], (100.0, 100.0));
+        let all = [seen(&[0, 1], 0.0), seen(&[2], 0.5), seen(&[3], 0.5)];
+        assert_eq!(plan(&all).handoffs, handoffs(&[(0, 1), (1, 2)]));
+        assert_eq!(plan(&[seen(&[], 0.0), seen(&[0, 1], 0.5)]), Plan::default());
+        let last = plan(&[seen(&[0], 0.0), seen(&[1, 2, 3], 9.0)]);
+        assert_eq!((last.owns.len(), last.handoffs.len()), (4, 0));
+    }
+
+    #[test]
+    fn handoff_reaches_the_named_broker_and_excludes_all_others() {
+        let mut all = [seen(&[], 0.5), seen(&[1, 2, 3], 0.5), seen(&[], 0.5), seen(&[0], 60.0)];
+        all[0].member.handoffs = handoffs(&[(0, 1)]);
+        assert_eq!(plan_of(1, &all).received, shards(&[0]));
+        assert!(plan_of(0, &all).owns.is_empty() && plan_of(2, &all).owns.is_empty());
+        // The dead broker returns, and must not renew its lease.
+        let others = BTreeMap::from([(0, all[0].clone())]);
+        let (drained, now) = (BTreeSet::new(), seconds(100.0));
+        let view = View { id: 3, me: &all[3].member, others: &others, drained: &drained, now };
+        assert!(view.is_disputed(ShardId(0)));
+        assert!(!View { id: 1, ..view }.is_disputed(ShardId(0)));
+    }
+
+    /// Runs a round per second. `initial` has the owner and the weight of each shard. In the first
+    /// half, published weights are off by up to 10%. Views are one or two rounds old.
+    fn simulate(count: usize, initial: &[(usize, u64)], noise: &[u64]) {
+        const ROUNDS: usize = 600;
+        let weight = |shard: &ShardId| initial[usize::from(shard.0)].1 * 100;
+        let all: BTreeSet<_> = (0..).take(initial.len()).map(ShardId).collect();
+        let mut members = vec![Member { shards: all.clone(), ..Member::default() }; count];
+        for (shard, (owner, _)) in all.iter().zip(initial) {
+            members[owner % count].owns.insert(*shard);
+        }
+        let mut since: BTreeMap<_, _> = all.iter().map(|shard| (*shard, Duration::ZERO)).collect();
+        let mut overloaded = vec![None; count];
+        let mut history = vec![members.clone(); 2];
+        let mut moving = None;
+        let mut moves = 0;
+        for round in 0..ROUNDS {
+            let now = Duration::from_secs(round as u64);
+            let load = |shard: &ShardId| {
+                let at = (round / 10 * 13 + usize::from(shard.0)) % noise.len();
+                let percent = if round < ROUNDS / 2 { noise[at] } else { 100 };
+                (*shard, weight(shard) * percent / 100 - balance::IDLE_WEIGHT)
+            };
+            for (id, at) in (0..).zip(0..count) {
+                members[at].loads = all.iter().map(load).collect();
+                let lag = usize::from(noise[(round * 5 + at) % noise.len()] < 100);
+                let stale = history[history.len() - 1 - lag].iter().cloned();
+                let mut others: BTreeMap<u32, Seen> =
+                    (0..).zip(stale.map(|member| Seen { member, changed: now })).collect();
+                others.remove(&id);
+                let me = members[at].clone();
+                let view = View { id, me: &me, others: &others, drained: &BTreeSet::new(), now };
+                let mut next = plan(view, &since, overloaded[at]);
+                for shard in next.owns.difference(&me.owns) {
+                    assert_eq!(moving.take(), Some((*shard, id)), "the named broker takes it");
+                    since.insert(*shard, now);
+                }
+                if let Some((shard, to)) = next.handoffs.first_key_value()
+                    && me.handoffs.is_empty()
+                {
+                    assert_eq!(moving.replace((*shard, *to)), None, "one move at a time");
+                    let total = |at: usize| members[at].owns.iter().map(weight).sum::<u64>();
+                    // The sum of the squared totals falls, so no assignment can recur.
+                    assert!(total(*to as usize) + weight(shard) < total(at));
+                    moves += 1;
+                }
+                next.owns.retain(|shard| !me.handoffs.contains_key(shard));
+                overloaded[at] = next.overloaded_since;
+                members[at] = Member { owns: next.owns, handoffs: next.handoffs, ..me };
+            }
+            history.push(members.clone());
+        }
+        assert_eq!(moving, None);
+        assert_eq!(balance::next_move(&(0..).zip(&members).collect()), None);
+        assert!(moves <= 2 * initial.len(), "{moves} moves");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn balancing_converges_despite_noisy_loads_and_stale_views(
+            count in 2..=5_usize,
+            initial in vec((0..5_usize, 1..50_u64), 1..=12),
+            noise in vec(90..=110_u64, 97),
+        ) {
+            simulate(count, &initial, &noise);
+        }
     }
 }

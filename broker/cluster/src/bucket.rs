@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `cluster.json` | the cluster ID; creating it bootstraps the cluster |
 //! | `brokers/ID-REVISION.json` | a broker's addresses; rewritten on every heartbeat |
+//! | `brokers/ID.drained` | present while a broker is drained |
+//! | `retired/ID-HASH` | names the token hash of a broker whose heartbeat object was removed |
 //! | `contents/SHARD-EPOCH.json` | a shard's topics and deployments |
 //! | `shards/N/log/…` | the database of a shard's log |
 //! | `shards/N/objects/…` | its modules |

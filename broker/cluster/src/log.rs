@@ -76,6 +76,7 @@ impl Shared {
         let (csn, stats) = &mut *self.newest.lock();
         *csn = newest;
         self.ownership.set_newest(newest);
+        self.ownership.add_work(entries, bytes);
         stats.syncs += 1;
         stats.entries += entries;
         stats.bytes += bytes;

@@ -8,8 +8,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use futures_util::future::try_join_all;
 use logmill_log::storage::StorageLock;
-use logmill_log::{BrokerView, Cluster};
+use logmill_log::{BrokerView, Cluster, spawn_logged};
 use logmill_model::ShardId;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _, PutPayload};
@@ -24,6 +25,7 @@ use crate::bucket::{Bucket, read};
 use crate::ownership::boot_ms;
 
 mod contents;
+mod retirement;
 mod shown;
 mod state;
 
@@ -33,7 +35,7 @@ use state::{State, Wanted};
 pub(crate) use state::last_published_csn;
 
 const DIRECTORY: &str = "brokers";
-/// Poll interval during a shard handoff.
+/// Poll interval while a shard changes its owner.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the store may be unresponsive before it is reported as unreachable.
 const REACHABLE: Duration = Duration::from_secs(5);
@@ -73,6 +75,14 @@ struct Heartbeat {
 /// The latest heartbeat object of each peer, with its state if the revision is new.
 type Found = BTreeMap<u32, (ObjectMeta, Option<Member>)>;
 
+/// The objects in [`DIRECTORY`].
+#[derive(Default)]
+struct Listing {
+    /// The newest heartbeat object of each broker, with its revision.
+    newest: BTreeMap<u32, (u64, ObjectMeta)>,
+    drained: BTreeSet<u32>,
+}
+
 fn now() -> Duration {
     Duration::from_millis(boot_ms())
 }
@@ -81,6 +91,19 @@ fn now() -> Duration {
 fn decode_name(path: &Path) -> Option<(u32, u64)> {
     let (id, revision) = path.filename()?.strip_suffix(".json")?.split_once('-')?;
     Some((id.parse().ok()?, revision.parse().ok()?))
+}
+
+/// Parses the broker ID from the name of the object that marks it as drained.
+fn decode_drained(path: &Path) -> Option<u32> {
+    path.filename()?.strip_suffix(".drained")?.parse().ok()
+}
+
+/// Deletes an object, if it exists.
+async fn delete(bucket: &Bucket, path: &Path) -> Result<(), object_store::Error> {
+    match bucket.store().delete(path).await {
+        Err(object_store::Error::NotFound { .. }) => Ok(()),
+        deleted => deleted,
+    }
 }
 
 impl Members {
@@ -105,8 +128,9 @@ impl Members {
             _lock: lock,
         };
         let failed = |error| Error::store(members.bucket.url(), error);
-        let last = members.objects().await.map_err(failed)?.remove(&id);
-        let mut state = State::default();
+        let last = members.objects().await.map_err(failed)?.newest.remove(&id);
+        let retired = members.list_retired().await.map_err(failed)?;
+        let mut state = State { retired, ..State::default() };
         state.me.shards.insert(ShardId::FIRST);
         if let Some((revision, object)) = last {
             state.revision = revision + 1;
@@ -126,19 +150,26 @@ impl Members {
         self.bucket.path(&format!("{DIRECTORY}/{}-{revision}.json", self.id))
     }
 
-    /// The newest object of each broker, with its revision.
-    async fn objects(&self) -> Result<BTreeMap<u32, (u64, ObjectMeta)>, object_store::Error> {
-        let dir = self.bucket.path(DIRECTORY);
-        let objects: Vec<_> = self.bucket.store().list(Some(&dir)).try_collect().await?;
-        let mut newest: BTreeMap<u32, (u64, ObjectMeta)> = BTreeMap::new();
-        for object in objects {
+    fn drained_path(&self, id: u32) -> Path {
+        self.bucket.path(&format!("{DIRECTORY}/{id}.drained"))
+    }
+
+    async fn list(&self, directory: &str) -> Result<Vec<ObjectMeta>, object_store::Error> {
+        let dir = self.bucket.path(directory);
+        self.bucket.store().list(Some(&dir)).try_collect().await
+    }
+
+    async fn objects(&self) -> Result<Listing, object_store::Error> {
+        let mut listing = Listing::default();
+        for object in self.list(DIRECTORY).await? {
+            listing.drained.extend(decode_drained(&object.location));
             if let Some((id, revision)) = decode_name(&object.location)
-                && newest.get(&id).is_none_or(|(known, _)| *known < revision)
+                && listing.newest.get(&id).is_none_or(|(known, _)| *known < revision)
             {
-                newest.insert(id, (revision, object));
+                listing.newest.insert(id, (revision, object));
             }
         }
-        Ok(newest)
+        Ok(listing)
     }
 
     async fn read(&self, path: &Path) -> Result<Option<Heartbeat>, object_store::Error> {
@@ -161,13 +192,9 @@ impl Members {
         while let Some(members) = members.upgrade() {
             let begin = Instant::now();
             beat += 1;
-            members.round(beat, &mut written).await;
-            let next = begin
-                + if members.is_handoff_pending() {
-                    FAST_POLL_INTERVAL
-                } else {
-                    HEARTBEAT_INTERVAL
-                };
+            let is_fast = members.round(beat, &mut written).await
+                && members.state.lock().view(members.id, now()).is_changing();
+            let next = begin + if is_fast { FAST_POLL_INTERVAL } else { HEARTBEAT_INTERVAL };
             tokio::select! {
                 () = sleep_until(next) => {}
                 () = members.changed.notified() => {}
@@ -176,7 +203,8 @@ impl Members {
     }
 
     /// Runs one heartbeat round: publishes this broker's state, polls peers and updates the plan.
-    async fn round(&self, beat: u64, written: &mut Option<u64>) {
+    /// Returns whether it succeeded.
+    async fn round(&self, beat: u64, written: &mut Option<u64>) -> bool {
         let begin = now();
         let (member, revision) = {
             let state = self.state.lock();
@@ -185,21 +213,25 @@ impl Members {
         let round =
             async { tokio::try_join!(self.write(beat, &member, revision), self.poll_peers()) };
         match timeout(REQUEST_MAX, round).await {
-            Ok(Ok(((), found))) => {
+            Ok(Ok(((), (found, drained)))) => {
                 if let Some(old) = written.replace(revision).filter(|old| *old != revision) {
-                    // If this fails, peers still use the newer revision.
-                    let deleted =
-                        timeout(HEARTBEAT_INTERVAL, self.bucket.store().delete(&self.path(old)))
-                            .await;
-                    if !matches!(deleted, Ok(Ok(()) | Err(object_store::Error::NotFound { .. }))) {
-                        tracing::warn!(?deleted, "failed to delete an old heartbeat object");
-                    }
+                    // Nothing waits for this. If it fails, peers still use the newer revision.
+                    let (bucket, path) = (Arc::clone(&self.bucket), self.path(old));
+                    spawn_logged("removal of a heartbeat object", async move {
+                        let deleted = timeout(REQUEST_MAX, delete(&bucket, &path)).await;
+                        if !matches!(deleted, Ok(Ok(()))) {
+                            tracing::warn!(?deleted, "failed to delete an old heartbeat object");
+                        }
+                    });
                 }
+                self.state.lock().drained = drained;
                 self.decide(begin, &member, revision, found);
+                return true;
             }
             Ok(Err(error)) => self.warn_unreachable(beat, &error),
             Err(_) => self.warn_unreachable(beat, &"request timed out"),
         }
+        false
     }
 
     /// Logs a rate-limited warning that the store is unreachable.
@@ -222,7 +254,8 @@ impl Members {
         self.bucket.store().put(&self.path(revision), PutPayload::from(json)).await.map(drop)
     }
 
-    async fn poll_peers(&self) -> Result<Found, object_store::Error> {
+    /// Returns the heartbeats of the peers, and the brokers that are drained.
+    async fn poll_peers(&self) -> Result<(Found, BTreeSet<u32>), object_store::Error> {
         loop {
             // Retry, since omitting a broker would cause its shards to be taken over.
             if let Some(found) = self.try_poll_peers().await? {
@@ -232,20 +265,32 @@ impl Members {
     }
 
     /// Returns `None` if an object was replaced between listing and reading it.
-    async fn try_poll_peers(&self) -> Result<Option<Found>, object_store::Error> {
-        let mut objects = self.objects().await?;
-        objects.remove(&self.id);
-        let known = self.state.lock().objects.clone();
-        let mut found = BTreeMap::new();
-        for (id, (_, object)) in objects {
-            let is_known = known.get(&id).is_some_and(|seen| seen.location == object.location);
-            let beat = if is_known { None } else { self.read(&object.location).await? };
-            if !is_known && beat.is_none() {
-                return Ok(None);
+    async fn try_poll_peers(&self) -> Result<Option<(Found, BTreeSet<u32>)>, object_store::Error> {
+        let Listing { mut newest, drained } = self.objects().await?;
+        newest.remove(&self.id);
+        let mut found = Found::new();
+        let mut reads = Vec::new();
+        for (id, (_, object)) in newest {
+            let is_known = self
+                .state
+                .lock()
+                .objects
+                .get(&id)
+                .is_some_and(|seen| seen.location == object.location);
+            if is_known {
+                found.insert(id, (object, None));
+            } else {
+                reads.push(async move {
+                    let beat = self.read(&object.location).await;
+                    beat.map(|beat| (id, object, beat))
+                });
             }
-            found.insert(id, (object, beat.map(|beat| beat.member)));
         }
-        Ok(Some(found))
+        for (id, object, beat) in try_join_all(reads).await? {
+            let Some(beat) = beat else { return Ok(None) };
+            found.insert(id, (object, Some(beat.member)));
+        }
+        Ok(Some((found, drained)))
     }
 
     /// Updates the plan after a round that started at `begin` and published `revision`.
@@ -258,10 +303,10 @@ impl Members {
         if has_changes {
             self.contents.changed.notify_one();
         }
-        state.confirm(begin, published, now);
-        let since = state.shards.iter().filter_map(|(shard, wanted)| Some((*shard, wanted.since?)));
-        let since = since.collect();
-        let plan = assignment::plan(self.id, &state.me, &state.others, &since, now);
+        state.confirm(self.id, begin, published, now);
+        state.measure(now);
+        let view = state.view(self.id, now);
+        let plan = assignment::plan(view, &state.movable(now), state.overloaded_since);
         state.follow(plan, &self.bucket, now);
         if state.revision != revision {
             self.changed.notify_one();
@@ -279,6 +324,8 @@ impl Members {
             address: member.address.clone(),
             shards: member.owns.clone(),
             is_leaving: member.is_leaving,
+            is_drained: state.drained.contains(&id),
+            is_suspect: state.others.get(&id).is_some_and(|peer| peer.is_suspect(now)),
             is_self: id == self.id,
         };
         let mut brokers: Vec<BrokerView> = alive.map(view).collect();
@@ -290,11 +337,20 @@ impl Members {
         replace(&self.assigned, assigned);
     }
 
-    /// Whether a shard handoff is in progress.
-    fn is_handoff_pending(&self) -> bool {
-        let state = self.state.lock();
-        let now = now();
-        state.others.values().any(|peer| peer.member.is_leaving && !peer.is_dead(now))
+    /// Waits until a released shard has its next owner, and the end of the handoff is published.
+    async fn finish_handoff(&self, shard: ShardId) {
+        let mut rounds = self.published.subscribe();
+        let revision = loop {
+            {
+                let state = self.state.lock();
+                if !state.me.handoffs.contains_key(&shard) {
+                    break state.revision;
+                }
+            }
+            // This can't fail, since `self` has the sender.
+            let _ = rounds.changed().await;
+        };
+        let _ = rounds.wait_for(|published| *published >= revision).await;
     }
 
     /// Waits one heartbeat interval for peers to observe this broker's state.

@@ -13,6 +13,9 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Notify, watch};
 
+/// The work of a commit apart from its size, in bytes.
+const ENTRY_WORK: u64 = 1024;
+
 /// Milliseconds since boot, including time spent suspended.
 pub(crate) fn boot_ms() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
@@ -30,6 +33,8 @@ pub struct Ownership {
     changes: watch::Sender<u64>,
     /// The latest durable CSN, published in heartbeats.
     newest: AtomicU64,
+    /// The work done for the shard, in bytes, from which its load is computed.
+    work: AtomicU64,
     /// Signals an upcoming handoff.
     leaving: Notify,
 }
@@ -62,7 +67,7 @@ impl Ownership {
         let newest = AtomicU64::new(0);
         let changes = watch::Sender::default();
         let leaving = Notify::new();
-        Self { place, lease, changes, newest, leaving }
+        Self { place, lease, changes, newest, work: AtomicU64::new(0), leaving }
     }
 
     /// Signals the log to prepare for a handoff.
@@ -80,6 +85,15 @@ impl Ownership {
 
     pub(crate) fn set_newest(&self, csn: Csn) {
         self.newest.store(csn.0, Ordering::Release);
+    }
+
+    pub(crate) fn work(&self) -> u64 {
+        self.work.load(Ordering::Relaxed)
+    }
+
+    /// Counts durable entries toward the shard's load.
+    pub(crate) fn add_work(&self, entries: u64, bytes: u64) {
+        self.work.fetch_add(entries * ENTRY_WORK + bytes, Ordering::Relaxed);
     }
 
     fn lease(&self) -> Lease {

@@ -49,3 +49,27 @@ async fn shard_fails_over_and_stays_when_the_old_owner_returns() {
     second.release(ShardId(0)).await;
     assert!(becomes_owner(&first, Duration::from_secs(1)).await);
 }
+
+#[tokio::test]
+async fn only_a_crash_is_reported_and_it_does_not_delay_later_handoffs() {
+    let store = Arc::new(InMemory::new());
+    let crashed = start(&store, 1).await;
+    assert!(becomes_owner(&crashed, SOON).await);
+    let leaving = start(&store, 2).await;
+    drop(crashed);
+    assert!(becomes_owner(&leaving, SOON).await);
+    leaving.settled(ShardId(0)).await;
+    let last = start(&store, 3).await;
+    let mut brokers = last.brokers();
+    assert!(timeout(SOON, brokers.wait_for(|brokers| brokers.len() == 2)).await.is_ok());
+    leaving.leave().await;
+    leaving.release(ShardId(0)).await;
+    assert!(becomes_owner(&last, SOON).await);
+    // The last heartbeat of the crashed broker still lists the shard.
+    assert!(timeout(Duration::ZERO, last.settled(ShardId(0))).await.is_ok());
+    drop(leaving);
+    assert!(timeout(SOON, brokers.wait_for(|brokers| brokers.len() == 1)).await.is_ok());
+    let health = last.health();
+    assert!(health.dead.iter().map(|broker| broker.id).eq([1]), "{health:?}");
+    assert!(health.unowned.is_empty());
+}

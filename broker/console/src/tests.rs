@@ -145,7 +145,8 @@ fn respond(request: &Request) -> Value {
         R::GroupDescribe(_) => ("group", group()),
         R::ClusterStatus(ops::ClusterStatus) => (
             "cluster",
-            json!({"cluster": "c", "brokers": [{"id": 1, "address": "a:1", "http": "a:2", "shards": [0]}]}),
+            json!({"cluster": "c", "brokers": [{"id": 1, "address": "a:1", "http": "a:2", "shards": [0]}],
+                "dead": [{"id": 2, "address": "b:1", "http": "b:2", "silent_ms": 5000}], "unowned_shards": [1]}),
         ),
         _ => ("done", Value::Null),
     };

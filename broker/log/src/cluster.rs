@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use logmill_model::internal::ShardContents;
 use logmill_model::{ClusterId, Epoch, ShardId};
@@ -27,6 +28,13 @@ pub trait Cluster: fmt::Debug + Send + Sync {
 
     /// The live brokers, including this one.
     fn brokers(&self) -> watch::Receiver<Vec<BrokerView>>;
+
+    /// The dead brokers, and the shards without an owner.
+    fn health(&self) -> ClusterHealth;
+
+    /// Marks a broker as drained, or removes the mark. A drained broker hands off its shards, and
+    /// takes none while another broker can. Returns false if the store did not confirm the change.
+    fn set_drained(&self, broker: u32, is_drained: bool) -> TaskFuture<'_, bool>;
 
     /// Whether a broker of the cluster has created the token with this hash.
     fn accepts(&self, token: &[u8; 32]) -> bool;
@@ -104,6 +112,27 @@ pub struct BrokerView {
     pub shards: BTreeSet<ShardId>,
     /// Whether it is shutting down.
     pub is_leaving: bool,
+    /// Whether it takes shards only if no other broker can.
+    pub is_drained: bool,
+    /// Whether it has missed a heartbeat, so that its shards are about to be taken over.
+    pub is_suspect: bool,
     /// Whether it is the local broker.
     pub is_self: bool,
+}
+
+/// The failures that one broker observes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterHealth {
+    pub dead: Vec<DeadBroker>,
+    /// The shards that no live broker owns.
+    pub unowned: BTreeSet<ShardId>,
+}
+
+/// A broker whose heartbeats stopped without a clean shutdown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeadBroker {
+    pub id: u32,
+    pub address: BrokerAddress,
+    /// How long the observer has seen no new heartbeat.
+    pub silent: Duration,
 }

@@ -42,7 +42,9 @@ mod stored;
 mod traits;
 
 pub use clean::{Cleaned, Cleaner, CleanerInputs, Job, KeyCompaction, Report, Throttle};
-pub use cluster::{BrokerAddress, BrokerView, Cluster, Contents, LinkCredential};
+pub use cluster::{
+    BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, DeadBroker, LinkCredential,
+};
 pub use damage::corruption::Corruption;
 pub use damage::inspect::{
     Cost, DumpedBatch, DumpedEntry, FileReport, Finding, accept_losses, dump, verify,

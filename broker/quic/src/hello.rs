@@ -92,7 +92,12 @@ pub(crate) fn welcome(caller: &Caller) -> Welcome {
 
 /// Builds the response that redirects a client to the broker that owns its shard.
 fn redirect(service: &Service, shard: ShardId) -> Result<Welcome, Fault> {
-    match service.brokers().iter().find(|broker| !broker.is_self && broker.shards.contains(&shard))
+    // A client that is sent to a failed broker waits for a timeout, and misses the next owner.
+    let is_responsive = |broker: &BrokerView| !broker.is_self && !broker.is_suspect;
+    match service
+        .brokers()
+        .iter()
+        .find(|broker| is_responsive(broker) && broker.shards.contains(&shard))
     {
         Some(owner) => {
             Ok(build_welcome(service, shard, Epoch::default(), Some(broker_name(owner))))

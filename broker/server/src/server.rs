@@ -375,6 +375,7 @@ impl Server {
 
     async fn stop(mut self) -> Result<(), Error> {
         info!("shutting down");
+        self.reloader.service.begin_leaving();
         if let Some(ClusterShards { serving, stop }) = self.shards.take() {
             // Keep serving clients until another broker has taken over.
             drop(stop);

@@ -25,11 +25,12 @@ use crate::service::Service;
 use catalog::{
     ACK_SECONDS, ACKED_FRAMES, CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES,
     CLEANER_JOBS, CLEANER_RECLAIMED, CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED,
-    CONNECTIONS_TOTAL, CORRUPTIONS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS,
-    DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED, GROUP_LAG,
-    JOURNAL_BYTES, Kind, LAG_RECORDS, LAG_SECONDS, Metric, OPEN_DEAD_LETTERS, PARKED,
-    PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS,
-    SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, WATERMARK_LAG,
+    CONNECTIONS_TOTAL, CORRUPTIONS, DEAD_BROKERS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL,
+    DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED,
+    GROUP_LAG, JOURNAL_BYTES, Kind, LAG_RECORDS, LAG_SECONDS, LIVE_BROKERS, Metric,
+    OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES,
+    RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, SYNCS,
+    TASK_PANICS, TIMER_LAG, UNOWNED_SHARDS, WATERMARK_LAG,
 };
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
@@ -161,6 +162,10 @@ pub fn topic_ends(service: &Service) -> Vec<(TopicName, u64)> {
 
 /// Copies the logs' own counters, for all engines together, before the metrics are read.
 pub fn poll(service: &Service) {
+    let health = service.cluster.as_ref().map(|cluster| cluster.health()).unwrap_or_default();
+    gauge!(LIVE_BROKERS).set(service.brokers().len() as f64);
+    gauge!(DEAD_BROKERS).set(health.dead.len() as f64);
+    gauge!(UNOWNED_SHARDS).set(health.unowned.len() as f64);
     let engines = service.engines();
     let stats: Vec<_> = engines.iter().map(Engine::log_stats).collect();
     let cleaners: Vec<_> = engines.iter().map(|engine| *engine.watch_cleaner().borrow()).collect();

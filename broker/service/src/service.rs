@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_engine::{BrokerView, Cluster, Contents, Engine, Error, Unavailable};
-use logmill_model::{DiskLevel, ShardId, TopicName};
-use logmill_wire::{BrokerDescription, ClusterDescription, ErrorCode, Fault, Protocol};
+use logmill_model::{DiskLevel, ShardId, TopicName, as_ms};
+use logmill_wire::{
+    BrokerDescription, ClusterDescription, DeadBrokerDescription, ErrorCode, Fault, Protocol,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -33,7 +36,7 @@ pub enum NotReady {
     /// A shard recently failed to open; see [`Service::failure`].
     #[error("{0}")]
     ShardFailed(String),
-    /// A shard has no owner yet.
+    /// The log is not open yet.
     #[error("the log is being recovered")]
     Recovering,
 }
@@ -59,6 +62,8 @@ pub struct Service {
     response_memory: Memory,
     unverified_memory: Memory,
     phase: watch::Receiver<Phase>,
+    /// Whether a shutdown has begun. The phase advances only after the shards are handed off.
+    is_leaving: AtomicBool,
     shards: watch::Sender<BTreeMap<ShardId, Arc<Shard>>>,
     /// The assigned shards that failed to open, with the time and the reason.
     failures: Mutex<BTreeMap<ShardId, (Instant, String)>>,
@@ -92,6 +97,7 @@ impl Service {
                 limits::SQS_REQUEST_BYTES_MAX,
             ),
             phase,
+            is_leaving: AtomicBool::new(false),
             shards: watch::Sender::default(),
             failures: Mutex::default(),
         }
@@ -233,33 +239,94 @@ impl Service {
             kafka: broker.address.kafka.clone(),
             shards: broker.shards.iter().copied().collect(),
             is_leaving: broker.is_leaving,
+            is_drained: broker.is_drained,
         };
         let brokers = self.brokers().iter().map(describe).collect();
-        Ok(ClusterDescription { cluster: cluster.id().to_string(), brokers })
+        let health = cluster.health();
+        let dead = health.dead.into_iter().map(|broker| DeadBrokerDescription {
+            id: broker.id,
+            address: broker.address.quic,
+            http: broker.address.http,
+            silent_ms: as_ms(broker.silent),
+        });
+        Ok(ClusterDescription {
+            cluster: cluster.id().to_string(),
+            brokers,
+            dead: dead.collect(),
+            unowned_shards: health.unowned.into_iter().collect(),
+        })
+    }
+
+    /// Drains a broker, or undoes that. Returns the cluster with the shards as they were before.
+    ///
+    /// # Errors
+    /// [`Error::NoCluster`], [`Error::InvalidParameter`], [`Error::NoStore`].
+    pub(crate) async fn set_drained(
+        &self,
+        name: &str,
+        is_drained: bool,
+    ) -> Result<ClusterDescription, Error> {
+        let Some(cluster) = &self.cluster else { return Err(Error::NoCluster) };
+        let mut described = self.describe_cluster()?;
+        let Some(id) = described.find(name).map(|broker| broker.id) else {
+            return Err(Error::InvalidParameter(format!(
+                "{name:?} is not the ID or address of exactly one live broker; `logmill cluster status` lists them"
+            )));
+        };
+        let can_take = |other: &BrokerView| {
+            other.id != id && !other.is_leaving && !other.is_drained && !other.is_suspect
+        };
+        if is_drained && !self.brokers().iter().any(can_take) {
+            return Err(Error::InvalidParameter(format!(
+                "cannot drain broker {id}: no other broker can take its shards; start one, or run `logmill cluster drain BROKER --undo` for a drained one"
+            )));
+        }
+        if !cluster.set_drained(id, is_drained).await {
+            return Err(Error::NoStore);
+        }
+        for broker in described.brokers.iter_mut().filter(|broker| broker.id == id) {
+            broker.is_drained = is_drained;
+        }
+        Ok(described)
+    }
+
+    /// Reports the broker as not ready from now on, while it still serves requests.
+    pub fn begin_leaving(&self) {
+        self.is_leaving.store(true, Ordering::Relaxed);
     }
 
     /// Returns the disk level if the broker is ready, or the reason why it is not.
+    ///
+    /// A shard without an owner does not count: it would make all brokers unready at once.
     pub fn ready(&self) -> Result<DiskLevel, NotReady> {
+        if self.is_leaving.load(Ordering::Relaxed) {
+            return Err(Unavailable::ShuttingDown.into());
+        }
         let engines = self.engines();
         engines.iter().try_for_each(Engine::ready)?;
-        let has_owner = || match &self.cluster {
-            None => !engines.is_empty(),
-            Some(_) => {
-                let owned: BTreeSet<_> =
-                    self.brokers().iter().flat_map(|broker| broker.shards.clone()).collect();
-                owned.contains(&ShardId::FIRST) && self.known_shards().is_subset(&owned)
-            }
-        };
         if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_reachable()) {
             return Err(NotReady::StoreUnreachable);
         }
         if let Some(reason) = self.failure(None) {
             return Err(NotReady::ShardFailed(reason));
         }
-        if !has_owner() {
+        if self.cluster.is_none() && engines.is_empty() {
             return Err(NotReady::Recovering);
         }
         let levels = engines.iter().map(Engine::space_level);
         Ok(levels.max_by_key(|level| *level as u8).unwrap_or(DiskLevel::Normal))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_leaving_broker_is_not_ready_although_it_still_serves() {
+        let (_phase, serving) = watch::channel(Phase::Serving);
+        let service = Service::new(16, 1 << 30, serving, None);
+        service.begin_leaving();
+        assert!(matches!(service.ready(), Err(NotReady::Engine(Unavailable::ShuttingDown))));
     }
 }

@@ -389,6 +389,14 @@ operations! {
     } -> CreatedToken, Admin;
     /// Shows the brokers that share a log.
     "cluster.status" ClusterStatus -> ClusterDescription, Read;
+    /// Makes a broker hand off its shards and take no others. Responds before the shards move.
+    "cluster.drain" ClusterDrain {
+        /// The ID or an address of a live broker.
+        pub broker: String,
+        /// Whether to let the broker take shards again instead.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub undo: bool,
+    } -> ClusterDescription, Admin;
     /// Lists the tokens.
     "token.ls" TokenLs -> Vec<TokenDescription>, Read;
     /// Replaces the grants and quotas of a token, and keeps its secret.

@@ -22,7 +22,7 @@ mod trace;
 mod version;
 
 pub use audit::{AuditEntry, AuditQuery, Protocol};
-pub use cluster::{BrokerDescription, ClusterDescription, MoveStep};
+pub use cluster::{BrokerDescription, ClusterDescription, DeadBrokerDescription, MoveStep};
 pub use dead_letter_status::{
     DeadLetterEdit, DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage,
     SkippedDeadLetters,

@@ -62,6 +62,9 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("producer.register", none()).access(Authenticated),
         control("status", none()).access(Administrator).shows("globex.in"),
         needs_cluster(control("cluster.status", none())).access(Administrator),
+        needs_cluster(control("cluster.drain", json!({"broker": "1"})))
+            .access(Administrator)
+            .audited(),
         control("backup", json!({"to": fixture.backup.path()})).access(Administrator).audited(),
         control("audit.ls", json!({"max": 100})).access(Administrator).shows("topic.delete"),
         control("token.create", rights("produce")).access(Administrator).audited(),

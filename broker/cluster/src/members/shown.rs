@@ -5,14 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::{
-    BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, LogStore, TaskFuture,
+    BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, DeadBroker, EssentialTasks,
+    LogStore, TaskFuture,
 };
 use logmill_model::internal::ShardContents;
 use logmill_model::{ClusterId, Epoch, ModuleDigest, ShardId};
+use object_store::{ObjectStoreExt as _, PutPayload};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
-use super::{FAST_POLL_INTERVAL, Members, REACHABLE, State, now};
-use crate::assignment::READ_LEASE;
+use super::{FAST_POLL_INTERVAL, Members, REACHABLE, State, Wanted, delete, now};
+use crate::assignment::HEARTBEAT_INTERVAL;
 use crate::log::SlateStore;
 use crate::ownership::Ownership;
 
@@ -28,6 +31,7 @@ impl Cluster for Members {
     ) -> TaskFuture<'static, ()> {
         tasks.spawn("cluster heartbeat", Self::run(Arc::downgrade(&self)));
         tasks.spawn("exchange of shard contents", Self::follow_contents(Arc::downgrade(&self)));
+        tasks.spawn("retirement of brokers", Self::retire_peers(Arc::downgrade(&self)));
         Box::pin(async move {
             self.announce(|state| state.me.address = broker).await;
             self.wait_for_others().await;
@@ -38,10 +42,49 @@ impl Cluster for Members {
         self.brokers.subscribe()
     }
 
+    fn health(&self) -> ClusterHealth {
+        let state = self.state.lock();
+        let now = now();
+        let mut dead = Vec::new();
+        for (id, peer) in &state.others {
+            let has_left = peer.member.is_leaving && peer.member.owns.is_empty();
+            if peer.is_dead(now) && !has_left {
+                let address = peer.member.address.clone();
+                dead.push(DeadBroker { id: *id, address, silent: peer.silent(now) });
+            }
+        }
+        ClusterHealth { dead, unowned: state.view(self.id, now).unowned() }
+    }
+
+    fn set_drained(&self, broker: u32, is_drained: bool) -> TaskFuture<'_, bool> {
+        Box::pin(async move {
+            let path = self.drained_path(broker);
+            let set = async {
+                if is_drained {
+                    self.bucket.store().put(&path, PutPayload::from_static(b"")).await?;
+                } else {
+                    delete(&self.bucket, &path).await?;
+                }
+                // The round that publishes this also lists the change.
+                self.announce(|_| {}).await;
+                Ok::<_, object_store::Error>(())
+            };
+            let set = timeout(REACHABLE, set).await;
+            if let Ok(Err(error)) = &set {
+                tracing::warn!(%error, broker, "failed to change whether a broker is drained");
+            }
+            matches!(set, Ok(Ok(())))
+        })
+    }
+
     fn accepts(&self, token: &[u8; 32]) -> bool {
         let state = self.state.lock();
         let members = state.others.values().map(|peer| &peer.member).chain([&state.me]);
         let tokens = members.filter_map(|member| member.address.token.as_deref());
+        // A broker that has returned may have replaced its token.
+        let retired =
+            state.retired.iter().filter(|(id, _)| *id != self.id && !state.others.contains_key(id));
+        let tokens = tokens.chain(retired.map(|(_, hash)| hash.as_str()));
         tokens.filter_map(|text| text.parse().ok()).any(|ModuleDigest(hash)| hash == *token)
     }
 
@@ -63,12 +106,8 @@ impl Cluster for Members {
     fn settled(&self, shard: ShardId) -> TaskFuture<'_, ()> {
         Box::pin(async move {
             loop {
-                let wait = match self.state.lock().shards.get(&shard) {
-                    Some(wanted) if wanted.is_taken_over => {
-                        wanted.published_at.map(|published_at| published_at + READ_LEASE)
-                    }
-                    _ => return,
-                };
+                let wait = self.state.lock().shards.get(&shard).map(Wanted::settled_at);
+                let Some(wait) = wait else { return };
                 match wait.map(|until| until.saturating_sub(now())) {
                     Some(Duration::ZERO) => return,
                     Some(wait) => tokio::time::sleep(wait).await,
@@ -99,13 +138,20 @@ impl Cluster for Members {
     }
 
     fn release(&self, shard: ShardId) -> TaskFuture<'_, ()> {
-        Box::pin(self.announce(move |state| {
-            if let Some(wanted) = state.shards.remove(&shard) {
-                wanted.ownership.lose();
+        Box::pin(async move {
+            let release = |state: &mut State| {
+                if let Some(wanted) = state.shards.remove(&shard) {
+                    wanted.ownership.lose();
+                }
+                state.me.owns.remove(&shard);
+                state.me.claims.remove(&shard);
+            };
+            self.announce(release).await;
+            if self.state.lock().me.handoffs.contains_key(&shard) {
+                // A handoff in the last heartbeat of a process would dispute a later one.
+                let _ = timeout(HEARTBEAT_INTERVAL, self.finish_handoff(shard)).await;
             }
-            state.me.owns.remove(&shard);
-            state.me.claims.remove(&shard);
-        }))
+        })
     }
 
     fn leave(&self) -> TaskFuture<'_, ()> {

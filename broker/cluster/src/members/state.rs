@@ -1,6 +1,6 @@
 //! A broker's view of its peers and its own shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,10 +10,16 @@ use logmill_model::internal::ShardContents;
 use logmill_model::{Csn, ShardId};
 use object_store::ObjectMeta;
 
-use super::{DIRECTORY, Found, Heartbeat};
-use crate::assignment::{self, ContentsVersion, Member, Plan, READ_LEASE, Seen};
+use super::{DIRECTORY, Found, Heartbeat, decode_name};
+use crate::assignment::balance::Meter;
+use crate::assignment::{
+    ContentsVersion, HEARTBEAT_INTERVAL, Member, Plan, READ_LEASE, Seen, View,
+};
 use crate::bucket::{Bucket, read};
 use crate::ownership::Ownership;
+
+/// Interval between measurements of loads. Each published change costs every peer a read.
+const MEASURE_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct State {
@@ -24,7 +30,7 @@ pub(super) struct State {
     /// The last seen heartbeat object of each peer.
     pub(super) objects: BTreeMap<u32, ObjectMeta>,
     pub(super) shards: BTreeMap<ShardId, Wanted>,
-    /// The newest entry of each shard, when this broker last owned it.
+    /// The newest entry of each shard, when this broker or a retired one last owned it.
     pub(super) newest: BTreeMap<ShardId, u64>,
     /// The newest contents of each shard that this broker knows.
     pub(super) versions: BTreeMap<ShardId, ContentsVersion>,
@@ -32,6 +38,14 @@ pub(super) struct State {
     pub(super) unpublished: BTreeMap<ShardId, ShardContents>,
     /// Start of the last successful heartbeat, by [`boot_ms`].
     pub(super) last_heartbeat: Duration,
+    /// The brokers that are drained.
+    pub(super) drained: BTreeSet<u32>,
+    /// The ID and the token hash of each retired broker.
+    pub(super) retired: BTreeSet<(u32, String)>,
+    /// When loads were last measured.
+    pub(super) measured: Duration,
+    /// See [`Plan::overloaded_since`].
+    pub(super) overloaded_since: Option<Duration>,
 }
 
 /// A shard that this broker owns or claims.
@@ -49,9 +63,51 @@ pub(super) struct Wanted {
     pub(super) is_taken_over: bool,
     /// Whether the shard moves to another broker once released.
     pub(super) is_moving: bool,
+    /// When its next owner was named.
+    offered_at: Option<Duration>,
+    meter: Meter,
+}
+
+impl Wanted {
+    /// When no former owner serves reads any more; `None` until the claim is published.
+    pub(super) fn settled_at(&self) -> Option<Duration> {
+        match self.is_taken_over {
+            true => self.published_at.map(|published_at| published_at + READ_LEASE),
+            false => Some(Duration::ZERO),
+        }
+    }
 }
 
 impl State {
+    pub(super) fn view(&self, id: u32, now: Duration) -> View<'_> {
+        View { id, me: &self.me, others: &self.others, drained: &self.drained, now }
+    }
+
+    /// When each shard that may be handed off was acquired. The next owner does not wait for the
+    /// lease of an earlier one, so that must have ended.
+    pub(super) fn movable(&self, now: Duration) -> BTreeMap<ShardId, Duration> {
+        let settled = self
+            .shards
+            .iter()
+            .filter(|(_, wanted)| wanted.settled_at().is_some_and(|at| at <= now));
+        settled.filter_map(|(shard, wanted)| Some((*shard, wanted.since?))).collect()
+    }
+
+    /// Updates the published loads, if they are due and have changed enough.
+    pub(super) fn measure(&mut self, now: Duration) {
+        if now < self.measured + MEASURE_EVERY {
+            return;
+        }
+        self.measured = now;
+        for (shard, wanted) in self.shards.iter_mut().filter(|(_, wanted)| !wanted.is_moving) {
+            let Some(published) = self.me.loads.get_mut(shard) else { continue };
+            let load = wanted.meter.sample(wanted.ownership.work(), *published, now);
+            if std::mem::replace(published, load) != load {
+                self.revision += 1;
+            }
+        }
+    }
+
     /// The newest entry of each shard that this broker has owned.
     pub(super) fn newest(&mut self) -> BTreeMap<ShardId, u64> {
         for (shard, wanted) in self.shards.iter().filter(|(_, wanted)| wanted.since.is_some()) {
@@ -92,7 +148,8 @@ impl State {
     }
 
     /// Renews the read lease of each owned shard, unless a peer disputes it.
-    pub(super) fn confirm(&mut self, begin: Duration, published: &Member, now: Duration) {
+    pub(super) fn confirm(&mut self, id: u32, begin: Duration, published: &Member, now: Duration) {
+        let view = View { id, me: &self.me, others: &self.others, drained: &self.drained, now };
         for (shard, wanted) in &mut self.shards {
             if published.owns.contains(shard) || published.claims.contains(shard) {
                 wanted.published_at.get_or_insert(now);
@@ -101,16 +158,18 @@ impl State {
                 continue;
             }
             wanted.is_announced = true;
-            match assignment::is_disputed(*shard, &self.others, now) {
+            match view.is_disputed(*shard) {
                 false => wanted.ownership.confirm(begin, READ_LEASE),
                 true => wanted.ownership.dispute(),
             }
         }
     }
 
-    /// Applies a plan: takes and claims its shards.
+    /// Applies a plan: takes, claims and hands off its shards.
     pub(super) fn follow(&mut self, plan: Plan, bucket: &Bucket, now: Duration) {
-        let Plan { owns, claims } = plan;
+        let Plan { owns, claims, received, handoffs, overloaded_since } = plan;
+        let before = self.me.clone();
+        self.overloaded_since = overloaded_since;
         self.shards.retain(|shard, wanted| {
             wanted.since.is_some() || owns.contains(shard) || claims.contains(shard)
         });
@@ -122,25 +181,39 @@ impl State {
                 is_announced: false,
                 is_taken_over: false,
                 is_moving: false,
+                offered_at: None,
+                meter: Meter::default(),
             });
             if owns.contains(shard) && wanted.since.is_none() {
                 wanted.since = Some(now);
-                wanted.is_taken_over =
-                    self.others.values().any(|peer| peer.member.owns.contains(shard));
+                // A handoff has kept all other brokers from taking the shard or renewing a lease on
+                // it, including dead ones whose last heartbeat still lists it.
+                wanted.is_announced = received.contains(shard);
+                wanted.is_taken_over = !received.contains(shard)
+                    && self.others.values().any(|peer| peer.member.owns.contains(shard));
+                let peers = self.others.values();
+                let loads =
+                    peers.filter_map(|peer| Some((peer.changed, *peer.member.loads.get(shard)?)));
+                let load = loads.max().map_or(0, |(_, load)| load);
+                wanted.meter = Meter::new(load, now);
+                self.me.loads.insert(*shard, load);
             }
         }
         for (shard, wanted) in &mut self.shards {
-            wanted.is_moving |= wanted.since.is_some() && !owns.contains(shard);
+            if !handoffs.contains_key(shard) {
+                wanted.offered_at = None;
+            } else if let Some(offered_at) = wanted.offered_at {
+                // By then the peers have seen the handoff, and poll quickly.
+                wanted.is_moving |= now >= offered_at + HEARTBEAT_INTERVAL;
+            } else {
+                wanted.offered_at = Some(now);
+                wanted.ownership.prepare_to_leave();
+            }
         }
         // A moving shard stays owned until it is released.
-        let owns = self
-            .shards
-            .iter()
-            .filter(|(_, wanted)| wanted.since.is_some())
-            .map(|(shard, _)| *shard)
-            .collect();
-        if (&self.me.owns, &self.me.claims) != (&owns, &claims) {
-            (self.me.owns, self.me.claims) = (owns, claims);
+        self.me.loads.retain(|shard, _| owns.contains(shard) || handoffs.contains_key(shard));
+        (self.me.owns, self.me.claims, self.me.handoffs) = (owns, claims, handoffs);
+        if self.me != before {
             self.revision += 1;
         }
     }
@@ -154,7 +227,8 @@ pub(crate) async fn last_published_csn(
     let store = bucket.store();
     let dir = bucket.path(DIRECTORY);
     let objects: Vec<_> = store.list(Some(&dir)).try_collect().await?;
-    let read = objects.iter().map(|object| read(&*store, &object.location));
+    let beats = objects.iter().filter(|object| decode_name(&object.location).is_some());
+    let read: Vec<_> = beats.map(|object| read(&*store, &object.location)).collect();
     let mut newest = 0;
     for json in join_all(read).await {
         let beat = json?.and_then(|json| {

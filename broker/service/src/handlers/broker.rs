@@ -61,6 +61,22 @@ impl Handler for ops::ClusterStatus {
     }
 }
 
+impl Handler for ops::ClusterDrain {
+    const SCOPE: Scope = Scope::Broker;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Administrator
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.service().set_drained(&self.broker, !self.undo).await
+    }
+}
+
 impl Handler for ops::Backup {
     fn permission(&self) -> Permission<'_> {
         Permission::Administrator

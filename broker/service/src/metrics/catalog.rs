@@ -206,6 +206,14 @@ catalog! {
         EXPRESSION_FAILURES = "logmill_expression_failures_total", Counter, "failures", [DEPLOYMENT],
             "Failed evaluations of an expression, by deployment.";
     }
+    "Cluster" {
+        LIVE_BROKERS = "logmill_cluster_live_brokers", Gauge, "brokers", [],
+            "Live brokers that this broker sees, including itself. 0 on a standalone broker.";
+        DEAD_BROKERS = "logmill_cluster_dead_brokers", Gauge, "brokers", [],
+            "Brokers whose heartbeats stopped without a clean shutdown, for about an hour.";
+        UNOWNED_SHARDS = "logmill_cluster_unowned_shards", Gauge, "shards", [],
+            "Shards that no live broker owns.";
+    }
     "Storage" {
         SYNCS = "logmill_journal_syncs_total", Counter, "syncs", [],
             "Syncs of the journal; each covers all waiting commits.";

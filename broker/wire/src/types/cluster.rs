@@ -10,6 +10,37 @@ pub struct ClusterDescription {
     pub cluster: String,
     /// The live brokers.
     pub brokers: Vec<BrokerDescription>,
+    /// The brokers whose heartbeats stopped without a clean shutdown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dead: Vec<DeadBrokerDescription>,
+    /// The shards that no live broker owns.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unowned_shards: Vec<ShardId>,
+}
+
+impl ClusterDescription {
+    /// Finds a live broker by its ID, its address for clients or its HTTP address. If several match,
+    /// because one has just replaced another, there is no result.
+    #[must_use]
+    pub fn find(&self, name: &str) -> Option<&BrokerDescription> {
+        let mut found = self.brokers.iter().filter(|broker| {
+            name.parse::<u32>() == Ok(broker.id) || broker.address == name || broker.http == name
+        });
+        found.next().filter(|_| found.next().is_none())
+    }
+}
+
+/// A broker that has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeadBrokerDescription {
+    /// The broker's id.
+    pub id: u32,
+    /// Its last `HOST:PORT` for clients.
+    pub address: String,
+    /// Its last `HOST:PORT` for health checks and metrics.
+    pub http: String,
+    /// How long the responding broker has seen no new heartbeat, in milliseconds.
+    pub silent_ms: u64,
 }
 
 /// A broker of a cluster.
@@ -29,6 +60,9 @@ pub struct BrokerDescription {
     /// Whether the broker is shutting down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_leaving: bool,
+    /// Whether the broker takes shards only if no other broker can.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
 }
 
 /// A step in moving a topic to another shard. The client drives the steps and copies the records.
