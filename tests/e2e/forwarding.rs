@@ -333,6 +333,8 @@ async fn neither_a_token_nor_the_content_of_the_store_opens_a_link() {
             address,
             shards: BTreeSet::new(),
             is_leaving: false,
+            is_drained: false,
+            is_suspect: false,
             is_self: false,
         };
         let links = QuicLinks::new(endpoint, secret.to_owned());

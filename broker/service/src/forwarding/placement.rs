@@ -77,10 +77,11 @@ fn published_shard(
     place.map(|place| place.shard).filter(|shard| !is_local(*shard)).unwrap_or_default()
 }
 
-/// The other broker that owns a shard. While two do, the one that is not leaving will serve it.
+/// The other broker that owns a shard. While two do, the one that is neither failing nor leaving will
+/// serve it.
 pub(super) fn remote_owner(shard: ShardId, brokers: &[BrokerView]) -> Option<&BrokerView> {
     let owners = brokers.iter().filter(|broker| !broker.is_self && broker.shards.contains(&shard));
-    owners.min_by_key(|broker| broker.is_leaving)
+    owners.min_by_key(|broker| (broker.is_suspect, broker.is_leaving))
 }
 
 #[cfg(test)]
