@@ -148,6 +148,12 @@ impl<'a> View<'a> {
             || !(self.unowned().is_empty() || self.takers().is_empty())
     }
 
+    /// Whether a responsive peer owns a shard.
+    pub(crate) fn has_other_owner(self, shard: ShardId) -> bool {
+        let mut responsive = self.others.values().filter(|peer| !peer.is_suspect(self.now));
+        responsive.any(|peer| peer.member.owns.contains(&shard))
+    }
+
     /// Whether another broker claims a shard, believes that it owns it, or hands it to a third one.
     pub(crate) fn is_disputed(self, shard: ShardId) -> bool {
         let wants = |member: &Member| {

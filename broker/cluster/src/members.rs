@@ -308,7 +308,7 @@ impl Members {
         let view = state.view(self.id, now);
         let plan = assignment::plan(view, &state.movable(now), state.overloaded_since);
         state.follow(plan, &self.bucket, now);
-        if state.revision != revision {
+        if state.revision != revision || state.is_announcing() {
             self.changed.notify_one();
         }
         self.update_watchers(state, now);

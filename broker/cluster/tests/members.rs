@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{join_all, select_all};
 use logmill_cluster::{Bucket, Members};
 use logmill_log::{BrokerAddress, Cluster, EssentialTasks};
 use logmill_model::ShardId;
 use object_store::memory::InMemory;
 use object_store::path::Path;
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use tokio::time::timeout;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -72,4 +74,29 @@ async fn only_a_crash_is_reported_and_it_does_not_delay_later_handoffs() {
     let health = last.health();
     assert!(health.dead.iter().map(|broker| broker.id).eq([1]), "{health:?}");
     assert!(health.unowned.is_empty());
+}
+
+#[tokio::test]
+async fn only_one_of_the_brokers_that_start_at_once_opens_the_shard() {
+    // Writes are slower than lists, so that each broker at first misses the others.
+    let slow = ThrottleConfig {
+        wait_put_per_call: Duration::from_millis(50),
+        ..ThrottleConfig::default()
+    };
+    let store = Arc::new(ThrottledStore::new(InMemory::new(), slow));
+    let bucket =
+        Arc::new(Bucket::in_store(store, Path::default(), "memory:", false).await.unwrap());
+    let mut brokers: Vec<Arc<dyn Cluster>> = Vec::new();
+    for id in 1..=3 {
+        brokers.push(Members::new(Arc::clone(&bucket), id, None).await.unwrap());
+    }
+    let tasks = EssentialTasks::default();
+    join_all(
+        brokers.iter().map(|broker| Arc::clone(broker).join(BrokerAddress::default(), &tasks)),
+    )
+    .await;
+    assert!(select_all(brokers.iter().map(|broker| Box::pin(becomes_owner(broker, SOON)))).await.0);
+    let is_owner =
+        join_all(brokers.iter().map(|broker| becomes_owner(broker, Duration::from_secs(1))));
+    assert_eq!(is_owner.await.into_iter().filter(|is_owner| *is_owner).count(), 1);
 }

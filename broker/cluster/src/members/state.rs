@@ -83,6 +83,11 @@ impl State {
         View { id, me: &self.me, others: &self.others, drained: &self.drained, now }
     }
 
+    /// Whether a shard waits for another round before it is opened.
+    pub(super) fn is_announcing(&self) -> bool {
+        self.shards.values().any(|wanted| wanted.since.is_some() && !wanted.is_announced)
+    }
+
     /// When each shard that may be handed off was acquired. The next owner does not wait for the
     /// lease of an earlier one, so that must have ended.
     pub(super) fn movable(&self, now: Duration) -> BTreeMap<ShardId, Duration> {
@@ -148,8 +153,12 @@ impl State {
     }
 
     /// Renews the read lease of each owned shard, unless a peer disputes it.
+    ///
+    /// A shard is opened only after a round that began once its claim was published. Of two brokers
+    /// that take it at once, at least one thus sees the other, and withdraws.
     pub(super) fn confirm(&mut self, id: u32, begin: Duration, published: &Member, now: Duration) {
         let view = View { id, me: &self.me, others: &self.others, drained: &self.drained, now };
+        let mut withdrawn = Vec::new();
         for (shard, wanted) in &mut self.shards {
             if published.owns.contains(shard) || published.claims.contains(shard) {
                 wanted.published_at.get_or_insert(now);
@@ -157,11 +166,20 @@ impl State {
             if !published.owns.contains(shard) {
                 continue;
             }
-            wanted.is_announced = true;
+            if !wanted.is_announced && view.has_other_owner(*shard) {
+                withdrawn.push(*shard);
+                continue;
+            }
+            wanted.is_announced |= wanted.published_at.is_some_and(|at| at < begin);
             match view.is_disputed(*shard) {
                 false => wanted.ownership.confirm(begin, READ_LEASE),
                 true => wanted.ownership.dispute(),
             }
+        }
+        for shard in withdrawn {
+            self.shards.remove(&shard);
+            self.me.owns.remove(&shard);
+            self.revision += 1;
         }
     }
 
