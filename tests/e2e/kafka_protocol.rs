@@ -2,7 +2,7 @@
 
 use bytes::Buf as _;
 use logmill_tests::kafka::{Api, Connection, after_partition, fields, frame, produce, record};
-use logmill_tests::{Broker, Cluster, ObjectStore, until};
+use logmill_tests::{Broker, Cluster, DataDir, ObjectStore, until};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::PROGRAM;
@@ -199,6 +199,19 @@ async fn pipelined_batches_stay_in_order_with_a_producer_id_of_another_shard() {
         kafka.0.write_all(&requests.next().unwrap_or_default()).await.unwrap();
     }
     assert_eq!(broker.values("t").await, values);
+}
+
+#[tokio::test]
+async fn a_broker_of_a_cluster_advertises_the_configured_kafka_address() {
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+    cluster.add(0, &DataDir::new(), &["--kafka-advertise", "proxy.example:9092"]).await;
+    let mut kafka = Connection::authenticated(&cluster.brokers[&0], "").await;
+    let response = kafka.call(Api::Metadata, 1, &fields().i32(0)).await;
+    // After the number of brokers and the ID of the first.
+    assert!(
+        response[8..].starts_with(&fields().string("proxy.example").i32(9092).0),
+        "{response:?}"
+    );
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use logmill_service::{LinkCredential, hash_token};
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::{Error, private_file};
+use crate::{Error, Settings, private_file};
 
 /// The file's contents. Not printable, because the token is a secret.
 #[skip_serializing_none]
@@ -50,16 +50,18 @@ impl ConnectionFile {
     /// address.
     pub(crate) fn advertised(
         &self,
-        host: Option<&str>,
+        settings: &Settings,
         link: Option<LinkCredential>,
     ) -> BrokerAddress {
-        let at = |address: SocketAddr| match host {
+        let at = |address: SocketAddr| match &settings.advertise {
             Some(host) => format!("{host}:{}", address.port()),
             None => address.to_string(),
         };
         BrokerAddress {
             quic: at(self.address),
-            kafka: self.kafka.map(at),
+            kafka: self
+                .kafka
+                .map(|kafka| settings.kafka_advertise.clone().unwrap_or_else(|| at(kafka))),
             http: at(self.http),
             fingerprint: self.fingerprint.clone(),
             token: self.token.as_deref().map(|token| ModuleDigest(hash_token(token)).to_string()),

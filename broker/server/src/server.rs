@@ -126,11 +126,10 @@ async fn serve_shards(
 ) -> Result<Server, Error> {
     let bound = Bound::new(&settings).await?;
     let options = bound.options(&settings, options);
-    let advertised = settings.advertise.clone();
     let mut server = bound.start(settings, cluster.id(), Some(Arc::clone(&cluster))).await?;
     let service = Arc::clone(&server.reloader.service);
     let link = server.reloader.link.as_ref().map(LinkIdentity::credential);
-    let address = server.connection().advertised(advertised.as_deref(), link);
+    let address = server.connection().advertised(&server.reloader.settings, link);
     let tasks = server.tasks.clone();
     tokio::select! {
         () = Arc::clone(&cluster).join(address, &tasks) => {}
