@@ -138,6 +138,14 @@ pub(crate) async fn open(client: &Connector, path: &str) -> HttpResponse {
     http(client, &format!("GET {path}"), &[("cookie", cookie.as_str())], b"").await
 }
 
+/// Submits a form.
+pub(crate) async fn submit(client: &Connector, path: &str, form: &str) -> HttpResponse {
+    let cookie = sign_in(client).await;
+    let headers =
+        [("cookie", cookie.as_str()), ("content-type", "application/x-www-form-urlencoded")];
+    http(client, &format!("POST {path}"), &headers, form.as_bytes()).await
+}
+
 /// The target of the link with this text.
 fn target(page: &str, text: &str) -> Option<String> {
     let (before, _) = page.split_once(&format!("\">{text}</a>"))?;

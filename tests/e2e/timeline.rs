@@ -5,10 +5,13 @@
 use std::time::{Duration, Instant};
 
 use logmill_client::{TimelineKind, TimelinePage, TimelineQuery, World};
-use logmill_tests::{Broker, Cluster, Connector, ObjectStore, Setup, guest, record, until, within};
+use logmill_tests::{
+    Broker, Cluster, Connector, DataDir, ObjectStore, Setup, guest, record, until, within,
+};
 use serde_json::{Value, json};
 
-use super::console::open;
+use super::cluster::post_to_queue;
+use super::console::{open, submit};
 use super::corrupt::damage;
 use super::retention::starts_at;
 use crate::PROGRAM;
@@ -257,9 +260,10 @@ async fn a_corrupt_batch_is_skipped_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_merges_all_shards_and_the_console_says_that_it_cannot() {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
-    let broker = &cluster.brokers[&cluster.owner_of(0).await];
+async fn a_client_and_the_console_cover_all_shards() {
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
+    cluster.add(1, &DataDir::new(), &["--console", "read-only"]).await;
+    let broker = &cluster.brokers[&0];
     for shard in 0..2 {
         broker.run(&format!("topic create t{shard} --shard {shard}")).await.ok();
     }
@@ -277,14 +281,62 @@ async fn a_client_merges_all_shards_and_the_console_says_that_it_cannot() {
     assert_eq!(next, None);
     assert_eq!(found, ["d", "c", "b", "a"]);
 
-    let page = until("the console knows of the other shard", async || {
+    until("the console covers both shards", async || {
         let page = open(broker, "/timeline?key=k").await.body;
-        page.contains("omits the shards of other brokers").then_some(page)
+        (page.contains("record in t0") && page.contains("record in t1")).then_some(())
     })
     .await;
-    assert!(page.contains("record in t0") && !page.contains("record in t1"), "{page}");
-    let local = open(broker, "/topics/t0/search").await.body;
-    assert!(local.contains("2 matching records"), "{local}");
-    let remote = open(broker, "/topics/t1/search").await.body;
-    assert!(remote.contains("topic t1 is in shard 1"), "{remote}");
+    let owners = [cluster.owner_of(0).await, cluster.owner_of(1).await];
+    assert_ne!(owners[0], owners[1]);
+    let (local, remote) = if owners[0] == 0 { ("t0", "t1") } else { ("t1", "t0") };
+    let dead_letter = use_remote_topic(broker, remote).await;
+
+    let flags = format!("--allow consume --topic {local}");
+    let stranger = broker.with_token("stranger", &flags).await;
+    let topic = format!("/topics/{remote}");
+    let edit = format!("{dead_letter}/edit");
+    for path in [&topic, &format!("{topic}/search"), &dead_letter] {
+        assert_eq!(open(&stranger, path).await.status, 403, "{path}");
+    }
+    assert_eq!(submit(&stranger, &topic, "key=&value=1").await.status, 403);
+    assert_eq!(submit(&stranger, &edit, "value=fixed").await.status, 403);
+    let read_only = &cluster.brokers[&1];
+    submit(read_only, &format!("/topics/{local}"), "key=&value=1").await.rejected(403, "read-only");
+
+    // An edit also redrives.
+    let edited = submit(broker, &edit, "value=fixed").await;
+    assert_eq!(edited.status, 303, "{edited:?}");
+    broker.described("q", |status| status.open_dead_letters == 0).await;
+}
+
+/// Uses the console on a topic of another broker, and on its new queue `q`. Returns the path of a dead letter.
+async fn use_remote_topic(broker: &Broker, topic: &str) -> String {
+    let search = open(broker, &format!("/topics/{topic}/search")).await.body;
+    assert!(search.contains("2 matching records"), "{search}");
+    broker.run(&format!("queue create q --on {topic}")).await.ok();
+    let produced = submit(broker, &format!("/topics/{topic}"), "key=k&value=forwarded").await;
+    assert_eq!(produced.status, 303, "{produced:?}");
+    let leased: Vec<Value> = post_to_queue(broker, "q/receive?wait=20s").await.json(200);
+    let reject = format!("q/leases/{}/reject", leased[0]["lease"]["id"].as_str().unwrap());
+    assert_eq!(post_to_queue(broker, &reject).await.status, 200);
+    let link = "href=\"/dead-letters/q/";
+    for (path, text) in [
+        (format!("/topics/{topic}").as_str(), "forwarded"),
+        ("/", "/deployments/q"),
+        ("/deployments/q", topic),
+        ("/dead-letters", "/dead-letters/q"),
+        ("/dead-letters/q", link),
+    ] {
+        until("the page is complete", async || {
+            let page = open(broker, path).await;
+            let is_complete = page.status == 200 && !page.body.contains("Incomplete:");
+            (is_complete && page.body.contains(text)).then_some(())
+        })
+        .await;
+    }
+    let page = open(broker, "/dead-letters/q").await.body;
+    let (position, _) = page.split_once(link).unwrap().1.split_once('"').unwrap();
+    let path = format!("/dead-letters/q/{position}");
+    assert_eq!(open(broker, &path).await.status, 200);
+    path
 }

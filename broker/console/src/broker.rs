@@ -1,5 +1,6 @@
 //! The broker interface used by pages.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use async_trait::async_trait;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use logmill_model::{
-    Offset, Record, RecordSource, Search, SearchPage, StartPosition, Timestamp, TopicName,
+    DeploymentName, Offset, ReadRecord, ReadRecords, Record, RecordSource, Search, SearchPage,
+    ShardId, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{Control, DeadLetterEdit, Request, Response, Sharded};
 
@@ -19,11 +21,15 @@ pub trait Broker: Send + Sync {
     /// Runs a request on the shard that owns its resource.
     async fn dispatch(&self, request: Request) -> Result<Response, ErrorResponse>;
 
-    /// Runs a request on each local shard, of which there is at least one.
+    /// Runs a request on each available shard, of which there is at least one. The others become
+    /// [missing](Self::missing_shards), so **no action may rely on the result being complete**.
     async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse>;
 
-    /// Whether the cluster has non-empty shards that a broadcast does not reach.
-    fn has_remote_shards(&self) -> bool;
+    /// The shards that broadcasts and metrics have omitted so far for this page.
+    fn missing_shards(&self) -> BTreeSet<ShardId>;
+
+    /// This broker's ID in its cluster; `None` if it is standalone.
+    fn id(&self) -> Option<u32>;
 
     /// Reads a partition's records starting at `from`, without waiting for new ones.
     async fn read(
@@ -49,11 +55,12 @@ pub trait Broker: Send + Sync {
     /// Replaces a dead letter's value and returns the new dead letter's offset.
     async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, ErrorResponse>;
 
-    /// Recent warnings of the broker, newest first.
+    /// Recent warnings of this broker, newest first.
     fn warnings(&self) -> Vec<Event>;
 
-    /// Metrics of the last hour.
-    fn history(&self) -> Arc<History>;
+    /// An [excerpt](History::excerpt) of the metrics of all available brokers. It is not filtered by
+    /// rights: look up only resources that the visitor may see.
+    async fn history(&self, chart: Option<&DeploymentName>) -> History;
 
     /// The broker's time.
     fn now(&self) -> Timestamp;
@@ -110,30 +117,6 @@ impl From<logmill_model::Error> for ErrorResponse {
     }
 }
 
-/// Records of a partition.
-#[derive(Debug, Clone, Default)]
-pub struct ReadRecords {
-    /// The records, in offset order.
-    pub records: Vec<ReadRecord>,
-    /// The offset after the last one scanned.
-    pub next: Offset,
-    /// The first existing offset.
-    pub start: Offset,
-    /// The durable end.
-    pub end: Offset,
-}
-
-/// A record of a partition.
-#[derive(Debug, Clone)]
-pub struct ReadRecord {
-    /// Its offset.
-    pub offset: Offset,
-    /// When it was appended.
-    pub append_ts: Timestamp,
-    /// The record.
-    pub record: Record,
-}
-
 impl dyn Broker + '_ {
     /// Runs an operation on the shard that owns its resource.
     pub(crate) async fn call<O: Control>(
@@ -143,7 +126,8 @@ impl dyn Broker + '_ {
         typed(self.dispatch(operation.into()).await?)
     }
 
-    /// Runs an operation on all local shards, and merges the responses.
+    /// Runs an operation on all available shards, and merges the responses. Create the page's frame
+    /// afterward, so that it names the missing shards.
     pub(crate) async fn call_all<O: Control + Sharded>(
         &self,
         operation: O,

@@ -84,7 +84,8 @@ struct List {
 }
 
 async fn list(Extension(broker): BrokerExt) -> Page {
-    let deployments = rows(&broker.call_all(ops::ModuleLs).await?, &broker.history());
+    let all = broker.call_all(ops::ModuleLs).await?;
+    let deployments = rows(&all, &broker.history(None).await);
     render(&List { frame: Frame::new(&*broker, "/deployments", "Deployments"), deployments })
 }
 
@@ -112,7 +113,7 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
     let log = module_log::read(&*broker, &name).await?;
     let log = module_log::newest_calls_first(&log, LOG_LINES_SHOWN);
-    let history = broker.history();
+    let history = broker.history(Some(&name)).await;
     let row = Row::new(&deployment, &history);
     let mut listed = std::mem::take(&mut deployment.lanes);
     listed.retain(|lane| deployment.is_listed(lane));

@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Form, Router};
-use logmill_model::{GroupName, StartPosition};
+use logmill_model::{GroupName, ShardId, StartPosition};
 use logmill_wire::{GroupDescription, GroupReset, ops};
 use serde::Deserialize;
 
@@ -30,9 +30,11 @@ struct List {
 }
 
 async fn list(Extension(broker): BrokerExt) -> Page {
-    let groups = broker.call(ops::GroupLs).await?;
     let queues = broker.call_all(ops::QueueLs).await?;
-    let mut deployments = deployments::rows(&queues, &broker.history());
+    // The first shard stores all groups.
+    let has_groups = !broker.missing_shards().contains(&ShardId::FIRST);
+    let groups = if has_groups { broker.call(ops::GroupLs).await? } else { Vec::new() };
+    let mut deployments = deployments::rows(&queues, &broker.history(None).await);
     // A worker sees its queues, but their pages require the right to manage them.
     let managed = broker.call_all(ops::ModuleLs).await?;
     let managed: HashSet<_> = managed.iter().map(|deployment| deployment.name.as_str()).collect();

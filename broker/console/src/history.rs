@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use logmill_model::{DeploymentName, Timestamp, TopicName};
+use serde::{Deserialize, Serialize};
 
 /// How often [`History::add`] expects the metrics.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -20,9 +22,11 @@ const ACK_BUCKETS: &str = "logmill_ack_seconds_bucket";
 const JOURNAL: &str = "logmill_journal_bytes";
 
 /// The last hour of metrics, newest last. Uses at most 1.5 MB, and 50 bytes per topic.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct History {
+    #[serde(skip)]
     last: Option<Reading>,
+    sampled_ts: Timestamp,
     /// Records produced per second.
     pub(crate) produced: VecDeque<f32>,
     /// Records processed per second, across all deployments.
@@ -57,6 +61,7 @@ impl History {
     /// Adds a sample. `metrics` is in the Prometheus text format.
     pub fn add(&mut self, at: Timestamp, metrics: &str) {
         let now = Reading::parse(at, metrics);
+        self.sampled_ts = at;
         let Some(last) = self.last.replace(now.clone()) else { return };
         let seconds = last.at.ms_until(at) as f64 / 1000.0;
         if seconds <= 0.0 {
@@ -68,6 +73,12 @@ impl History {
         push(&mut self.handled, rate(total(&last), total(&now)).max(0.0));
         push(&mut self.ack_ms, p99(&last.acks, &now.acks) * 1000.0);
         push(&mut self.growth, rate(last.journal, now.journal));
+        // A deployment that was deleted, or whose shard has moved, may no longer have a counter.
+        for (name, series) in &mut self.by_deployment {
+            if !now.handled.contains_key(name) {
+                push(series, 0.0);
+            }
+        }
         for (name, count) in &now.handled {
             let rate = rate(last.handled.get(name).copied().unwrap_or(0.0), *count).max(0.0);
             if let Some(series) = self.by_deployment.get_mut(name) {
@@ -99,9 +110,69 @@ impl History {
         }
     }
 
+    /// What a page needs: the totals, the current rates, and all samples of one deployment.
+    #[must_use]
+    pub fn excerpt(&self, chart: Option<&DeploymentName>) -> Self {
+        let mut excerpt = Self {
+            sampled_ts: self.sampled_ts,
+            produced: self.produced.clone(),
+            handled: self.handled.clone(),
+            ack_ms: self.ack_ms.clone(),
+            growth: self.growth.clone(),
+            ..Self::default()
+        };
+        for (name, series) in &self.by_deployment {
+            if chart.is_some_and(|chart| chart.as_str() == name) {
+                excerpt.by_deployment.insert(name.clone(), series.clone());
+                excerpt.call_ms.extend(self.call_ms.get(name).map(|ms| (name.clone(), *ms)));
+            } else if let Some(rate) = series.back().filter(|rate| **rate > 0.0) {
+                excerpt.by_deployment.insert(name.clone(), VecDeque::from([*rate]));
+            }
+        }
+        let busy = self.topics.iter().filter(|(_, (_, rate))| *rate > 0.0);
+        excerpt.topics = busy.map(|(name, sample)| (name.clone(), *sample)).collect();
+        excerpt
+    }
+
+    /// Adds the metrics of another broker. Their newest samples count as simultaneous.
+    pub fn merge(&mut self, other: Self) {
+        let sum = |a: f32, b: f32| a + b;
+        self.sampled_ts = self.sampled_ts.max(other.sampled_ts);
+        combine(&mut self.produced, &other.produced, sum);
+        combine(&mut self.handled, &other.handled, sum);
+        combine(&mut self.growth, &other.growth, sum);
+        // Percentiles cannot be added. The highest one is an upper bound.
+        combine(&mut self.ack_ms, &other.ack_ms, f32::max);
+        for (name, series) in other.by_deployment {
+            let own = self.by_deployment.entry(name.clone()).or_default();
+            // After its shard has moved, both brokers have samples of a deployment.
+            if let Some(ms) = other.call_ms.get(&name)
+                && series.back() > own.back()
+            {
+                self.call_ms.insert(name, *ms);
+            }
+            combine(own, &series, sum);
+        }
+        for (name, (_, rate)) in other.topics {
+            self.topics.entry(name).or_default().1 += rate;
+        }
+    }
+
+    /// Encodes an excerpt for another broker of the same release.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
+
+    /// Decodes the result of [`to_bytes`](Self::to_bytes).
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok()
+    }
+
     /// The time of the newest sample.
     pub(crate) fn sampled_ts(&self) -> Timestamp {
-        self.last.as_ref().map_or(Timestamp::ZERO, |reading| reading.at)
+        self.sampled_ts
     }
 
     /// The records per second that were last appended to a topic.
@@ -120,6 +191,16 @@ fn push(series: &mut VecDeque<f32>, value: f32) {
         series.pop_front();
     }
     series.push_back(value);
+}
+
+/// Combines two series that end at the same time.
+fn combine(series: &mut VecDeque<f32>, other: &VecDeque<f32>, with: fn(f32, f32) -> f32) {
+    while series.len() < other.len() {
+        series.push_front(0.0);
+    }
+    for (value, more) in series.iter_mut().rev().zip(other.iter().rev()) {
+        *value = with(*value, *more);
+    }
 }
 
 /// Returns the p99 between two readings of a histogram, in seconds.
@@ -215,6 +296,30 @@ mod tests {
         }
         history.add_topics(Timestamp(40_000), Vec::new());
         assert!(history.topics.is_empty());
+    }
+
+    #[test]
+    fn the_excerpts_of_brokers_add_up() {
+        let topic: TopicName = "in".parse().unwrap();
+        let name: DeploymentName = "a".parse().unwrap();
+        // The deployment moves to the other broker before the last sample.
+        let mut own = History::default();
+        own.add(Timestamp(0), &metrics(0, 0, 0, 0));
+        own.add(Timestamp(10_000), &metrics(100, 20, 0, 0));
+        own.add(Timestamp(20_000), &format!("{RECEIVED} 200"));
+        let mut other = History::default();
+        for (at, count) in [(13_000, 0), (23_000, 50)] {
+            other.add(Timestamp(at), &metrics(count, count, count, count));
+            other.add_topics(Timestamp(at), vec![(topic.clone(), count)]);
+        }
+        for (chart, series) in [(None, vec![5.0]), (Some(&name), vec![2.0, 5.0])] {
+            let mut all = own.excerpt(chart);
+            all.merge(History::from_bytes(&other.excerpt(chart).to_bytes()).unwrap());
+            assert_eq!(all.produced, [10.0, 15.0]);
+            assert_eq!(all.by_deployment["a"], series);
+            assert_eq!((all.topic_rate(&topic), all.deployment_rate(&name)), (5.0, 5.0));
+            assert_eq!((all.ack_ms[1], all.sampled_ts()), (other.ack_ms[0], Timestamp(23_000)));
+        }
     }
 
     #[test]

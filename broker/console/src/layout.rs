@@ -35,6 +35,8 @@ pub(crate) struct Frame {
     /// The path of its section.
     section: &'static str,
     pub(crate) visitor: Visitor,
+    /// Names the shards that the page omits, if any.
+    pub(crate) missing: Option<String>,
 }
 
 impl Frame {
@@ -43,7 +45,13 @@ impl Frame {
         section: &'static str,
         title: impl Into<String>,
     ) -> Self {
-        Self { title: title.into(), section, visitor: broker.visitor().clone() }
+        let shards: Vec<_> = broker.missing_shards().iter().map(ToString::to_string).collect();
+        let missing = match &shards[..] {
+            [] => None,
+            [only] => Some(format!("shard {only} is unavailable")),
+            several => Some(format!("shards {} are unavailable", several.join(", "))),
+        };
+        Self { title: title.into(), section, visitor: broker.visitor().clone(), missing }
     }
 
     /// Whether to show controls that make changes.

@@ -56,7 +56,7 @@ use axum::Router;
 use axum::middleware::from_fn;
 
 pub use assets::assets;
-pub use broker::{Broker, ErrorResponse, ReadRecord, ReadRecords, Visitor};
+pub use broker::{Broker, ErrorResponse, Visitor};
 pub use events::{Event, Events};
 pub use history::{History, SAMPLE_INTERVAL};
 pub use layout::{Notice, cookie, sign_in_page};

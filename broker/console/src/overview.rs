@@ -40,6 +40,8 @@ struct Overview {
     all: usize,
     events: Vec<Event>,
     now: Timestamp,
+    /// The source of the warnings, in a cluster.
+    broker_id: Option<u32>,
 }
 
 /// A metric's current value and its last hour.
@@ -103,7 +105,7 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
         status => status?,
     };
     let now = broker.now();
-    let history = broker.history();
+    let history = broker.history(None).await;
     let mut problems = dedup_problems(status.problems());
     for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::DeadLetters) {
         // A button links to a deployment's dead letters, so omit the suggested command.
@@ -114,11 +116,6 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     let urgent = problems.iter().filter(|problem| problem.kind < ProblemKind::Waiting).count();
     let more = problems.len().saturating_sub(PROBLEMS_MAX);
     problems.truncate(PROBLEMS_MAX);
-    let title = match urgent {
-        0 => "No problems".to_owned(),
-        1 => "1 problem needs attention".to_owned(),
-        more => format!("{more} problems need attention"),
-    };
     let stats = stats(&history);
     let disk = Disk::new(&status, &history);
     let all = status.deployments.len();
@@ -141,8 +138,24 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     events.sort_by_key(|event| std::cmp::Reverse(event.at));
     events.retain(|event| event.at.ms_until(now) < HOUR_MS);
     events.truncate(EVENTS_MAX);
+    let title = match urgent + broker.missing_shards().len() {
+        0 => "No problems".to_owned(),
+        1 => "1 problem needs attention".to_owned(),
+        more => format!("{more} problems need attention"),
+    };
     let frame = Frame::new(&*broker, "/", title);
-    render(&Overview { frame, problems, more, stats, disk, deployments: rows, all, events, now })
+    render(&Overview {
+        frame,
+        problems,
+        more,
+        stats,
+        disk,
+        deployments: rows,
+        all,
+        events,
+        now,
+        broker_id: broker.id(),
+    })
 }
 
 /// Collapses problems of the same kind across a deployment's lanes.

@@ -7,10 +7,10 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Router};
-use logmill_model::{DeadLetter, DeploymentName, Offset, StartPosition, TopicName};
+use logmill_model::{DeadLetter, DeploymentName, Offset, ReadRecord, StartPosition, TopicName};
 use logmill_wire::{ModuleLogLine, Trace, TracedAttempt, TracedVerdict, ops};
 
-use crate::broker::{Broker, BrokerExt, ErrorResponse, ReadRecord};
+use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, render};
 use crate::{module_log, value};
 

@@ -1,5 +1,6 @@
 //! Renders each page from the responses of a fake broker.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
@@ -9,16 +10,15 @@ use axum::http::{Request as HttpRequest, StatusCode};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use logmill_model::{
-    DeadLetter, FailureReason, ModuleDigest, Offset, Record, RecordSource, Search, SearchFailure,
-    SearchMatch, SearchPage, StartPosition, Timestamp, TopicName,
+    DeadLetter, DeploymentName, FailureReason, ModuleDigest, Offset, ReadRecord, ReadRecords,
+    Record, RecordSource, Search, SearchFailure, SearchMatch, SearchPage, ShardId, StartPosition,
+    Timestamp, TopicName,
 };
-use logmill_wire::{DeadLetterEdit, Request, Response, ops};
+use logmill_wire::{BrokerStatus, DeadLetterEdit, Request, Response, Sharded as _, ops};
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-use crate::{
-    Broker, ErrorResponse, Event, History, ReadRecord, ReadRecords, SAMPLE_INTERVAL, Visitor, pages,
-};
+use crate::{Broker, ErrorResponse, Event, History, SAMPLE_INTERVAL, Visitor, pages};
 
 /// Included in every untrusted string.
 const HOSTILE: &str = "<script>alert('x')</script>";
@@ -28,6 +28,9 @@ struct FakeBroker {
     requests: Mutex<Vec<Request>>,
     /// The status with which describing a topic fails.
     describe_failure: Mutex<Option<StatusCode>>,
+    /// The shards that are unavailable, and those that a broadcast has found to be so.
+    unavailable: Mutex<BTreeSet<ShardId>>,
+    missing: Mutex<BTreeSet<ShardId>>,
 }
 
 fn topic(name: &str) -> Value {
@@ -186,6 +189,7 @@ fn group() -> Value {
 #[async_trait]
 impl Broker for FakeBroker {
     async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse> {
+        self.missing.lock().unwrap().clone_from(&self.unavailable.lock().unwrap());
         Ok(vec![self.dispatch(request).await?])
     }
 
@@ -203,8 +207,12 @@ impl Broker for FakeBroker {
         Ok(serde_json::from_value(response).unwrap())
     }
 
-    fn has_remote_shards(&self) -> bool {
-        true
+    fn missing_shards(&self) -> BTreeSet<ShardId> {
+        self.missing.lock().unwrap().clone()
+    }
+
+    fn id(&self) -> Option<u32> {
+        Some(1)
     }
 
     async fn read(
@@ -278,13 +286,13 @@ impl Broker for FakeBroker {
         vec![Event { at, who: Some(HOSTILE.into()), text: HOSTILE.into(), count: 2 }]
     }
 
-    fn history(&self) -> Arc<History> {
+    async fn history(&self, chart: Option<&DeploymentName>) -> History {
         let mut history = History::default();
         for at in 0..9 {
             let metrics = format!("logmill_received_records_total {}", at * 1000);
             history.add(Timestamp(at * 10_000), &metrics);
         }
-        Arc::new(history)
+        history.excerpt(chart)
     }
 
     fn now(&self) -> Timestamp {
@@ -308,6 +316,8 @@ fn console_for(visitor: Visitor) -> (Router, Arc<FakeBroker>) {
         visitor,
         requests: Mutex::default(),
         describe_failure: Mutex::default(),
+        unavailable: Mutex::default(),
+        missing: Mutex::default(),
     });
     (pages().layer(Extension(Arc::clone(&broker) as Arc<dyn Broker>)), broker)
 }
@@ -365,6 +375,52 @@ async fn pages_escape_untrusted_markup() {
             assert!(!page.contains(forbidden), "{path} has {forbidden}");
         }
     }
+}
+
+#[tokio::test]
+async fn pages_with_lists_name_the_unavailable_shards() {
+    for path in [
+        "/",
+        "/topology",
+        "/topics",
+        "/topics/in",
+        "/deployments",
+        "/state",
+        "/dead-letters",
+        "/replays",
+        "/groups",
+        // The other topic may be in a missing shard.
+        "/timeline?key=k&topics=in,other",
+    ] {
+        let (console, broker) = console(false);
+        assert!(!get(&console, path).await.1.contains("unavailable"), "{path}");
+        broker.unavailable.lock().unwrap().extend([ShardId(0), ShardId(2)]);
+        broker.requests.lock().unwrap().clear();
+        let (status, page) = get(&console, path).await;
+        assert_eq!(status, StatusCode::OK, "{path}: {page}");
+        // Live updates replace only this element.
+        let (_, main) = page.split_once("<main").unwrap();
+        assert!(main.contains("Incomplete: shards 0, 2 are unavailable."), "{path}: {page}");
+        let requests = broker.requests.lock().unwrap();
+        let waits = requests.iter().any(|request| matches!(request, Request::GroupLs(_)));
+        assert!(!waits, "{path} waits for the first shard");
+    }
+}
+
+#[test]
+fn the_status_has_the_clock_problems_of_any_shard() {
+    let mut status = respond(&Request::Status(ops::Status))["value"].take();
+    let mut all: BrokerStatus = serde_json::from_value(status.clone()).unwrap();
+    status["clock_jump"] = json!({"wall": 9, "believed": 8});
+    status["clock_unconfirmed"] = json!({"last_entry": 7});
+    ops::Status.merge(&mut all, serde_json::from_value(status).unwrap());
+    assert!(all.clock_jump.is_some() && all.clock_unconfirmed.is_some());
+}
+
+#[tokio::test]
+async fn the_overview_names_the_source_of_its_warnings() {
+    let (console, _) = console(false);
+    assert!(get(&console, "/").await.1.contains("Warnings are from broker 1 only."));
 }
 
 #[tokio::test]
@@ -429,8 +485,6 @@ async fn a_timeline_searches_once_and_says_that_it_is_partial() {
     ] {
         assert!(page.contains(text), "{text} is missing: {page}");
     }
-    assert!(!page.contains("other brokers"), "the selected topic is here: {page}");
-    assert!(get(&console, "/timeline?key=k").await.1.contains("shards of other brokers"));
     assert_eq!(get(&console, "/timeline?key=k&topics=in,other").await.0, StatusCode::NOT_FOUND);
     for path in ["/topics/in/0/2", "/dead-letters/triage/0/0", "/deployments/triage/state"] {
         assert!(get(&console, path).await.1.contains("/timeline?key=%3Cscript"), "{path}");

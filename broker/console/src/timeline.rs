@@ -81,15 +81,12 @@ async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) 
         return render(&Show { frame, selection, found: None });
     }
     let query = selection.query()?;
-    let mut page = broker.call_all(ops::Timeline(query.clone())).await?;
-    if let Some(topic) = query.missing_topic(&page) {
-        let text = format!("topic {topic} does not exist on this broker");
+    let page = broker.call_all(ops::Timeline(query.clone())).await?;
+    if let Some(topic) = query.missing_topic(&page)
+        && broker.missing_shards().is_empty()
+    {
+        let text = format!("topic {topic} does not exist");
         return Err(ErrorResponse { status: StatusCode::NOT_FOUND, text });
-    }
-    if query.topics.is_empty() && broker.has_remote_shards() {
-        let gap =
-            "this page omits the shards of other brokers; the command below searches them all";
-        page.gaps.push(gap.to_owned());
     }
     let now = broker.now();
     let found = Found {

@@ -70,7 +70,8 @@ async fn show(Extension(broker): BrokerExt, Query(wanted): Query<Wanted>) -> Pag
     let focus = wanted.focus.trim().to_owned();
     let topics = broker.call_all(ops::TopicLs).await?;
     let deployments = broker.call_all(ops::ModuleLs).await?;
-    let graph = Graph::new(&topics, &deployments, &broker.history());
+    let history = broker.history(None).await;
+    let graph = Graph::new(&topics, &deployments, &history);
     let mut kept = select(&graph, &focus, steps)?;
     let more_nodes = kept.len().saturating_sub(NODES_MAX);
     kept.truncate(NODES_MAX);

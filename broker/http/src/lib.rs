@@ -177,6 +177,12 @@ impl HttpServer {
     /// Enables the guarded routes. Call once.
     pub fn start(&self, started: Started) {
         started.service.accept_tunnels(Protocol::Http, self.tunnels.clone());
+        // The endpoint owns the service.
+        let endpoint = Arc::downgrade(&self.endpoint);
+        started.service.set_history(move |chart| {
+            let history = endpoint.upgrade().map(|endpoint| endpoint.history());
+            history.unwrap_or_default().excerpt(chart).to_bytes()
+        });
         // Fails if already started.
         let _ = self.endpoint.started.set(started);
     }

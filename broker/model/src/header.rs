@@ -5,12 +5,13 @@
 //! such names are stored with a prefix on the name, which readers turn into a [`HeaderRole`].
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::limits::RESERVED_HEADER_PREFIXES;
 use crate::{DeliverAt, Error, Idempotency, TTL_HEADER, expiry};
 
 /// A named value of a record. Names are case-sensitive, can repeat, and keep their order.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// UTF-8, at most 65,535 bytes.
     pub name: String,
@@ -21,7 +22,7 @@ pub struct Header {
 }
 
 /// Whether the broker may interpret a header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeaderRole {
     /// It has the meaning that Logmill gives its name, if any.
     Native,

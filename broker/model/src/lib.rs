@@ -36,6 +36,7 @@ mod partitioner;
 mod pointer;
 mod position;
 mod producer;
+mod read;
 mod record;
 pub mod record_form;
 mod rfc3339;
@@ -91,6 +92,7 @@ pub use position::StartPosition;
 pub use producer::{
     BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, RecordIndex, SequencedBatch,
 };
+pub use read::{ReadRecord, ReadRecords};
 pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};

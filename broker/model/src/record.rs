@@ -1,11 +1,12 @@
 //! Records, owned and borrowed.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::{Header, HeaderRole, Timestamp};
 
 /// A record, as applications produce it and modules handle it.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Record {
     /// Determines the partition. Compaction keeps the last record of each key.
     pub key: Option<Bytes>,

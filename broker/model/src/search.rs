@@ -5,11 +5,12 @@ use std::num::ParseIntError;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::{Offset, Timestamp};
 
 /// Selects records in the partitions of a topic. A record must meet all conditions.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Search {
     /// Only records for which this CEL expression is true.
     pub expression: Option<String>,
@@ -26,7 +27,7 @@ pub struct Search {
 }
 
 /// For each partition, the offset before which a search continues. As text: `17.0.4`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchCursor(pub Vec<Offset>);
 
 impl FromStr for SearchCursor {
@@ -46,7 +47,7 @@ impl fmt::Display for SearchCursor {
 }
 
 /// The result of one request. Its counts cover that request alone.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SearchPage {
     /// The matching records, newest first.
     pub matches: Vec<SearchMatch>,
@@ -69,7 +70,7 @@ pub struct SearchPage {
 }
 
 /// A matching record.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchMatch {
     /// Its partition.
     pub partition: u32,
@@ -84,7 +85,7 @@ pub struct SearchMatch {
 }
 
 /// A record on which the expression has no result.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchFailure {
     /// Its partition.
     pub partition: u32,

@@ -190,7 +190,7 @@ impl Caller {
         Box::pin(async move {
             match caller.follow(&Call::Control(request), redirects).await? {
                 Reply::Control(response) => Ok(response),
-                Reply::Queues(_) => Err(mismatch()),
+                _ => Err(mismatch()),
             }
         })
     }
@@ -204,24 +204,6 @@ impl Caller {
         with_operation!(request, |operation| Box::pin(async move {
             caller.call(operation).await.map(Response::from)
         }))
-    }
-
-    /// Runs a request on each shard of the cluster.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
-    pub async fn broadcast(&self, request: Request) -> Result<Vec<Response>> {
-        let response = |reply| match reply {
-            Reply::Control(response) => Ok(response),
-            Reply::Queues(_) => Err(mismatch()),
-        };
-        self.call_all(&Call::Control(request)).await?.into_iter().map(response).collect()
-    }
-
-    /// Whether the cluster has non-empty shards that this broker does not serve.
-    pub fn has_remote_shards(&self) -> bool {
-        let service = &self.peer().service;
-        service.known_shards().into_iter().any(|shard| service.shard(shard).is_none())
     }
 
     /// Restricts it to one shard, for clients that route their own requests.

@@ -9,6 +9,7 @@
 //! [`Origin`].
 
 pub(crate) mod calls;
+mod console;
 mod messages;
 mod placement;
 
@@ -96,6 +97,7 @@ pub enum Route {
 #[derive(Default)]
 pub(crate) struct Forwarding {
     links: OnceLock<Arc<dyn Links>>,
+    history: OnceLock<console::HistorySource>,
     /// The listeners that serve incoming tunnels.
     listeners: Mutex<Vec<(Protocol, mpsc::Sender<Tunnel>)>>,
     /// Has a receiver for each request in flight.

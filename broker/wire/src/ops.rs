@@ -757,6 +757,8 @@ impl Sharded for Status {
         all.journal_bytes += more.journal_bytes;
         all.durable_csn += more.durable_csn;
         all.open_dead_letters += more.open_dead_letters;
+        all.clock_jump = all.clock_jump.or(more.clock_jump);
+        all.clock_unconfirmed = all.clock_unconfirmed.or(more.clock_unconfirmed);
         all.corrupt.extend(more.corrupt);
         all.unreadable_webhook_secrets.extend(more.unreadable_webhook_secrets);
         // Every shard has a copy of the tokens.

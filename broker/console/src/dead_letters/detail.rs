@@ -6,8 +6,8 @@ use axum::extract::Path;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{
-    DeadLetter, HttpOutput, LaterFailure, Offset, Record, RecordSource, StartPosition, Timestamp,
-    TopicName,
+    DeadLetter, HttpOutput, LaterFailure, Offset, ReadRecord, Record, RecordSource, StartPosition,
+    Timestamp, TopicName,
 };
 use logmill_wire::{
     DeadLetterEdit, DeadLetterStatus, DeploymentDescription, DeploymentStatus, TopicDescription,
@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use super::describe;
 use super::search::{Entry, mark};
-use crate::broker::{Broker, BrokerExt, ErrorResponse, ReadRecord, optional};
+use crate::broker::{Broker, BrokerExt, ErrorResponse, optional};
 use crate::layout::{Frame, Page, done, render};
 use crate::record::read_one;
 use crate::topics::earlier_of_key;

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 
 use logmill_model::limits::DEAD_LETTERS_MAX;
-use logmill_model::{DeadLetter, DeploymentName, Offset, Record, Timestamp};
+use logmill_model::{DeadLetter, DeploymentName, Offset, ReadRecord, Record, Timestamp};
 use logmill_wire::{
     DeadLetterStatus, DeadLettersMarked, DeploymentDescription, PartitionDescription, ops,
 };
 
-use crate::broker::{Broker, ErrorResponse, ReadRecord};
+use crate::broker::{Broker, ErrorResponse};
 use crate::{failure, text, value};
 
 /// Maximum open dead letters found, and offsets searched, per partition, newest first.

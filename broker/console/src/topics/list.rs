@@ -5,12 +5,12 @@ use std::cmp::Reverse;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, Offset, Record, SearchMatch, StartPosition, Timestamp, TopicName,
+    BatchBuilder, Offset, ReadRecord, Record, SearchMatch, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{PartitionDescription, TopicDescription};
 use serde::Deserialize;
 
-use crate::broker::{Broker, ErrorResponse, ReadRecord};
+use crate::broker::{Broker, ErrorResponse};
 use crate::{form, value};
 
 const RECORDS_SHOWN: usize = 50;

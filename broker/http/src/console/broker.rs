@@ -1,30 +1,34 @@
 //! Connects the console's pages to the service layer.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use logmill_console::{Broker, ErrorResponse, Event, History, ReadRecord, ReadRecords, Visitor};
+use logmill_console::{Broker, ErrorResponse, Event, History, Visitor};
 use logmill_model::{
-    BatchBuilder, Offset, Record, RecordSource, Search, SearchPage, StartPosition, Timestamp,
-    TopicName,
+    DeploymentName, Offset, ReadRecords, Record, RecordSource, Search, SearchPage, ShardId,
+    StartPosition, Timestamp, TopicName,
 };
-use logmill_service::{Batches, Caller, Fault, Published, Scan, ops};
+use logmill_service::{Caller, Fault};
 use logmill_wire::{DeadLetterEdit, Request, Response};
+use parking_lot::Mutex;
 
 use crate::{Failure, warnings};
 
-/// The broker as a signed-in user sees it.
+/// The broker as a signed-in user sees it, during one request.
 pub(super) struct ConsoleBroker {
     caller: Caller,
     visitor: Visitor,
     history: Arc<History>,
+    /// The shards that were unavailable. A page waits for each only once.
+    missing: Mutex<BTreeSet<ShardId>>,
 }
 
 impl ConsoleBroker {
     pub(super) fn new(caller: Caller, visitor: Visitor, history: Arc<History>) -> Self {
         let caller = if visitor.is_read_only { caller.read_only() } else { caller };
-        Self { caller, visitor, history }
+        Self { caller, visitor, history, missing: Mutex::default() }
     }
 }
 
@@ -35,11 +39,15 @@ impl Broker for ConsoleBroker {
     }
 
     async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse> {
-        self.caller.broadcast(request).await.map_err(rejection)
+        self.caller.broadcast(request, &self.missing).await.map_err(rejection)
     }
 
-    fn has_remote_shards(&self) -> bool {
-        self.caller.has_remote_shards()
+    fn missing_shards(&self) -> BTreeSet<ShardId> {
+        self.missing.lock().clone()
+    }
+
+    fn id(&self) -> Option<u32> {
+        self.caller.peer().service.own_id()
     }
 
     async fn read(
@@ -49,17 +57,7 @@ impl Broker for ConsoleBroker {
         from: StartPosition,
         max: usize,
     ) -> Result<ReadRecords, ErrorResponse> {
-        let reader = self.caller.reader(topic).map_err(rejection)?;
-        let mut scan = Scan::new(reader.offset(partition, from).await.map_err(rejection)?, max);
-        let mut records = Vec::new();
-        let take = |offset, append_ts, record: Record| {
-            let bytes = BatchBuilder::encoded_bytes(&record);
-            records.push(ReadRecord { offset, append_ts, record });
-            Ok(bytes)
-        };
-        let mut memory = self.caller.peer().responses.permit();
-        scan.read(&reader, partition, &mut memory, take).await.map_err(rejection)?;
-        Ok(ReadRecords { records, next: scan.next, start: scan.start, end: scan.end })
+        self.caller.read_records(topic, partition, from, max).await.map_err(rejection)
     }
 
     async fn search(
@@ -67,8 +65,7 @@ impl Broker for ConsoleBroker {
         topic: &TopicName,
         search: &Search,
     ) -> Result<SearchPage, ErrorResponse> {
-        let reader = self.caller.reader(topic).map_err(rejection)?;
-        reader.search(search).await.map_err(rejection)
+        self.caller.search_topic(topic, search).await.map_err(rejection)
     }
 
     async fn produce(
@@ -76,24 +73,24 @@ impl Broker for ConsoleBroker {
         topic: &TopicName,
         record: Record,
     ) -> Result<RecordSource, ErrorResponse> {
-        let publish = async {
-            let writer = self.caller.writer(topic)?;
-            writer.publish(Batches::new(&[record], None, writer.partitions(None).await?)?).await
-        };
-        let Published { partition, offset, .. } = publish.await.map_err(rejection)?[0];
-        Ok(RecordSource { topic: topic.to_string(), partition, offset })
+        self.caller.produce_record(topic, record).await.map_err(rejection)
     }
 
     async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, ErrorResponse> {
-        self.caller.call(ops::DlqEdit { edit, value }).await.map_err(rejection)
+        self.caller.edit_dead_letter(edit, value).await.map_err(rejection)
     }
 
     fn warnings(&self) -> Vec<Event> {
         warnings::newest_first()
     }
 
-    fn history(&self) -> Arc<History> {
-        Arc::clone(&self.history)
+    async fn history(&self, chart: Option<&DeploymentName>) -> History {
+        let others = self.caller.remote_histories(chart, &self.missing, History::from_bytes).await;
+        let mut all = self.history.excerpt(chart);
+        for other in others {
+            all.merge(other);
+        }
+        all
     }
 
     fn now(&self) -> Timestamp {

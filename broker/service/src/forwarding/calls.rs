@@ -6,11 +6,16 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{DeploymentName, DeploymentSpec, ShardId};
-use logmill_wire::{ErrorCode, Fault, Message, Protocol, Request, Response};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, Search, SearchPage, ShardId,
+    StartPosition, TopicName,
+};
+use logmill_wire::{DeadLetterEdit, ErrorCode, Fault, Message, Protocol, Request, Response};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
@@ -56,6 +61,22 @@ pub(crate) enum Call {
     Control(#[serde(with = "embedded")] Request),
     /// Lists the queues on which the caller has any right.
     Queues,
+    Read(Box<Read>),
+    Search(Box<(TopicName, Search)>),
+    Produce(Box<(TopicName, Record)>),
+    /// Replaces the value of a dead letter.
+    Edit(Box<(DeadLetterEdit, Bytes)>),
+    /// Returns the metrics of the shard's owner, with the chart of this deployment.
+    History(Option<Box<DeploymentName>>),
+}
+
+/// Reads up to `max` records of a partition.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Read {
+    pub(super) topic: TopicName,
+    pub(super) partition: u32,
+    pub(super) from: StartPosition,
+    pub(super) max: usize,
 }
 
 /// The result of the [`Call`] of the same name.
@@ -63,6 +84,13 @@ pub(crate) enum Call {
 pub(crate) enum Reply {
     Control(#[serde(with = "embedded")] Response),
     Queues(Vec<(DeploymentName, DeploymentSpec)>),
+    Read(Box<ReadRecords>),
+    Search(Box<SearchPage>),
+    /// The record's partition and offset.
+    Produce(u32, Offset),
+    Edit(Offset),
+    /// The ID of the broker that replies, and its metrics.
+    History(Box<(Option<u32>, Bytes)>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -85,16 +113,41 @@ pub(crate) fn mismatch() -> Fault {
 }
 
 impl Caller {
-    /// Runs a call on the shard that it is pinned to.
+    /// Runs a call on the shard that it is pinned to, or else on the local one that has its resource.
     async fn run_here(&self, call: Call) -> Result<Reply> {
         Ok(match call {
             Call::Control(request) => Reply::Control(self.dispatch(request).await?),
             Call::Queues => Reply::Queues(self.local_queues()),
+            Call::Read(read) => Box::pin(self.read_here(&read)).await?,
+            Call::Search(search) => Box::pin(self.search_here(&search.0, &search.1)).await?,
+            Call::Produce(produce) => Box::pin(self.produce_here(&produce.0, &produce.1)).await?,
+            Call::Edit(edit) => Box::pin(self.edit_here(edit.0, edit.1)).await?,
+            Call::History(chart) => self.history_here(chart.as_deref())?,
         })
+    }
+
+    /// Runs a call on the shard that has its resource, whichever broker owns it.
+    pub(super) async fn call_owner(&self, call: Call) -> Result<Reply> {
+        match self.run_here(call.clone()).await {
+            Err(fault) if fault.code == ErrorCode::OtherShard && !self.is_pinned() => {
+                Box::pin(self.follow(&call, vec![fault])).await
+            }
+            result => result,
+        }
     }
 
     /// Runs a call on a shard, whichever broker owns it.
     async fn call_shard(&self, shard: ShardId, call: &Call) -> Result<Reply> {
+        self.call_shard_within(shard, call, Duration::MAX).await
+    }
+
+    /// Like [`call_shard`](Self::call_shard), but gives up unless the owner accepts the call within `wait`.
+    pub(super) async fn call_shard_within(
+        &self,
+        shard: ShardId,
+        call: &Call,
+        wait: Duration,
+    ) -> Result<Reply> {
         let peer = self.peer();
         let client = Client {
             address: peer.address,
@@ -104,7 +157,11 @@ impl Caller {
         // An error here is known to have had no effect.
         let encoded = call.to_bytes()?;
         let resource = Resource::Shard(shard);
-        match peer.service.reach(&resource, peer.protocol, Purpose::Call(client)).await? {
+        let reaching = peer.service.reach(&resource, peer.protocol, Purpose::Call(client));
+        let reached = timeout(wait, reaching).await.map_err(|_| {
+            Fault::new(ErrorCode::NotOwner, format!("shard {shard} is unavailable; try again"))
+        })?;
+        match reached? {
             Reached::Local(shard) => self.clone().pinned(shard).run_here(call.clone()).await,
             Reached::Remote(mut stream, _in_flight) => {
                 let mut memory = peer.responses.permit();
@@ -142,11 +199,16 @@ impl Caller {
 
     /// Runs a call on all shards that it can reach, concurrently, and returns the replies in shard order.
     pub(crate) async fn call_all(&self, call: &Call) -> Result<Vec<Reply>> {
+        try_join_all(self.shards().into_iter().map(|shard| self.call_shard(shard, call))).await
+    }
+
+    /// The shards that a list covers.
+    pub(super) fn shards(&self) -> BTreeSet<ShardId> {
         let mut shards: BTreeSet<_> = self.contexts().map(|cx| cx.shard.id()).collect();
         if !self.is_pinned() {
             shards.extend(self.peer().service.known_shards());
         }
-        try_join_all(shards.into_iter().map(|shard| self.call_shard(shard, call))).await
+        shards
     }
 }
 

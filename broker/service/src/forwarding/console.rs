@@ -1,0 +1,233 @@
+//! The operations of the console, on the shards of any broker.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use logmill_model::{
+    BatchBuilder, DeploymentName, Offset, ReadRecord, ReadRecords, Record, RecordSource, Search,
+    SearchPage, ShardId, StartPosition, TopicName,
+};
+use logmill_wire::{DeadLetterEdit, ErrorCode, Fault, Request, Response};
+use parking_lot::Mutex;
+
+use super::calls::{Call, Read, Reply, mismatch};
+use crate::Result;
+use crate::caller::Caller;
+use crate::handlers::dead_letters::DlqEdit;
+use crate::handles::scan::Scan;
+use crate::handles::writer::{Batches, Published};
+use crate::limits::LISTING_WAIT;
+use crate::service::Service;
+
+/// Encodes this broker's recent metrics, with the chart of a deployment.
+pub(super) type HistorySource = Box<dyn Fn(Option<&DeploymentName>) -> Bytes + Send + Sync>;
+
+impl Service {
+    /// Provides this broker's part of [`Caller::remote_histories`]. Only the first call has an effect.
+    pub fn set_history(
+        &self,
+        source: impl Fn(Option<&DeploymentName>) -> Bytes + Send + Sync + 'static,
+    ) {
+        self.forwarding.history.get_or_init(|| Box::new(source));
+    }
+
+    /// This broker's ID in its cluster; None if it is standalone.
+    pub fn own_id(&self) -> Option<u32> {
+        self.brokers().iter().find(|broker| broker.is_self).map(|broker| broker.id)
+    }
+}
+
+impl Caller {
+    /// Reads up to `max` records of a partition, without waiting for new ones.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call) and [`Scan::read`].
+    pub async fn read_records(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        from: StartPosition,
+        max: usize,
+    ) -> Result<ReadRecords> {
+        let read = Read { topic: topic.clone(), partition, from, max };
+        match self.call_owner(Call::Read(Box::new(read))).await? {
+            Reply::Read(records) => Ok(*records),
+            _ => Err(mismatch()),
+        }
+    }
+
+    pub(super) async fn read_here(&self, read: &Read) -> Result<Reply> {
+        let reader = self.reader(&read.topic)?;
+        let mut scan = Scan::new(reader.offset(read.partition, read.from).await?, read.max);
+        let mut records = Vec::new();
+        let take = |offset, append_ts, record: Record| {
+            let bytes = BatchBuilder::encoded_bytes(&record);
+            records.push(ReadRecord { offset, append_ts, record });
+            Ok(bytes)
+        };
+        let mut memory = self.peer().responses.permit();
+        scan.read(&reader, read.partition, &mut memory, take).await?;
+        let Scan { next, start, end, .. } = scan;
+        Ok(Reply::Read(Box::new(ReadRecords { records, next, start, end })))
+    }
+
+    /// Returns the next page of a search in a topic.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call) and [`TopicReader::search`](crate::TopicReader::search).
+    pub async fn search_topic(&self, topic: &TopicName, search: &Search) -> Result<SearchPage> {
+        match self.call_owner(Call::Search(Box::new((topic.clone(), search.clone())))).await? {
+            Reply::Search(page) => Ok(*page),
+            _ => Err(mismatch()),
+        }
+    }
+
+    pub(super) async fn search_here(&self, topic: &TopicName, search: &Search) -> Result<Reply> {
+        let reader = self.reader(topic)?;
+        Ok(Reply::Search(Box::new(reader.search(search).await?)))
+    }
+
+    /// Appends a record, and returns its position once it is durable.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call) and [`TopicWriter::publish`](crate::TopicWriter::publish).
+    pub async fn produce_record(&self, topic: &TopicName, record: Record) -> Result<RecordSource> {
+        match self.call_owner(Call::Produce(Box::new((topic.clone(), record)))).await? {
+            Reply::Produce(partition, offset) => {
+                Ok(RecordSource { topic: topic.to_string(), partition, offset })
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    pub(super) async fn produce_here(&self, topic: &TopicName, record: &Record) -> Result<Reply> {
+        let writer = self.writer(topic)?;
+        let partitions = writer.partitions(None).await?;
+        let batches = Batches::new(std::slice::from_ref(record), None, partitions)?;
+        let Published { partition, offset, .. } = writer.publish(batches).await?[0];
+        Ok(Reply::Produce(partition, offset))
+    }
+
+    /// Replaces the value of a dead letter, and returns the new dead letter's offset.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub async fn edit_dead_letter(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset> {
+        match self.call_owner(Call::Edit(Box::new((edit, value)))).await? {
+            Reply::Edit(offset) => Ok(offset),
+            _ => Err(mismatch()),
+        }
+    }
+
+    pub(super) async fn edit_here(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Reply> {
+        self.call(DlqEdit { edit, value }).await.map(Reply::Edit)
+    }
+
+    /// Runs a request on each available shard, and returns at least one response, those of local shards first.
+    /// Skips the shards in `missing`, and adds the unavailable ones to it.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call). Unavailability is an error only if no shard responds.
+    pub async fn broadcast(
+        &self,
+        request: Request,
+        missing: &Mutex<BTreeSet<ShardId>>,
+    ) -> Result<Vec<Response>> {
+        let call = Call::Control(request);
+        let mut shards: Vec<_> = self.shards().difference(&missing.lock()).copied().collect();
+        shards.sort_by_cached_key(|shard| self.peer().service.shard(*shard).is_none());
+        let mut calls = Vec::new();
+        for shard in &shards {
+            calls.push(self.call_shard_within(*shard, &call, LISTING_WAIT));
+        }
+        let results = join_all(calls).await;
+        available(shards.into_iter().zip(results), &mut missing.lock())
+    }
+
+    /// Fetches the recent metrics of the other brokers that own non-empty shards, and decodes them. Adds the
+    /// shards of those that fail to `missing`, and does not call the shards that are in it.
+    ///
+    /// **The metrics are not filtered by rights.** Show only those of resources that the caller may see.
+    pub async fn remote_histories<T>(
+        &self,
+        chart: Option<&DeploymentName>,
+        missing: &Mutex<BTreeSet<ShardId>>,
+        decode: fn(&[u8]) -> Option<T>,
+    ) -> Vec<T> {
+        let call = Call::History(chart.cloned().map(Box::new));
+        let wanted: BTreeSet<_> = self.shards().difference(&missing.lock()).copied().collect();
+        let mut owners = Vec::new();
+        let mut calls = Vec::new();
+        for broker in self.peer().service.brokers() {
+            let owned = broker.shards.iter().copied();
+            let shards: Vec<_> = owned.filter(|shard| wanted.contains(shard)).collect();
+            if !broker.is_self && !shards.is_empty() {
+                calls.push(self.call_shard_within(shards[0], &call, LISTING_WAIT));
+                owners.push((broker.id, shards));
+            }
+        }
+        let results = join_all(calls).await;
+        let mut histories = Vec::new();
+        for ((id, shards), result) in owners.into_iter().zip(results) {
+            let history = match result {
+                // If the shard has just moved, its new owner must not be counted twice.
+                Ok(Reply::History(reply)) if reply.0 == Some(id) => decode(&reply.1),
+                _ => None,
+            };
+            match history {
+                Some(history) => histories.push(history),
+                None => missing.lock().extend(shards),
+            }
+        }
+        histories
+    }
+
+    pub(super) fn history_here(&self, chart: Option<&DeploymentName>) -> Result<Reply> {
+        let service = &self.peer().service;
+        let starting = || Fault::new(ErrorCode::Unavailable, "the broker is starting; try again");
+        let source = service.forwarding.history.get().ok_or_else(starting)?;
+        Ok(Reply::History(Box::new((service.own_id(), source(chart)))))
+    }
+}
+
+/// Returns the responses of the available shards, and adds the others to `missing`.
+fn available(
+    results: impl IntoIterator<Item = (ShardId, Result<Reply>)>,
+    missing: &mut BTreeSet<ShardId>,
+) -> Result<Vec<Response>> {
+    use ErrorCode::{NotOwner, ShuttingDown, Unavailable, Unknown};
+    let mut responses = Vec::new();
+    let mut failure = Fault::new(NotOwner, "no shard is available; try again");
+    for (shard, result) in results {
+        match result {
+            Ok(Reply::Control(response)) => responses.push(response),
+            Ok(_) => return Err(mismatch()),
+            Err(fault) if matches!(fault.code, NotOwner | ShuttingDown | Unavailable | Unknown) => {
+                missing.insert(shard);
+                failure = fault;
+            }
+            Err(fault) => return Err(fault),
+        }
+    }
+    if responses.is_empty() { Err(failure) } else { Ok(responses) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unavailable_shards_are_omitted_from_a_list() {
+        let done = || (ShardId(0), Ok(Reply::Control(Response::Done)));
+        let failed = |code| (ShardId(1), Err(Fault::new(code, "failed")));
+        let mut missing = BTreeSet::new();
+        let denied = available([done(), failed(ErrorCode::Forbidden)], &mut missing);
+        assert_eq!((denied.unwrap_err().code, missing.len()), (ErrorCode::Forbidden, 0));
+        let partial = available([done(), failed(ErrorCode::NotOwner)], &mut missing);
+        assert_eq!(partial.unwrap().len(), 1);
+        assert_eq!(missing, BTreeSet::from([ShardId(1)]));
+        let none = available([failed(ErrorCode::ShuttingDown)], &mut missing);
+        assert_eq!(none.unwrap_err().code, ErrorCode::ShuttingDown);
+    }
+}
