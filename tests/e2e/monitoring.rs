@@ -57,7 +57,13 @@ async fn the_exposed_metrics_are_those_of_the_catalog() {
     broker.deploy("s", World::Consumer, &guest("stream").await, flags).await;
     assert_eq!(get(&broker, "/nothing").await.0, 404);
 
-    let never_recorded = ["logmill_connections_refused_total", "logmill_skipped_copies_total"];
+    let never_recorded = [
+        "logmill_connections_refused_total",
+        "logmill_skipped_copies_total",
+        // Only in a cluster.
+        "logmill_store_requests_total",
+        "logmill_store_bytes_total",
+    ];
     let text = until("every metric is exposed", async || {
         let text = scrape(&broker).await;
         let is_exposed = |name: &str| text.contains(&format!("# TYPE {name} "));

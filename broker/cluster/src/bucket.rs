@@ -22,6 +22,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPay
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::metered::MeteredStore;
 use crate::self_test;
 
 const CLUSTER: &str = "cluster.json";
@@ -70,6 +71,7 @@ impl Bucket {
         url: &str,
         is_local: bool,
     ) -> Result<Self, Error> {
+        let store: Arc<dyn ObjectStore> = Arc::new(MeteredStore::new(store, prefix.clone()));
         let failed = |error| Error::store(url, error);
         let path = prefix.clone().join(CLUSTER);
         let found = match read(&*store, &path).await.map_err(failed)? {

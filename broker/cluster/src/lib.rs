@@ -11,6 +11,7 @@ mod error;
 mod join;
 mod log;
 mod members;
+mod metered;
 mod objects;
 mod ownership;
 mod restore;

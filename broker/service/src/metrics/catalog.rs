@@ -1,5 +1,6 @@
 //! Every metric of the broker. The help texts of `/metrics` and the reference in the book come from
-//! this table. The engine and the server record their metrics by name, and tests check them against it.
+//! this table. The engine, the server and the cluster record their metrics by name, and tests check
+//! them against it.
 
 /// The labels whose values the broker chooses. A series with any other label needs a token.
 pub const PUBLIC_LABELS: [&str; 7] = ["code", "kind", "le", "op", "protocol", "reason", "result"];
@@ -84,6 +85,12 @@ const REFUSAL_REASON: Label = Label::new(
 const RESULT: Label = Label::new("result", "`ok`, or the name of an error code.");
 const SKIP_REASON: Label =
     Label::new("reason", "`hops`, `output-limit`, `deadline` or `unrouted`.");
+const STORE_KIND: Label = Label::new(
+    "kind",
+    "`wal` for commits, `table` for the files that they are merged into, `manifest` for the \
+     metadata of logs, `heartbeat`, `contents`, `module`, `checkpoint` or `other`.",
+);
+const STORE_OPERATION: Label = Label::new("op", "`put`, `get`, `head`, `list` or `delete`.");
 const STREAM_KIND: Label =
     Label::new("kind", "`hello`, `control`, `produce`, `subscribe` or `upload`.");
 const TOPIC: Label = Label::new("topic", "The name of a topic.");
@@ -243,6 +250,12 @@ catalog! {
             "Disk space reclaimed by the cleaner.";
         CLEANER_BACKLOG = "logmill_cleaner_backlog_bytes", Gauge, "bytes", [],
             "Disk space that the cleaner can reclaim.";
+    }
+    "Object store" {
+        STORE_REQUESTS = "logmill_store_requests_total", Counter, "requests", [STORE_OPERATION, STORE_KIND],
+            "Requests to a cluster's object store, by operation and kind of object. Each step of a multipart upload counts as a put.";
+        STORE_BYTES = "logmill_store_bytes_total", Counter, "bytes", [STORE_OPERATION, STORE_KIND],
+            "Bytes written to and read from a cluster's object store, by operation and kind of object.";
     }
 }
 

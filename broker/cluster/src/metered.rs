@@ -1,0 +1,212 @@
+//! Counts the requests to the object store and their bytes, which determine its bill.
+//!
+//! The retries of the store's HTTP client happen below this layer, and are not counted.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use metrics::counter;
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
+};
+
+const REQUESTS: &str = "logmill_store_requests_total";
+const BYTES: &str = "logmill_store_bytes_total";
+/// The number of objects that S3 lists per request.
+const PAGE_OBJECTS: usize = 1000;
+
+/// An object store that records metrics.
+#[derive(Debug)]
+pub(crate) struct MeteredStore {
+    inner: Arc<dyn ObjectStore>,
+    /// The cluster's prefix.
+    prefix: Path,
+}
+
+/// The value of the label `kind`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Kind(&'static str);
+
+impl Kind {
+    /// Classifies an object or a directory by the layout in `bucket.rs`.
+    fn from_path(prefix: &Path, path: &Path) -> Self {
+        let parts: Vec<_> = path.prefix_match(prefix).into_iter().flatten().take(4).collect();
+        let names: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
+        Self(match names[..] {
+            ["brokers", ..] => "heartbeat",
+            ["contents", ..] => "contents",
+            ["shards", _, "log", "wal"] => "wal",
+            ["shards", _, "log", "compacted"] => "table",
+            ["shards", _, "log", _] => "manifest",
+            ["shards", _, "objects", "modules"] => "module",
+            ["shards", _, "objects", "checkpoints"] => "checkpoint",
+            _ => "other",
+        })
+    }
+
+    fn count_request(self, operation: &'static str) {
+        counter!(REQUESTS, "op" => operation, "kind" => self.0).increment(1);
+    }
+
+    fn count_bytes(self, operation: &'static str, bytes: u64) {
+        counter!(BYTES, "op" => operation, "kind" => self.0).increment(bytes);
+    }
+
+    fn count_put(self, payload: &PutPayload) {
+        self.count_request("put");
+        self.count_bytes("put", payload.content_length() as u64);
+    }
+}
+
+impl MeteredStore {
+    pub(crate) fn new(inner: Arc<dyn ObjectStore>, prefix: Path) -> Self {
+        Self { inner, prefix }
+    }
+
+    fn kind(&self, path: &Path) -> Kind {
+        Kind::from_path(&self.prefix, path)
+    }
+
+    fn count_pages(
+        &self,
+        dir: Option<&Path>,
+        objects: BoxStream<'static, Result<ObjectMeta>>,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        let kind = self.kind(dir.unwrap_or(&self.prefix));
+        kind.count_request("list");
+        let count = move |(index, object): (usize, _)| {
+            if index > 0 && index.is_multiple_of(PAGE_OBJECTS) {
+                kind.count_request("list");
+            }
+            object
+        };
+        objects.enumerate().map(count).boxed()
+    }
+}
+
+impl std::fmt::Display for MeteredStore {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(&self.inner, f)
+    }
+}
+
+#[async_trait]
+impl ObjectStore for MeteredStore {
+    async fn put_opts(
+        &self,
+        path: &Path,
+        payload: PutPayload,
+        options: PutOptions,
+    ) -> Result<PutResult> {
+        self.kind(path).count_put(&payload);
+        self.inner.put_opts(path, payload, options).await
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        path: &Path,
+        options: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        let kind = self.kind(path);
+        kind.count_request("put");
+        let inner = self.inner.put_multipart_opts(path, options).await?;
+        Ok(Box::new(MeteredUpload { inner, kind }))
+    }
+
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        let kind = self.kind(path);
+        let is_head = options.head;
+        kind.count_request(if is_head { "head" } else { "get" });
+        let found = self.inner.get_opts(path, options).await?;
+        if !is_head {
+            kind.count_bytes("get", found.range.end - found.range.start);
+        }
+        Ok(found)
+    }
+
+    fn delete_stream(
+        &self,
+        paths: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
+        let prefix = self.prefix.clone();
+        let count = move |path: &Result<Path>| {
+            if let Ok(path) = path {
+                Kind::from_path(&prefix, path).count_request("delete");
+            }
+        };
+        self.inner.delete_stream(paths.inspect(count).boxed())
+    }
+
+    fn list(&self, dir: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.count_pages(dir, self.inner.list(dir))
+    }
+
+    fn list_with_offset(
+        &self,
+        dir: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.count_pages(dir, self.inner.list_with_offset(dir, offset))
+    }
+
+    async fn list_with_delimiter(&self, dir: Option<&Path>) -> Result<ListResult> {
+        self.kind(dir.unwrap_or(&self.prefix)).count_request("list");
+        self.inner.list_with_delimiter(dir).await
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        self.kind(to).count_request("put");
+        self.inner.copy_opts(from, to, options).await
+    }
+}
+
+/// Each step of a multipart upload is billed like a PUT.
+#[derive(Debug)]
+struct MeteredUpload {
+    inner: Box<dyn MultipartUpload>,
+    kind: Kind,
+}
+
+#[async_trait]
+impl MultipartUpload for MeteredUpload {
+    fn put_part(&mut self, payload: PutPayload) -> UploadPart {
+        self.kind.count_put(&payload);
+        self.inner.put_part(payload)
+    }
+
+    async fn complete(&mut self) -> Result<PutResult> {
+        self.kind.count_request("put");
+        self.inner.complete().await
+    }
+
+    async fn abort(&mut self) -> Result<()> {
+        self.kind.count_request("delete");
+        self.inner.abort().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_are_classified_below_the_prefix() {
+        for (path, kind) in [
+            ("brokers", "heartbeat"),
+            ("contents/0-1.json", "contents"),
+            ("shards/0/log/wal/1.sst", "wal"),
+            ("shards/7/log/compacted", "table"),
+            ("shards/0/log/gc/manifest.boundary", "manifest"),
+            ("shards/0/objects/modules/a.wasm", "module"),
+            ("shards/0/objects/checkpoints/a.0", "checkpoint"),
+            ("cluster.json", "other"),
+        ] {
+            let path = Path::from(format!("brokers/wal/{path}"));
+            assert_eq!(Kind::from_path(&Path::from("brokers/wal"), &path), Kind(kind), "{path}");
+        }
+    }
+}
