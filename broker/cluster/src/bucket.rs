@@ -22,6 +22,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPay
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::log::{Caches, cache_on_disk};
 use crate::metered::MeteredStore;
 use crate::self_test;
 
@@ -32,10 +33,13 @@ const FORMAT: u32 = 1;
 /// tools.
 const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 
-/// A cluster's location in an object store.
+/// A cluster's location in an object store, and a broker's caches of it.
 #[derive(Debug)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
+    /// `store` behind the disk cache, if there is one.
+    cached_store: Arc<dyn ObjectStore>,
+    caches: Arc<Caches>,
     prefix: Path,
     /// The URL as configured, for error messages.
     url: String,
@@ -99,7 +103,20 @@ impl Bucket {
             return Err(bad(what));
         }
         let cluster = found.cluster.parse().map_err(|error| bad(format!("{CLUSTER}: {error}")))?;
-        Ok(Self { store, prefix, url: url.to_owned(), cluster, is_local })
+        let cached_store = Arc::clone(&store);
+        let caches = Arc::default();
+        Ok(Self { store, cached_store, caches, prefix, url: url.to_owned(), cluster, is_local })
+    }
+
+    /// Caches the tables of all shards in `dir`, unless the store is itself a directory.
+    ///
+    /// # Errors
+    /// If `dir` cannot be created.
+    pub async fn with_disk_cache(self, dir: &std::path::Path) -> std::io::Result<Self> {
+        if self.is_local {
+            return Ok(self);
+        }
+        Ok(Self { cached_store: cache_on_disk(self.store(), dir).await?, ..self })
     }
 
     /// The cluster ID.
@@ -116,6 +133,20 @@ impl Bucket {
 
     pub(crate) fn store(&self) -> Arc<dyn ObjectStore> {
         Arc::clone(&self.store)
+    }
+
+    /// The store for databases.
+    pub(crate) fn cached_store(&self) -> Arc<dyn ObjectStore> {
+        Arc::clone(&self.cached_store)
+    }
+
+    pub(crate) fn caches(&self) -> &Arc<Caches> {
+        &self.caches
+    }
+
+    /// Whether the store is a directory.
+    pub(crate) fn is_local(&self) -> bool {
+        self.is_local
     }
 
     /// Whether the store supports compare-and-swap updates.

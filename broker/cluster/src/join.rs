@@ -17,6 +17,8 @@ use crate::restore::restore;
 use crate::{Bucket, Error, Members};
 
 const FILE: &str = "cluster.json";
+/// The directory of the disk cache, in the data directory.
+const CACHE: &str = "cache/store";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of attempts between repeated warnings.
 const WARN_EVERY: u32 = 15;
@@ -65,7 +67,7 @@ pub async fn join(
     if has_journal(&storage) {
         return Err(Error::OwnLog { path: data.display().to_string() });
     }
-    let bucket = Arc::new(open_with_retry(url).await?);
+    let bucket = open_with_retry(url).await?;
     let cluster = bucket.cluster().to_string();
     let path = data.join(FILE);
     let known = match std::fs::read(&path) {
@@ -85,6 +87,7 @@ pub async fn join(
         let url = url.to_owned();
         return Err(Error::OtherCluster { path, url, known: known.cluster, found: cluster });
     }
+    let bucket = Arc::new(bucket.with_disk_cache(&data.join(CACHE)).await.map_err(failed)?);
     if let Some(from) = restore_from {
         let is_restored = restore(&bucket, from, data).await?;
         if is_backup && !is_restored {

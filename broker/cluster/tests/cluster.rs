@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod conformance;
+mod costs;
 mod harness;
 #[path = "../../log/tests/harness/mod.rs"]
 mod log;

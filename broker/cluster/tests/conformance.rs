@@ -1,6 +1,7 @@
 //! Checks the object store log against the reference model.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::harness::faulty_store::FaultyStore;
 use crate::log::reference::{Subject, check_panic_of_writer, wait};
@@ -15,7 +16,12 @@ fn in_a_bucket(seed: u64) -> Subject {
     let bucket = Bucket::in_store(Arc::clone(&store) as _, Path::default(), "memory:", false);
     let bucket = Arc::new(wait(bucket).unwrap());
     let shard = SlateStore::new(bucket, ShardId(0), Arc::new(Ownership::alone("memory:")));
-    let small = Sizes { tail_bytes: 4 << 10, chunk_bytes: 2 << 10, slice_bytes: 16 << 10 };
+    let small = Sizes {
+        tail_bytes: 4 << 10,
+        chunk_bytes: 2 << 10,
+        slice_bytes: 16 << 10,
+        write_interval: Duration::ZERO,
+    };
     let opened = wait(shard.with_sizes(small).open(ExpectedState::default(), Arc::new(|_| {})));
     let OpenLog { log, writer, .. } = opened.unwrap();
     Subject::new(log, writer, Box::new(move |hold| store.hold(hold)))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
+use std::time::Duration;
 
 use crate::harness::faulty_store::{Faults, FaultyStore};
 use crate::log::reference::wait;
@@ -32,7 +33,12 @@ impl Owner {
         let bucket = Arc::new(wait(bucket).unwrap());
         store.set(Faults { lost: 50, unanswered: 50 });
         let alone = Arc::new(Ownership::alone("memory:"));
-        let small = Sizes { tail_bytes: 4 << 10, chunk_bytes: 2 << 10, slice_bytes: 16 << 10 };
+        let small = Sizes {
+            tail_bytes: 4 << 10,
+            chunk_bytes: 2 << 10,
+            slice_bytes: 16 << 10,
+            write_interval: Duration::ZERO,
+        };
         let store = SlateStore::new(bucket, ShardId(0), alone).with_sizes(small);
         let opened = wait(store.open(ExpectedState::default(), Arc::new(|_| {})))?;
         let OpenLog { log, writer, recovered, .. } = opened;

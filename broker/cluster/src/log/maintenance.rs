@@ -9,7 +9,7 @@ mod scheduler;
 pub(super) use filter::KeepLive;
 pub(super) use scheduler::SliceScheduler;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -19,21 +19,31 @@ use logmill_log::{
 };
 use logmill_model::Csn;
 use parking_lot::RwLock;
+use slatedb::manifest::{Segment, SortedRun, SsTableView};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Shared;
 use super::reader::SlateLog;
-use super::rows::Slice;
+use super::rows::{self, Slice};
+use super::{Shared, failed};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Number of entries between producer checkpoints. A failover replays the later entries.
 const CHECKPOINT_ENTRIES: u64 = 50_000;
 /// Memory budget for the keys of compacted partitions.
 const KEYS_BYTES_MAX: usize = 64 << 20;
-/// Minimum of new data in compacted partitions before their keys are rescanned.
-const NEW_BYTES_MIN: u64 = 16 << 20;
+/// Minimum interval between key compactions.
+const COMPACT_KEYS_EVERY: Duration = Duration::from_secs(60);
+/// Less new data than this in compacted partitions waits for [`COMPACT_LITTLE_EVERY`].
+const NEW_BYTES_MIN: u64 = 64 << 10;
+const COMPACT_LITTLE_EVERY: Duration = Duration::from_secs(3600);
+/// The average rate at which compacted partitions are rewritten while they grow slowly, per second.
+const REWRITE_BYTES_PER_SECOND: u64 = 64 << 10;
+/// Interval between flushes of the memtable, which let the garbage collector proceed.
+const FLUSH_EVERY: Duration = Duration::from_secs(60);
+/// A smaller memtable is not worth the requests of a flush.
+const FLUSH_BYTES_MIN: u64 = 1 << 20;
 /// How long tombstones are retained, so that readers see them.
 const TOMBSTONES_KEPT: Duration = Duration::from_secs(24 * 3600);
 const READ_BYTES: usize = 4 << 20;
@@ -43,11 +53,17 @@ const READ_BYTES: usize = 4 << 20;
 pub(super) struct Compactions {
     log: OnceLock<Weak<Shared>>,
     keys: RwLock<Option<Arc<KeyCompaction>>>,
+    /// Set when `keys` is new, until a rewrite of the compacted partitions is scheduled.
+    has_new_keys: AtomicBool,
+    /// Set when tables are about to be replaced, until the next memtable flush for that reason.
+    has_garbage: AtomicBool,
 }
 
 impl Compactions {
     /// Attaches the opened log.
     pub(super) fn attach(&self, log: &Arc<Shared>) {
+        // The former owner may have left garbage, and its WAL was replayed into the memtable.
+        self.has_garbage.store(true, Ordering::Release);
         // Called once, when the log is opened.
         let _ = self.log.set(Arc::downgrade(log));
     }
@@ -82,11 +98,22 @@ impl LogMaintenance for SlateMaintenance {
     }
 }
 
+/// The state of the maintenance task.
+struct Progress {
+    /// When keys were last read.
+    keys_read: Instant,
+    /// The bytes that had been appended to compacted partitions by then.
+    keys_read_at: u64,
+    /// When a flush was last considered.
+    flush_checked: Instant,
+}
+
 impl SlateMaintenance {
     async fn run(self: Arc<Self>, host: Arc<dyn LogHost>, stop: CancellationToken) {
-        let mut read_at = 0;
+        let now = Instant::now();
+        let mut progress = Progress { keys_read: now, keys_read_at: 0, flush_checked: now };
         while timeout(INTERVAL, stop.cancelled()).await.is_err() {
-            match self.run_once(&*host, &mut read_at).await {
+            match self.run_once(&*host, &mut progress).await {
                 Ok(()) => self.stats.send_modify(|stats| stats.jobs += 1),
                 Err(Error::Fenced { .. }) => return,
                 Err(error) => {
@@ -97,10 +124,14 @@ impl SlateMaintenance {
         }
     }
 
-    async fn run_once(&self, host: &dyn LogHost, read_at: &mut u64) -> Result<(), Error> {
+    async fn run_once(&self, host: &dyn LogHost, progress: &mut Progress) -> Result<(), Error> {
         let shared = &self.log.0;
-        let (newest, _) = shared.newest();
-        if newest.0 > host.checkpointed_csn().0 + CHECKPOINT_ENTRIES {
+        shared.caches.count_logs();
+        shared.caches.read_ahead.remove_expired();
+        let compacts_keys = self.is_key_compaction_due(progress);
+        // Only entries that are in the checkpoint are compacted.
+        let entries_max = if compacts_keys { 0 } else { CHECKPOINT_ENTRIES };
+        if shared.newest().0.0 > host.checkpointed_csn().0 + entries_max {
             match host.checkpoint().await {
                 Ok(()) => {}
                 Err(NotCommitted::Rejected(why)) => {
@@ -109,21 +140,74 @@ impl SlateMaintenance {
                 Err(NotCommitted::Unknown) => return Ok(()),
             }
         }
-        let bytes = shared.partitions.appended_bytes(Slice::COMPACTED);
-        let is_copying = shared.is_copying.load(Ordering::Acquire);
-        if !is_copying && bytes - *read_at >= NEW_BYTES_MIN {
-            let keys = self.read_keys(host).await?;
-            let slot = &self.compactions.keys;
-            *slot.write() = Some(Arc::new(keys));
-            *read_at = bytes;
+        if compacts_keys {
+            self.compact_keys(host, progress).await?;
+        }
+        if progress.flush_checked.elapsed() >= FLUSH_EVERY {
+            progress.flush_checked = Instant::now();
+            let flushed = self.release_garbage().await;
+            flushed.map_err(|error| failed("write to", &shared.place, &error))?;
         }
         Ok(())
     }
 
-    /// Reads all keys of compacted partitions.
-    async fn read_keys(&self, host: &dyn LogHost) -> Result<KeyCompaction, Error> {
+    /// Key compaction reads and rewrites all compacted partitions, so it runs when they have grown
+    /// by half, or after a time that is proportional to their size.
+    fn is_key_compaction_due(&self, progress: &Progress) -> bool {
         let shared = &self.log.0;
+        let new = shared.partitions.appended_bytes(Slice::COMPACTED) - progress.keys_read_at;
+        if new == 0 {
+            return false;
+        }
+        let manifest = shared.db.manifest();
+        let stored = manifest.segment(&Slice::COMPACTED.0.to_be_bytes()).map_or(0, stored_bytes);
+        let paced = Duration::from_secs(stored / REWRITE_BYTES_PER_SECOND);
+        let interval = if new < NEW_BYTES_MIN {
+            paced.max(COMPACT_LITTLE_EVERY)
+        } else if new < stored / 3 {
+            paced.max(COMPACT_KEYS_EVERY)
+        } else {
+            COMPACT_KEYS_EVERY
+        };
+        progress.keys_read.elapsed() >= interval
+    }
+
+    /// Reads the keys of compacted partitions, and requests a rewrite.
+    async fn compact_keys(&self, host: &dyn LogHost, progress: &mut Progress) -> Result<(), Error> {
+        let shared = &self.log.0;
+        let appended = shared.partitions.appended_bytes(Slice::COMPACTED);
         let mut keys = KeyCompaction::new(host, &shared.times, KEYS_BYTES_MAX, TOMBSTONES_KEPT);
+        // A backup that starts after this check includes all entries that `keys` accepts.
+        if shared.is_copying.load(Ordering::Acquire) {
+            progress.keys_read = Instant::now();
+            return Ok(());
+        }
+        self.read_keys(&mut keys).await?;
+        // Only tables are rewritten.
+        shared.flush_memtable().await.map_err(|error| failed("write to", &shared.place, &error))?;
+        *self.compactions.keys.write() = Some(Arc::new(keys));
+        self.compactions.has_new_keys.store(true, Ordering::Release);
+        progress.keys_read = Instant::now();
+        progress.keys_read_at = appended;
+        Ok(())
+    }
+
+    /// Flushes the memtable if that allows WAL objects or tables to be deleted.
+    async fn release_garbage(&self) -> Result<(), slatedb::Error> {
+        let shared = &self.log.0;
+        // SlateDB deletes only tables that are older than the latest flush, so an idle log needs
+        // another one.
+        if self.compactions.has_garbage.swap(false, Ordering::AcqRel) {
+            shared.db.put(rows::TOUCHED, []).await?;
+        } else if shared.bytes_since(&shared.frozen_bytes) < FLUSH_BYTES_MIN {
+            return Ok(());
+        }
+        shared.flush_memtable().await
+    }
+
+    /// Reads all keys of compacted partitions.
+    async fn read_keys(&self, keys: &mut KeyCompaction) -> Result<(), Error> {
+        let shared = &self.log.0;
         for (partition, ends) in self.log.partitions() {
             if !shared.is_compacted(partition) {
                 continue;
@@ -137,9 +221,16 @@ impl SlateMaintenance {
                     break;
                 }
             }
+            shared.partitions.bypass_tail(partition, next.min(ends.end));
         }
-        Ok(keys)
+        Ok(())
     }
+}
+
+/// The size of a slice's tables.
+fn stored_bytes(segment: &Segment) -> u64 {
+    let new: u64 = segment.l0().iter().map(SsTableView::estimate_size).sum();
+    new + segment.compacted().iter().map(SortedRun::estimate_size).sum::<u64>()
 }
 
 /// The newest entry whose producers are in a checkpoint.

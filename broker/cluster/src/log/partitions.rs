@@ -7,16 +7,13 @@ use logmill_log::{ByteLimit, StoredBatch};
 use logmill_model::{Offset, PartitionId};
 use parking_lot::RwLock;
 
+use super::memory_bytes;
 use super::rows::{Chunk, Slice};
-
-/// Memory overhead per cached batch: its slots in two queues and its buffer header.
-const OVERHEAD_BYTES: usize = 256;
 
 /// All partitions. The writer updates them after each group of entries.
 #[derive(Debug)]
 pub(crate) struct Partitions {
     state: RwLock<State>,
-    tail_bytes_max: usize,
 }
 
 #[derive(Debug, Default)]
@@ -41,6 +38,8 @@ struct Partition {
     /// Sorted by offset.
     chunks: VecDeque<Chunk>,
     tail: VecDeque<StoredBatch>,
+    /// Earlier offsets are not served from `tail`, because compaction may have removed them.
+    tail_from: Offset,
 }
 
 impl Partition {
@@ -58,7 +57,8 @@ impl Partition {
         if from >= self.end {
             return Some(Vec::new());
         }
-        if from < self.start() || self.tail.front()?.envelope.base_offset > from {
+        if from < self.start().max(self.tail_from) || self.tail.front()?.envelope.base_offset > from
+        {
             return None;
         }
         let first = self.tail.partition_point(|stored| stored.envelope.end_offset() <= from);
@@ -88,7 +88,7 @@ impl State {
 
 impl Partitions {
     /// Builds the index from `chunks`, which are sorted by partition and offset.
-    pub(crate) fn new(chunks: Vec<(PartitionId, Chunk)>, tail_bytes_max: usize) -> Self {
+    pub(crate) fn new(chunks: Vec<(PartitionId, Chunk)>) -> Self {
         let mut state = State::default();
         for (id, chunk) in chunks {
             let partition = state.partitions.entry(id).or_default();
@@ -100,7 +100,7 @@ impl Partitions {
             }
         }
         state.appended_bytes = state.live_bytes.clone();
-        Self { state: RwLock::new(state), tail_bytes_max }
+        Self { state: RwLock::new(state) }
     }
 
     /// Calls `f` on a partition. Returns `None` if it is unknown.
@@ -142,14 +142,30 @@ impl Partitions {
         self.with(id, |partition| partition.chunks.back().copied()).flatten()
     }
 
-    /// The next offset range, starting at `from`, that is stored in a single slice.
-    pub(crate) fn run_from(&self, id: PartitionId, from: Offset) -> Option<(Slice, Range<Offset>)> {
+    /// The next offset range, starting at `from`, that is stored in a single slice and had about
+    /// `bytes` when it was appended. It is never empty.
+    pub(crate) fn run_from(
+        &self,
+        id: PartitionId,
+        from: Offset,
+        mut bytes: u64,
+    ) -> Option<(Slice, Range<Offset>)> {
         self.with(id, |partition| {
-            let mut chunks = partition.chunks.range(partition.chunk_at(from)..);
-            let first = chunks.next()?;
-            let run = chunks.take_while(|chunk| chunk.slice == first.slice);
-            let end = run.last().map_or(first.end, |chunk| chunk.end);
-            Some((first.slice, first.first.max(from)..end))
+            let chunks = partition.chunks.range(partition.chunk_at(from)..);
+            let first = chunks.clone().next()?;
+            let start = first.first.max(from);
+            let mut end = start;
+            for chunk in chunks.take_while(|chunk| chunk.slice == first.slice) {
+                let record_bytes = chunk.bytes.div_ceil(chunk.end.0 - chunk.first.0).max(1);
+                let begin = chunk.first.max(from).0;
+                let records = (chunk.end.0 - begin).min(bytes.div_ceil(record_bytes).max(1));
+                end = Offset(begin + records);
+                bytes = bytes.saturating_sub(records.saturating_mul(record_bytes));
+                if bytes == 0 {
+                    break;
+                }
+            }
+            Some((first.slice, start..end))
         })?
     }
 
@@ -219,18 +235,30 @@ impl Partitions {
             partition.end = partition.end.max(chunk.end);
         }
         for stored in appends {
-            let bytes = stored.bytes() + OVERHEAD_BYTES;
+            let bytes = memory_bytes(&stored);
             state.order.push_back((stored.partition, bytes));
             state.tail_bytes += bytes;
             state.partitions.entry(stored.partition).or_default().tail.push_back(stored);
         }
-        while state.tail_bytes > self.tail_bytes_max
+    }
+
+    /// Evicts the oldest batches from the tail cache until it has at most this size.
+    pub(crate) fn shrink_tail(&self, bytes_max: usize) {
+        let state = &mut *self.state.write();
+        while state.tail_bytes > bytes_max
             && let Some((id, bytes)) = state.order.pop_front()
         {
             state.tail_bytes -= bytes;
             if let Some(partition) = state.partitions.get_mut(&id) {
                 partition.tail.pop_front();
             }
+        }
+    }
+
+    /// Stops serving the offsets before `end` from the tail cache.
+    pub(crate) fn bypass_tail(&self, id: PartitionId, end: Offset) {
+        if let Some(partition) = self.state.write().partitions.get_mut(&id) {
+            partition.tail_from = end;
         }
     }
 

@@ -28,9 +28,10 @@ impl Waiting {
         }
     }
 
+    /// At least 1.
     fn bytes(&self) -> usize {
         let appends = self.entry.iter().flat_map(|entry| &entry.appends);
-        appends.map(StoredBatch::bytes).sum()
+        appends.map(StoredBatch::bytes).sum::<usize>().max(1)
     }
 }
 
@@ -50,6 +51,8 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct State {
     waiting: VecDeque<Waiting>,
+    /// The size of `waiting`.
+    bytes: usize,
     /// Set on shutdown or after a write failure.
     is_closed: bool,
 }
@@ -63,6 +66,7 @@ impl Queue {
             drop(state);
             return false;
         }
+        state.bytes += waiting.bytes();
         state.waiting.push_back(waiting);
         drop(state);
         self.changed.notify_one();
@@ -80,29 +84,43 @@ impl Queue {
         let waiting = {
             let mut state = self.state.lock();
             state.is_closed = true;
+            state.bytes = 0;
             std::mem::take(&mut state.waiting)
         };
         drop(waiting);
     }
 
-    /// Waits for entries and takes as many as fit in one write. Empty once closed and drained.
-    pub(super) async fn next_group(&self) -> Vec<Waiting> {
+    /// The number of pending entries.
+    pub(super) fn len(&self) -> usize {
+        self.state.lock().waiting.len()
+    }
+
+    /// Waits until entries of at least this size are pending, or the queue is closed.
+    pub(super) async fn wait_for_bytes(&self, bytes: usize) {
         loop {
             let changed = self.changed.notified();
             {
-                let mut state = self.state.lock();
-                let mut bytes = 0;
-                let fits = |waiting: &&Waiting| {
-                    let is_first = bytes == 0;
-                    bytes += waiting.bytes().max(1);
-                    is_first || bytes <= GROUP_BYTES_MAX
-                };
-                let count = state.waiting.iter().take(GROUP_ENTRIES_MAX).take_while(fits).count();
-                if count > 0 || state.is_closed {
-                    return state.waiting.drain(..count).collect();
+                let state = self.state.lock();
+                if state.bytes >= bytes || state.is_closed {
+                    return;
                 }
             }
             changed.await;
         }
+    }
+
+    /// Takes as many entries as fit in one write.
+    pub(super) fn take_group(&self) -> Vec<Waiting> {
+        let mut state = self.state.lock();
+        let mut bytes = 0;
+        let fits = |waiting: &&Waiting| {
+            let is_first = bytes == 0;
+            bytes += waiting.bytes();
+            is_first || bytes <= GROUP_BYTES_MAX
+        };
+        let count = state.waiting.iter().take(GROUP_ENTRIES_MAX).take_while(fits).count();
+        let group: Vec<_> = state.waiting.drain(..count).collect();
+        state.bytes -= group.iter().map(Waiting::bytes).sum::<usize>();
+        group
     }
 }

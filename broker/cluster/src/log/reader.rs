@@ -1,25 +1,25 @@
-//! The log reader: serves from the tail cache or by scanning the database.
+//! The log reader: serves from the tail cache, from read-ahead, or by scanning the database.
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use logmill_log::backup::BackupRequest;
 use logmill_log::{
     ByteLimit, Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, Stats, StoredBatch,
 };
 use logmill_model::{BackupReport, Csn, Offset, PartitionId, Timestamp};
 use slatedb::config::{DurabilityLevel, ScanOptions};
-use slatedb::{DbIterator, KeyValue};
+use slatedb::{ErrorKind, KeyValue};
 
+use super::caches::PART_BYTES;
 use super::export::export;
+use super::read_ahead::{Extent, WINDOW_BYTES_MAX, Window};
 use super::rows::{self, Slice};
 use super::{Shared, failed, io_error};
 
-/// Maximum read-ahead of a scan. The default would fetch each block separately.
-const READ_AHEAD_BYTES: usize = 16 << 20;
-const FETCHES_MAX: usize = 8;
-/// Maximum number of entries in a page of envelopes.
-const PAGE_ENTRIES_MAX: usize = 1 << 16;
+/// Maximum size of a page of envelopes.
+const PAGE_BYTES_MAX: usize = 8 << 20;
 
 /// Handle to the log. Clones are cheap and can read concurrently.
 #[derive(Clone, derive_more::Debug)]
@@ -27,76 +27,126 @@ const PAGE_ENTRIES_MAX: usize = 1 << 16;
 pub(super) struct SlateLog(pub(super) Arc<Shared>);
 
 /// The rows of a scan, in the order of their keys.
-pub(super) struct Rows<'a> {
-    place: &'a str,
-    rows: DbIterator,
+pub(super) struct Rows {
+    pub(super) rows: Vec<KeyValue>,
+    /// Whether the scan reached the end of its range.
+    is_complete: bool,
 }
 
-impl Shared {
-    /// Scans durable rows, and reads about `bytes` ahead.
-    pub(super) async fn scan(
-        &self,
-        keys: Range<impl AsRef<[u8]>>,
-        bytes: usize,
-    ) -> Result<Rows<'_>, Error> {
-        let options = ScanOptions {
-            durability_filter: DurabilityLevel::Remote,
-            read_ahead_bytes: bytes.clamp(1, READ_AHEAD_BYTES),
-            max_fetch_tasks: FETCHES_MAX,
-            cache_blocks: false,
-            ..ScanOptions::default()
-        };
-        let keys = keys.start.as_ref()..keys.end.as_ref();
-        let rows = self.db.scan_with_options(keys, &options).await;
-        let rows = rows.map_err(|error| failed("read", &self.place, &error))?;
-        Ok(Rows { place: &self.place, rows })
-    }
-}
-
-impl Rows<'_> {
-    pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
-        self.rows.next().await.map_err(|error| failed("read", self.place, &error))
+/// Scans durable rows until their values exceed `bytes_max`.
+///
+/// Each table in the range is fetched up to a window ahead, so the range should not be much larger
+/// than the rows that are needed.
+pub(super) async fn scan(
+    db: &slatedb::Db,
+    keys: Range<&[u8]>,
+    bytes_max: usize,
+) -> Result<Rows, slatedb::Error> {
+    let options = ScanOptions {
+        durability_filter: DurabilityLevel::Remote,
+        read_ahead_bytes: PART_BYTES,
+        max_fetch_tasks: WINDOW_BYTES_MAX / PART_BYTES,
+        cache_blocks: true,
+        ..ScanOptions::default()
+    };
+    let attempt = || {
+        Box::pin(async {
+            let mut found = db.scan_with_options(keys.clone(), &options).await?;
+            let mut rows = Vec::new();
+            let mut bytes = 0;
+            while bytes <= bytes_max {
+                let Some(row) = found.next().await? else {
+                    return Ok(Rows { rows, is_complete: true });
+                };
+                bytes += row.value.len();
+                rows.push(row);
+            }
+            Ok::<_, slatedb::Error>(Rows { rows, is_complete: false })
+        })
+    };
+    match attempt().await {
+        // After a pause or an outage, a table may have been replaced and deleted.
+        Err(error) if matches!(error.kind(), ErrorKind::Data) => {
+            db.refresh_manifest().await?;
+            attempt().await
+        }
+        scanned => scanned,
     }
 }
 
 impl SlateLog {
+    async fn scan(&self, keys: Range<Bytes>, bytes_max: usize) -> Result<Rows, Error> {
+        let rows = scan(&self.0.db, &keys.start[..]..&keys.end[..], bytes_max).await;
+        rows.map_err(|error| failed("read", &self.0.place, &error))
+    }
+
     /// Reads batches starting at `from`. Returns at least one if any exists.
     async fn read_rows(
         &self,
         id: PartitionId,
-        mut from: Offset,
+        from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        let mut found = Vec::new();
+        let read_ahead = &self.0.caches.read_ahead;
+        let source = (self.0.cache_id, id);
+        let end = self.end_offset(id);
+        let mut found: Vec<StoredBatch> = Vec::new();
         let mut limit = ByteLimit::new(bytes_max);
-        // The cleaner may have removed all batches of a run.
-        while found.is_empty()
-            && let Some((slice, run)) = self.0.partitions.run_from(id, from)
-        {
-            from = run.end;
-            self.read_run(id, slice, run, &mut limit, bytes_max, &mut found).await?;
+        let mut wanted = bytes_max;
+        let mut next = from;
+        let mut previous = read_ahead.ending_at(source, from);
+        while next < end && (wanted > 0 || found.is_empty()) {
+            let window = if let Some(window) = read_ahead.get(source, next) {
+                window
+            } else {
+                let extent = read_ahead.plan(previous.as_deref(), wanted);
+                // The consumer resumes here if no further batch fits.
+                let start = found.last().map_or(from, |last| last.envelope.end_offset());
+                let Some(window) = self.read_window(id, start, next, extent).await? else { break };
+                read_ahead.insert(source, next, &window);
+                window
+            };
+            for stored in window.batches_from(next) {
+                if !limit.admit(stored.bytes()) {
+                    return Ok(found);
+                }
+                wanted = wanted.saturating_sub(stored.bytes());
+                found.push(stored.clone());
+            }
+            next = window.offsets.end;
+            previous = Some(window);
         }
-        Ok(self.0.times.correct_all(found))
+        Ok(found)
     }
 
-    async fn read_run(
+    /// Scans a window at `from`, given that no batch ends between `start` and `from`. Returns
+    /// `None` if the partition has no later batches.
+    async fn read_window(
         &self,
         id: PartitionId,
-        slice: Slice,
-        run: Range<Offset>,
-        limit: &mut ByteLimit,
-        bytes_max: usize,
-        found: &mut Vec<StoredBatch>,
-    ) -> Result<(), Error> {
+        start: Offset,
+        from: Offset,
+        mut extent: Extent,
+    ) -> Result<Option<Arc<Window>>, Error> {
+        let run = self.0.partitions.run_from(id, from, extent.appended_bytes);
+        let Some((slice, run)) = run else { return Ok(None) };
         let keys = rows::batch_key(slice, id, run.start)..rows::batch_key(slice, id, run.end);
-        let mut rows = self.0.scan(keys, bytes_max).await?;
-        while let Some(row) = rows.next().await? {
-            let stored = rows::decode_batch(id, &row.value)
-                .map_err(|error| io_error("read", &self.0.place, &error))?;
-            if !limit.admit(stored.bytes()) {
-                break;
-            }
-            found.push(stored);
+        let Rows { rows, is_complete } = self.scan(keys, 2 * extent.bytes).await?;
+        let batches: Result<Vec<_>, _> =
+            rows.iter().map(|row| rows::decode_batch(id, &row.value)).collect();
+        let batches = batches.map_err(|error| io_error("read", &self.0.place, &error))?;
+        let mut end = run.end;
+        if !is_complete && let Some(last) = batches.last() {
+            end = last.envelope.end_offset();
+            extent.appended_bytes = extent.bytes as u64;
+        }
+        Ok(Some(Arc::new(Window::new(start..end, batches, extent))))
+    }
+
+    fn check_start(&self, id: PartitionId, from: Offset) -> Result<(), Error> {
+        let Range { start, end } = self.ends(id);
+        if from < start {
+            return Err(Error::OutOfRange { partition: id, asked: from, start, end });
         }
         Ok(())
     }
@@ -109,14 +159,14 @@ impl SlateLog {
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
         self.0.ownership.confirmed().await?;
-        let Range { start, end } = self.ends(id);
-        if from < start {
-            return Err(Error::OutOfRange { partition: id, asked: from, start, end });
+        self.check_start(id, from)?;
+        if let Some(batches) = self.0.partitions.read_tail(id, from, bytes_max) {
+            return Ok(self.0.times.correct_all(batches));
         }
-        match self.0.partitions.read_tail(id, from, bytes_max) {
-            Some(batches) => Ok(self.0.times.correct_all(batches)),
-            None => self.read_rows(id, from, bytes_max).await,
-        }
+        let batches = self.read_rows(id, from, bytes_max).await?;
+        // A trim during the read may have left a gap.
+        self.check_start(id, from)?;
+        Ok(self.0.times.correct_all(batches))
     }
 
     async fn find_time(&self, id: PartitionId, time: Timestamp) -> Result<Offset, Error> {
@@ -124,7 +174,7 @@ impl SlateLog {
         let chunk = self.0.partitions.find_chunk(id, |chunk| is_late(chunk.last.0, chunk.last.1));
         let Some(Range { start: mut from, end }) = chunk else { return Ok(self.end_offset(id)) };
         while from < end {
-            let batches = self.read(id, from, READ_AHEAD_BYTES).await?;
+            let batches = self.read(id, from, WINDOW_BYTES_MAX).await?;
             let Some(last) = batches.last() else { break };
             if let Some(late) = batches.iter().find(|stored| stored.envelope.append_ts >= time) {
                 return Ok(late.envelope.base_offset.max(from));
@@ -138,16 +188,13 @@ impl SlateLog {
     async fn envelopes(&self, csn: Csn) -> Result<EnvelopePage, Error> {
         let newest = self.durable_csn();
         let keys = rows::envelopes_of(csn.next()..newest.next());
-        let mut rows = self.0.scan(keys, READ_AHEAD_BYTES).await?;
-        let mut page = EnvelopePage { envelopes: Vec::new(), up_to: csn, is_whole: true };
-        for _ in 0..PAGE_ENTRIES_MAX {
-            let Some(row) = rows.next().await? else {
-                page.up_to = newest;
-                break;
-            };
+        let Rows { rows, is_complete } = self.scan(keys, PAGE_BYTES_MAX).await?;
+        let last = rows.last().filter(|_| !is_complete);
+        let up_to = last.and_then(|row| rows::entry_of_envelopes(&row.key)).unwrap_or(newest);
+        let mut page = EnvelopePage { envelopes: Vec::new(), up_to, is_whole: true };
+        for row in rows {
             let envelopes = rows::decode_envelopes(&row.value)
                 .map_err(|error| io_error("read", &self.0.place, &error))?;
-            page.up_to = rows::entry_of_envelopes(&row.key).unwrap_or(newest);
             page.envelopes.extend(envelopes);
         }
         Ok(page)
@@ -228,7 +275,7 @@ impl Log for SlateLog {
     /// Snapshots are therefore neither written nor trusted.
     fn entry_of(&self, partition: PartitionId, offset: Offset) -> LogFuture<'_, Option<EntryId>> {
         Box::pin(async move {
-            let run = self.0.partitions.run_from(partition, offset);
+            let run = self.0.partitions.run_from(partition, offset, 1);
             if run.is_none_or(|(slice, _)| slice == Slice::COMPACTED) {
                 return Ok(None);
             }

@@ -9,6 +9,7 @@
 //! | 0 | `n` | the newest entry: CSN (8), time (8) |
 //! | 0 | `o` | number of times the log was opened (8) |
 //! | 0 | `p`, partition (12), first offset (8) | a chunk: end (8), slice (4), bytes (8), time of its first batch (8), CSN (8) and time (8) of its last one |
+//! | 0 | `t` | empty; never read |
 //! | 1 | partition (12), last offset (8) | a batch of a partition that is compacted by key: envelope (64) and batch |
 //! | 2 and up | partition (12), last offset (8) | the same for other partitions, in time order |
 //!
@@ -47,6 +48,10 @@ pub(crate) const NEWEST: &[u8] = b"\0\0\0\0n";
 pub(crate) const OPENED: &[u8] = b"\0\0\0\0o";
 /// Key prefix of chunks.
 pub(crate) const CHUNKS: &[u8] = b"\0\0\0\0p";
+/// The first key after all chunks.
+pub(crate) const CHUNKS_END: &[u8] = b"\0\0\0\0q";
+/// Key of a row that is written only to create a table.
+pub(crate) const TOUCHED: &[u8] = b"\0\0\0\0t";
 /// Key prefix of producer envelopes.
 const ENVELOPES: &[u8] = b"\0\0\0\0e";
 const PARTITION_BYTES: usize = 12;

@@ -1,6 +1,6 @@
 //! Opens a shard's log: fences the former owner and loads the chunk index.
 
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -16,13 +16,15 @@ use parking_lot::Mutex;
 use slatedb::config::{
     CompactorOptions, GarbageCollectorDirectoryOptions, GarbageCollectorOptions, Settings,
 };
-use slatedb::{CompactorBuilder, Db, PrefixExtractor, PrefixTarget};
+use slatedb::{BlockCachePolicy, CompactorBuilder, Db, PrefixExtractor, PrefixTarget};
 use tokio::sync::watch;
 
+use super::caches::UNFLUSHED_BYTES;
 use super::clock::{DatabaseClock, last_write_time};
 use super::maintenance::{Compactions, KeepLive, SlateMaintenance, SliceScheduler};
+use super::pacer::Pacer;
 use super::partitions::Partitions;
-use super::reader::SlateLog;
+use super::reader::{SlateLog, scan};
 use super::rows::{self, Slice};
 use super::writer::{CurrentSlice, WriteTask};
 use super::{Shared, Sizes, failed, import, io_error};
@@ -31,17 +33,22 @@ use crate::members::last_published_csn;
 use crate::objects::BucketObjects;
 use crate::ownership::Ownership;
 
-/// Maximum size of unflushed data in memory.
-const UNFLUSHED_BYTES_MAX: usize = 512 << 20;
-/// Size of the SSTs that memtables are flushed to.
-const MEMTABLE_BYTES: usize = 64 << 20;
+/// The size at which SlateDB flushes a memtable. The writer flushes earlier, so this applies only
+/// to replays and restores.
+const MEMTABLE_BYTES_MAX: usize = 128 << 20;
 /// Manifest poll interval. Each poll is a request to the store.
 const POLL_EVERY: Duration = Duration::from_secs(30);
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
 /// Interval between ownership checks against the store while ownership is in doubt.
 const VERIFY_EVERY: Duration = Duration::from_millis(500);
-/// How long unreferenced objects are retained. Must exceed the duration of any read.
-const GARBAGE_KEPT: Duration = Duration::from_secs(3600);
+/// How long replaced tables are retained for scans that use them. Must exceed [`POLL_EVERY`]. A
+/// scan covers a few megabytes, and is repeated if it outlasts a table.
+const TABLES_KEPT: Duration = Duration::from_secs(90);
+/// Interval between deletions of unreferenced tables and WAL objects. Each lists both.
+const COLLECT_EVERY: Duration = Duration::from_secs(60);
+/// How long old manifests are retained. In a store without conditional updates, they are what
+/// stops a paused former owner from changing the manifest, so this must exceed any pause.
+const MANIFESTS_KEPT: Duration = Duration::from_secs(3600);
 
 /// The directory of the objects that belong to a log.
 const MODULES: &str = "modules";
@@ -101,22 +108,30 @@ impl SlateStore {
     }
 
     fn settings(&self) -> Settings {
-        let garbage = GarbageCollectorDirectoryOptions {
-            min_age: GARBAGE_KEPT,
+        // A former owner's writes fail at the empty WAL object that fenced it, which is never
+        // deleted. Other WAL objects and tables therefore need not outlive a pause.
+        let data = GarbageCollectorDirectoryOptions {
+            interval: Some(COLLECT_EVERY),
+            min_age: TABLES_KEPT,
+            dry_run: false,
+        };
+        let metadata = GarbageCollectorDirectoryOptions {
+            min_age: MANIFESTS_KEPT,
             ..GarbageCollectorDirectoryOptions::default()
         };
         Settings {
             flush_interval: None,
             manifest_poll_interval: POLL_EVERY,
-            l0_sst_size_bytes: MEMTABLE_BYTES,
-            max_unflushed_bytes: UNFLUSHED_BYTES_MAX,
+            l0_sst_size_bytes: MEMTABLE_BYTES_MAX,
+            max_unflushed_bytes: UNFLUSHED_BYTES,
             l0_max_ssts: 64,
             l0_max_ssts_per_key: 64,
             garbage_collector_options: Some(GarbageCollectorOptions {
-                wal_options: Some(garbage),
-                compacted_options: Some(garbage),
-                manifest_options: Some(garbage),
-                compactions_options: Some(garbage),
+                wal_options: Some(data),
+                wal_fence_options: None,
+                compacted_options: Some(data),
+                manifest_options: Some(metadata),
+                compactions_options: Some(metadata),
                 boundary_files_enabled: self.bucket.has_conditional_updates(),
                 ..GarbageCollectorOptions::default()
             }),
@@ -124,18 +139,30 @@ impl SlateStore {
         }
     }
 
-    async fn open_database(&self, compactions: &Arc<Compactions>) -> Result<Db, slatedb::Error> {
+    async fn open_database(
+        &self,
+        compactions: &Arc<Compactions>,
+        cache_id: u64,
+    ) -> Result<Db, slatedb::Error> {
         let path = self.bucket.shard_path(self.shard);
-        let store = self.bucket.store();
-        let options =
-            CompactorOptions { poll_interval: COMPACT_EVERY, ..CompactorOptions::default() };
+        let store = self.bucket.cached_store();
+        let options = CompactorOptions {
+            poll_interval: COMPACT_EVERY,
+            checkpoint_lifetime: TABLES_KEPT,
+            ..CompactorOptions::default()
+        };
         let clock = Arc::new(DatabaseClock::starting(self.clock_from));
         let compactor = CompactorBuilder::new(path.clone(), Arc::clone(&store))
             .with_system_clock(Arc::clone(&clock) as _)
             .with_options(options)
             .with_scheduler_supplier(Arc::new(SliceScheduler(Arc::clone(compactions))))
             .with_compaction_filter_supplier(Arc::new(KeepLive(Arc::clone(compactions))));
+        // The tail cache already has the newest batches.
+        let on_read =
+            BlockCachePolicy::default().with_flush_targets(&[]).with_compaction_output_targets(&[]);
         Db::builder(path, store)
+            .with_db_cache(Arc::clone(&self.bucket.caches().blocks), cache_id)
+            .with_block_cache_policy(on_read)
             .with_system_clock(clock)
             .with_settings(self.settings())
             .with_segment_extractor(Arc::new(BySlice))
@@ -150,23 +177,28 @@ impl SlateStore {
     ) -> Result<(Arc<Shared>, Arc<Compactions>, CurrentSlice, Newest), Error> {
         let place = self.bucket.shard_location(self.shard);
         let compactions = Arc::new(Compactions::default());
-        let db = self.open_database(&compactions).await;
+        let caches = self.bucket.caches();
+        let cache_id = caches.next_id();
+        let db = self.open_database(&compactions, cache_id).await;
         let db = db.map_err(|error| failed("open", &place, &error))?;
         let unread = |error| failed("read", &place, &error);
         let newest = db.get(rows::NEWEST).await.map_err(unread)?;
         let bad = |error: logmill_model::Error| io_error("read", &place, &error);
         let newest = newest.map(|value| rows::decode_newest(&value)).transpose().map_err(bad)?;
-        let mut found = db.scan_prefix(rows::CHUNKS, ..).await.map_err(unread)?;
-        let mut chunks = Vec::new();
-        while let Some(row) = found.next().await.map_err(unread)? {
-            chunks.push(rows::decode_chunk(&row.key, &row.value).map_err(bad)?);
-        }
+        let found = scan(&db, rows::CHUNKS..rows::CHUNKS_END, usize::MAX).await.map_err(unread)?;
+        let chunks = found.rows.into_iter().map(|row| rows::decode_chunk(&row.key, &row.value));
+        let chunks = chunks.collect::<Result<Vec<_>, _>>().map_err(bad)?;
         let slice = CurrentSlice::from_chunks(&chunks);
         let shared = Arc::new(Shared {
             db,
             place,
             sizes: self.sizes,
-            partitions: Partitions::new(chunks, self.sizes.tail_bytes),
+            caches: Arc::clone(caches),
+            cache_id,
+            written_bytes: AtomicU64::new(0),
+            frozen_bytes: AtomicU64::new(0),
+            flushed_bytes: AtomicU64::new(0),
+            partitions: Partitions::new(chunks),
             times: TimeCorrections::default(),
             ownership: Arc::clone(&self.ownership),
             newest: Mutex::new((newest.unwrap_or_default().0, Stats::default())),
@@ -176,6 +208,7 @@ impl SlateStore {
             host: OnceLock::new(),
         });
         compactions.attach(&shared);
+        caches.add(&shared);
         Ok((shared, compactions, slice, newest))
     }
 
@@ -209,7 +242,11 @@ impl SlateStore {
         let log = SlateLog(Arc::clone(&shared));
         let stats = watch::Sender::default();
         let maintenance = Box::new(SlateMaintenance { log: log.clone(), compactions, stats });
-        let writer = WriteTask { shared, slice, on_fatal, writes: 0 }.start(last_csn);
+        // A directory does not bill requests.
+        let interval =
+            if self.bucket.is_local() { Duration::ZERO } else { self.sizes.write_interval };
+        let pacer = Pacer::new(interval);
+        let writer = WriteTask { shared, slice, on_fatal, pacer, writes: 0 }.start(last_csn);
         let cluster = self.bucket.cluster();
         let shard = self.shard;
         let recovered = Recovered { cluster, shard, epoch, last_csn, last_time, unclean: false };

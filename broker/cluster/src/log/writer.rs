@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logmill_log::{
@@ -17,10 +18,11 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::pacer::Pacer;
 use super::partitions::UnusedChunk;
 use super::queue::{Queue, Waiting};
 use super::rows::{self, Chunk, Slice};
-use super::{Shared, failed};
+use super::{Shared, failed, memory_bytes};
 
 /// Number of writes between memtable flushes.
 const FLUSH_AFTER: u64 = 500;
@@ -131,6 +133,7 @@ pub(super) struct WriteTask {
     pub(super) shared: Arc<Shared>,
     pub(super) slice: CurrentSlice,
     pub(super) on_fatal: OnFatal,
+    pub(super) pacer: Pacer,
     /// Writes since the last memtable flush.
     pub(super) writes: u64,
 }
@@ -153,7 +156,8 @@ impl WriteTask {
         };
         let _guard = OnPanic(|| fail(&Error::Panicked { task: "writer" }));
         loop {
-            let group = queue.next_group().await;
+            self.pacer.wait(&queue).await;
+            let group = queue.take_group();
             if group.is_empty() {
                 return Ok(());
             }
@@ -191,15 +195,22 @@ impl WriteTask {
         batch.put(rows::NEWEST, rows::encode_newest(newest.0, newest.1));
         let write = |error| failed("write to", &self.shared.place, &error);
         let written = async {
+            let shared = &self.shared;
+            if shared.bytes_since(&shared.flushed_bytes) >= shared.caches.unflushed_bytes() {
+                shared.flush_memtable().await?;
+            }
             self.shared.db.write(batch).await?;
             self.shared.db.flush().await
         };
         warn_if_slow(&self.shared.place, written).await.map_err(write)?;
+        let memory = appends.iter().map(memory_bytes).sum::<usize>() as u64;
+        self.shared.written_bytes.fetch_add(memory, Ordering::Relaxed);
         self.maybe_flush_memtable();
         let entries = group.len() as u64;
         let bytes = appends.iter().map(|stored| stored.bytes() as u64).sum();
         self.shared.partitions.publish(appends, chunks);
         self.shared.count(newest.0, entries, bytes);
+        self.shared.fit_budgets();
         group.iter_mut().for_each(|waiting| waiting.complete(Durability::Durable));
         Ok(())
     }
@@ -222,9 +233,7 @@ impl WriteTask {
         self.writes += 1;
         if self.writes == FLUSH_AFTER {
             self.writes = 0;
-            let shared = Arc::clone(&self.shared);
-            // The next write reports a failure.
-            tokio::spawn(async move { shared.flush_memtable().await });
+            self.shared.flush_in_background();
         }
     }
 }

@@ -1,3 +1,4 @@
-//! Logs on stores that fail.
+//! Logs on stores that fail or count their requests.
 
+pub(crate) mod counted;
 pub(crate) mod faulty_store;

@@ -1,23 +1,27 @@
 //! Schedules slice deletions and rewrites on top of SlateDB's default compaction.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use slatedb::compactor::{
-    CompactionRequest, CompactionScheduler, CompactionSchedulerSupplier, CompactionSpec,
-    CompactorStateView, SizeTieredCompactionSchedulerSupplier, SourceId,
+    CompactionScheduler, CompactionSchedulerSupplier, CompactionSpec, CompactorStateView,
+    SizeTieredCompactionSchedulerSupplier, SourceId,
 };
 use slatedb::config::CompactorOptions;
 use slatedb::manifest::Segment;
+use tokio::time::Instant;
 
 use super::super::Shared;
 use super::super::rows::Slice;
-use super::Compactions;
+use super::{Compactions, stored_bytes};
 
-/// A smaller slice isn't worth rewriting.
-const REWRITE_BYTES_MIN: u64 = 32 << 20;
+/// Less dead data is not worth a rewrite.
+const DEAD_BYTES_MIN: u64 = 1 << 20;
+/// Minimum interval between rewrites of a slice for its trimmed batches.
+const REWRITE_EVERY: Duration = Duration::from_secs(600);
 
 /// Creates the scheduler.
 pub(in super::super) struct SliceScheduler(pub(in super::super) Arc<Compactions>);
@@ -28,94 +32,108 @@ impl CompactionSchedulerSupplier for SliceScheduler {
         options: &CompactorOptions,
     ) -> Box<dyn CompactionScheduler + Send + Sync> {
         let merge = SizeTieredCompactionSchedulerSupplier::new().compaction_scheduler(options);
-        Box::new(Slices { compactions: Arc::clone(&self.0), merge, rewritten: Mutex::default() })
+        Box::new(Slices {
+            compactions: Arc::clone(&self.0),
+            merge,
+            jobs_max: options.max_concurrent_compactions,
+            rewritten: Mutex::default(),
+        })
     }
 }
 
 struct Slices {
     compactions: Arc<Compactions>,
     merge: Box<dyn CompactionScheduler + Send + Sync>,
+    jobs_max: usize,
     rewritten: Mutex<HashMap<Slice, Rewritten>>,
 }
 
 /// The last rewrite of a slice.
 struct Rewritten {
-    is_running: bool,
-    /// Its size afterwards, in bytes.
-    runs: u64,
-    /// Its live bytes at the time.
-    live: u64,
-}
-
-impl Default for Rewritten {
-    fn default() -> Self {
-        Self { is_running: false, runs: 0, live: u64::MAX }
-    }
+    time: Instant,
+    /// The bytes that had been trimmed from it by then.
+    trimmed: u64,
 }
 
 impl CompactionScheduler for Slices {
     fn propose(&self, state: &CompactorStateView) -> Vec<CompactionSpec> {
         let mut specs = self.merge.propose(state);
         let Some(shared) = self.compactions.log() else { return specs };
-        let compactions = state
-            .compactions()
-            .into_iter()
-            .flat_map(|compactions| compactions.recent_compactions());
-        let active = compactions.filter(|job| job.active()).map(|job| job.spec().segment().clone());
-        let busy: HashSet<Bytes> =
-            active.chain(specs.iter().map(|spec| spec.segment().clone())).collect();
-        for segment in state.manifest().segments() {
-            if let Some(slice) = Slice::from_key(segment.prefix())
-                && slice != Slice::INDEX
-                && !busy.contains(segment.prefix())
-            {
-                specs.extend(self.clean(state, &shared, slice, segment));
+        let jobs = state.compactions().into_iter().flat_map(|jobs| jobs.recent_compactions());
+        let active: Vec<_> = jobs.filter(|job| job.active()).map(|job| job.spec()).collect();
+        let segments = state.manifest().segments();
+        let slices: Vec<_> = segments
+            .iter()
+            .filter_map(|segment| Some((Slice::from_key(segment.prefix())?, segment)))
+            .filter(|(slice, _)| *slice != Slice::INDEX)
+            .collect();
+        self.rewritten.lock().retain(|known, _| slices.iter().any(|(slice, _)| slice == known));
+        // With enough live data elsewhere, a slice can wait until it is deleted as a whole.
+        let records = slices.iter().filter(|(slice, _)| *slice >= Slice::FIRST);
+        let is_log_wasteful = is_wasteful(
+            records.clone().map(|(_, segment)| stored_bytes(segment)).sum(),
+            records.map(|(slice, _)| shared.partitions.live_bytes(*slice)).sum(),
+        );
+        for (slice, segment) in slices {
+            let pending = || active.iter().copied().chain(&specs);
+            // The compactor would discard further proposals.
+            if pending().count() >= self.jobs_max {
+                break;
+            }
+            if pending().any(|spec| spec.segment() == segment.prefix()) {
+                continue;
+            }
+            let sources = sources(segment);
+            if sources.is_empty() {
+                continue;
+            }
+            let prefix = segment.prefix().clone();
+            let is_closed = (Slice::FIRST..shared.current_slice()).contains(&slice);
+            if is_closed && shared.partitions.live_bytes(slice) == 0 {
+                specs.push(CompactionSpec::drain_segment(prefix, sources));
+            } else if match slice {
+                Slice::COMPACTED => self.compactions.has_new_keys.swap(false, Ordering::AcqRel),
+                _ => is_log_wasteful && self.claim_rewrite(&shared, slice, segment),
+            } {
+                // A rewrite replaces the oldest run, or creates one with an unused ID.
+                let runs = segments.iter().flat_map(Segment::compacted).map(|run| run.id);
+                let used = runs.chain(pending().filter_map(CompactionSpec::destination));
+                let unused = used.max().map_or(0, |id| id + 1);
+                let destination = segment.compacted().last().map_or(unused, |run| run.id);
+                specs.push(CompactionSpec::for_segment(prefix, sources, destination));
             }
         }
+        self.compactions.has_garbage.fetch_or(!specs.is_empty(), Ordering::AcqRel);
         specs
     }
 }
 
 impl Slices {
-    fn clean(
-        &self,
-        state: &CompactorStateView,
-        shared: &Shared,
-        slice: Slice,
-        segment: &Segment,
-    ) -> Option<CompactionSpec> {
+    /// Whether to rewrite a slice without its trimmed batches. If so, records the rewrite.
+    fn claim_rewrite(&self, shared: &Shared, slice: Slice, segment: &Segment) -> bool {
         let live = shared.partitions.live_bytes(slice);
-        let is_growing = slice == Slice::COMPACTED || slice >= shared.current_slice();
-        if live == 0 && !is_growing {
-            return drain(segment);
-        }
-        let runs: u64 = segment.compacted().iter().map(|run| run.estimate_size()).sum();
+        let trimmed = shared.partitions.appended_bytes(slice).saturating_sub(live);
         let mut rewritten = self.rewritten.lock();
-        let last = rewritten.entry(slice).or_default();
-        if std::mem::take(&mut last.is_running) {
-            last.runs = runs;
-        }
-        let is_worth_it = match slice {
-            // The amount of superseded data is only known after the rewrite.
-            Slice::COMPACTED => {
-                self.compactions.keys().is_some() && runs >= 2 * last.runs + REWRITE_BYTES_MIN
-            }
-            _ => !is_growing && runs >= 2 * live + REWRITE_BYTES_MIN && last.live >= 2 * live,
+        // The stored size includes the overhead of rows, which a rewrite does not remove.
+        let has_changed = |last: &Rewritten| {
+            last.time.elapsed() >= REWRITE_EVERY && trimmed > last.trimmed + live / 8
         };
-        if !is_worth_it {
-            return None;
+        let is_due = is_wasteful(stored_bytes(segment), live)
+            && rewritten.get(&slice).is_none_or(has_changed);
+        if is_due {
+            rewritten.insert(slice, Rewritten { time: Instant::now(), trimmed });
         }
-        let segment = segment.prefix().clone();
-        let specs = self.merge.generate(state, &CompactionRequest::FullSegment { segment }).ok()?;
-        *last = Rewritten { is_running: true, runs, live };
-        specs.into_iter().next()
+        is_due
     }
 }
 
-/// Removes a whole slice, without reading it.
-fn drain(segment: &Segment) -> Option<CompactionSpec> {
+/// Whether more than 1.4 bytes are stored per live byte.
+fn is_wasteful(stored: u64, live: u64) -> bool {
+    stored > live + (live / 5 * 2).max(DEAD_BYTES_MIN)
+}
+
+/// All tables of a slice, newest first.
+fn sources(segment: &Segment) -> Vec<SourceId> {
     let new = segment.l0().iter().map(|view| SourceId::SstView(view.id));
-    let merged = segment.compacted().iter().map(|run| SourceId::SortedRun(run.id));
-    let sources: Vec<SourceId> = new.chain(merged).collect();
-    (!sources.is_empty()).then(|| CompactionSpec::drain_segment(segment.prefix().clone(), sources))
+    new.chain(segment.compacted().iter().map(|run| SourceId::SortedRun(run.id))).collect()
 }

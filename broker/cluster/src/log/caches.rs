@@ -1,0 +1,167 @@
+//! The caches and memory budgets that all logs of a broker share.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use object_store::ObjectStore;
+use parking_lot::Mutex;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use slatedb::db_cache::{CachedEntry, CachedKey, DbCache};
+
+use super::Shared;
+use super::read_ahead::ReadAhead;
+
+/// Memory for the blocks, indexes and filters of tables.
+const BLOCKS_BYTES: u64 = 64 << 20;
+/// Memory for batches that were read ahead of consumers.
+const READ_AHEAD_BYTES: usize = 64 << 20;
+/// Memory for the newest batches, divided equally among the logs.
+const TAILS_BYTES: usize = 128 << 20;
+/// Memory for rows that are only in the WAL, divided equally among the logs.
+pub(super) const UNFLUSHED_BYTES: usize = 512 << 20;
+/// Disk space for parts of tables.
+const DISK_BYTES: usize = 1 << 30;
+/// The unit in which tables are fetched and cached on disk. Larger parts need fewer requests, but
+/// contain more rows of other partitions.
+pub(super) const PART_BYTES: usize = 256 << 10;
+const OPEN_FILES_MAX: usize = 64;
+/// Memory overhead of an entry of the block cache.
+const ENTRY_BYTES: u64 = 256;
+
+/// The in-memory caches of a broker.
+#[derive(derive_more::Debug)]
+#[debug("Caches")]
+pub(crate) struct Caches {
+    pub(super) blocks: Arc<dyn DbCache>,
+    pub(super) read_ahead: ReadAhead,
+    logs: Mutex<Vec<Weak<Shared>>>,
+    /// The number of logs among which the budgets are divided; at least 1.
+    shares: AtomicUsize,
+    next_id: AtomicU64,
+}
+
+impl Default for Caches {
+    fn default() -> Self {
+        Self {
+            blocks: Arc::new(BlockCache::new()),
+            read_ahead: ReadAhead::new(READ_AHEAD_BYTES),
+            logs: Mutex::default(),
+            shares: AtomicUsize::new(1),
+            next_id: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Caches {
+    /// Returns an ID that separates the entries of a log from those of all other logs, including
+    /// earlier ones of the same shard.
+    pub(super) fn next_id(&self) -> u64 {
+        self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Gives a log its share of the budgets, which the other logs release.
+    pub(super) fn add(&self, log: &Arc<Shared>) {
+        self.logs.lock().push(Arc::downgrade(log));
+        for log in self.count_logs().iter().filter_map(Weak::upgrade) {
+            log.fit_budgets();
+        }
+    }
+
+    /// Divides the budgets among the logs that still exist, and returns them.
+    pub(super) fn count_logs(&self) -> Vec<Weak<Shared>> {
+        let mut logs = self.logs.lock();
+        logs.retain(|log| log.strong_count() > 0);
+        self.shares.store(logs.len().max(1), Ordering::Relaxed);
+        logs.clone()
+    }
+
+    /// The size of the tail cache of each log.
+    pub(super) fn tail_bytes(&self) -> usize {
+        TAILS_BYTES / self.shares.load(Ordering::Relaxed)
+    }
+
+    /// The size of the unflushed rows of each log.
+    pub(super) fn unflushed_bytes(&self) -> u64 {
+        (UNFLUSHED_BYTES / self.shares.load(Ordering::Relaxed)) as u64
+    }
+}
+
+/// Wraps a store in a cache of tables in `dir`.
+///
+/// Tables are immutable and have unique names and checksums, so entries cannot become stale. A
+/// missing or corrupt part is fetched again. Manifests and the WAL bypass the cache.
+#[expect(
+    deprecated,
+    reason = "its successors either mirror the whole database or need foyer, which is slow to compile"
+)]
+pub(crate) async fn cache_on_disk(
+    store: Arc<dyn ObjectStore>,
+    dir: &Path,
+) -> std::io::Result<Arc<dyn ObjectStore>> {
+    std::fs::create_dir_all(dir)?;
+    let cache = slatedb::cached_object_store::CachedObjectStore::builder(dir, store)
+        .with_max_cache_size_bytes(Some(DISK_BYTES))
+        .with_part_size_bytes(PART_BYTES)
+        .with_max_open_file_handles(OPEN_FILES_MAX);
+    Ok(cache.build().await.map_err(std::io::Error::other)?)
+}
+
+/// SlateDB's block cache, backed by `quick_cache`, which the broker already depends on.
+struct BlockCache(Cache<CachedKey, CachedEntry, BySize>);
+
+#[derive(Clone)]
+struct BySize;
+
+impl Weighter<CachedKey, CachedEntry> for BySize {
+    fn weight(&self, _: &CachedKey, entry: &CachedEntry) -> u64 {
+        entry.size() as u64 + ENTRY_BYTES
+    }
+}
+
+impl BlockCache {
+    fn new() -> Self {
+        let options = OptionsBuilder::new()
+            // An entry must fit into one shard, and the index of a table takes megabytes.
+            .shards(2)
+            .estimated_items_capacity(16 << 10)
+            .weight_capacity(BLOCKS_BYTES)
+            .build()
+            .expect("both capacities are set");
+        let hasher = DefaultHashBuilder::default();
+        Self(Cache::with_options(options, BySize, hasher, DefaultLifecycle::default()))
+    }
+}
+
+#[async_trait]
+impl DbCache for BlockCache {
+    async fn get_block(&self, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
+        Ok(self.0.get(key))
+    }
+
+    async fn get_index(&self, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
+        Ok(self.0.get(key))
+    }
+
+    async fn get_filter(&self, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
+        Ok(self.0.get(key))
+    }
+
+    async fn get_stats(&self, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
+        Ok(self.0.get(key))
+    }
+
+    async fn insert(&self, key: CachedKey, value: CachedEntry) {
+        self.0.insert(key, value);
+    }
+
+    async fn remove(&self, key: &CachedKey) {
+        self.0.remove(key);
+    }
+
+    fn entry_count(&self) -> u64 {
+        self.0.len() as u64
+    }
+}
