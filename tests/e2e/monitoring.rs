@@ -61,6 +61,7 @@ async fn the_exposed_metrics_are_those_of_the_catalog() {
         "logmill_connections_refused_total",
         "logmill_skipped_copies_total",
         // Only in a cluster.
+        "logmill_forwarded_requests_total",
         "logmill_store_requests_total",
         "logmill_store_bytes_total",
     ];
