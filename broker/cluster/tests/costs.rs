@@ -1,6 +1,7 @@
 //! The requests and bytes that a log costs. Run with `--nocapture` to see the counts.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logmill_cluster::Sizes;
@@ -123,6 +124,27 @@ async fn a_small_topic_is_compacted_by_key_within_minutes() {
         check(&shard).await;
     }
     check(&store.open(false).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tombstone_expires_only_with_the_values_before_it() {
+    let one = |key: u8, value: Option<Vec<u8>>| {
+        let (key, value) = (Some(vec![key].into()), value.map(Into::into));
+        RecordBatch::from_records(&[Record { key, value, ..Record::default() }]).unwrap()
+    };
+    for (is_compacted_later, expected) in [(false, &[2][..]), (true, &[0, 1, 2])] {
+        let mut shard = CountedStore::new().open(false).await;
+        shard.host.keeps_all.store(is_compacted_later, Ordering::Relaxed);
+        shard.commit(COMPACTED, one(1, Some(vec![7]))).await;
+        shard.host.keeps_all.store(false, Ordering::Relaxed);
+        shard.commit(COMPACTED, one(1, None)).await;
+        shard.commit(COMPACTED, one(2, Some(vec![7; 100 << 10]))).await;
+        shard.host.elapsed_ms.store(48 * 3600 * 1000, Ordering::Relaxed);
+        skip(CLEANUP / 2).await;
+        let kept = shard.consume(&[COMPACTED], 1 << 20).await;
+        let offsets: Vec<u64> = kept.iter().map(|stored| stored.envelope.base_offset.0).collect();
+        assert_eq!(offsets, expected);
+    }
 }
 
 /// Submits 1 KB at an interval for a minute, without waiting for the acks.

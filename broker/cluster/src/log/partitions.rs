@@ -207,6 +207,12 @@ impl Partitions {
         self.with(id, serves).unwrap_or(false)
     }
 
+    /// Whether a slice has all batches of a partition.
+    pub(crate) fn is_only_in(&self, slice: Slice, id: PartitionId) -> bool {
+        self.with(id, |partition| partition.chunks.iter().all(|chunk| chunk.slice == slice))
+            .unwrap_or(false)
+    }
+
     /// Live bytes in a slice.
     pub(crate) fn live_bytes(&self, slice: Slice) -> u64 {
         self.state.read().live_bytes.get(&slice).copied().unwrap_or_default()

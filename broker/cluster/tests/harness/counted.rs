@@ -1,7 +1,7 @@
 //! Logs on an in-memory store whose requests are counted. For tests on one thread with a paused clock.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -116,9 +116,13 @@ impl Recorder for CountedStore {
 
 /// Stands in for the engine.
 #[derive(Default)]
-struct Host {
+pub(crate) struct Host {
     log: OnceLock<Arc<dyn Log>>,
     checkpointed: AtomicU64,
+    /// Whether [`COMPACTED`] is still an ordinary partition.
+    pub(crate) keeps_all: AtomicBool,
+    /// Moves the clock forward.
+    pub(crate) elapsed_ms: AtomicU64,
 }
 
 impl LogHost for Host {
@@ -136,11 +140,12 @@ impl LogHost for Host {
     }
 
     fn confirmed_now(&self) -> Timestamp {
-        Timestamp(1000)
+        Timestamp(1000 + self.elapsed_ms.load(Ordering::Relaxed))
     }
 
     fn compacted(&self) -> Box<dyn Fn(PartitionId) -> bool> {
-        Box::new(|partition| partition == COMPACTED)
+        let keeps_all = self.keeps_all.load(Ordering::Relaxed);
+        Box::new(move |partition| partition == COMPACTED && !keeps_all)
     }
 
     fn state_since(&self) -> StateHistory {
@@ -155,6 +160,7 @@ impl LogHost for Host {
 /// An open log with running maintenance.
 pub(crate) struct Shard {
     pub(crate) log: Arc<dyn Log>,
+    pub(crate) host: Arc<Host>,
     writer: Box<dyn LogWriter>,
     csn: Csn,
     ends: Ends,
@@ -167,11 +173,11 @@ impl Shard {
         let store = SlateStore::new(Arc::clone(bucket), shard, ownership).with_sizes(sizes);
         let opened = store.open(ExpectedState::default(), Arc::new(|_| {})).await.unwrap();
         let OpenLog { log, writer, maintenance, recovered } = opened;
-        let host = Host { log: Arc::clone(&log).into(), ..Host::default() };
+        let host = Arc::new(Host { log: Arc::clone(&log).into(), ..Host::default() });
         let stop = CancellationToken::new();
-        tokio::spawn(maintenance.attach(Arc::new(host))(stop.clone()));
+        tokio::spawn(maintenance.attach(Arc::clone(&host) as _)(stop.clone()));
         let ends = log.partitions().into_iter().map(|(id, ends)| (id, ends.end)).collect();
-        Self { log, writer, csn: recovered.last_csn, ends, _maintenance: stop.drop_guard() }
+        Self { log, host, writer, csn: recovered.last_csn, ends, _maintenance: stop.drop_guard() }
     }
 
     /// Submits an entry with one batch.

@@ -32,7 +32,8 @@ impl CompactionFilterSupplier for KeepLive {
             checkpointed: checkpointed(&shared),
             shared,
             keys: self.0.keys(),
-            from_first: context.is_dest_last_run,
+            is_last_run: context.is_dest_last_run,
+            partition: None,
         });
         Ok(Box::new(Live(state)))
     }
@@ -47,13 +48,16 @@ struct FilterState {
     /// Later entries may not be readable yet.
     newest: Csn,
     checkpointed: Csn,
-    from_first: bool,
+    /// Whether the compaction includes the oldest tables of its slice.
+    is_last_run: bool,
+    /// The partition of the latest row, with the result of [`Self::includes_oldest`].
+    partition: Option<(PartitionId, bool)>,
 }
 
 #[async_trait]
 impl CompactionFilter for Live {
     async fn filter(&mut self, row: &RowEntry) -> Result<Decision, CompactionFilterError> {
-        let (Some(state), ValueDeletable::Value(value)) = (&self.0, &row.value) else {
+        let (Some(state), ValueDeletable::Value(value)) = (&mut self.0, &row.value) else {
             return Ok(Decision::Keep);
         };
         match Slice::from_key(&row.key) {
@@ -76,8 +80,19 @@ impl FilterState {
         }
     }
 
+    /// Whether the compaction includes the oldest batches of a partition, so that removing a
+    /// tombstone cannot uncover an older value. Batches that were restored, or that precede the
+    /// change of a topic to compaction, are in other slices.
+    fn includes_oldest(&mut self, id: PartitionId) -> bool {
+        let known = self.partition.filter(|(known, _)| *known == id);
+        let (_, is_only_here) = *self.partition.insert(
+            known.unwrap_or_else(|| (id, self.shared.partitions.is_only_in(Slice::COMPACTED, id))),
+        );
+        self.is_last_run && is_only_here
+    }
+
     fn batch(
-        &self,
+        &mut self,
         slice: Slice,
         key: &[u8],
         value: &Bytes,
@@ -92,12 +107,12 @@ impl FilterState {
         if !self.shared.partitions.serves(slice, partition, last) {
             return Ok(Decision::Drop);
         }
-        let Some(keys) = self.keys.as_ref().filter(|_| slice == Slice::COMPACTED) else {
+        let Some(keys) = self.keys.clone().filter(|_| slice == Slice::COMPACTED) else {
             return Ok(Decision::Keep);
         };
         let stored = rows::decode_batch(partition, value).map_err(bad)?;
         let records = stored.envelope.records;
-        Ok(match keys.compact(stored, self.from_first) {
+        Ok(match keys.compact(stored, self.includes_oldest(partition)) {
             None => Decision::Drop,
             Some(kept) if kept.envelope.records == records => Decision::Keep,
             Some(kept) => Decision::Modify(ValueDeletable::Value(rows::encode_batch(&kept))),
