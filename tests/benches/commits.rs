@@ -1,6 +1,6 @@
 //! Commit latency and throughput on an object store with simulated write latency.
 //!
-//! `cargo bench -p logmill-benches --bench commits` prints, for each store latency, the commit
+//! `cargo bench -p logmill-benches --bench commits` prints, for each store latency and write interval, the commit
 //! latency at 2,000 records of 1 KB per second, and the peak throughput with batches of 64 records.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
@@ -69,7 +69,7 @@ impl Commits {
     }
 }
 
-async fn open(put: Duration) -> Commits {
+async fn open(put: Duration, write_interval: Duration) -> Commits {
     let slow = ThrottleConfig {
         wait_put_per_call: put,
         wait_get_per_call: put / 2,
@@ -78,7 +78,8 @@ async fn open(put: Duration) -> Commits {
     let store = Arc::new(ThrottledStore::new(InMemory::new(), slow));
     let bucket = Bucket::in_store(store, Path::default(), "memory:", false).await.unwrap();
     let alone = Arc::new(Ownership::alone("memory:"));
-    let store = SlateStore::new(Arc::new(bucket), ShardId(0), alone);
+    let store =
+        SlateStore::new(Arc::new(bucket.with_write_interval(write_interval)), ShardId(0), alone);
     let opened = store.open(ExpectedState::default(), Arc::new(|_| {})).await.unwrap();
     let OpenLog { writer, .. } = opened;
     Commits { writer, csn: Csn::ZERO, end: Offset::ZERO }
@@ -119,12 +120,13 @@ fn bytes_per_second(commits: &mut Commits) -> f64 {
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    eprintln!("a write takes | durable p50 | p99 | MB/s");
-    for ms in [0, 20, 50, 80] {
-        let put = Duration::from_millis(ms);
-        let mut commits = runtime.block_on(open(put));
-        let (p50, p99) = latency(&runtime, &mut commits);
-        let megabytes = bytes_per_second(&mut commits) / 1e6;
-        eprintln!("{put:?} | {p50:.1?} | {p99:.1?} | {megabytes:.0}");
+    eprintln!("write latency | write interval | durable p50 | p99 | MB/s");
+    for put in [0, 20, 50, 80].map(Duration::from_millis) {
+        for interval in [100, 0].map(Duration::from_millis) {
+            let mut commits = runtime.block_on(open(put, interval));
+            let (p50, p99) = latency(&runtime, &mut commits);
+            let megabytes = bytes_per_second(&mut commits) / 1e6;
+            eprintln!("{put:?} | {interval:?} | {p50:.1?} | {p99:.1?} | {megabytes:.0}");
+        }
     }
 }

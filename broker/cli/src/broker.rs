@@ -59,7 +59,9 @@ pub(crate) async fn start(
     logmill_server::create_data_directory(&data_dir)?;
     if let Some(store) = &settings.store {
         let restore_from = settings.restore_from.as_deref();
-        let cluster = Box::pin(cluster::join(store, &data_dir, restore_from, false)).await?;
+        let interval = settings.store_write_interval_ms.map(Duration::from_millis);
+        let cluster =
+            Box::pin(cluster::join(store, &data_dir, restore_from, false, interval)).await?;
         let options = options(&settings, cluster.store(ShardId::FIRST), missing_topics, hooks);
         return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }

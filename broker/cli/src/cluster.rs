@@ -20,6 +20,7 @@ pub(crate) async fn join(
     _data: &std::path::Path,
     _restore_from: Option<&std::path::Path>,
     _is_backup: bool,
+    _write_interval: Option<std::time::Duration>,
 ) -> Result<std::sync::Arc<dyn logmill_log::Cluster>> {
     anyhow::bail!(UNSUPPORTED)
 }

@@ -12,6 +12,7 @@
 //! | `shards/N/restoring` | present while a restore is in progress |
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -29,6 +30,7 @@ use crate::self_test;
 const CLUSTER: &str = "cluster.json";
 /// Version of the bucket layout.
 const FORMAT: u32 = 1;
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
 /// tools.
 const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
@@ -45,6 +47,7 @@ pub struct Bucket {
     url: String,
     cluster: ClusterId,
     is_local: bool,
+    write_interval: Duration,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -105,7 +108,17 @@ impl Bucket {
         let cluster = found.cluster.parse().map_err(|error| bad(format!("{CLUSTER}: {error}")))?;
         let cached_store = Arc::clone(&store);
         let caches = Arc::default();
-        Ok(Self { store, cached_store, caches, prefix, url: url.to_owned(), cluster, is_local })
+        // A directory does not bill requests.
+        let write_interval = if is_local { Duration::ZERO } else { WRITE_INTERVAL };
+        let url = url.to_owned();
+        Ok(Self { store, cached_store, caches, prefix, url, cluster, is_local, write_interval })
+    }
+
+    /// Sets the interval at which a busy log writes small commits. With zero, commits never wait.
+    /// The default is 100 ms, or zero if the store is a directory.
+    #[must_use]
+    pub fn with_write_interval(self, write_interval: Duration) -> Self {
+        Self { write_interval, ..self }
     }
 
     /// Caches the tables of all shards in `dir`, unless the store is itself a directory.
@@ -144,9 +157,8 @@ impl Bucket {
         &self.caches
     }
 
-    /// Whether the store is a directory.
-    pub(crate) fn is_local(&self) -> bool {
-        self.is_local
+    pub(crate) fn write_interval(&self) -> Duration {
+        self.write_interval
     }
 
     /// Whether the store supports compare-and-swap updates.

@@ -49,6 +49,7 @@ async fn open_with_retry(url: &str) -> Result<Bucket, Error> {
 
 /// Joins the cluster at `url`. If it has no log yet, restores `restore_from` (a backup or a stopped
 /// broker's directory); with `is_backup`, it must have none. Locks `data` until the process exits.
+/// For `write_interval`, see [`Bucket::with_write_interval`].
 ///
 /// # Errors
 /// If the store or the directory is unusable.
@@ -57,6 +58,7 @@ pub async fn join(
     data: &Path,
     restore_from: Option<&Path>,
     is_backup: bool,
+    write_interval: Option<Duration>,
 ) -> Result<Arc<dyn Cluster>, Error> {
     let failed = |cause: io::Error| Error::Data { path: data.display().to_string(), cause };
     let storage = DiskStorage::open(data).map_err(failed)?;
@@ -67,7 +69,10 @@ pub async fn join(
     if has_journal(&storage) {
         return Err(Error::OwnLog { path: data.display().to_string() });
     }
-    let bucket = open_with_retry(url).await?;
+    let mut bucket = open_with_retry(url).await?;
+    if let Some(interval) = write_interval {
+        bucket = bucket.with_write_interval(interval);
+    }
     let cluster = bucket.cluster().to_string();
     let path = data.join(FILE);
     let known = match std::fs::read(&path) {

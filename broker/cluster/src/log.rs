@@ -23,7 +23,6 @@ pub use store::SlateStore;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
 use logmill_log::{Error, LogHost, Objects, Stats, StoredBatch, TimeCorrections};
 use logmill_model::{Csn, PartitionId};
@@ -54,18 +53,11 @@ pub struct Sizes {
     pub chunk_bytes: u64,
     /// Slice size: the unit in which the store deletes data.
     pub slice_bytes: u64,
-    /// The interval at which a busy log writes small commits. Ignored for a `file://` store.
-    pub write_interval: Duration,
 }
 
 impl Default for Sizes {
     fn default() -> Self {
-        Self {
-            tail_bytes: 64 << 20,
-            chunk_bytes: 4 << 20,
-            slice_bytes: 2 << 30,
-            write_interval: Duration::from_millis(100),
-        }
+        Self { tail_bytes: 64 << 20, chunk_bytes: 4 << 20, slice_bytes: 2 << 30 }
     }
 }
 

@@ -14,14 +14,9 @@ use object_store::path::Path;
 fn in_a_bucket(seed: u64) -> Subject {
     let store = FaultyStore::new(Arc::new(InMemory::new()), seed);
     let bucket = Bucket::in_store(Arc::clone(&store) as _, Path::default(), "memory:", false);
-    let bucket = Arc::new(wait(bucket).unwrap());
+    let bucket = Arc::new(wait(bucket).unwrap().with_write_interval(Duration::ZERO));
     let shard = SlateStore::new(bucket, ShardId(0), Arc::new(Ownership::alone("memory:")));
-    let small = Sizes {
-        tail_bytes: 4 << 10,
-        chunk_bytes: 2 << 10,
-        slice_bytes: 16 << 10,
-        write_interval: Duration::ZERO,
-    };
+    let small = Sizes { tail_bytes: 4 << 10, chunk_bytes: 2 << 10, slice_bytes: 16 << 10 };
     let opened = wait(shard.with_sizes(small).open(ExpectedState::default(), Arc::new(|_| {})));
     let OpenLog { log, writer, .. } = opened.unwrap();
     Subject::new(log, writer, Box::new(move |hold| store.hold(hold)))

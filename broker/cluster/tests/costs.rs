@@ -182,6 +182,16 @@ async fn frequent_small_commits_share_writes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn without_a_write_interval_each_commit_is_written_at_once() {
+    let store = CountedStore::new();
+    let _recorder = set_default_local_recorder(&store);
+    let bucket = store.connect(false).await.with_write_interval(Duration::ZERO);
+    let mut shard = Shard::open(&Arc::new(bucket), ShardId(0), Sizes::default()).await;
+    produce_for_a_minute(&mut shard, Duration::from_millis(50)).await;
+    assert!(store.count("requests put wal") >= 1100);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_waits_for_each_ack_is_rarely_delayed() {
     let store = CountedStore::new();
     let _recorder = set_default_local_recorder(&store);

@@ -30,15 +30,10 @@ impl Owner {
     fn open(objects: &Arc<dyn ObjectStore>, seed: u64) -> Result<Self, Error> {
         let store = FaultyStore::new(Arc::clone(objects), seed);
         let bucket = Bucket::in_store(Arc::clone(&store) as _, Path::default(), "memory:", false);
-        let bucket = Arc::new(wait(bucket).unwrap());
+        let bucket = Arc::new(wait(bucket).unwrap().with_write_interval(Duration::ZERO));
         store.set(Faults { lost: 50, unanswered: 50 });
         let alone = Arc::new(Ownership::alone("memory:"));
-        let small = Sizes {
-            tail_bytes: 4 << 10,
-            chunk_bytes: 2 << 10,
-            slice_bytes: 16 << 10,
-            write_interval: Duration::ZERO,
-        };
+        let small = Sizes { tail_bytes: 4 << 10, chunk_bytes: 2 << 10, slice_bytes: 16 << 10 };
         let store = SlateStore::new(bucket, ShardId(0), alone).with_sizes(small);
         let opened = wait(store.open(ExpectedState::default(), Arc::new(|_| {})))?;
         let OpenLog { log, writer, recovered, .. } = opened;

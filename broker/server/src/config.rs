@@ -69,6 +69,10 @@ pub struct Config {
     /// The object store for a cluster's log: `s3://BUCKET/PREFIX`, the same with `gs` or `az`, or
     /// `file:///DIRECTORY`. If unset, the log is in the data directory.
     pub store: Option<String>,
+    /// How often a busy shard writes small commits to `store`, in milliseconds; at most 1000. A
+    /// shorter interval lowers the latency of commits, but the store bills more requests. With 0,
+    /// each write starts when the previous one ends. If unset, it is 100, or 0 for a `file://` store.
+    pub store_write_interval_ms: Option<u64>,
     /// A backup, or a stopped broker's data directory, that seeds `store` if it has no log yet.
     pub restore_from: Option<PathBuf>,
     /// Whether deploys and Kafka clients create missing topics. If false, a deploy with a missing
@@ -170,6 +174,7 @@ impl Config {
             otlp: None,
             egress_proxy: None,
             store: None,
+            store_write_interval_ms: None,
             restore_from: None,
             create_topics: true,
             tls_cert: None,
@@ -220,6 +225,18 @@ impl Config {
             return Ok(());
         }
         let text = "otlp must be the HTTP URL of a collector, such as http://127.0.0.1:4318";
+        Err(Error::Config(text.to_owned()))
+    }
+
+    fn check_store(&self) -> Result<(), Error> {
+        let text = match (&self.store, self.store_write_interval_ms) {
+            (Some(_), _) if self.advertise.is_none() && self.listen.ip().is_unspecified() => {
+                "a cluster broker that listens on all addresses must advertise a host; add --advertise HOST"
+            }
+            (None, Some(_)) => "store_write_interval_ms applies only to a cluster; also set store",
+            (_, Some(1001..)) => "store_write_interval_ms is too large; set it to 1000 or less",
+            _ => return Ok(()),
+        };
         Err(Error::Config(text.to_owned()))
     }
 
@@ -328,13 +345,7 @@ impl Settings {
         }
         config.check_otlp()?;
         config.proxy()?;
-        if config.store.is_some()
-            && config.advertise.is_none()
-            && config.listen.ip().is_unspecified()
-        {
-            let text = "a cluster broker that listens on all addresses must advertise a host; add --advertise HOST";
-            return Err(Error::Config(text.to_owned()));
-        }
+        config.check_store()?;
         let kafka = config.kafka.address().filter(|address| !address.ip().is_loopback());
         let public = Some(config.listen).filter(|address| !address.ip().is_loopback()).or(kafka);
         if let Some(public) = public {

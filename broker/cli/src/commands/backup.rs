@@ -49,7 +49,7 @@ impl Args {
             );
         }
         std::fs::create_dir(&data)?;
-        Box::pin(cluster::join(&store, &data, Some(&copy), true)).await?;
+        Box::pin(cluster::join(&store, &data, Some(&copy), true, None)).await?;
         let report = serde_json::json!({"store": store});
         session.output.show(&report, format_args!("uploaded the backup to {store}"))
     }

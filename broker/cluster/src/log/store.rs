@@ -242,10 +242,7 @@ impl SlateStore {
         let log = SlateLog(Arc::clone(&shared));
         let stats = watch::Sender::default();
         let maintenance = Box::new(SlateMaintenance { log: log.clone(), compactions, stats });
-        // A directory does not bill requests.
-        let interval =
-            if self.bucket.is_local() { Duration::ZERO } else { self.sizes.write_interval };
-        let pacer = Pacer::new(interval);
+        let pacer = Pacer::new(self.bucket.write_interval());
         let writer = WriteTask { shared, slice, on_fatal, pacer, writes: 0 }.start(last_csn);
         let cluster = self.bucket.cluster();
         let shard = self.shard;

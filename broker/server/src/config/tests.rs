@@ -133,6 +133,12 @@ fn a_bad_setting_is_reported_with_its_source() {
             &["create_topics", "LOGMILL_CREATE_TOPICS"],
         ),
         ("data = \"d\"\nconnections_max = 0", &[], &["connections_max"]),
+        ("data = \"d\"\nstore_write_interval_ms = 0", &[], &["only to a cluster"]),
+        (
+            "data = \"d\"\nstore = \"s3://b\"\nstore_write_interval_ms = 1001",
+            &[],
+            &["store_write_interval_ms", "1000 or less"],
+        ),
         (
             "data = \"d\"\njournal_file_bytes = \"1000KiB\"",
             &[],

@@ -60,6 +60,10 @@ pub(super) struct Flags {
     /// file:///DIRECTORY
     #[arg(long, value_name = "URL")]
     store: Option<String>,
+    /// How often a busy shard writes small commits to --store, in milliseconds; less lowers the
+    /// latency and costs more requests [default: 100, or 0 for file://]
+    #[arg(long, value_name = "N")]
+    store_write_interval_ms: Option<u64>,
     /// Backup, or data directory of a stopped broker, to restore into an empty --store
     #[arg(long, value_name = "DIR")]
     restore_from: Option<PathBuf>,
