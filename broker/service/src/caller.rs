@@ -325,6 +325,17 @@ impl Context {
         self.engine().confirm().await.and(result).map_err(|error| self.fault(error))
     }
 
+    /// Like [`confirmed`](Self::confirmed), for an operation that is not safe to retry. If it may have
+    /// committed before the shard was lost, the fault must not claim that it had no effect.
+    async fn confirmed_write<T>(&self, result: Result<T, Error>) -> Result<T> {
+        let may_have_committed = !result.as_ref().is_err_and(Error::has_no_side_effects);
+        match self.engine().confirm().await {
+            Err(Error::ShuttingDown) if may_have_committed => Err(Error::Unknown),
+            confirmed => confirmed.and(result),
+        }
+        .map_err(|error| self.fault(error))
+    }
+
     /// Awaits a long poll, unless the shard stops or the token is revoked first.
     pub(crate) async fn interruptible<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         tokio::select! {
@@ -393,9 +404,13 @@ impl Context {
             if is_throttled {
                 self.ready_to_write().await?;
             }
+            let effect = operation.effect();
             let result = operation.run(&self).await;
-            let result =
-                if O::SCOPE == Scope::Broker { Ok(result?) } else { self.confirmed(result).await };
+            let result = match effect {
+                _ if O::SCOPE == Scope::Broker => Ok(result?),
+                Effect::Read | Effect::Idempotent => self.confirmed(result).await,
+                Effect::Write | Effect::Admin => self.confirmed_write(result).await,
+            };
             // The token may have been revoked while the records were read.
             let result = if O::RETURNS_RECORDS { self.verify().and(result) } else { result };
             // The engine denies the settings that a request resolves to.

@@ -105,3 +105,22 @@ async fn a_former_owner_serves_no_reads() {
     assert_eq!(fixture.reads().await, [Some(code); 4]);
     assert_eq!(fixture.reader.offset(0, StartPosition::Latest).await.unwrap_err().code, code);
 }
+
+#[tokio::test]
+async fn a_former_owner_does_not_invite_the_retry_of_a_change_that_it_may_have_committed() {
+    let fixture = Fixture::start().await;
+    fixture.store.log.fence();
+    let create = |topic| {
+        let policy = TopicPolicy::default();
+        fixture.operator.call(ops::TopicCreate {
+            topic,
+            partitions: 1,
+            policy,
+            shard: None,
+            owner: None,
+        })
+    };
+    assert_eq!(create("new".parse().unwrap()).await.unwrap_err().code, ErrorCode::Unknown);
+    // This one exists, so nothing was committed.
+    assert_eq!(create(topic()).await.unwrap_err().code, ErrorCode::ShuttingDown);
+}
