@@ -90,6 +90,12 @@ async fn ensure_registered(
                 stream.writer.finish();
                 stream = open(stream.connection, sender.open.clone()).await?.0;
             }
+            // The shard is failing over. A second registration only abandons the first.
+            Err(error)
+                if error.is_connection_error() || error.code() == Some(ErrorCode::Unknown) =>
+            {
+                return Err(error);
+            }
             Err(error @ Error::Rejected { .. }) => shared.queue().fail_unsent(&error),
             Err(error) => return Err(error),
         }

@@ -149,3 +149,28 @@ async fn records_fail_if_registration_is_rejected_and_later_ones_try_again() {
     ack(&mut stream, &append, 5, false).await;
     assert_eq!(soon(taken.wait()).await.unwrap().offset, Offset(5));
 }
+
+#[tokio::test]
+async fn a_registration_that_a_failover_interrupts_is_repeated() {
+    for code in [ErrorCode::ShuttingDown, ErrorCode::Unknown] {
+        let broker = FakeBroker::start();
+        let (client, peer) = broker.connect().await;
+        let opened = client.producer("t".parse().unwrap());
+        let serve = async |peer: &Peer| {
+            let mut stream = peer.stream().await;
+            stream.reply(&logmill_wire::ProduceOpened { partitions: 1 }).await;
+            stream
+        };
+        let (producer, _first) = soon(async { tokio::join!(opened, serve(&peer)) }).await;
+        let producer = producer.unwrap();
+        let sent = soon(producer.send(record("x"))).await.unwrap();
+        let mut control = peer.stream().await;
+        control.reject(Fault::new(code, "the shard has moved")).await;
+        let _second = serve(&peer).await;
+        peer.stream().await.register(IDENTITY).await;
+        let mut stream = peer.producer(1).await;
+        let append = stream.appended().await;
+        ack(&mut stream, &append, 5, false).await;
+        assert_eq!(soon(sent.wait()).await.unwrap().offset, Offset(5));
+    }
+}
