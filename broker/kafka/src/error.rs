@@ -106,6 +106,15 @@ pub fn topic_error_code(code: ErrorCode) -> i16 {
     }
 }
 
+/// Maps a fault to the Kafka error code for a fetch or an offset lookup. During a failover, consumers
+/// must refresh their metadata; they would pass a timeout on to the application.
+pub(crate) fn read_code(fault: Fault) -> i16 {
+    let is_failover =
+        matches!(fault.code, ErrorCode::ShuttingDown | ErrorCode::Unavailable | ErrorCode::Unknown);
+    let code = code(fault);
+    if is_failover { NOT_LEADER_OR_FOLLOWER } else { code }
+}
+
 /// Maps a fault to the Kafka error code for a group coordinator request.
 pub(crate) fn group_code(fault: Fault) -> i16 {
     match code(fault) {
@@ -150,5 +159,16 @@ pub(crate) fn batch_code(error: &BadBatch) -> i16 {
             MESSAGE_TOO_LARGE
         }
         BadBatch::Invalid(_) => INVALID_RECORD,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_consumer_is_sent_to_the_next_leader_during_a_failover() {
+        assert_eq!(read_code(Fault::shutting_down()), NOT_LEADER_OR_FOLLOWER);
+        assert_eq!(read_code(Fault::new(ErrorCode::Corrupt, "")), STORAGE_ERROR);
     }
 }

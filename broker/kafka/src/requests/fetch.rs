@@ -96,7 +96,7 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
 }
 
 fn reader(caller: &Caller, name: &str) -> Result<TopicReader, i16> {
-    caller.reader(&name.parse().map_err(|_| error::INVALID_TOPIC)?).map_err(error::code)
+    caller.reader(&name.parse().map_err(|_| error::INVALID_TOPIC)?).map_err(error::read_code)
 }
 
 /// The requested offset and the end of each partition.
@@ -169,7 +169,7 @@ async fn read(
                 records: Some(bytes.freeze()),
             }
         }
-        Err(error) => partition_error(partition, error::code(error)),
+        Err(error) => partition_error(partition, error::read_code(error)),
     }
 }
 
@@ -221,13 +221,13 @@ async fn find_offset(reader: &TopicReader, partition: i32, time: i64) -> Result<
         },
     };
     let offset = reader.offset(index(partition), position).await;
-    let offset = offset.map_err(error::code)?;
+    let offset = offset.map_err(error::read_code)?;
     if time == NEWEST {
         return Ok(signed(offset.0) - 1);
     }
     if time >= 0 {
         let end = reader.offset(index(partition), StartPosition::Latest).await;
-        if offset == end.map_err(error::code)? {
+        if offset == end.map_err(error::read_code)? {
             return Ok(-1);
         }
     }
