@@ -205,6 +205,8 @@ async fn check_console_session(brokers @ [_, issuer, _]: [&Broker; 3]) {
         assert_eq!(page.status, 200, "{page:?}");
         assert!(["t0", "t1"].iter().all(|topic| page.body.contains(&format!("/topics/{topic}"))));
     }
+    let overview = http(issuer, "GET /", &[("host", &host), ("cookie", &cookie)], b"").await;
+    assert!(overview.body.contains("Log, in the cluster"), "{overview:?}");
 }
 
 async fn check_kafka([first, owner, standby]: [&Broker; 3]) {

@@ -78,7 +78,7 @@ impl Disk {
     fn new(status: &BrokerStatus, history: &History) -> Self {
         let used = status.disk.used_bytes;
         let free = status.disk_free_bytes;
-        if used + free == 0 {
+        if !status.is_on_disk() {
             let value = text::bytes(&status.journal_bytes);
             return Self { title: "Log, in the cluster's store".into(), value, width: 0.0 };
         }

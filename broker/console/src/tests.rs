@@ -90,7 +90,7 @@ fn respond(request: &Request) -> Value {
             "status",
             json!({
                 "version": "1", "cluster": "c", "epoch": 1, "uptime_ms": 5000, "journal_bytes": 7, "disk_free_bytes": 100,
-                "disk": {"used_bytes": 50}, "disk_level": "full", "durable_csn": 9, "open_dead_letters": 1,
+                "disk": {"used_bytes": 50, "reserved_bytes": 10}, "disk_level": "full", "durable_csn": 9, "open_dead_letters": 1,
                 "topics": [topic("in")], "deployments": [deployment()],
             }),
         ),

@@ -57,8 +57,7 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
 fn disk(status: &BrokerStatus) -> String {
     let DiskUsage { used_bytes, preallocated_bytes, cleanable_bytes, reserved_bytes } = status.disk;
     let records = status.journal_bytes;
-    // Only a cluster has no disk reserve.
-    if reserved_bytes == 0 {
+    if !status.is_on_disk() {
         return format!("log {}, in the cluster's object store", format_bytes(records));
     }
     let rest = used_bytes.saturating_sub(records + preallocated_bytes);

@@ -123,14 +123,15 @@ impl View {
         ]);
         let [head, problems_area, deployments, foot] = areas.areas(frame.area());
         let status = &self.status;
+        let free = status.is_on_disk().then(|| format_bytes(status.disk_free_bytes));
         let head_text = format!(
-            "logmill {}, up {}\nproduced {:.0}/s   handled {:.0}/s   log {}   disk free {}",
+            "logmill {}, up {}\nproduced {:.0}/s   handled {:.0}/s   log {}{}",
             status.version,
             format_duration(status.uptime_ms),
             self.produced_per_s,
             self.handled_per_s.values().sum::<f64>(),
             format_bytes(status.journal_bytes),
-            format_bytes(status.disk_free_bytes),
+            free.map(|free| format!("   disk free {free}")).unwrap_or_default(),
         );
         frame.render_widget(Paragraph::new(head_text), head);
         let problems: Vec<Line<'_>> = match problems.is_empty() {

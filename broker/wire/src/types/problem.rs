@@ -71,6 +71,13 @@ impl Problem {
 }
 
 impl BrokerStatus {
+    /// Whether the log is on the broker's disk. Otherwise it is in a cluster's object store, whose
+    /// free space is unknown.
+    #[must_use]
+    pub fn is_on_disk(&self) -> bool {
+        self.disk.reserved_bytes > 0
+    }
+
     /// The problems that need attention, most urgent first.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
