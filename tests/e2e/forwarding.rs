@@ -116,6 +116,11 @@ async fn check_bodies([first, owner, standby]: [&Broker; 3]) {
         let (_, response) = send_raw(first, &truncated, true).await;
         assert!(!response.contains(" 200 "), "{response}");
     }
+    let (_, response) = send_raw(first, &format!("{chunked}zz\r\n"), false).await;
+    assert!(
+        response.contains(" 400 ") && response.contains("incomplete request body"),
+        "{response}"
+    );
     let (_, response) = send_raw(first, &format!("{chunked}1\r\nc\r\n0\r\n\r\n"), false).await;
     assert!(response.contains(r#""offset":2"#), "{response}");
     assert_eq!(owner.values("bodies").await[2..], ["abc"]);

@@ -69,8 +69,7 @@ async fn collect(
             () = permit.evicted() => return Err(slow()),
         };
         let Some(frame) = frame else { break };
-        let frame =
-            frame.map_err(|error| Failure::bad(format!("incomplete request body: {error}")))?;
+        let frame = frame.map_err(|error| incomplete(&error))?;
         // Ignore trailers.
         let Ok(data) = frame.into_data() else { continue };
         bytes += data.len();
@@ -126,6 +125,11 @@ impl AsRef<[u8]> for ChargedBody {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
+}
+
+/// The fault for a body that is truncated or has invalid chunks.
+pub(super) fn incomplete(error: &axum::Error) -> Fault {
+    Fault::bad_request(format!("incomplete request body: {error}"))
 }
 
 fn too_large(max: usize) -> Failure {

@@ -3,6 +3,7 @@
 //! The request and its response pass through a [`Tunnel`] unchanged, as HTTP/1.1, so the owner verifies tokens
 //! and signatures itself. Bodies are streamed, and their framing reveals a truncation.
 
+use std::error::Error as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -26,7 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Visitor;
 use crate::connections::{Connection, Slot, serve_requests};
-use crate::{Endpoint, Failure, console, limits};
+use crate::{Endpoint, Failure, body, console, limits};
 
 /// The interim response by which the owner reports that it has authenticated the client. The client's
 /// connection then gets a slot, so that it is not evicted during a long poll.
@@ -67,7 +68,7 @@ fn resource(path: &str) -> Option<Resource> {
 /// Sends a request through a tunnel, and returns the owner's response.
 ///
 /// # Errors
-/// Unknown, if the response does not arrive.
+/// Bad request, if the client's body is incomplete; unknown, if the response does not arrive.
 pub(super) async fn forward(
     visitor: &Visitor,
     tunnel: Tunnel,
@@ -82,7 +83,13 @@ pub(super) async fn forward(
             let _ = client.admit();
         }
     });
-    let failed = |error: hyper::Error| unknown_outcome(&error);
+    let failed = |error: hyper::Error| {
+        // Only the body of the request has errors of this type.
+        match error.source().and_then(|cause| cause.downcast_ref()) {
+            Some(cause) => body::incomplete(cause),
+            None => unknown_outcome(&error),
+        }
+    };
     let mut http = http1::Builder::new();
     http.max_buf_size(limits::HTTP_BUFFER_BYTES);
     let (mut sender, connection) =
