@@ -37,6 +37,8 @@ pub use placement::Resource;
 
 /// The wait before another attempt to reach a shard's owner.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Shorter failures of a link are not logged: after a restart, others accept it with the next heartbeat.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 /// A request needs this many hops at most while all brokers agree on its shard: to any owner, to the owner
 /// of the first shard, which knows all names, and to its own.
 const DIRECT_HOPS_MAX: u8 = 3;
@@ -178,8 +180,8 @@ impl Service {
         protocol: Protocol,
         purpose: Purpose,
     ) -> Result<Reached> {
-        let deadline = Instant::now() + limits::OWNER_WAIT;
-        let mut is_reported = false;
+        let start = Instant::now();
+        let deadline = start + limits::OWNER_WAIT;
         loop {
             let shard = self.shard_for(resource);
             if let Some(local) = self.shard(shard) {
@@ -202,7 +204,7 @@ impl Service {
                 }
                 Err(Declined::Fault(fault)) => fault,
                 Err(Declined::Unreachable(owner, error)) => {
-                    if !std::mem::replace(&mut is_reported, true) {
+                    if start.elapsed() >= UNREACHABLE_AFTER {
                         self.report_unreachable(&owner, &error);
                     }
                     let text = format!(
