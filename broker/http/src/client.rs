@@ -92,7 +92,7 @@ impl Visitor {
     }
 
     /// Finds the broker that serves a resource.
-    pub(crate) async fn route(&self, resource: &Resource) -> Result<Route, Fault> {
-        self.peer.service.route(resource, Protocol::Http, self.connection.origin).await
+    pub(crate) async fn locate(&self, resource: &Resource) -> Result<Route, Fault> {
+        self.peer.service.locate(resource, Protocol::Http, self.connection.origin).await
     }
 }

@@ -43,7 +43,7 @@ pub(super) async fn route(
     let resource = resource(request.uri().path())
         .or_else(|| console::session_broker(endpoint.started(), request.headers()))
         .unwrap_or(Resource::Any);
-    let response = match visitor.route(&resource).await {
+    let response = match visitor.locate(&resource).await {
         Ok(Route::Local(_)) => return next.run(request).await,
         Ok(Route::Remote(tunnel)) => forward(&visitor, tunnel, request).await,
         Err(fault) => Err(fault),

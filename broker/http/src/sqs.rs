@@ -115,7 +115,7 @@ async fn handle(
     request: Request,
 ) -> Result<Handled, SqsFailure> {
     // Only a broker with a shard has the tokens, so another one must not read the body.
-    let shard = match visitor.route(&Resource::Any).await? {
+    let shard = match visitor.locate(&Resource::Any).await? {
         Route::Local(shard) => shard,
         Route::Remote(tunnel) => return Handled::forward(visitor, tunnel, request).await,
     };
@@ -139,7 +139,7 @@ async fn handle(
     };
     if visitor.peer.service.is_clustered()
         && let Some(resource) = Api::resource(operation, &body)
-        && let Route::Remote(tunnel) = visitor.route(&resource).await?
+        && let Route::Remote(tunnel) = visitor.locate(&resource).await?
     {
         return Handled::forward(visitor, tunnel, Request::from_parts(head, Body::from(body)))
             .await;

@@ -196,7 +196,7 @@ async fn route(
     if !origin.is_tls && !origin.is_loopback {
         return Err(Closed::TlsRequired);
     }
-    let route = visitor.step(service.route(&Resource::Any, Protocol::Kafka, origin)).await?;
+    let route = visitor.step(service.locate(&Resource::Any, Protocol::Kafka, origin)).await?;
     let mut owner = match route.map_err(Closed::Fault)? {
         Route::Local(shard) => {
             let session = Session::new(service.peer(Protocol::Kafka, visitor.peer), shard, address);

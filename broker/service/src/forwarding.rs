@@ -150,7 +150,7 @@ impl Service {
     ///
     /// # Errors
     /// Not owner, shutting down. The request has not been sent to any broker.
-    pub async fn route(
+    pub async fn locate(
         &self,
         resource: &Resource,
         protocol: Protocol,
