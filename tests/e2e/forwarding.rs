@@ -268,6 +268,24 @@ async fn the_owner_verifies_signatures_and_the_transport_of_the_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_without_a_shard_applies_its_own_console_mode() {
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
+    cluster.brokers[&0].run("topic create t").await.ok();
+    cluster.add(1, &DataDir::new(), &["--console", "read-only"]).await;
+    cluster.add(2, &DataDir::new(), &["--console", "off"]).await;
+    let bearer = format!("Bearer {}", cluster.brokers[&0].token());
+    let headers =
+        [("authorization", bearer.as_str()), ("content-type", "application/x-www-form-urlencoded")];
+    let produce = async |number| {
+        http(&cluster.brokers[&number], "POST /topics/t", &headers, b"key=&value=1").await
+    };
+    produce(1).await.rejected(403, "read-only");
+    produce(2).await.rejected(404, "path not found");
+    assert_eq!(produce(0).await.status, 303);
+    assert_eq!(cluster.brokers[&0].values("t").await, ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_waits_for_a_failover_unless_the_failed_owner_had_accepted_it() {
     let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
     cluster.brokers[&0].run("topic create t").await.ok();

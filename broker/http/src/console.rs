@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
-    X_FRAME_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, HeaderValue, REFERRER_POLICY,
+    X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
@@ -24,9 +24,14 @@ use axum::{Extension, Router};
 use logmill_model::named_enum;
 
 use super::{Endpoint, no_such_path};
-use crate::limits;
+use crate::client::Visitor;
+use crate::{forwarding, limits};
 
 pub(super) use session::session_broker;
+
+/// The request header that restricts the console to reading. It can only take access away, so it need not
+/// come from a broker.
+const READ_ONLY: HeaderName = HeaderName::from_static("logmill-console-read-only");
 
 /// The content security policy: scripts, styles and requests are restricted to the broker's origin.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
@@ -56,18 +61,27 @@ pub(super) fn routes(endpoint: &Arc<Endpoint>) -> Router {
         .layer(Extension(Arc::clone(endpoint)));
     let all = pages.merge(sign_in).route_layer(from_fn(disable_caching));
     let all = all.merge(logmill_console::assets()).route_layer(from_fn(add_security_headers));
-    all.route_layer(from_fn_with_state(Arc::clone(endpoint), check_mode))
+    all.route_layer(from_fn_with_state(Arc::clone(endpoint), forwarding::route))
+        .route_layer(from_fn_with_state(Arc::clone(endpoint), apply_mode))
 }
 
-async fn check_mode(
+/// Applies this broker's mode before a request is served or forwarded, so that the strictest mode on
+/// its path counts. Remote users have read-only access unless the operator sets a mode.
+async fn apply_mode(
     State(endpoint): State<Arc<Endpoint>>,
-    request: Request,
+    Extension(visitor): Extension<Visitor>,
+    mut request: Request,
     next: Next,
 ) -> Response {
-    match endpoint.started().console {
-        Some(ConsoleMode::Off) => no_such_path().into_response(),
-        _ => next.run(request).await,
+    let default = if visitor.is_local() { ConsoleMode::Full } else { ConsoleMode::ReadOnly };
+    match endpoint.started().console.unwrap_or(default) {
+        ConsoleMode::Off => return no_such_path().into_response(),
+        ConsoleMode::ReadOnly => {
+            request.headers_mut().insert(READ_ONLY, HeaderValue::from_static("true"));
+        }
+        ConsoleMode::Full => {}
     }
+    next.run(request).await
 }
 
 /// Disables caching, so that no page content remains after sign-out.

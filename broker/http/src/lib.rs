@@ -208,9 +208,10 @@ fn guarded(endpoint: &Arc<Endpoint>) -> Router {
         .into_router()
         .merge(queues::routes().into_router())
         .merge(state::routes().into_router())
-        .merge(console::routes(endpoint))
         .route_layer(from_fn_with_state(Arc::clone(endpoint), forwarding::route))
-        // These name their queue in the body.
+        // These forward their requests themselves: the console after it has applied its mode, and SQS
+        // after it has found the queue in the body.
+        .merge(console::routes(endpoint))
         .merge(sqs::routes());
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))
 }

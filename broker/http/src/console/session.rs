@@ -19,9 +19,10 @@ use logmill_service::{Resource, SecretsKey, clock};
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use serde::Deserialize;
 
+use super::READ_ONLY;
 use super::broker::ConsoleBroker;
 use crate::client::Visitor;
-use crate::{ConsoleMode, Endpoint, Failure, Started};
+use crate::{Endpoint, Failure, Started};
 
 const PURPOSE: &str = "console session";
 /// The session lifetime: one day.
@@ -58,7 +59,7 @@ pub(super) async fn require(
     };
     let person = Person {
         name: client.principal().name().to_owned(),
-        is_read_only: is_read_only(started, &visitor),
+        is_read_only: headers.contains_key(READ_ONLY),
         has_session: token.is_some(),
         is_administrator: client.principal().is_administrator(),
         notice: Notice::from_headers(headers),
@@ -72,14 +73,6 @@ pub(super) async fn require(
         response.headers_mut().append(SET_COOKIE, HeaderValue::from_static(Notice::SHOWN));
     }
     response
-}
-
-/// Remote users have read-only access unless the operator sets a console mode.
-fn is_read_only(started: &Started, visitor: &Visitor) -> bool {
-    match started.console {
-        Some(mode) => mode == ConsoleMode::ReadOnly,
-        None => !visitor.is_local(),
-    }
 }
 
 #[derive(Deserialize)]
