@@ -43,7 +43,12 @@ impl Failure {
 }
 
 impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
+    fn from(mut fault: Fault) -> Self {
+        // Requests are forwarded to their shard, so this one was overtaken by a move.
+        if fault.code == ErrorCode::OtherShard {
+            fault =
+                Fault::new(ErrorCode::NotOwner, "the topic is moving to another shard; try again");
+        }
         let status = status_for(fault.code);
         let header = match status {
             StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, "Bearer")),

@@ -111,7 +111,7 @@ pub enum Rejection {
     #[error("partition {0} does not exist")]
     NoSuchPartition(PartitionId),
     /// The partition's topic is moving to another shard.
-    #[error("the topic of partition {0} is moving to another shard; produce to that shard")]
+    #[error("the topic is moving to another shard; try again in a few seconds")]
     Moving(PartitionId),
     /// A partition does not end at the expected offset.
     #[error("partition {partition} ends at {end}, not at the expected offset")]
