@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use logmill_model::{DeploymentName, Right, Timestamp};
 use logmill_service::{Caller, ErrorCode, Queue as Handle, Resource};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use crate::attempts::Attempts;
 use crate::requests::moves::Moves;
-use crate::requests::{moves, queues, receive, send, settle, tags};
+use crate::requests::{Addressed, moves, queues, receive, send, settle, tags};
 use crate::settings::{ACCOUNT, Queue, parse_queue_name};
 use crate::{Error, Kind};
 
@@ -37,16 +37,6 @@ pub struct Api {
     attempts: parking_lot::Mutex<Attempts>,
     /// Locked while a queue is changed, since that replaces all its attributes.
     changes: Mutex<()>,
-}
-
-/// The fields by which requests name their queue.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Addressed {
-    queue_url: String,
-    queue_name: String,
-    source_arn: String,
-    task_handle: String,
 }
 
 impl Api {

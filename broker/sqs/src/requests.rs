@@ -13,6 +13,16 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
+/// The fields by which requests name their queue.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Addressed {
+    pub(crate) queue_url: String,
+    pub(crate) queue_name: String,
+    pub(crate) source_arn: String,
+    pub(crate) task_handle: String,
+}
+
 /// A request that names a queue.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
