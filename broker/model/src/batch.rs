@@ -43,7 +43,7 @@ use std::borrow::Borrow;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::{Compression, Error, Offset, Record, limits};
+use crate::{Compression, Error, KafkaCodec, Offset, Record, limits};
 
 pub use builder::BatchBuilder;
 pub(crate) use plain::split_header;
@@ -181,10 +181,23 @@ impl RecordBatch {
     /// smaller, if it is already compressed, or if it has no records.
     #[must_use]
     pub fn compress(&self, compression: Compression) -> Self {
+        self.compress_as(compression.codec(&[]))
+    }
+
+    /// The codec that the batch's producer chose.
+    pub fn codec(&self) -> KafkaCodec {
+        self.compression().codec(&self.bytes[HEADER_BYTES..])
+    }
+
+    /// Like [`compress`](Self::compress), with a compression that records this [codec](Self::codec).
+    #[must_use]
+    pub fn compress_as(&self, codec: KafkaCodec) -> Self {
         if self.compression() != Compression::None || self.record_count() == 0 {
             return self.clone();
         }
-        let Some(records) = compression.compress(&self.bytes[HEADER_BYTES..]) else {
+        let Some((compression, records)) =
+            Compression::compress_as(codec, &self.bytes[HEADER_BYTES..])
+        else {
             return self.clone();
         };
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + records.len());
@@ -234,6 +247,13 @@ impl RecordBatch {
     /// How its records are compressed.
     pub fn compression(&self) -> Compression {
         Compression::from_code(self.bytes[1]).expect("checked when the batch was created")
+    }
+
+    /// A batch without records that spans `last_delta + 1` offsets.
+    pub fn empty(last_delta: u32) -> Self {
+        let mut builder = BatchBuilder::default();
+        builder.last_delta = last_delta;
+        builder.seal()
     }
 
     /// Encodes these records as a batch.

@@ -9,6 +9,15 @@
 //! The size of the records comes from the batch's header, within a limit, and **decompression never
 //! uses more memory than that**. A stream of any other size is an error.
 //!
+//! Batches that a Kafka producer sent with gzip or Snappy are stored as Zstandard frames. Two optional
+//! fields of the frame, which every decoder accepts, record the codec that Kafka consumers get:
+//!
+//! | content checksum | content size | codec |
+//! |---|---|---|
+//! | absent | any | zstd |
+//! | present | present | gzip |
+//! | present | absent | Snappy |
+//!
 //! [block format]: https://github.com/lz4/lz4/blob/dev/doc/lz4_Block_format.md
 //! [RFC 8878]: https://www.rfc-editor.org/rfc/rfc8878
 
@@ -16,9 +25,16 @@ use std::io;
 
 use parking_lot::Mutex;
 use zstd::bulk::{Compressor, Decompressor};
+use zstd::zstd_safe::CParameter;
+
+use crate::KafkaCodec;
 
 /// Zstandard's default level.
 const ZSTD_LEVEL: i32 = 3;
+/// The position of a frame's descriptor, and its bits that announce a checksum and a size.
+const DESCRIPTOR_AT: usize = 4;
+const HAS_CHECKSUM: u8 = 0x04;
+const HAS_SIZE: u8 = 0xe0;
 /// Idle contexts of each kind to keep: 100 KiB each to decompress, about 1.5 MiB to compress.
 const IDLE_CONTEXTS_MAX: usize = 4;
 
@@ -72,24 +88,34 @@ impl Compression {
     }
 
     /// Compresses the bytes; None if that does not make them smaller.
-    pub(crate) fn compress(self, bytes: &[u8]) -> Option<Vec<u8>> {
-        let compressed = match self {
-            Self::None => return None,
-            Self::Lz4 => lz4_flex::block::compress(bytes),
-            Self::Zstd => {
-                let mut buffer = vec![0; bytes.len()];
-                // An error means that the output does not fit.
-                let length = COMPRESSORS
-                    .with(
-                        || Compressor::new(ZSTD_LEVEL),
-                        |context| context.compress_to_buffer(bytes, &mut buffer[..]),
-                    )
-                    .ok()?;
-                buffer.truncate(length);
-                buffer
-            }
+    pub fn compress(self, bytes: &[u8]) -> Option<Vec<u8>> {
+        Self::compress_as(self.codec(&[]), bytes).map(|(_, compressed)| compressed)
+    }
+
+    /// Compresses the bytes so that [`codec`](Self::codec) returns `codec`; None if that does not make
+    /// them smaller.
+    pub(crate) fn compress_as(codec: KafkaCodec, bytes: &[u8]) -> Option<(Self, Vec<u8>)> {
+        let (compression, compressed) = match codec {
+            KafkaCodec::Uncompressed => return None,
+            KafkaCodec::Lz4 => (Self::Lz4, lz4_flex::block::compress(bytes)),
+            KafkaCodec::Zstd => (Self::Zstd, zstd_frame(bytes, ZSTD_LEVEL, codec)?),
+            // The fastest level with entropy coding, which gzip has too.
+            KafkaCodec::Gzip => (Self::Zstd, zstd_frame(bytes, 1, codec)?),
+            KafkaCodec::Snappy => (Self::Zstd, zstd_frame(bytes, -1, codec)?),
         };
-        (compressed.len() < bytes.len()).then_some(compressed)
+        (compressed.len() < bytes.len()).then_some((compression, compressed))
+    }
+
+    /// The codec that the producer of these compressed bytes chose.
+    pub(crate) fn codec(self, compressed: &[u8]) -> KafkaCodec {
+        let descriptor = compressed.get(DESCRIPTOR_AT).copied().unwrap_or(0);
+        match self {
+            Self::None => KafkaCodec::Uncompressed,
+            Self::Lz4 => KafkaCodec::Lz4,
+            Self::Zstd if descriptor & HAS_CHECKSUM == 0 => KafkaCodec::Zstd,
+            Self::Zstd if descriptor & HAS_SIZE == 0 => KafkaCodec::Snappy,
+            Self::Zstd => KafkaCodec::Gzip,
+        }
     }
 
     /// Decompresses to exactly `length` bytes; None if the result has any other size. Allocates
@@ -114,6 +140,20 @@ impl Compression {
         };
         (actual == length).then_some(buffer)
     }
+}
+
+/// A Zstandard frame that records `codec`; None if it would be larger than the bytes.
+fn zstd_frame(bytes: &[u8], level: i32, codec: KafkaCodec) -> Option<Vec<u8>> {
+    let mut buffer = vec![0; bytes.len()];
+    let compress = |context: &mut Compressor<'static>| {
+        context.set_parameter(CParameter::CompressionLevel(level))?;
+        context.set_parameter(CParameter::ChecksumFlag(codec != KafkaCodec::Zstd))?;
+        context.set_parameter(CParameter::ContentSizeFlag(codec != KafkaCodec::Snappy))?;
+        context.compress_to_buffer(bytes, &mut buffer[..])
+    };
+    let length = COMPRESSORS.with(|| Compressor::new(level), compress).ok()?;
+    buffer.truncate(length);
+    Some(buffer)
 }
 
 #[cfg(test)]
@@ -151,6 +191,18 @@ mod tests {
             assert!(compressed.len() < bytes.len() / 4);
             assert_eq!(compression.decompress(&compressed, bytes.len()).unwrap(), bytes);
             assert_eq!(compression.compress(b"short"), None, "it would grow");
+        }
+    }
+
+    #[test]
+    fn the_codec_of_the_producer_is_recorded() {
+        for repeats in [10, 1000, 100_000] {
+            let bytes = b"to be or not to be, ".repeat(repeats);
+            for codec in [KafkaCodec::Gzip, KafkaCodec::Snappy, KafkaCodec::Zstd, KafkaCodec::Lz4] {
+                let (compression, compressed) = Compression::compress_as(codec, &bytes).unwrap();
+                assert_eq!(compression.codec(&compressed), codec);
+                assert_eq!(compression.decompress(&compressed, bytes.len()).unwrap(), bytes);
+            }
         }
     }
 

@@ -74,6 +74,9 @@ pub struct BackupReport {
     pub bytes: u64,
     /// Bytes that were copied by this backup.
     pub copied_bytes: u64,
+    /// Whether it has several shards, each in a subdirectory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_shards: bool,
     /// How long it took, in milliseconds.
     pub elapsed_ms: u64,
 }

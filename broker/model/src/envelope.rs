@@ -17,11 +17,11 @@
 //! | 60 | 1 | flags: bit 0 rewritten (not the bytes its producer sent); others 0 |
 //! | 61 | 1 | compression: 0 none, 1 lz4, 2 zstd |
 //! | 62 | 1 | hops: how many modules the records have passed through, as outputs or dead letters |
-//! | 63 | 1 | 0 |
+//! | 63 | 1 | [`TransactionRole`]: 0 none, 1 records, 2 copies, 3 commit, 4 abort. Always 0 on the wire |
 
 use bytes::{BufMut, Bytes};
 
-use crate::{Compression, Csn, Error, Offset, RecordBatch, Timestamp};
+use crate::{Compression, Csn, Error, Offset, RecordBatch, Timestamp, TransactionRole};
 
 /// The size of an encoded envelope, in bytes.
 pub const ENVELOPE_BYTES: usize = 64;
@@ -63,6 +63,8 @@ pub struct Envelope {
     pub compression: Compression,
     /// How many modules the records have passed through.
     pub hops: u8,
+    /// Its part in a transaction of the producer.
+    pub transaction: Option<TransactionRole>,
 }
 
 impl Envelope {
@@ -74,6 +76,11 @@ impl Envelope {
     /// The highest offset of the batch.
     pub fn last_offset(&self) -> Offset {
         RecordBatch::offset_at(self.base_offset, self.last_delta)
+    }
+
+    /// The producer, if the batch has a position in its sequence.
+    pub fn sequenced_by(&self) -> Option<ProducerStamp> {
+        self.producer.filter(|_| matches!(self.transaction, None | Some(TransactionRole::Records)))
     }
 
     /// The envelope for a batch that was derived from this one's.
@@ -119,7 +126,7 @@ impl Envelope {
         out.put_u8(if self.rewritten { REWRITTEN } else { 0 });
         out.put_u8(self.compression.code());
         out.put_u8(self.hops);
-        out.put_u8(0);
+        out.put_u8(self.transaction.map_or(0, |role| role as u8));
     }
 
     /// Reads the 64 bytes of the layout.
@@ -133,7 +140,8 @@ impl Envelope {
         let u32_at = |at: usize| {
             u32::from_le_bytes(bytes[at..at + 4].try_into().expect("slice has 4 bytes"))
         };
-        if bytes[60] & !REWRITTEN != 0 || bytes[63] != 0 {
+        let transaction = TransactionRole::from_code(bytes[63]);
+        if bytes[60] & !REWRITTEN != 0 || bytes[63] != 0 && transaction.is_none() {
             return Err(layout("unknown flags"));
         }
         Ok(Self {
@@ -153,12 +161,44 @@ impl Envelope {
             compression: Compression::from_code(bytes[61])
                 .ok_or_else(|| layout("unknown compression"))?,
             hops: bytes[62],
+            transaction,
         })
     }
 }
 
 fn layout(what: &str) -> Error {
     Error::Layout { noun: "envelope", what: what.to_owned() }
+}
+
+/// Where a batch was committed first, if another shard has forwarded it.
+///
+/// It is stored in the envelope's producer fields. The highest bit of the ID is set, which no producer has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BatchOrigin {
+    /// The shard.
+    pub shard: crate::ShardId,
+    /// The commit there; zero in a backup, which renumbers commits.
+    pub csn: Csn,
+    /// The low 32 bits of the first record's offset in the forwarding queue. The batches of one commit
+    /// and partition have consecutive offsets.
+    pub queue_offset: u32,
+}
+
+const FORWARDED: u64 = 1 << 63;
+
+impl From<BatchOrigin> for ProducerStamp {
+    fn from(BatchOrigin { shard, csn, queue_offset }: BatchOrigin) -> Self {
+        Self { id: FORWARDED | u64::from(shard.0), epoch: queue_offset, first_sequence: csn.0 }
+    }
+}
+
+impl Envelope {
+    /// The origin of a forwarded batch.
+    pub fn origin(&self) -> Option<BatchOrigin> {
+        let stamp = self.producer?;
+        let shard = crate::ShardId(u16::try_from(stamp.id.checked_sub(FORWARDED)?).ok()?);
+        Some(BatchOrigin { shard, csn: Csn(stamp.first_sequence), queue_offset: stamp.epoch })
+    }
 }
 
 #[cfg(test)]
@@ -179,6 +219,7 @@ mod tests {
             rewritten: true,
             compression: Compression::Zstd,
             hops: 3,
+            transaction: None,
         };
         let mut bytes = Vec::new();
         envelope.encode(&mut bytes);
@@ -193,5 +234,10 @@ mod tests {
         let mut unknown = golden;
         unknown[60] = 2;
         assert!(Envelope::decode(&unknown).is_err());
+        let mut marker = golden;
+        marker[63] = 4;
+        assert_eq!(Envelope::decode(&marker).unwrap().transaction, Some(TransactionRole::Abort));
+        marker[63] = 5;
+        assert!(Envelope::decode(&marker).is_err());
     }
 }

@@ -27,6 +27,9 @@ pub enum Error {
     /// A group's name is empty, too long, or has control characters.
     #[error("invalid group name {0:?}; must be 1 to {max} bytes without control characters", max = limits::GROUP_NAME_BYTES_MAX)]
     GroupName(String),
+    /// A transactional ID is empty, too long, or has control characters.
+    #[error("invalid transactional ID {0:?}; must be 1 to {max} bytes without control characters", max = limits::TRANSACTIONAL_ID_BYTES_MAX)]
+    TransactionalId(String),
     /// A token's name is not 1 to 100 bytes of `A-Z a-z 0-9 . _ -`.
     #[error("invalid token name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::TOKEN_NAME_BYTES_MAX)]
     TokenName(String),

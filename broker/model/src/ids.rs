@@ -205,6 +205,21 @@ impl PartitionId {
 #[display("d{_0}")]
 pub struct DeploymentId(pub u64);
 
+impl DeploymentId {
+    const FORWARDER: u64 = 1 << 63;
+
+    /// The owner of the cursors with which a shard tracks the forwarding queues of `topic` in `shard`. Both
+    /// IDs are that shard's, which never reuses them. No deployment has such an ID.
+    pub fn forwarder(shard: ShardId, topic: TopicId) -> Self {
+        Self(Self::FORWARDER | u64::from(shard.0) << 47 | topic.0)
+    }
+
+    /// Whether it is the ID of a [forwarder](Self::forwarder).
+    pub fn is_forwarder(self) -> bool {
+        self.0 >= Self::FORWARDER
+    }
+}
+
 /// One deployment on one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[derive(Display)]

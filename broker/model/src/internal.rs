@@ -2,6 +2,7 @@
 //! internal records share. `broker/state/src/internal.rs` has the format and the other layouts.
 
 mod catalog;
+mod layout;
 mod placement;
 mod segments;
 mod tokens;
@@ -15,12 +16,13 @@ pub use catalog::{
     CatalogRecord, DeploymentRecord, FormerInputs, Moving, TopicRecord, UpgradePoint,
     VersionRecord, WebhookRecord,
 };
-pub use placement::{NameClaim, PlacedName, PlacementRecord, ShardContents};
+pub use layout::{TopicLayout, shard_of_partition, shards_for};
+pub use placement::{NameClaim, PlacedName, PlacementRecord, ShardContents, Wiring};
 pub use segments::{
     AcceptedRange, AcceptedRecord, CsnRange, RemovedRecord, SegmentRecord, SegmentsRecord,
     StartRecord, TimeRecord,
 };
-pub use tokens::{AccessKeyRecord, TokenRecord, TokensRecord};
+pub use tokens::{AccessKeyRecord, ScramVerifier, ScramVerifiers, TokenRecord, TokensRecord};
 
 use crate::{Error, Record};
 

@@ -25,6 +25,7 @@ mod http_output;
 mod idempotency;
 mod ids;
 pub mod internal;
+mod kafka_settings;
 mod key_text;
 mod later_failure;
 pub mod limits;
@@ -47,6 +48,7 @@ mod source_position;
 mod stream;
 mod text;
 mod topic;
+mod transaction;
 mod webhook;
 
 pub use access::{Grant, Quotas, ResourceKind, Right, Rights, TokenDescription};
@@ -62,7 +64,7 @@ pub use deployment::{
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{as_ms, format_duration, parse_duration};
-pub use envelope::{ENVELOPE_BYTES, Envelope, ProducerStamp};
+pub use envelope::{BatchOrigin, ENVELOPE_BYTES, Envelope, ProducerStamp};
 pub use error::Error;
 pub use expiry::{TTL_HEADER, expiry};
 pub use forms::{UnknownName, find_by_name, is_default};
@@ -74,6 +76,7 @@ pub use ids::{
     ClusterId, Csn, DeploymentId, Epoch, LaneId, ModuleDigest, Offset, PartitionId, ShardId,
     Timestamp, TopicId,
 };
+pub use kafka_settings::{KafkaChange, KafkaCodec, KafkaSettings};
 pub use key_text::{InvalidKey, format_key, parse_binary_key, parse_key};
 pub use later_failure::LaterFailure;
 pub use module::{
@@ -82,7 +85,7 @@ pub use module::{
 };
 pub use names::{
     CronName, DeploymentName, EnvironmentName, GroupName, ProducerName, ProjectName, TokenName,
-    TopicName, TopicPattern,
+    TopicName, TopicPattern, TransactionalId,
 };
 pub use outgoing_webhook::{SecretHeader, WebhookKey, WebhookSettings};
 pub use owner::Owner;
@@ -106,4 +109,5 @@ pub use text::{NotUtf8, decode_text, is_unsafe_to_display, shell_word, strip_bom
 pub use topic::{
     DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,
 };
+pub use transaction::{AbortedRange, TransactionIndex, TransactionRole};
 pub use webhook::WebhookScheme;

@@ -28,6 +28,10 @@ pub const DEPLOYMENT_NAME_BYTES_MAX: usize = 100;
 pub const PRODUCER_NAME_BYTES_MAX: usize = 200;
 /// The first epoch of Kafka producers, which bump their epochs themselves.
 pub const KAFKA_EPOCHS: u32 = 1 << 16;
+/// Maximum length of a transactional ID, in bytes.
+pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 512;
+/// The longest timeout of a transaction, in milliseconds: Kafka's default `transaction.max.timeout.ms`.
+pub const TRANSACTION_TIMEOUT_MS_MAX: u64 = 15 * 60 * 1000;
 /// Maximum length of a group's name, in bytes.
 pub const GROUP_NAME_BYTES_MAX: usize = 249;
 /// Maximum length of a token's name, in bytes.

@@ -71,6 +71,12 @@ name! {
 }
 
 name! {
+    /// The `transactional.id` of a Kafka producer: 1 to 512 bytes of text without control characters.
+    TransactionalId, TransactionalId,
+    |text| (1..=limits::TRANSACTIONAL_ID_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control)
+}
+
+name! {
     /// The name of a token: 1 to 100 of `A-Z a-z 0-9 . _ -`.
     TokenName, TokenName,
     |text| is_name(text, limits::TOKEN_NAME_BYTES_MAX)

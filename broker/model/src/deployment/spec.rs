@@ -374,6 +374,14 @@ impl DeploymentSpec {
         self.managed_topics().chain(self.tables())
     }
 
+    /// Whether the settings show that idempotency keys are claimed, by the broker or by the module.
+    pub fn uses_claims(&self) -> bool {
+        self.consumer().is_some_and(|consumer| {
+            consumer.idempotency != Idempotency::None
+                || consumer.idempotency_window_ms != Idempotency::WINDOW_MS
+        })
+    }
+
     /// The settings for display, with the encrypted secrets removed.
     pub fn without_secrets(&self) -> Self {
         let mut spec = self.clone();

@@ -8,9 +8,9 @@ use serde_with::skip_serializing_none;
 use super::placement::PLACE;
 use super::{Kind, PlacedName, PlacementRecord, key_parts};
 use crate::{
-    Csn, DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, ModuleDigest,
-    ModuleLimits, Owner, PartitionId, Record, SealedSecret, Secret, ShardId, Timestamp, TopicId,
-    TopicName, TopicPolicy, WebhookScheme, World,
+    Csn, DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, KafkaCodec,
+    KafkaSettings, ModuleDigest, ModuleLimits, Owner, PartitionId, Record, SealedSecret, Secret,
+    ShardId, Timestamp, TopicId, TopicName, TopicPolicy, WebhookScheme, World,
 };
 
 const TOPIC: Kind = Kind(1, "topic");
@@ -41,6 +41,11 @@ pub struct TopicRecord {
     pub queue_deleted_ts: Option<Timestamp>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
+    /// Set if its partitions are spread over shards, and in a proxy.
+    pub layout: Option<super::TopicLayout>,
+    /// What Kafka clients have configured, apart from the policy.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub kafka_settings: KafkaSettings,
 }
 
 /// The signature settings of a webhook sender.
@@ -73,6 +78,33 @@ impl TopicRecord {
     /// A number that no other topic has, not even a deleted one of the same name or one of another broker.
     pub fn identity(&self) -> u64 {
         self.identity.unwrap_or((self.created_ts.0 << 20) | (self.id.0 & 0xf_ffff))
+    }
+
+    /// How long a record is safe from compaction, in ms.
+    pub fn min_compaction_lag_ms(&self) -> u64 {
+        self.kafka_settings.get("min.compaction.lag.ms").unwrap_or(0)
+    }
+
+    /// How long a record may wait for compaction, in ms. None: no deadline.
+    pub fn max_compaction_lag_ms(&self) -> Option<u64> {
+        let lag_ms = self.kafka_settings.get("max.compaction.lag.ms");
+        lag_ms.filter(|lag_ms: &u64| *lag_ms < i64::MAX.unsigned_abs())
+    }
+
+    /// How long compaction keeps tombstones, in ms. None: the log's default.
+    pub fn tombstone_retention_ms(&self) -> Option<u64> {
+        self.kafka_settings.get("delete.retention.ms")
+    }
+
+    /// Whether Kafka clients see the append time as the timestamp of a record.
+    pub fn uses_append_time(&self) -> bool {
+        let kind = self.kafka_settings.0.get("message.timestamp.type");
+        kind.is_some_and(|kind| kind == "LogAppendTime")
+    }
+
+    /// The codec of the batches that Kafka consumers get. None: `producer`.
+    pub fn kafka_compression(&self) -> Option<KafkaCodec> {
+        self.kafka_settings.get("compression.type")
     }
 
     /// Its partitions.
@@ -215,6 +247,8 @@ pub enum CatalogRecord {
     Version(DeploymentName, u32, Option<VersionRecord>),
     /// A topic or deployment in another shard.
     Place(PlacedName, Option<PlacementRecord>),
+    /// A topic of other shards that this one writes to, or reads as a table.
+    Proxy(TopicName, Option<TopicRecord>),
 }
 
 impl CatalogRecord {
@@ -222,6 +256,7 @@ impl CatalogRecord {
     pub fn encode(&self) -> Record {
         match self {
             Self::Topic(name, topic) => TOPIC.record(format!("topic/{name}"), topic.as_ref()),
+            Self::Proxy(name, topic) => TOPIC.record(format!("proxy/{name}"), topic.as_ref()),
             Self::Deployment(name, deployment) => {
                 let stored = deployment.clone().map(DeploymentRecord::into_stored);
                 DEPLOYMENT.record(format!("deployment/{name}"), stored.as_ref())
@@ -243,6 +278,7 @@ impl CatalogRecord {
         let bad = || Error::Layout { noun: "catalog record", what: "unknown key".to_owned() };
         Ok(match key_parts(key, 3)[..] {
             ["topic", name] => Self::Topic(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
+            ["proxy", name] => Self::Proxy(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
             ["deployment", name] => {
                 let deployment = DEPLOYMENT.decode(value)?.map(DeploymentRecord::upgraded);
                 Self::Deployment(name.parse().map_err(|_| bad())?, deployment)
@@ -284,7 +320,9 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            kafka_settings: KafkaSettings::default(),
             owner: None,
+            layout: None,
         };
         let record = CatalogRecord::Topic("a.b".parse().unwrap(), Some(topic.clone()));
         let record = round_trip(&record);
@@ -314,6 +352,25 @@ mod tests {
                    \x67on_full\x66reject"[..]
             )
         );
+    }
+
+    #[test]
+    fn a_replica_and_a_proxy_have_golden_bytes() {
+        let topic = b"\x01\x01\xa4\x62id\x10\x6apartitions\x04\x6acreated_ts\x01\x66layout";
+        for (key, layout, queues) in [
+            ("topic/t", &b"\xa2\x66shards\x82\x00\x01\x64here\x01"[..], &[0, 2][..]),
+            ("proxy/t", &b"\xa1\x66shards\x81\x02"[..], &[0, 1, 2, 3][..]),
+        ] {
+            let value = [&topic[..], layout].concat();
+            let record = CatalogRecord::decode(Some(key.as_bytes()), Some(&value)).unwrap();
+            assert_eq!(round_trip(&record).value.as_deref(), Some(&value[..]));
+            let (CatalogRecord::Topic(_, Some(topic)) | CatalogRecord::Proxy(_, Some(topic))) =
+                record
+            else {
+                panic!("{key} is not a topic")
+            };
+            assert_eq!(topic.queues().map(|(id, _)| id.index).collect::<Vec<_>>(), queues);
+        }
     }
 
     /// The old default becomes the new one, unless a project file or this broker has set it.

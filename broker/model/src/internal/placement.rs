@@ -91,6 +91,57 @@ pub struct ShardContents {
     /// The recent offsets of its partitions, from which the first shard computes the lag of groups.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub offsets: BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>,
+    /// The topics that its deployments use, for the rules between deployments of different shards.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub wiring: BTreeMap<DeploymentName, Wiring>,
+    /// The topics of other shards for which it has a proxy.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub proxies: BTreeSet<TopicName>,
+    /// The end of its catalog, from which other shards learn that their replicas are outdated. First shard only.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub revision: Offset,
+}
+
+/// How the active version of a deployment uses topics.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wiring {
+    /// Its kind.
+    pub world: crate::World,
+    /// The shards that run it.
+    pub shards: Vec<ShardId>,
+    /// Its sources.
+    pub on: Vec<TopicName>,
+    /// Its outputs, without its dead-letter topic.
+    pub outputs: Vec<TopicName>,
+
+    /// Whether it takes its watermark from the writers of its sources.
+    pub follows_upstream: bool,
+    /// Whether it rejects records without a route.
+    pub rejects_unrouted: bool,
+}
+
+impl Wiring {
+    /// Describes a deployment with these settings that runs in these shards.
+    pub fn new(settings: &crate::DeploymentSpec, shards: Vec<ShardId>) -> Self {
+        let event_time = settings.stream().map(|stream| &stream.event_time);
+        Self {
+            world: settings.world(),
+            shards,
+            on: settings.on.clone(),
+            outputs: settings.outputs().cloned().collect(),
+
+            follows_upstream: event_time == Some(&crate::EventTime::Upstream),
+            rejects_unrouted: settings.unrouted() == Some(&crate::Unrouted::Refuse),
+        }
+    }
+
+    /// Whether this deployment must see the records of `writer` in the commit that writes them, so that they
+    /// cannot be forwarded to it.
+    #[must_use]
+    pub fn needs_commit_of(&self, writer: &Self) -> bool {
+        self.world == crate::World::Binding
+            && (self.rejects_unrouted || writer.world == crate::World::Binding)
+    }
 }
 
 impl ShardContents {

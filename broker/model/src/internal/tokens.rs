@@ -24,6 +24,27 @@ pub struct TokenRecord {
     pub access_key: Option<AccessKeyRecord>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
+    /// None for the anonymous token, and for those of releases without SCRAM.
+    pub scram: Option<Box<ScramVerifiers>>,
+}
+
+/// The verifiers of a token's secret for each SCRAM mechanism.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScramVerifiers {
+    /// For SCRAM-SHA-256.
+    pub sha256: ScramVerifier,
+    /// For SCRAM-SHA-512.
+    pub sha512: ScramVerifier,
+}
+
+/// The keys that a server stores according to RFC 5802, in Base64. No API returns them.
+#[derive(derive_more::Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[debug("ScramVerifier(..)")]
+pub struct ScramVerifier {
+    /// Verifies the client's proof.
+    pub stored_key: String,
+    /// Signs the broker's final message.
+    pub server_key: String,
 }
 
 /// A key that signs requests.
@@ -70,6 +91,7 @@ mod tests {
             expires_ts: None,
             access_key: None,
             owner: None,
+            scram: None,
         };
         let record = TokensRecord("anonymous".parse().unwrap(), Some(token.clone()));
         let Record { key, value, .. } = record.encode();
@@ -78,8 +100,8 @@ mod tests {
             b"\x1c\x01\xa2\x66rights\xa2\x65allow\x81\x65admin\x65topic\x61*\x6acreated_ts\x05";
         assert_eq!(value.as_deref(), Some(&expected[..]));
         assert_eq!(TokensRecord::decode(key.as_deref(), value.as_deref()), Ok(record));
-        let hashed =
-            TokensRecord("a".parse().unwrap(), Some(TokenRecord { hash: Some([7; 32]), ..token }));
+        let token = TokenRecord { hash: Some([7; 32]), scram: Some(Box::default()), ..token };
+        let hashed = TokensRecord("a".parse().unwrap(), Some(token));
         let Record { key, value, .. } = hashed.encode();
         assert_eq!(TokensRecord::decode(key.as_deref(), value.as_deref()), Ok(hashed));
         assert!(TokensRecord::decode(Some(b"other/a"), None).is_err());

@@ -27,6 +27,9 @@ macro_rules! internal_topics {
                 11 TOKENS "_tokens" tokens: Tokens,
                 /// `_schedules`: delayed records and cron entries.
                 14 SCHEDULES "_schedules" schedules: Schedules,
+                /// `__transaction_state`: the transactions of Kafka producers. It has Kafka's name, which
+                /// no topic of an earlier release is likely to have.
+                15 TRANSACTIONS "__transaction_state" transactions: Transactions,
             }
             consumer {
                 /// `_claims`: the idempotency keys that a consumer has claimed.

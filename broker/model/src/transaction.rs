@@ -1,0 +1,193 @@
+//! Transactions of Kafka producers (KIP-98): their part in a batch, and the offsets that they cover.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use crate::{Envelope, Offset, PartitionId};
+
+/// What a batch is to the transaction of its [producer](Envelope::producer).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransactionRole {
+    /// Records from the producer.
+    Records = 1,
+    /// Records that routers or bindings derived from those. They have no sequence.
+    Copies = 2,
+    /// The marker of a commit: one offset without a record.
+    Commit = 3,
+    /// The marker of an abort.
+    Abort = 4,
+}
+
+impl TransactionRole {
+    pub(crate) fn from_code(code: u8) -> Option<Self> {
+        [Self::Records, Self::Copies, Self::Commit, Self::Abort]
+            .into_iter()
+            .find(|role| *role as u8 == code)
+    }
+
+    /// Whether the batch ends its transaction in the partition.
+    pub fn is_marker(self) -> bool {
+        matches!(self, Self::Commit | Self::Abort)
+    }
+}
+
+/// The open and the aborted transactions of each partition. Clones share the unchanged partitions.
+#[derive(Debug, Clone, Default)]
+pub struct TransactionIndex {
+    partitions: HashMap<PartitionId, Arc<Ranges>>,
+    aborted_count: usize,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Ranges {
+    /// The first offset of each producer's open transaction.
+    open: BTreeMap<u64, Offset>,
+    /// The offsets of abort markers, by producer and first offset.
+    aborted: BTreeMap<(u64, Offset), Offset>,
+}
+
+/// The offsets in which all transactional batches of one producer are aborted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AbortedRange {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The producer's ID.
+    pub producer: u64,
+    /// The offset of the transaction's first record.
+    pub first: Offset,
+}
+
+impl TransactionIndex {
+    /// The first offset of the partition's oldest open transaction.
+    pub fn first_open(&self, partition: PartitionId) -> Option<Offset> {
+        self.partitions.get(&partition)?.open.values().min().copied()
+    }
+
+    /// Whether a batch has records of an aborted transaction.
+    pub fn is_aborted(&self, partition: PartitionId, envelope: &Envelope) -> bool {
+        let has_records = envelope.transaction.is_some_and(|role| !role.is_marker());
+        let Some(stamp) = envelope.producer.filter(|_| has_records) else { return false };
+        let Some(ranges) = self.partitions.get(&partition) else { return false };
+        let earlier = (stamp.id, Offset::ZERO)..=(stamp.id, envelope.base_offset);
+        ranges
+            .aborted
+            .range(earlier)
+            .next_back()
+            .is_some_and(|(_, end)| envelope.base_offset < *end)
+    }
+
+    /// Sets the first offset of a producer's open transaction. None ends it.
+    pub fn set_open(&mut self, partition: PartitionId, producer: u64, first: Option<Offset>) {
+        self.change(partition, |ranges| match first {
+            Some(first) => ranges.open.insert(producer, first),
+            None => ranges.open.remove(&producer),
+        });
+    }
+
+    /// Sets the offset of the marker that aborted a transaction. None removes the range.
+    pub fn set_aborted(&mut self, range: AbortedRange, marker: Option<Offset>) {
+        let key = (range.producer, range.first);
+        let before = self.change(range.partition, |ranges| match marker {
+            Some(marker) => ranges.aborted.insert(key, marker),
+            None => ranges.aborted.remove(&key),
+        });
+        self.aborted_count += usize::from(marker.is_some());
+        self.aborted_count -= usize::from(before.is_some());
+    }
+
+    /// All aborted ranges, each with the offset of its marker.
+    pub fn aborted(&self) -> impl Iterator<Item = (AbortedRange, Offset)> {
+        self.partitions.iter().flat_map(|(&partition, ranges)| {
+            ranges.aborted.iter().map(move |(&(producer, first), &marker)| {
+                (AbortedRange { partition, producer, first }, marker)
+            })
+        })
+    }
+
+    /// The number of aborted ranges.
+    pub fn aborted_count(&self) -> usize {
+        self.aborted_count
+    }
+
+    fn change<T>(&mut self, partition: PartitionId, change: impl FnOnce(&mut Ranges) -> T) -> T {
+        let ranges = Arc::make_mut(self.partitions.entry(partition).or_default());
+        let changed = change(ranges);
+        if ranges.open.is_empty() && ranges.aborted.is_empty() {
+            self.partitions.remove(&partition);
+        }
+        changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ENVELOPE_BYTES, ProducerStamp, TopicId};
+
+    fn partition(index: u32) -> PartitionId {
+        PartitionId::new(TopicId(16), index)
+    }
+
+    fn range(first: u64) -> AbortedRange {
+        AbortedRange { partition: partition(0), producer: 7, first: Offset(first) }
+    }
+
+    fn envelope(id: u64, offset: u64, transaction: Option<TransactionRole>) -> Envelope {
+        Envelope {
+            base_offset: Offset(offset),
+            producer: Some(ProducerStamp { id, epoch: 0, first_sequence: 0 }),
+            transaction,
+            ..Envelope::decode(&[0; ENVELOPE_BYTES]).unwrap()
+        }
+    }
+
+    #[test]
+    fn the_oldest_open_transaction_of_a_partition_is_found() {
+        let mut index = TransactionIndex::default();
+        index.set_open(partition(0), 7, Some(Offset(5)));
+        index.set_open(partition(0), 8, Some(Offset(3)));
+        let clone = index.clone();
+        assert_eq!(index.first_open(partition(1)), None);
+        index.set_open(partition(0), 8, None);
+        assert_eq!(index.first_open(partition(0)), Some(Offset(5)));
+        index.set_open(partition(0), 7, None);
+        assert!(index.partitions.is_empty());
+        assert_eq!(clone.first_open(partition(0)), Some(Offset(3)));
+    }
+
+    #[test]
+    fn only_the_transactional_records_of_the_producer_in_a_range_are_aborted() {
+        let mut index = TransactionIndex::default();
+        index.set_aborted(range(2), Some(Offset(4)));
+        index.set_aborted(range(7), Some(Offset(8)));
+        let aborted = |number, id, role| -> Vec<u64> {
+            (0..10)
+                .filter(|at| index.is_aborted(partition(number), &envelope(id, *at, role)))
+                .collect()
+        };
+        let records = Some(TransactionRole::Records);
+        assert_eq!(aborted(0, 7, records), [2, 3, 7]);
+        assert_eq!(aborted(0, 7, Some(TransactionRole::Copies)), [2, 3, 7]);
+        for (number, id, role) in [
+            (1, 7, records),
+            (0, 6, records),
+            (0, 8, records),
+            (0, 7, None),
+            (0, 7, Some(TransactionRole::Abort)),
+        ] {
+            assert!(aborted(number, id, role).is_empty(), "{number} {id} {role:?}");
+        }
+    }
+
+    #[test]
+    fn each_aborted_range_is_counted_once() {
+        let mut index = TransactionIndex::default();
+        for marker in [Some(Offset(4)), Some(Offset(4)), None, None] {
+            index.set_aborted(range(2), marker);
+            let expected = Vec::from_iter(marker.map(|marker| (range(2), marker)));
+            assert_eq!(index.aborted().collect::<Vec<_>>(), expected);
+            assert_eq!(index.aborted_count(), expected.len());
+        }
+        assert!(index.partitions.is_empty());
+    }
+}
