@@ -183,6 +183,8 @@ codes! {
     /// The awaited record was dead-lettered, or dropped without a call, so the module's state does not
     /// include it.
     RecordFailed = 57 "record failed" no_retry no_effect;
+    /// The request does not fit the state of its transaction. Only Kafka clients have transactions.
+    TransactionState = 58 "transaction state" no_retry no_effect;
 }
 
 impl ErrorCode {

@@ -60,6 +60,7 @@ fn envelope() -> Envelope {
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     }
 }
 
@@ -98,6 +99,7 @@ fn welcome() -> Welcome {
         },
         owner: None,
         shards: vec![],
+        shard_count: None,
         token_name: None,
         brokers: Vec::new(),
     }
@@ -121,6 +123,8 @@ fn openings() -> Vec<(&'static str, Frame)> {
         policy,
         shard: None,
         owner: None,
+        like: None,
+        kafka_settings: Default::default(),
     });
     let produce = ProduceOpen { topic: topic(), partition: None, producer: None };
     let identity = ProducerIdentity { id: 7, epoch: 1 };
@@ -160,7 +164,7 @@ fn examples() -> Vec<(&'static str, Frame)> {
         ("reply", reply(&Response::Done)),
         ("page", Frame::Page(Response::Done.to_bytes().unwrap().slice(..8))),
         ("last-page", Frame::Reply(Response::Done.to_bytes().unwrap().slice(8..))),
-        ("produce-opened", reply(&ProduceOpened { partitions: 3 })),
+        ("produce-opened", reply(&ProduceOpened { partitions: 3, shards: Vec::new() })),
         ("subscribe-opened", reply(&opened)),
         ("produce", Frame::Produce(Produce::new(1, 2, &batch()))),
         ("append", Frame::Append(append())),

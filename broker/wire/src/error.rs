@@ -65,6 +65,7 @@ impl From<ModelError> for Fault {
             | ModelError::DeploymentName(_)
             | ModelError::ProducerName(_)
             | ModelError::GroupName(_)
+            | ModelError::TransactionalId(_)
             | ModelError::TokenName(_)
             | ModelError::TopicPattern(_) => (ErrorCode::BadName, None),
             ModelError::Batch { .. } => (ErrorCode::MalformedBatch, None),

@@ -1,6 +1,6 @@
 //! The first exchange of produce, subscribe and upload streams.
 
-use logmill_model::{Offset, ProducerIdentity, RecordFilter, StartPosition, TopicName};
+use logmill_model::{Offset, ProducerIdentity, RecordFilter, ShardId, StartPosition, TopicName};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -19,10 +19,13 @@ pub struct ProduceOpen {
 }
 
 /// The reply to a [`ProduceOpen`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProduceOpened {
     /// The topic's number of partitions.
     pub partitions: u32,
+    /// Set if the topic is spread: partition `p` needs a stream to `shards[p % shards.len()]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shards: Vec<ShardId>,
 }
 
 /// Opens a subscribe stream.

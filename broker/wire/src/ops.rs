@@ -2,7 +2,7 @@
 //! [`Effect`]. The broker does not compile until each row has a handler.
 
 use logmill_model::{
-    BackupReport, CronName, DeploymentName, GroupName, Idempotency, ModuleDescription,
+    BackupReport, CronName, DeploymentName, GroupName, Idempotency, KafkaChange, ModuleDescription,
     ModuleDigest, Offset, Owner, PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId,
     Secret, ShardId, Timestamp, TokenDescription, TokenName, TopicName, TopicPolicy, WebhookScheme,
 };
@@ -13,11 +13,11 @@ use crate::{
     AlterWebhook, AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, ComponentChunk,
     CreateWebhook, CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery,
     DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
-    GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, Plan, QueueReply,
-    RebuildDescription, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
-    ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane,
-    StateEntry, StateQuery, TopicDescription, TopicPartition, Usage, VersionDescription,
-    WebhookHeader, WebhookSecret,
+    GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, OpenTransaction, Plan,
+    QueueReply, RebuildDescription, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
+    ReplayState, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange,
+    SkippedLane, StateEntry, StateQuery, TopicDescription, TopicPartition, Usage,
+    VersionDescription, WebhookHeader, WebhookSecret,
 };
 
 operations! {
@@ -30,8 +30,13 @@ operations! {
         /// The retention policy; the default if absent.
         #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
         pub policy: TopicPolicy,
-        /// The shard of a cluster to create it in; defaults to the connection's shard.
+        /// Topic settings by Kafka's names, apart from those that the policy expresses.
+        #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
+        pub kafka_settings: KafkaChange,
+        /// The shard of a cluster to create all partitions in. By default, the cluster chooses.
         pub shard: Option<ShardId>,
+        /// A topic whose shards it gets. Conflicts with `shard`.
+        pub like: Option<TopicName>,
         /// The project and environment that create it, if any.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
@@ -42,6 +47,9 @@ operations! {
         /// The changes; other settings are kept.
         #[serde(default)]
         pub change: PolicyChange,
+        /// The changes of the settings that have Kafka's names.
+        #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
+        pub kafka_settings: KafkaChange,
         /// The new number of partitions; it can only grow.
         pub partitions: Option<u32>,
         /// Whether to add partitions even though deployments need a key's records in one partition.
@@ -94,6 +102,8 @@ operations! {
         pub topic: TopicName,
         /// If present, the owner that it must have.
         pub owner: Option<Owner>,
+        /// If present, the creation time that it must have. A namesake counts as unknown.
+        pub created_ts: Option<Timestamp>,
     } -> (), Admin;
     /// Runs one step of moving a topic to another shard.
     "topic.move" TopicMove {
@@ -123,6 +133,9 @@ operations! {
     "backup" Backup {
         /// The absolute path of the directory.
         pub to: String,
+        /// Whether to copy all shards of the cluster; if there are several, each to a subdirectory.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub all_shards: bool,
     } -> BackupReport, Admin;
     /// Deploys a module, or a new version.
     "module.deploy" ModuleDeploy(pub Box<DeployRequest>) -> Deployed, Admin;
@@ -707,6 +720,7 @@ impl Sharded for TopicLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.extend(more);
         all.sort_by(|a, b| a.name.cmp(&b.name));
+        all.dedup_by(|part, kept| part.name == kept.name && kept.merge(part));
     }
 }
 
@@ -714,6 +728,13 @@ impl Sharded for ModuleLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.extend(more);
         all.sort_by(|a, b| a.name.cmp(&b.name));
+        all.dedup_by(|part, kept| {
+            let is_same = part.name == kept.name;
+            if is_same {
+                kept.merge(part);
+            }
+            is_same
+        });
     }
 }
 
@@ -725,7 +746,12 @@ impl Sharded for QueueLs {
 
 impl Sharded for ReplayLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
-        all.extend(more);
+        for part in more {
+            match all.iter_mut().find(|replay| replay.replay == part.replay) {
+                Some(replay) => replay.merge(part),
+                None => all.push(part),
+            }
+        }
         all.sort_by_key(|replay| replay.created_ts);
     }
 }
@@ -766,7 +792,12 @@ impl Sharded for Status {
         all.unreadable_access_keys.sort();
         all.unreadable_access_keys.dedup();
         all.waiting_replays.extend(more.waiting_replays);
+        all.waiting_replays.sort_by_key(|waiting| waiting.replay);
+        all.waiting_replays.dedup_by_key(|waiting| waiting.replay);
         all.panics.extend(more.panics);
+        all.forwarding.extend(more.forwarding);
+        all.open_transactions.extend(more.open_transactions);
+        OpenTransaction::keep_oldest(&mut all.open_transactions);
         TopicLs.merge(&mut all.topics, more.topics);
         ModuleLs.merge(&mut all.deployments, more.deployments);
     }

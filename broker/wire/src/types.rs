@@ -7,6 +7,7 @@ mod dead_letter_status;
 mod deploy;
 mod describe;
 mod group;
+mod merge;
 mod module_state;
 mod outgoing_webhook;
 mod plan;
@@ -30,9 +31,9 @@ pub use dead_letter_status::{
 pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOffset};
 pub use describe::{
     BackupProgress, BrokerStatus, ClockJump, DeploymentDescription, DeploymentStatus,
-    ExpressionFailures, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
-    PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription, TaskPanics,
-    TopicDescription, UnconfirmedClock, WaitingReplay,
+    ExpressionFailures, ForwardingQueue, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
+    OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription,
+    TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,
@@ -65,6 +66,6 @@ pub use timeline::{
 };
 pub use trace::{
     Decision, DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedCopy, TracedDecision,
-    TracedOutput, TracedSource, TracedVerdict, Waiting,
+    TracedForwarding, TracedOutput, TracedSource, TracedVerdict, Waiting,
 };
 pub use version::VersionDescription;

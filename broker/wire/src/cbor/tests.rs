@@ -94,6 +94,8 @@ fn topic() -> TopicDescription {
         shard: Some(ShardId(2)),
         webhook: None,
         owner: None,
+        shards: Vec::new(),
+        kafka_settings: Default::default(),
     }
 }
 
@@ -149,6 +151,7 @@ fn alter(change: PolicyChange) -> Request {
         accepts_moved_keys,
         confirmed: true,
         owner: None,
+        kafka_settings: Default::default(),
     })
 }
 
@@ -174,6 +177,8 @@ fn every_request_round_trips() {
             policy: policy(),
             shard: None,
             owner: None,
+            like: None,
+            kafka_settings: Default::default(),
         }),
         Request::TopicCreate(ops::TopicCreate {
             topic: name("t"),
@@ -181,6 +186,8 @@ fn every_request_round_trips() {
             policy: TopicPolicy::default(),
             shard: Some(ShardId(2)),
             owner: None,
+            like: None,
+            kafka_settings: Default::default(),
         }),
         alter(PolicyChange::default()),
         alter(PolicyChange {
@@ -197,10 +204,10 @@ fn every_request_round_trips() {
         Request::ProducerRegister(ops::ProducerRegister { name: Some("billing".parse().unwrap()) }),
         Request::TopicLs(ops::TopicLs),
         Request::TopicDescribe(ops::TopicDescribe { topic: name("t") }),
-        Request::TopicDelete(ops::TopicDelete { topic: name("t"), owner: None }),
+        Request::TopicDelete(ops::TopicDelete { topic: name("t"), owner: None, created_ts: None }),
         Request::Status(ops::Status),
         Request::ClockAccept(ops::ClockAccept { confirmed: false }),
-        Request::Backup(ops::Backup { to: "/var/backups/logmill".into() }),
+        Request::Backup(ops::Backup { to: "/var/backups/logmill".into(), all_shards: false }),
         Request::ModuleDeploy(ops::ModuleDeploy(deploy_request().into())),
         Request::ModuleLs(ops::ModuleLs),
         Request::QueueLs(ops::QueueLs),
@@ -322,6 +329,7 @@ fn every_response_round_trips() {
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),
         waiting_replays: Vec::new(),
+        open_transactions: Vec::new(),
         panics: vec![crate::TaskPanics {
             task: "cron".into(),
             deployment: None,
@@ -333,6 +341,7 @@ fn every_response_round_trips() {
         clock_jump: Some(crate::ClockJump { wall: Timestamp(9), believed: Timestamp(8) }),
         topics: vec![topic()],
         deployments: vec![deployment()],
+        forwarding: Vec::new(),
     };
     let line = ModuleLogLine {
         sequence: 0,
@@ -520,13 +529,14 @@ fn stream_messages_round_trip() {
         limits,
         owner: None,
         shards: vec![],
+        shard_count: None,
         token_name: None,
         brokers: Vec::new(),
     });
     round_trip(ProduceOpen { topic: name("t"), partition: None, producer: None });
     let producer = Some(logmill_model::ProducerIdentity { id: 7, epoch: 2 });
     round_trip(ProduceOpen { topic: name("t"), partition: Some(3), producer });
-    round_trip(ProduceOpened { partitions: 3 });
+    round_trip(ProduceOpened { partitions: 3, shards: Vec::new() });
     for (from, filter) in [
         (StartPosition::Earliest, None),
         (

@@ -81,6 +81,7 @@ fn data() -> impl Strategy<Value = Data> {
                     rewritten,
                     compression: Compression::None,
                     hops,
+                    transaction: None,
                 };
                 Data { envelope, batch }
             },
@@ -281,6 +282,7 @@ fn a_data_frame_with_a_wrong_length_in_its_envelope_is_rejected() {
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     };
     let frame = |envelope| encoded(&[Frame::Data(Data { envelope, batch: batch.bytes().clone() })]);
     assert!(matches!(Decoder::new(ALL).feed(&mut frame(envelope)), Decoded::Frame(_)));

@@ -6,7 +6,7 @@ use derive_more::Display;
 use logmill_model::{
     CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel, DiskUsage, LogLevel,
     ModuleDigest, ModuleLimits, Offset, Owner, ShardId, Timestamp, TokenName, TopicName,
-    TopicPolicy, WebhookScheme, World, named_enum,
+    TopicPolicy, TransactionalId, WebhookScheme, World, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -24,10 +24,16 @@ pub struct TopicDescription {
     /// How long records are kept.
     #[serde(default)]
     pub policy: TopicPolicy,
+    /// What Kafka clients have configured, apart from the policy.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub kafka_settings: logmill_model::KafkaSettings,
     /// Its partitions, in order.
     pub partitions: Vec<PartitionDescription>,
-    /// Its shard, in a cluster.
+    /// Its shard, in a cluster. The shard of a spread topic's definition is 0.
     pub shard: Option<ShardId>,
+    /// Set if the topic is spread: partition `p` is in `shards[p % shards.len()]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shards: Vec<ShardId>,
     /// The signature scheme of incoming webhooks, if the topic has a webhook secret.
     pub webhook: Option<WebhookScheme>,
     /// The project and environment that created it, if any.
@@ -338,7 +344,7 @@ pub struct StreamLaneDescription {
 /// A line of a module's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleLogLine {
-    /// Its number in the deployment's log, from 0 at the broker's start.
+    /// Its position in the deployment's log. Numbers have gaps, and lines of different shards may share one.
     pub sequence: u64,
     /// When it was written.
     pub ts: Timestamp,
@@ -410,6 +416,65 @@ pub struct TaskPanics {
     pub age_ms: u64,
 }
 
+/// Records that one shard has committed for partitions of another, and that have not arrived yet.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardingQueue {
+    /// Their topic.
+    pub topic: TopicName,
+    /// The shard that has them.
+    pub from: ShardId,
+    /// The shard of their partitions.
+    pub to: ShardId,
+    /// Their number.
+    pub lag: u64,
+    /// Why the last attempt to send them has failed, if it has.
+    pub reason: Option<String>,
+}
+
+/// An open Kafka transaction. Readers of its partitions stop at its first record.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenTransaction {
+    /// Its transactional ID, if the caller may use that.
+    pub id: Option<TransactionalId>,
+    /// Its producer's ID.
+    pub producer: u64,
+    /// A topic in which it has records.
+    pub topic: TopicName,
+    /// A partition of that topic in which it has records.
+    pub partition: u32,
+    /// The offset of its first record there.
+    pub first_offset: Offset,
+    /// The number of partitions in which it has records.
+    pub partitions: u64,
+    /// How long it has been open, in milliseconds.
+    pub age_ms: u64,
+    /// The age at which it is aborted. Known only if it has records in the first shard.
+    pub timeout_ms: Option<u64>,
+}
+
+impl OpenTransaction {
+    /// The maximum number in a status.
+    pub const LISTED_MAX: usize = 100;
+
+    /// Combines the parts of each transaction, and keeps the oldest transactions, oldest first.
+    pub fn keep_oldest(all: &mut Vec<Self>) {
+        all.sort_by_key(|open| open.producer);
+        all.dedup_by(|part, kept| {
+            let is_same = part.producer == kept.producer;
+            if is_same {
+                kept.partitions += part.partitions;
+                kept.age_ms = kept.age_ms.max(part.age_ms);
+                kept.timeout_ms = kept.timeout_ms.or(part.timeout_ms);
+            }
+            is_same
+        });
+        all.sort_by_key(|open| std::cmp::Reverse(open.age_ms));
+        all.truncate(Self::LISTED_MAX);
+    }
+}
+
 /// The status of the broker.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -455,6 +520,12 @@ pub struct BrokerStatus {
     pub panics: Vec<TaskPanics>,
     /// The progress of a running backup.
     pub backup: Option<BackupProgress>,
+    /// The queues of records for other shards that are not empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub forwarding: Vec<ForwardingQueue>,
+    /// The oldest open transactions that have records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub open_transactions: Vec<OpenTransaction>,
     /// Number of open dead letters.
     #[serde(default)]
     pub open_dead_letters: u64,

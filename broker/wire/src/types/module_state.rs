@@ -70,7 +70,7 @@ impl StateRequest {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StatePage {
-    /// The values, ordered by lane, key and entry name.
+    /// The values, ordered by lane, key and entry name. The lanes of a spread module are grouped by shard.
     pub values: Vec<StateValue>,
     /// The opaque position at which to continue; None after the last page, which may be empty.
     pub next: Option<String>,

@@ -6,12 +6,14 @@ use logmill_model::{
 };
 
 use crate::{
-    BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, TaskPanics,
-    WaitingReplay,
+    BrokerStatus, DeploymentDescription, DeploymentStatus, ForwardingQueue, LaneDescription,
+    LaneState, OpenTransaction, TaskPanics, WaitingReplay,
 };
 
 /// The timer lag from which a stream module has a problem, in milliseconds.
 const TIMER_LAG_REPORTED_MS: u64 = 60_000;
+/// The age from which an open transaction is a problem, in milliseconds.
+const TRANSACTION_AGE_REPORTED_MS: u64 = 30_000;
 
 named_enum! {
     /// A kind of problem, the most urgent first.
@@ -42,7 +44,8 @@ named_enum! {
         Retention = "retention",
         /// No worker is polling a queue.
         NoWorker = "no worker",
-        /// The watermark of a stream module cannot move, so its event-time timers do not fire.
+        /// The watermark of a stream module cannot move, so its event-time timers do not fire. Or records
+        /// cannot be forwarded to their shard, or an open transaction blocks readers.
         Stalled = "stalled",
         /// Records could not be handled.
         DeadLetters = "dead letters",
@@ -118,6 +121,12 @@ impl BrokerStatus {
             let text = format!("replay {replay} of {name}: {reason}");
             problems.push(Problem::for_broker(ProblemKind::Waiting, text));
         }
+        for ForwardingQueue { topic, from, to, reason, .. } in &self.forwarding {
+            problems.extend(reason.as_ref().map(|reason| {
+                let text = format!("records for {topic} from shard {from} to shard {to}: {reason}");
+                Problem::for_broker(ProblemKind::Stalled, text)
+            }));
+        }
         for TaskPanics { task, deployment, count, age_ms } in &self.panics {
             let text = format!(
                 "task `{task}` has panics ({count}), most recently {}s ago; this is a bug in Logmill, so report it with the broker's log",
@@ -129,6 +138,7 @@ impl BrokerStatus {
                 text,
             });
         }
+        problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
         problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);
@@ -159,6 +169,29 @@ impl BrokerStatus {
             let text = format!("{open} open in {topic}; `logmill dlq show {name}` shows why");
             Problem { kind: ProblemKind::DeadLetters, deployment: Some(name.clone()), text }
         })
+    }
+}
+
+impl OpenTransaction {
+    fn problem(&self) -> Option<Problem> {
+        let Self { id, producer, topic, partition, first_offset, partitions, age_ms, timeout_ms } =
+            self;
+        if *age_ms < TRANSACTION_AGE_REPORTED_MS {
+            return None;
+        }
+        let name =
+            id.as_ref().map_or_else(|| format!("of producer {producer}"), ToString::to_string);
+        let age = format_duration(age_ms - age_ms % 1000);
+        let others = match partitions {
+            0 | 1 => String::new(),
+            _ => format!(" ({partitions} partitions in total)"),
+        };
+        let timeout =
+            timeout_ms.map(|ms| format!(" of {}", format_duration(ms))).unwrap_or_default();
+        let text = format!(
+            "transaction {name} has been open for {age}, and blocks readers of {topic}/{partition} at offset {first_offset}{others}; unless its producer ends it, it is aborted after its timeout{timeout}, or when a producer with the same transactional ID starts"
+        );
+        Some(Problem::for_broker(ProblemKind::Stalled, text))
     }
 }
 
@@ -280,4 +313,37 @@ fn corruption(all: &[CorruptionDescription]) -> String {
         }
     });
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::Offset;
+
+    use super::*;
+
+    fn open(producer: u64, age_ms: u64, timeout_ms: Option<u64>) -> OpenTransaction {
+        OpenTransaction {
+            id: Some("billing".parse().unwrap()),
+            producer,
+            topic: "orders".parse().unwrap(),
+            partition: 2,
+            first_offset: Offset(7),
+            partitions: 1,
+            age_ms,
+            timeout_ms,
+        }
+    }
+
+    #[test]
+    fn old_transaction_is_one_problem_for_all_shards() {
+        let mut all: Vec<_> = (1..200).map(|producer| open(producer, 29_999, None)).collect();
+        all.extend([open(500, 29_000, None), open(500, 31_500, Some(45_000))]);
+        OpenTransaction::keep_oldest(&mut all);
+        assert_eq!(all.len(), OpenTransaction::LISTED_MAX);
+        let problems: Vec<_> = all.iter().filter_map(OpenTransaction::problem).collect();
+        assert_eq!(problems.len(), 1);
+        for part in ["billing", "31s", "orders/2 at offset 7 (2 partitions", "timeout of 45s"] {
+            assert!(problems[0].text.contains(part), "{problems:?}");
+        }
+    }
 }

@@ -25,8 +25,41 @@ pub struct RebuildDescription {
     pub counts: RebuildCounts,
     /// The first [rejected](RebuildCounts::rejected) record or timer, and the module's reason.
     pub first_rejected: Option<String>,
-    /// The first 20 differences, by lane and key.
+    /// The first 20 differences, by shard, lane and key.
     pub examples: Vec<StateDifference>,
+}
+
+impl RebuildDescription {
+    const EXAMPLES_MAX: usize = 20;
+
+    /// Adds another shard's part of a spread rebuild. The IDs are start times, so their sum changes whenever
+    /// a part is started again.
+    pub fn merge(&mut self, part: Self) {
+        let rank = |state| match state {
+            RebuildState::Done => 0,
+            RebuildState::Ready => 1,
+            RebuildState::Running => 2,
+            RebuildState::Canceled => 3,
+            RebuildState::Failed => 4,
+            RebuildState::Swapping => 5,
+        };
+        if rank(part.state) > rank(self.state) {
+            (self.state, self.reason) = (part.state, part.reason);
+        }
+        self.rebuild = self.rebuild.wrapping_add(part.rebuild);
+        let (counts, more) = (&mut self.counts, part.counts);
+        counts.records += more.records;
+        counts.total += more.total;
+        counts.rejected += more.rejected;
+        counts.fired_early += more.fired_early;
+        counts.different_outputs += more.different_outputs;
+        counts.added += more.added;
+        counts.changed += more.changed;
+        counts.removed += more.removed;
+        self.first_rejected = self.first_rejected.take().or(part.first_rejected);
+        self.examples.extend(part.examples);
+        self.examples.truncate(Self::EXAMPLES_MAX);
+    }
 }
 
 /// The state of a rebuild.

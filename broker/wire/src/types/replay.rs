@@ -33,7 +33,7 @@ impl ReplayId {
         Self(u64::from(shard.0) * Self::IDS_PER_SHARD + 1)
     }
 
-    /// The shard that runs the replay.
+    /// The shard that runs the replay, or its first part.
     pub fn shard(self) -> ShardId {
         ShardId(u16::try_from(self.0 / Self::IDS_PER_SHARD).unwrap_or(u16::MAX))
     }
@@ -120,6 +120,8 @@ pub struct ReplayRequest {
     /// Whether to skip all records without an open dead letter, as a live replay does.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
+    /// The replay that this is a part of. Only brokers set it, for a deployment that is spread over shards.
+    pub part_of: Option<ReplayId>,
 }
 
 impl ReplayRequest {
@@ -140,6 +142,7 @@ impl ReplayRequest {
             rate,
             again,
             failed,
+            part_of: None,
         }
     }
 }
@@ -203,6 +206,9 @@ pub struct ReplayDescription {
     /// The topics that a shadow replay writes to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<TopicName>,
+    /// The shards of a spread replay whose parts this description lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_shards: Vec<ShardId>,
     /// Counts of all partitions.
     #[serde(flatten)]
     pub counts: ReplayCounts,
@@ -212,6 +218,58 @@ pub struct ReplayDescription {
 }
 
 impl ReplayDescription {
+    /// The limits on the examples of all parts: their number, and the bytes after which none is added.
+    const EXAMPLES_MAX: usize = 1000;
+    const EXAMPLES_BYTES_MAX: usize = 4 << 20;
+
+    /// Adds another shard's part of a spread replay. It ends with its last part, and is done only if all are.
+    pub fn merge(&mut self, part: Self) {
+        let rank = |replay: &Self| {
+            let state = match replay.state {
+                ReplayState::Done => 0,
+                ReplayState::Canceled => 1,
+                ReplayState::Failed => 2,
+                ReplayState::Paused => 3,
+                ReplayState::Running => 4,
+            };
+            (state, replay.reason.is_some())
+        };
+        if rank(&part) > rank(self) {
+            (self.state, self.reason) = (part.state, part.reason);
+        }
+        self.created_ts = self.created_ts.min(part.created_ts);
+        self.elapsed_ms = self.elapsed_ms.max(part.elapsed_ms);
+        self.missing_shards.retain(|shard| part.missing_shards.contains(shard));
+        self.counts.add(&part.counts);
+        self.partitions.extend(part.partitions);
+        self.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        self.examples.extend(part.examples);
+        self.examples.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        self.examples.truncate(Self::EXAMPLES_MAX);
+        let mut bytes = 0;
+        self.examples.retain(|example| {
+            let fits = bytes < Self::EXAMPLES_BYTES_MAX;
+            bytes += example.bytes();
+            fits
+        });
+    }
+
+    /// Concludes the merge of the parts that all shards have reported. Returns `None` for the remains of a
+    /// replay that the first shard no longer keeps. Any other missing part was never started.
+    #[must_use]
+    pub fn finish_merge(mut self) -> Option<Self> {
+        if self.state.has_ended() && self.missing_shards.contains(&ShardId::FIRST) {
+            return None;
+        }
+        if self.state == ReplayState::Done
+            && let Some(shard) = self.missing_shards.first()
+        {
+            self.reason = Some(format!("its part in shard {shard} was not started"));
+            self.state = ReplayState::Failed;
+        }
+        Some(self)
+    }
+
     /// The number of offsets replayed so far, and their total.
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {

@@ -77,9 +77,12 @@ pub struct TimelinePage {
 }
 
 impl Sharded for ops::Timeline {
-    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+    fn merge(&self, all: &mut Self::Response, mut more: Self::Response) {
         all.from = all.from.min(more.from);
         all.to = all.to.max(more.to);
+        // Each shard of a spread topic reports it.
+        more.gaps.retain(|gap| !all.gaps.contains(gap));
+        more.topics.retain(|topic| !all.topics.contains(topic));
         all.gaps.extend(more.gaps);
         all.topics.extend(more.topics);
         all.events.extend(more.events);

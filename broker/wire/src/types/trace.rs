@@ -1,7 +1,7 @@
 //! The trace of a record. Field names are those of the CLI's JSON.
 
 use logmill_model::{
-    DeploymentName, FailureReason, Offset, StartPosition, Timestamp, TopicName, named_enum,
+    DeploymentName, FailureReason, Offset, ShardId, StartPosition, Timestamp, TopicName, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -24,7 +24,7 @@ pub struct Trace {
     /// Its status, if it is a dead letter in the dead-letter topic of a deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterStatus>,
-    /// Whether the trace covers all decisions since the record was appended.
+    /// Whether the trace covers all decisions since the record was appended, and all links to other shards.
     pub is_whole: bool,
 }
 
@@ -74,12 +74,14 @@ pub struct DecisionQuery {
     pub from: StartPosition,
     /// The continuation offset from the previous page.
     pub next: Option<Offset>,
+    /// Only those made in this shard. To follow a spread deployment, keep one query for each of its shards.
+    pub shard: Option<ShardId>,
 }
 
 /// A page of a deployment's decisions.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DecisionsPage {
-    /// In the order in which they were made.
+    /// In the order in which they were made; for a spread deployment, one shard after another.
     pub decisions: Vec<TracedDecision>,
     /// Where the next page begins; None at the end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -182,8 +184,21 @@ pub struct TracedOutput {
     pub topic: Option<TopicName>,
     /// The partition.
     pub partition: u32,
-    /// The offset; None if the record was removed.
+    /// The offset; None if the record was removed, or if `forwarding` is set.
     pub offset: Option<Offset>,
+    /// Why a record for a partition of another shard has no offset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<TracedForwarding>,
+}
+
+named_enum! {
+    /// Why an output for another shard has no offset.
+    TracedForwarding {
+        /// It has not arrived there yet.
+        Pending = "pending",
+        /// It could not be located there.
+        Unknown = "unknown",
+    }
 }
 
 /// A consumer that has yet to handle a record.

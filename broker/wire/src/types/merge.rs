@@ -1,0 +1,68 @@
+//! Merges the descriptions that the shards of a spread topic or deployment give of their parts.
+
+use logmill_model::ShardId;
+
+use crate::{DeploymentDescription, DeploymentStatus, TopicDescription};
+
+impl TopicDescription {
+    /// Adds the offsets that another shard reports; each reports zeros for the partitions of the others.
+    /// Returns false, and changes nothing, unless both describe a spread topic.
+    pub fn merge(&mut self, part: &Self) -> bool {
+        if self.shards.is_empty() || part.shards != self.shards {
+            return false;
+        }
+        for (own, other) in self.partitions.iter_mut().zip(&part.partitions) {
+            if other.end > own.end {
+                *own = *other;
+            }
+        }
+        self.partitions.extend(part.partitions.iter().skip(self.partitions.len()));
+        true
+    }
+
+    /// The shard of a partition; None for a standalone broker.
+    #[must_use]
+    pub fn shard_of(&self, partition: u32) -> Option<ShardId> {
+        match &self.shards[..] {
+            [] => self.shard,
+            shards => Some(logmill_model::internal::shard_of_partition(shards, partition)),
+        }
+    }
+}
+
+impl DeploymentDescription {
+    /// Adds the lanes and counts of another shard. The deployment runs only if it does in both.
+    pub fn merge(&mut self, part: &Self) {
+        let severity = |state| match state {
+            DeploymentStatus::Running => 0,
+            DeploymentStatus::Compiling => 1,
+            DeploymentStatus::Paused => 2,
+            DeploymentStatus::Failed => 3,
+        };
+        if severity(part.state) > severity(self.state) {
+            self.state = part.state;
+            self.reason.clone_from(&part.reason);
+        }
+        self.lanes.extend_from_slice(&part.lanes);
+        let inputs: Vec<_> = self.settings.inputs().collect();
+        self.lanes.sort_by_key(|lane| {
+            (inputs.iter().position(|input| **input == lane.topic), lane.partition)
+        });
+        self.stream_lanes.extend_from_slice(&part.stream_lanes);
+        self.stream_lanes.sort_by_key(|lane| lane.lane);
+        self.counts.add(&part.counts);
+        self.open_dead_letters += part.open_dead_letters;
+        if let Some(more) = &part.requests {
+            let requests = self.requests.get_or_insert_default();
+            requests.waiting += more.waiting;
+            requests.sent += more.sent;
+            requests.dead_lettered += more.dead_lettered;
+            requests.reason = requests.reason.take().or_else(|| more.reason.clone());
+        }
+        match (&mut self.expression_failures, &part.expression_failures) {
+            (Some(own), Some(more)) => own.count += more.count,
+            (own @ None, more) => own.clone_from(more),
+            (Some(_), None) => {}
+        }
+    }
+}
