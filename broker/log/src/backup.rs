@@ -20,6 +20,7 @@ mod directory;
 mod history;
 mod manifest;
 mod previous;
+mod shards;
 mod source;
 mod target;
 
@@ -37,6 +38,7 @@ use crate::{Error, JournalLog};
 pub use crate::format::{INCOMPLETE, MANIFEST};
 use history::BackupHistory;
 use manifest::Manifest;
+pub use shards::{Checkpoint, ClusterBackup};
 pub use target::Target;
 
 /// Maximum attempts to pin the files while they are changing.
@@ -102,6 +104,7 @@ impl JournalLog {
             files: copied.files.len() as u64,
             bytes: copied.files.iter().map(|(_, bytes)| bytes).sum(),
             copied_bytes: copied.copied_bytes,
+            all_shards: false,
             elapsed_ms: as_ms(started.elapsed()),
         })
     }

@@ -2,7 +2,8 @@
 //!
 //! It works on sealed files, in three kinds of [`Job`]: it drops files without live data, rewrites
 //! files that are more than half dead into one segment (`rewrite.rs`), and scans compacted
-//! partitions for superseded records (`dirty_scan.rs`). `plan.rs` selects the next job.
+//! partitions for superseded records (`dirty_scan.rs`). `plan.rs` selects the next job, and
+//! `lag_pass.rs` adds the jobs that a topic's maximum compaction lag requires.
 //!
 //! **Running a job has no visible effect.** It leaves existing files unchanged and adds at most one
 //! segment. Its result takes effect once the records that it returns are durable in `_segments`;
@@ -14,6 +15,8 @@ mod dirty_scan;
 mod job;
 mod key_compaction;
 mod keys;
+mod lag;
+mod lag_pass;
 mod maintenance;
 mod part;
 mod plan;
@@ -32,12 +35,14 @@ use logmill_model::{Csn, Offset, PartitionId, Timestamp};
 
 use crate::files::LogFile;
 use crate::format::{FileKind, SegmentName, StartIdentity, file_name};
+use crate::journal::Queue;
 use crate::read::{Span, VisibleLog};
-use crate::{Error, OnFatal, Settings, StateHistory};
+use crate::{CompactionRules, Error, OnFatal, Settings};
 use compact::Horizon;
 use dirty_scan::{DirtyScan, DirtyScanResult};
 use job::{Done, Dropping, Rewriting, Task};
 use keys::KeyMap;
+use lag_pass::LagPass;
 use plan::{Bounds, Planned, backlog_bytes, plan};
 use rewrite::{Rewrite, Rewritten};
 use segment::Origin;
@@ -45,6 +50,7 @@ use stats::CleanerView;
 
 pub use job::{Cleaned, Job, Report};
 pub use key_compaction::KeyCompaction;
+pub use lag::LagTracker;
 pub(crate) use maintenance::JournalMaintenance;
 pub use throttle::Throttle;
 
@@ -61,8 +67,8 @@ pub struct CleanerInputs<'a> {
     pub views_csn: Csn,
     /// Whether a partition needs only the last value of each key.
     pub is_compacted: &'a dyn Fn(PartitionId) -> bool,
-    /// Newer records of `_state` are all retained, so that replays can reconstruct past state.
-    pub state_since: StateHistory,
+    /// When the records of compacted partitions may be removed, and when they must be.
+    pub rules: CompactionRules,
 }
 
 /// Plans cleaning jobs and installs their results, one job at a time.
@@ -70,8 +76,12 @@ pub struct CleanerInputs<'a> {
 #[debug("Cleaner")]
 pub struct Cleaner {
     visible: Arc<VisibleLog>,
+    /// The queue of the journal's writer.
+    queue: Arc<Queue>,
     identity: StartIdentity,
     bounds: Bounds,
+    /// The size of a journal file.
+    file_bytes: u64,
     /// The segment size limit; reduced after the disk was full.
     segment_bytes: u64,
     on_fatal: OnFatal,
@@ -93,6 +103,13 @@ pub struct Cleaner {
     partial: Vec<PartitionId>,
     /// Whether a rewrite was done since the cleaner was last idle.
     has_rewritten: bool,
+    /// Whether a topic had a maximum lag at the last plan.
+    has_max_lags: bool,
+    lags: LagTracker,
+    /// The running pass over partitions that have reached their maximum lag.
+    lag_pass: Option<LagPass>,
+    /// The time of the last step of such a pass.
+    lag_pass_time: Option<Timestamp>,
     backlog_bytes: u64,
     /// The change counter at the last plan.
     planned_at: u64,
@@ -101,6 +118,7 @@ pub struct Cleaner {
 impl Cleaner {
     pub(crate) fn new(
         visible: Arc<VisibleLog>,
+        queue: Arc<Queue>,
         identity: StartIdentity,
         settings: &Settings,
         removed: RemovedRecord,
@@ -112,8 +130,10 @@ impl Cleaner {
         };
         Self {
             visible,
+            queue,
             identity,
             bounds,
+            file_bytes: settings.file_bytes(),
             segment_bytes: bounds.segment_bytes,
             on_fatal: Arc::clone(&settings.on_fatal),
             // One map is kept from the last scan; each job makes another.
@@ -127,6 +147,10 @@ impl Cleaner {
             keys: None,
             partial: Vec::new(),
             has_rewritten: false,
+            has_max_lags: false,
+            lags: LagTracker::default(),
+            lag_pass: None,
+            lag_pass_time: None,
             backlog_bytes: 0,
             planned_at: 0,
         }
@@ -135,6 +159,7 @@ impl Cleaner {
     /// Returns the next job, if one is worthwhile.
     pub fn plan(&mut self, inputs: &CleanerInputs<'_>) -> Option<Job> {
         self.planned_at = self.visible.changes();
+        self.has_max_lags = inputs.rules.topics.values().any(|topic| topic.max_lag_ms.is_some());
         let task = self.next_task(inputs);
         let task =
             if task.is_none() && self.needs_another_scan() { self.next_task(inputs) } else { task };
@@ -149,12 +174,21 @@ impl Cleaner {
         self.backlog_bytes = backlog_bytes(&view.stats);
         let bounds = Bounds { segment_bytes: self.segment_bytes, ..self.bounds };
         let planned = plan(&view.stats, bounds);
+        // A pass must not interrupt the rewrites that use the keys of the last scan.
+        let may_compact_overdue = match planned {
+            Some(Planned::Drop(_)) => false,
+            Some(Planned::Rewrite(_)) => self.lag_pass.is_some() || self.keys.is_none(),
+            None => true,
+        };
+        if may_compact_overdue && let Some(task) = self.lag_task(&view, inputs, bounds) {
+            return Some(task);
+        }
         // A scan precedes a rewrite, which can then omit superseded records. The results of the
         // last scan are used before the next scan runs.
         let scans_first = !view.due.is_empty() && (self.keys.is_none() || planned.is_none());
         match planned {
             Some(Planned::Drop(files)) => Some(Task::Drop(self.dropping(&view, &files))),
-            _ if scans_first => Some(Task::Scan(self.scan(&view, inputs))),
+            _ if scans_first => Some(Task::Scan(self.scan(&view, &view.due, inputs))),
             Some(Planned::Rewrite(run)) => {
                 let files = view.files[run].iter().map(|sealed| Arc::clone(&sealed.file)).collect();
                 self.rewriting(files, inputs).map(Task::Rewrite)
@@ -204,11 +238,17 @@ impl Cleaner {
         Dropping { files, removed, records }
     }
 
-    fn scan(&self, view: &CleanerView, inputs: &CleanerInputs<'_>) -> DirtyScan {
+    /// Scans these partitions, each for the keys from an offset on.
+    fn scan(
+        &self,
+        view: &CleanerView,
+        due: &[(PartitionId, Offset)],
+        inputs: &CleanerInputs<'_>,
+    ) -> DirtyScan {
         let readable = view.files.iter().filter(|sealed| !self.is_avoided(&sealed.file));
         let files: Vec<_> = readable.map(|sealed| Arc::clone(&sealed.file)).collect();
         let ids = files.iter().map(|file| file.id).collect();
-        let due: HashMap<PartitionId, Offset> = view.due.iter().copied().collect();
+        let due: HashMap<PartitionId, Offset> = due.iter().copied().collect();
         let parts = self.parts(&ids, &|partition| due.contains_key(&partition));
         let parts =
             parts.into_iter().filter_map(|part| Some((due.get(&part.partition).copied()?, part)));
@@ -255,8 +295,8 @@ impl Cleaner {
 
     fn horizon(&self, inputs: &CleanerInputs<'_>) -> Horizon {
         let CleanerInputs { now, views_csn, .. } = *inputs;
-        let state_since = inputs.state_since.clone();
-        Horizon::new(now, state_since, views_csn, self.tombstones_kept, &self.visible.times)
+        let rules = inputs.rules.clone();
+        Horizon::new(now, rules, views_csn, self.tombstones_kept, &self.visible.times)
     }
 
     /// Installs a job's result once its records are durable. Readers switch to the new file, and
@@ -270,6 +310,7 @@ impl Cleaner {
             stats.journal_bytes = stats.journal_bytes.saturating_sub(bytes);
         });
         match cleaned.result {
+            Done::Rolled => {}
             Done::Scanned(scanned) => self.apply_scan(scanned),
             Done::Dropped(files, removed) => {
                 self.removed = removed;
@@ -288,6 +329,7 @@ impl Cleaner {
     /// If the outcome is unknown, call neither this nor [`install`](Self::install): recovery
     /// resolves it.
     pub fn discard(&mut self, cleaned: Cleaned) {
+        self.lag_pass = None;
         if let Done::Rewritten(rewritten, _) = cleaned.result {
             self.visible.sealed.remove_pending(&rewritten.new);
             rewritten.new.mark_obsolete(self.visible.files.shared_storage());
@@ -297,6 +339,7 @@ impl Cleaner {
     /// Handles a failed job. A corrupt file is skipped from now on, a full disk makes the next job
     /// smaller, and a failed sync stops the broker.
     pub fn failed(&mut self, error: &Error) {
+        self.lag_pass = None;
         match error {
             Error::Corrupt { path, .. } => {
                 let all = self.visible.sealed.all();
@@ -310,7 +353,10 @@ impl Cleaner {
     }
 
     fn apply_scan(&mut self, scanned: DirtyScanResult) {
-        let DirtyScanResult { ends, superseded, keys } = scanned;
+        if let Some(pass) = &mut self.lag_pass {
+            pass.apply_scan(&scanned);
+        }
+        let DirtyScanResult { ends, superseded, keys, .. } = scanned;
         let partitions: HashSet<PartitionId> =
             ends.iter().map(|(partition, _)| *partition).collect();
         self.superseded.retain(|(_, partition), _| !partitions.contains(partition));

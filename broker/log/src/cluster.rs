@@ -17,6 +17,9 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// The cluster's id.
     fn id(&self) -> ClusterId;
 
+    /// The number of shards that new topics are spread over, from shard 0 on. Fixed when the cluster is created.
+    fn shard_count(&self) -> u16;
+
     /// Advertises this broker's address and starts its heartbeat, which makes it eligible for
     /// shards. Returns once the registration is visible to the other brokers, which is never if one of
     /// the `tasks` that it spawns panics first.

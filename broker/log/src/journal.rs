@@ -9,6 +9,7 @@ mod writer;
 
 pub(crate) use active_file::{ActiveFile, Beginning, seal_superseded};
 pub(crate) use preallocate::{AHEAD_PREFIX, PreallocatedFile, Preallocator};
+pub(crate) use queue::Queue;
 pub(crate) use writer::{Current, Start, Writer};
 
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use logmill_model::{Csn, DiskLevel, limits};
 use crate::error::IoContext as _;
 use crate::{Completion, Error, LogWriter, NewEntry, Stopped};
 use preallocate::{FilePool, OnDiskLevel};
-use queue::{Pending, Queue};
+use queue::Pending;
 
 /// Handle to the writer thread.
 #[derive(Debug)]

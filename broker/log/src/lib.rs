@@ -41,7 +41,9 @@ mod store;
 mod stored;
 mod traits;
 
-pub use clean::{Cleaned, Cleaner, CleanerInputs, Job, KeyCompaction, Report, Throttle};
+pub use clean::{
+    Cleaned, Cleaner, CleanerInputs, Job, KeyCompaction, LagTracker, Report, Throttle,
+};
 pub use cluster::{
     BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, DeadBroker, LinkCredential,
 };
@@ -64,8 +66,9 @@ pub use settings::{OnFatal, Settings};
 pub use stats::Stats;
 pub use storage::faulty;
 pub use store::{
-    CleanerStats, JournalStore, LogHost, LogMaintenance, LogStore, MaintenanceTask, MemoryStore,
-    NotCommitted, OpenLog, Recovered, StateHistory, TaskFuture,
+    CleanerStats, CompactionRules, CompactionTimes, JournalStore, LogHost, LogMaintenance,
+    LogStore, MaintenanceTask, MemoryStore, NotCommitted, OpenLog, Recovered, StateHistory,
+    TaskFuture,
 };
 pub use stored::{Completion, Durability, EntryId, NewEntry, OffsetRange, StoredBatch};
 pub use traits::{EnvelopePage, Log, LogFuture, LogWriter, Loss};

@@ -32,7 +32,7 @@ use crate::format::{
     FOLDER, INCOMPLETE, MANIFEST, Newest, PART_SUFFIX, SEGMENT_FOLDER, StartIdentity,
 };
 use crate::journal::preallocate::FilePool;
-use crate::journal::{Journal, Preallocator, Start, Writer, preallocate};
+use crate::journal::{Journal, Preallocator, Queue, Start, Writer, preallocate};
 use crate::read::VisibleLog;
 use crate::storage::{Storage, SyncSite};
 use crate::{Cleaner, Corruption, Error, JournalLog, LogWriter, Recovered, Settings, objects};
@@ -164,14 +164,16 @@ pub(crate) fn open_as(
     let repairs = Repairs::new(&history, torn_bytes);
     repairs.report(&recovered);
     let log = JournalLog::new(Arc::clone(&visible));
-    let cleaner = Cleaner::new(Arc::clone(&visible), identity, &settings, gaps.removed);
     let newest = history.newest;
     let proven = history.tail.map_or(newest.csn, |tail| tail.proven.csn);
     let preallocator = Preallocator::start(Arc::clone(&storage), settings.clone())?;
     let pool = Arc::clone(preallocator.pool());
+    let queue = Arc::new(Queue::new());
+    let cleaner =
+        Cleaner::new(Arc::clone(&visible), Arc::clone(&queue), identity, &settings, gaps.removed);
     let start =
         Start { storage, settings, visible, identity, current, newest, proven, preallocator, lock };
-    let journal = Box::new(Journal::start(Writer::new(start), newest.csn)?);
+    let journal = Box::new(Journal::start(Writer::new(start, queue), newest.csn)?);
     Ok(Opened { log, journal, cleaner, recovered, repairs, pool })
 }
 

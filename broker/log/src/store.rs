@@ -9,10 +9,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use logmill_model::internal::SegmentsRecord;
-use logmill_model::{ClusterId, Csn, DiskUsage, Epoch, PartitionId, ShardId, Timestamp};
+use logmill_model::{
+    BackupReport, ClusterId, Csn, DiskUsage, Epoch, PartitionId, ShardId, Timestamp, TopicId,
+    TransactionIndex,
+};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::backup::{BackupRequest, Checkpoint};
+use crate::traits::not_shared;
 use crate::{ExpectedState, Log, LogFuture, LogWriter, Objects, OnFatal};
 
 pub use journal::JournalStore;
@@ -36,6 +41,26 @@ pub trait LogStore: fmt::Debug + Send + Sync {
     /// Whether another machine may open the log next.
     fn is_shared(&self) -> bool {
         false
+    }
+
+    /// Copies a [checkpoint](Log::checkpoint) to an empty directory, whichever broker owns the log.
+    ///
+    /// # Errors
+    /// Those of [`Log::back_up`].
+    fn export(
+        &self,
+        _checkpoint: Checkpoint,
+        _request: BackupRequest,
+    ) -> LogFuture<'_, BackupReport> {
+        not_shared()
+    }
+
+    /// Deletes a checkpoint, so that its space is reclaimed before it expires.
+    ///
+    /// # Errors
+    /// If the store fails.
+    fn discard(&self, _checkpoint: Checkpoint) -> LogFuture<'_, ()> {
+        not_shared()
     }
 
     /// The free space in bytes; `None` if it is unknown.
@@ -101,11 +126,48 @@ pub trait LogHost: Send + Sync {
     /// Whether a partition needs only the last value of each key, by the current policies.
     fn compacted(&self) -> Box<dyn Fn(PartitionId) -> bool>;
 
-    /// The records of `_state` that are retained even if they are superseded.
-    fn state_since(&self) -> StateHistory;
+    /// When the records of compacted partitions may be removed, and when they must be.
+    fn compaction_rules(&self) -> CompactionRules;
 
     /// Notified when a topic's policy has changed.
     fn policies(&self) -> watch::Receiver<()>;
+}
+
+/// When the records of compacted partitions may be removed, and when they must be.
+#[derive(Debug, Clone)]
+pub struct CompactionRules {
+    /// Newer records of `_state` are all retained, so that replays can reconstruct past state.
+    pub state_since: StateHistory,
+    /// The topics that have their own times.
+    pub topics: BTreeMap<TopicId, CompactionTimes>,
+    /// The open and the aborted transactions.
+    pub transactions: TransactionIndex,
+    /// The newest entry that `transactions` includes. Later batches may be in open transactions.
+    pub transactions_csn: Csn,
+}
+
+impl From<Timestamp> for CompactionRules {
+    /// The rules of a log without transactions or topic settings, with `_state` since this time.
+    fn from(state_since: Timestamp) -> Self {
+        Self {
+            state_since: state_since.into(),
+            topics: BTreeMap::new(),
+            transactions: TransactionIndex::default(),
+            transactions_csn: Csn(u64::MAX),
+        }
+    }
+}
+
+/// The compaction settings of a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct CompactionTimes {
+    /// A younger record is retained, and supersedes no other.
+    pub min_lag_ms: u64,
+    /// Superseded records and expired tombstones are removed within about this time, however
+    /// little space that reclaims.
+    pub max_lag_ms: Option<u64>,
+    /// How long tombstones are retained; `None` for the log's default.
+    pub tombstones_kept_ms: Option<u64>,
 }
 
 /// For each partition of `_state`, the time after which all of its records are retained.

@@ -10,13 +10,19 @@ use std::pin::Pin;
 
 use logmill_model::{BackupReport, Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
 
-use crate::backup::BackupRequest;
+use crate::backup::{BackupRequest, Checkpoint};
 use crate::{
     Completion, Corruption, EntryId, Error, NewEntry, OnDiskLevel, Stats, Stopped, StoredBatch,
 };
 
 /// The future of an operation that may wait for a disk or a remote store.
 pub type LogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
+
+/// Rejects a step of a cluster's backup.
+pub(crate) fn not_shared<T: Send + 'static>() -> LogFuture<'static, T> {
+    let error = Error::BackupRejected("the log is not in an object store".to_owned());
+    Box::pin(std::future::ready(Err(error)))
+}
 
 /// Runs blocking disk I/O on the blocking thread pool.
 pub(crate) fn blocking<T: Send + 'static>(
@@ -134,6 +140,14 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// whose loss was not accepted. [`Error::Interrupted`], [`Error::Io`], [`Error::Sync`]: the
     /// backup is then marked as incomplete, and the next one continues it.
     fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport>;
+
+    /// Preserves everything that is durable now, for [`LogStore::export`](crate::LogStore::export).
+    ///
+    /// # Errors
+    /// [`Error::BackupRejected`] unless the log is shared; those of its store.
+    fn checkpoint(&self) -> LogFuture<'_, Checkpoint> {
+        not_shared()
+    }
 
     /// Declares that a partition exists. If the log has no batch of it but lost entries that may
     /// have had some, its end moves past every offset that those can have used.

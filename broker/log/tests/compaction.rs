@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::Storage;
-use logmill_log::{ExpectedState, Log as _, Settings, Throttle, accept_losses};
-use logmill_model::{Csn, Offset, PartitionId, ProducerStamp, Record, TopicId};
+use logmill_log::{CompactionTimes, ExpectedState, Log as _, Settings, Throttle, accept_losses};
+use logmill_model::{
+    AbortedRange, Csn, Offset, PartitionId, ProducerStamp, Record, TopicId, TransactionIndex,
+    TransactionRole,
+};
 use proptest::prelude::*;
 
 use crate::cleaning::{Broker, History, bytes_on, files_in, noise, partition, record, settings};
@@ -299,6 +302,119 @@ fn the_cleaner_skips_a_file_with_accepted_corruption() {
     let mut broker = Broker::open(&storage, settings(), history).unwrap();
     assert!(broker.clean().unwrap() > 0, "the others are cleaned");
     assert_eq!(storage.contents(&bad).unwrap(), bytes);
+}
+
+#[test]
+fn records_stay_for_the_minimum_lag_and_are_compacted_afterward() {
+    let storage = FaultyStorage::new();
+    let mut broker = opened(&storage);
+    broker.history.times.min_lag_ms = HOUR;
+    overwrite(&mut broker, 10, 60);
+    broker.clean().unwrap();
+    assert_eq!(broker.count(partition(0)), 600);
+    broker.history.now += HOUR;
+    broker.clean().unwrap();
+    broker.check().unwrap();
+    assert!(broker.count(partition(0)) < 120, "{}", broker.count(partition(0)));
+}
+
+#[test]
+fn a_topic_can_keep_tombstones_for_a_shorter_or_a_longer_time() {
+    for (kept_ms, elapsed_ms, expected) in [(1000, 2000, 0), (3 * HOUR, 2 * HOUR, 40)] {
+        let storage = FaultyStorage::new();
+        let mut broker = with_tombstones(&storage);
+        broker.history.times.tombstones_kept_ms = Some(kept_ms);
+        broker.clean().unwrap();
+        broker.history.now += elapsed_ms;
+        overwrite(&mut broker, 3, 200);
+        broker.clean().unwrap();
+        broker.check().unwrap();
+        assert_eq!(tombstones(&broker), expected, "kept for {kept_ms} ms");
+    }
+}
+
+fn set(broker: &mut Broker, value: Option<&[u8]>) {
+    broker.append(&[(partition(0), vec![record(Some("key"), value)])]).unwrap();
+}
+
+fn offsets(broker: &Broker) -> Vec<u64> {
+    broker.found(partition(0)).keys().map(|offset| offset.0).collect()
+}
+
+/// The records are a tiny part of their files, and still in memory. The last are in the active file.
+#[test]
+fn the_maximum_lag_removes_values_and_tombstones_from_an_idle_log() {
+    let storage = FaultyStorage::new();
+    let cached = Settings { tail_bytes: 1 << 20, ..settings() };
+    let mut broker = Broker::open(&storage, cached, compacted(&[0])).unwrap();
+    broker.history.times =
+        CompactionTimes { max_lag_ms: Some(HOUR / 4), ..CompactionTimes::default() };
+    for value in [Some(&b"1"[..]), Some(&b"2"[..]), None] {
+        for _ in 0..40 {
+            broker.append_value(partition(1), 1000).unwrap();
+        }
+        set(&mut broker, value);
+    }
+    broker.clean().unwrap();
+    assert_eq!(offsets(&broker), [2]);
+    broker.history.now += HOUR / 2;
+    assert_eq!(broker.clean().unwrap(), 0, "nothing is new, and nothing has expired");
+    broker.history.now += HOUR;
+    broker.clean().unwrap();
+    broker.check().unwrap();
+    assert_eq!(broker.count(partition(0)), 0);
+
+    let again = reopened(&storage, broker);
+    again.check().unwrap();
+    let last = again.log.read(partition(0), Offset(0), 1 << 20).unwrap().pop().unwrap();
+    assert_eq!(last.envelope.end_offset(), Offset(3), "a consumer still reaches the end");
+}
+
+#[test]
+fn batches_wait_until_the_transaction_index_includes_them() {
+    let storage = FaultyStorage::new();
+    let mut broker = opened(&storage);
+    broker.history.times.max_lag_ms = Some(1);
+    for _ in 0..4 {
+        set(&mut broker, Some(b"1"));
+    }
+    broker.history.transactions = Some((Csn(2), TransactionIndex::default()));
+    broker.clean().unwrap();
+    assert_eq!(offsets(&broker), [1, 2, 3]);
+    broker.history.transactions = None;
+    broker.history.now += HOUR;
+    broker.clean().unwrap();
+    assert_eq!(offsets(&broker), [3]);
+}
+
+#[test]
+fn a_transaction_supersedes_records_only_once_it_is_committed() {
+    for (is_aborted, expected) in [(false, &[3, 5][..]), (true, &[1, 5])] {
+        let storage = FaultyStorage::new();
+        let mut broker = opened(&storage);
+        broker.history.times.max_lag_ms = Some(1);
+        broker.role = Some(TransactionRole::Records);
+        let producer = Some(ProducerStamp { id: 5, epoch: 0, first_sequence: 0 });
+        for (producer, key) in [(None, "key"), (producer, "key"), (None, "other")] {
+            for _ in 0..2 {
+                let records = vec![record(Some(key), Some(b"1"))];
+                broker.append_as(producer, &[(partition(0), records)]).unwrap();
+            }
+        }
+        let mut index = TransactionIndex::default();
+        index.set_open(partition(0), 5, Some(Offset(2)));
+        broker.history.transactions = Some((Csn(u64::MAX), index.clone()));
+        broker.clean().unwrap();
+        assert_eq!(offsets(&broker), [1, 2, 3, 4, 5]);
+
+        index.set_open(partition(0), 5, None);
+        let range = AbortedRange { partition: partition(0), producer: 5, first: Offset(2) };
+        index.set_aborted(range, is_aborted.then_some(Offset(6)));
+        broker.history.transactions = Some((Csn(u64::MAX), index));
+        broker.history.now += HOUR;
+        broker.clean().unwrap();
+        assert_eq!(offsets(&broker), expected);
+    }
 }
 
 #[derive(Debug, Clone)]

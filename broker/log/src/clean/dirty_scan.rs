@@ -5,12 +5,13 @@
 //! was found not worthwhile.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use logmill_model::{Envelope, Offset, PartitionId, RecordBatch};
+use logmill_model::{Envelope, Offset, PartitionId, RecordBatch, Timestamp};
 
 use super::Throttle;
-use super::compact::{Horizon, LatestKeys, collect_keys};
+use super::compact::{Earlier, Horizon, LatestKeys, collect_keys};
 use super::keys::KeyMap;
 use super::part::{Part, byte_ranges};
 use super::walk::Walk;
@@ -36,32 +37,40 @@ pub(super) struct DirtyScanResult {
     /// The size of superseded records, by file and partition.
     pub(super) superseded: HashMap<(u64, PartitionId), u64>,
     pub(super) keys: Arc<KeyMap>,
+    /// The time of the oldest new tombstone that has not expired, in partitions with a maximum lag.
+    pub(super) tombstones: HashMap<PartitionId, Timestamp>,
 }
 
 impl DirtyScan {
     pub(super) fn run(self, throttle: &Throttle) -> Result<DirtyScanResult, Error> {
         let mut keys = KeyMap::new(self.keys_bytes_max);
+        let mut tombstones: HashMap<PartitionId, Timestamp> = HashMap::new();
         self.visit(throttle, &|(_, new)| *new, &mut |_, partition, envelope, batch| {
             collect_keys(&mut keys, &self.horizon, partition, envelope, batch);
+            if let Entry::Vacant(oldest) = tombstones.entry(partition)
+                && self.horizon.awaits_expiry(partition, envelope, batch)
+            {
+                oldest.insert(self.visible.times.time_of(envelope.csn, envelope.append_ts));
+            }
         })?;
         let mut superseded: HashMap<(u64, PartitionId), u64> = HashMap::new();
         self.visit(throttle, &|(part, _)| part.start, &mut |file, partition, envelope, batch| {
             let here = &keys;
             let horizon = &self.horizon;
-            let known = LatestKeys { partition, here, elsewhere: None, from_first: true, horizon };
+            let earlier = Earlier::Nothing;
+            let known = LatestKeys { partition, here, elsewhere: None, earlier, horizon };
             // If only a sample of the keys is known, extrapolate from it.
             let bytes =
                 known.superseded_bytes(envelope, batch).saturating_mul(keys.sample_interval());
             *superseded.entry((file, partition)).or_default() += bytes;
         })?;
-        let is_scanned =
-            |part: &Part, span: &Span| !self.horizon.keeps_all(part.partition, span.last_time);
+        let is_scanned = |part: &Part, span: &Span| !self.horizon.defers_span(part.partition, span);
         let end = |part: &Part| {
             let last = part.spans.iter().rfind(|span| is_scanned(part, span));
             last.map_or(Offset::ZERO, |span| span.end)
         };
         let ends = self.parts.iter().map(|(part, _)| (part.partition, end(part))).collect();
-        Ok(DirtyScanResult { ends, superseded, keys: Arc::new(keys) })
+        Ok(DirtyScanResult { ends, superseded, keys: Arc::new(keys), tombstones })
     }
 
     /// Visits the batches of each partition from an offset, file by file.

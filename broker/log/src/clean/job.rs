@@ -9,6 +9,7 @@ use super::dirty_scan::{DirtyScan, DirtyScanResult};
 use super::rewrite::{Rewrite, Rewritten};
 use crate::Error;
 use crate::files::LogFile;
+use crate::journal::Queue;
 
 /// A unit of cleaner work. Nothing changes before [`run`](Self::run), and its result takes effect
 /// only once committed.
@@ -21,6 +22,8 @@ pub(super) enum Task {
     Drop(Dropping),
     Scan(DirtyScan),
     Rewrite(Rewriting),
+    /// Seals the active file, and then commits these records.
+    Roll(Arc<Queue>, Vec<SegmentsRecord>),
 }
 
 #[derive(Debug)]
@@ -51,6 +54,7 @@ pub(super) enum Done {
     Dropped(Vec<Arc<LogFile>>, RemovedRecord),
     Scanned(DirtyScanResult),
     Rewritten(Rewritten, RemovedRecord),
+    Rolled,
 }
 
 impl Job {
@@ -63,6 +67,10 @@ impl Job {
         Ok(match self.0 {
             Task::Drop(Dropping { files, removed, records }) => {
                 Cleaned { records, result: Done::Dropped(files, removed) }
+            }
+            Task::Roll(queue, records) => {
+                queue.roll();
+                Cleaned { records, result: Done::Rolled }
             }
             Task::Scan(scan) => {
                 Cleaned { records: Vec::new(), result: Done::Scanned(scan.run(throttle)?) }
@@ -100,7 +108,7 @@ impl Cleaned {
             Report { files: files.len() as u64, bytes, segment_bytes: 0 }
         };
         match &self.result {
-            Done::Scanned(_) => Report::default(),
+            Done::Scanned(_) | Done::Rolled => Report::default(),
             Done::Dropped(files, _) => sizes(files),
             Done::Rewritten(rewritten, _) => {
                 Report { segment_bytes: rewritten.new.sealed_bytes(), ..sizes(&rewritten.old) }

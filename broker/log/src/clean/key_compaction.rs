@@ -1,9 +1,14 @@
 //! Key compaction for logs that are not file-backed, with the same rules as the cleaner.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::time::Duration;
 
-use super::compact::{Horizon, LatestKeys, collect_keys};
+use logmill_model::{Offset, PartitionId, Timestamp};
+
+use super::compact::{Earlier, Horizon, LatestKeys, collect_keys};
 use super::keys::KeyMap;
+use super::lag::{Checked, LagTracker};
 use crate::{LogHost, StoredBatch, TimeCorrections};
 
 /// The newest offset of each key in compacted partitions, and the retention cutoffs.
@@ -11,51 +16,72 @@ use crate::{LogHost, StoredBatch, TimeCorrections};
 pub struct KeyCompaction {
     keys: KeyMap,
     horizon: Horizon,
+    now: Timestamp,
+    /// The time of the oldest tombstone that has not expired, in partitions with a maximum lag.
+    tombstones: HashMap<PartitionId, Timestamp>,
 }
 
 impl KeyCompaction {
     /// Creates an empty key map of up to `keys_bytes_max`. Keys that do not fit are not tracked,
-    /// and their records are retained. Tombstones are retained for `tombstones_kept`.
+    /// and their records are retained. Tombstones are retained for `tombstones_kept` by default.
     pub fn new(
         host: &dyn LogHost,
         times: &TimeCorrections,
         keys_bytes_max: usize,
         tombstones_kept: Duration,
     ) -> Self {
-        let horizon = Horizon::new(
-            host.confirmed_now(),
-            host.state_since(),
-            host.checkpointed_csn(),
-            tombstones_kept,
-            times,
-        );
-        Self { keys: KeyMap::new(keys_bytes_max), horizon }
+        let now = host.confirmed_now();
+        let synced = host.checkpointed_csn();
+        let horizon = Horizon::new(now, host.compaction_rules(), synced, tombstones_kept, times);
+        Self { keys: KeyMap::new(keys_bytes_max), horizon, now, tombstones: HashMap::new() }
     }
 
     /// Adds the keys of a batch. A partition's batches must be added in order. Returns `false` if
     /// this batch and all newer ones of the partition cannot supersede records yet.
     pub fn add(&mut self, stored: &StoredBatch) -> bool {
         let StoredBatch { partition, envelope, batch } = stored;
-        if envelope.csn > self.horizon.synced
-            || self.horizon.keeps_all(*partition, envelope.append_ts)
-        {
+        if envelope.csn > self.horizon.synced || self.horizon.defers(*partition, envelope) {
             return false;
         }
         collect_keys(&mut self.keys, &self.horizon, *partition, envelope, batch);
+        if let Entry::Vacant(oldest) = self.tombstones.entry(*partition)
+            && self.horizon.awaits_expiry(*partition, envelope, batch)
+        {
+            oldest.insert(envelope.append_ts);
+        }
         true
     }
 
-    /// The retained part of a batch; `None` if no record is retained. `from_first` means that all
-    /// older batches of the partition are compacted at the same time.
+    /// What is known about lags once these keys are applied. `ends` has the offset up to which the
+    /// batches of each partition were added.
     #[must_use]
-    pub fn compact(&self, stored: StoredBatch, from_first: bool) -> Option<StoredBatch> {
+    pub fn lags(&self, ends: &[(PartitionId, Offset)]) -> LagTracker {
+        let has_all_keys = self.keys.sample_interval() == 1;
+        let checked = |(partition, end): &(PartitionId, Offset)| {
+            let end = if has_all_keys { *end } else { Offset::ZERO };
+            let tombstone = self.tombstones.get(partition).copied();
+            (*partition, Checked { time: self.now, end, tombstone })
+        };
+        LagTracker(ends.iter().map(checked).collect())
+    }
+
+    /// The retained part of a batch; `None` if no record is retained. `from_first` means that all
+    /// older batches of the partition are compacted at the same time. `end` is its end offset.
+    #[must_use]
+    pub fn compact(
+        &self,
+        stored: StoredBatch,
+        from_first: bool,
+        end: Offset,
+    ) -> Option<StoredBatch> {
         let StoredBatch { partition, envelope, batch } = stored;
         if envelope.csn > self.horizon.synced {
             return Some(StoredBatch { partition, envelope, batch });
         }
         let here = &self.keys;
         let horizon = &self.horizon;
-        let known = LatestKeys { partition, here, elsewhere: None, from_first, horizon };
-        known.compact(envelope, batch)
+        let earlier = if from_first { Earlier::Nothing } else { Earlier::Unknown };
+        let known = LatestKeys { partition, here, elsewhere: None, earlier, horizon };
+        known.compact(envelope, batch, end)
     }
 }

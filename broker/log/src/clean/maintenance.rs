@@ -31,6 +31,8 @@ use crate::{
 const CLEAN_EVERY: Duration = Duration::from_millis(200);
 /// How often it plans without any change in the log, since tombstones expire.
 const CLEAN_AGAIN_EVERY: Duration = Duration::from_secs(600);
+/// The same while a topic has a maximum compaction lag.
+const CHECK_LAGS_EVERY: Duration = Duration::from_secs(5);
 /// How long it waits after a failure, such as a full disk.
 const CLEAN_FAILED_WAIT: Duration = Duration::from_secs(5);
 
@@ -117,12 +119,12 @@ impl JournalMaintenance {
             // When idle, run again once something has changed, or once enough time has passed for
             // records to expire.
             let begin = Instant::now();
+            let has_max_lags = self.cleaner.lock().has_max_lags;
+            let again_after = if has_max_lags { CHECK_LAGS_EVERY } else { CLEAN_AGAIN_EVERY };
             let is_due = || {
                 let has_changes = self.cleaner.lock().has_changes();
                 let is_changed = has_changes || policies.has_changed().unwrap_or(false);
-                !matches!(outcome, Outcome::Idle)
-                    || is_changed
-                    || begin.elapsed() >= CLEAN_AGAIN_EVERY
+                !matches!(outcome, Outcome::Idle) || is_changed || begin.elapsed() >= again_after
             };
             loop {
                 if timeout(wait, stop.cancelled()).await.is_ok() {
@@ -239,7 +241,7 @@ fn plan(cleaner: &Mutex<Cleaner>, host: &dyn LogHost) -> Option<Job> {
         now: host.confirmed_now(),
         views_csn: host.checkpointed_csn(),
         is_compacted: &*host.compacted(),
-        state_since: host.state_since(),
+        rules: host.compaction_rules(),
     })
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use logmill_model::{Envelope, Offset, PartitionId};
 
+use super::compact::Earlier;
 use super::walk::joined;
 use crate::Error;
 use crate::files::{Files, LogFile};
@@ -18,8 +19,10 @@ pub(super) struct Part {
     pub(super) spans: Vec<Span>,
     /// The partition's start offset; earlier records are not needed.
     pub(super) start: Offset,
-    /// Whether the partition has nothing before these spans.
-    pub(super) from_first: bool,
+    /// The partition's end offset.
+    pub(super) end: Offset,
+    /// What the partition has before these spans.
+    pub(super) earlier: Earlier,
     /// Whether only the last value of each key is needed.
     pub(super) compacted: bool,
 }

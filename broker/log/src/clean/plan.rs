@@ -119,7 +119,7 @@ fn half_dead_runs(files: &[FileStats], bounds: Bounds) -> impl Iterator<Item = R
 }
 
 /// The run, extended by small neighboring segments.
-fn joined(files: &[FileStats], mut run: Range<usize>, bounds: Bounds) -> Range<usize> {
+pub(crate) fn joined(files: &[FileStats], mut run: Range<usize>, bounds: Bounds) -> Range<usize> {
     let joins = |at: usize, run: &Range<usize>| {
         let file = &files[at];
         let live = live_bytes(&files[run.clone()]);

@@ -141,10 +141,10 @@ impl Group<'_> {
             partition,
             here,
             elsewhere: self.rewrite.elsewhere.as_deref(),
-            from_first: part.from_first,
+            earlier: part.earlier,
             horizon: &self.rewrite.horizon,
         };
-        known.compact(envelope, batch)
+        known.compact(envelope, batch, part.end)
     }
 
     /// The keys of the compacted partitions.

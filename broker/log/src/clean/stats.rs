@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use logmill_model::{Offset, PartitionId};
 
+use super::compact::Earlier;
 use super::part::Part;
 use super::plan::FileStats;
 use super::{Cleaner, CleanerInputs};
@@ -59,13 +60,15 @@ impl Cleaner {
                 let file = live.entry(span.file.id).or_default();
                 file.needed += if compacted { bytes.saturating_sub(superseded) } else { bytes };
                 file.most += span.bytes;
-                let stays = horizon.keeps_all(id, span.last_time);
+                let stays = horizon.defers_span(id, span);
                 if !stays && !avoided.contains(&span.file.id) {
                     keys.add(span);
                 }
             });
             if let Some(begin) = keys.begin.filter(|_| compacted && keys.is_due()) {
-                due.push((id, begin));
+                // A segment from before the start may have batches that were held at the time.
+                let is_first = keys.scanned.is_none() && !id.topic.is_internal();
+                due.push((id, if is_first { Offset::ZERO } else { begin }));
             }
         }
         let last = files.len().saturating_sub(1);
@@ -102,7 +105,8 @@ impl Cleaner {
             let SpansIn { spans, start, from_first } = state.spans_in(files);
             if !spans.is_empty() {
                 let compacted = is_compacted(partition);
-                parts.push(Part { partition, spans, start, from_first, compacted });
+                let earlier = if from_first { Earlier::Nothing } else { Earlier::Unknown };
+                parts.push(Part { partition, spans, start, end: state.end(), earlier, compacted });
             }
         }
         parts.sort_unstable_by_key(|part| part.partition);

@@ -3,6 +3,7 @@
 //! Callers acquire permits for their bytes before they append. This bounds the queue, which never
 //! blocks them.
 
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use logmill_model::{Csn, Timestamp};
@@ -10,6 +11,9 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::format::Table;
 use crate::{Completion, Durability, StoredBatch};
+
+/// How long [`Queue::roll`] waits for a writer that may itself be waiting for space.
+const ROLL_WAIT: Duration = Duration::from_secs(10);
 
 /// An entry in flight. Its completion always runs once: an entry that is dropped before it is
 /// durable is [`Durability::Unknown`].
@@ -52,6 +56,8 @@ pub(crate) enum Work {
     Entries,
     /// Nothing was appended for a while.
     Idle,
+    /// Begin a new file, and then drop the sender.
+    Roll(SyncSender<()>),
     /// Seal the journal.
     Close,
     /// Stop immediately: the handle was dropped.
@@ -68,6 +74,8 @@ enum Phase {
 
 struct State {
     entries: Vec<Pending>,
+    /// A request for a new file.
+    roll: Option<SyncSender<()>>,
     phase: Phase,
     /// Whether the writer sleeps and must be woken.
     waiting: bool,
@@ -82,7 +90,7 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn new() -> Self {
-        let state = State { entries: Vec::new(), phase: Phase::Open, waiting: false };
+        let state = State { entries: Vec::new(), roll: None, phase: Phase::Open, waiting: false };
         Self { state: Mutex::new(state), wake: Condvar::new() }
     }
 
@@ -101,6 +109,18 @@ impl Queue {
         Ok(())
     }
 
+    /// Asks the writer to seal the active file, and waits for it. Nothing happens if the file has
+    /// no commit or the disk is full.
+    pub(crate) fn roll(&self) {
+        let (sender, dropped) = sync_channel(0);
+        let mut state = self.state.lock();
+        state.roll = (state.phase == Phase::Open).then_some(sender);
+        drop(state);
+        self.wake.notify_one();
+        // The caller finds the outcome in the sealed files.
+        let _ = dropped.recv_timeout(ROLL_WAIT);
+    }
+
     /// Waits for work and adds all of it to `taken`. Reports being idle after `idle_after`.
     pub(crate) fn take(
         &self,
@@ -111,6 +131,9 @@ impl Queue {
         loop {
             if state.phase == Phase::Abandoned {
                 return Work::Abandon;
+            }
+            if let Some(done) = state.roll.take() {
+                return Work::Roll(done);
             }
             if !state.entries.is_empty() {
                 taken.extend(state.entries.drain(..));
@@ -159,6 +182,7 @@ impl Queue {
         let mut state = self.state.lock();
         let closing = state.phase == Phase::Closing;
         state.phase = Phase::Stopped;
+        state.roll = None;
         let entries = std::mem::take(&mut state.entries);
         drop(state);
         drop(entries);

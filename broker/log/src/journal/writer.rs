@@ -62,9 +62,9 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(start: Start) -> Self {
+    pub(crate) fn new(start: Start, queue: Arc<Queue>) -> Self {
         Self {
-            queue: Arc::new(Queue::new()),
+            queue,
             tail: TailRing::new(start.settings.tail_bytes),
             storage: start.storage,
             settings: start.settings,
@@ -111,6 +111,12 @@ impl Writer {
                     }
                 }
                 Work::Idle => self.checkpoint()?,
+                Work::Roll(done) => {
+                    if self.current.file.has_commits() {
+                        self.roll()?;
+                    }
+                    drop(done);
+                }
                 Work::Close => return self.end(),
                 Work::Abandon => return Ok(()),
             }

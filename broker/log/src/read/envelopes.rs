@@ -94,6 +94,7 @@ mod tests {
                 rewritten: false,
                 compression: batch.compression(),
                 hops: 0,
+                transaction: None,
             };
             let partition = PartitionId::new(TopicId(16), index);
             StoredBatch { partition, envelope, batch: batch.clone() }

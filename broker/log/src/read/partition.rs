@@ -29,6 +29,8 @@ struct State {
     active: Option<ActiveSpan>,
     /// The newest batches, without a gap.
     tail: VecDeque<StoredBatch>,
+    /// Offsets before this are not served from `tail`.
+    tail_start: Offset,
     losses: LostOffsets,
     /// Offsets before this are not served.
     start: Offset,
@@ -190,7 +192,7 @@ impl State {
         if from >= self.end {
             return Some(Vec::new());
         }
-        if self.tail.front()?.envelope.base_offset > from {
+        if from < self.tail_start || self.tail.front()?.envelope.base_offset > from {
             return None;
         }
         let at = self.tail.partition_point(|batch| batch.envelope.last_offset() < from);

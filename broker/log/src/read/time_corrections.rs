@@ -29,6 +29,12 @@ impl TimeCorrections {
         self.0.write().push((csn, time));
     }
 
+    /// All corrections, as they were added.
+    #[must_use]
+    pub fn to_vec(&self) -> Vec<(Csn, Timestamp)> {
+        self.0.read().clone()
+    }
+
     /// The effective write time of entry `csn`.
     #[must_use]
     pub fn time_of(&self, csn: Csn, written: Timestamp) -> Timestamp {

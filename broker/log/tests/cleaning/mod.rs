@@ -10,13 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{
-    Cleaned, Cleaner, CleanerInputs, Durability, Error, Job, JournalLog, Log as _, LogWriter,
-    NewEntry, Opened, Settings, StoredBatch, Throttle, open,
+    Cleaned, Cleaner, CleanerInputs, CompactionRules, CompactionTimes, Durability, Error, Job,
+    JournalLog, Log as _, LogWriter, NewEntry, Opened, Settings, StoredBatch, Throttle, open,
 };
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{
     Compression, Csn, Envelope, Offset, PartitionId, ProducerStamp, Record, RecordBatch, Timestamp,
-    TopicId,
+    TopicId, TransactionIndex, TransactionRole,
 };
 
 pub(crate) const SEGMENTS: PartitionId = PartitionId::SEGMENTS;
@@ -70,6 +70,10 @@ pub(crate) struct History {
     pub(crate) state_since: u64,
     /// The partitions of `_state` that have their own history.
     pub(crate) state_since_of: BTreeMap<PartitionId, Timestamp>,
+    /// The settings of the topic of [`partition`].
+    pub(crate) times: CompactionTimes,
+    /// The transactions, and the newest entry that they include; `None` if there are none.
+    pub(crate) transactions: Option<(Csn, TransactionIndex)>,
     written: Records,
     /// The unacknowledged commit when the broker stopped.
     in_flight: Option<(Csn, Records)>,
@@ -84,6 +88,8 @@ pub(crate) struct Broker {
     pub(crate) log: JournalLog,
     pub(crate) cleaner: Cleaner,
     pub(crate) history: History,
+    /// What the next batches with a producer are to its transaction.
+    pub(crate) role: Option<TransactionRole>,
     journal: Option<Box<dyn LogWriter>>,
     next: Csn,
     ends: BTreeMap<PartitionId, Offset>,
@@ -113,7 +119,7 @@ impl Broker {
         let journal = Some(journal);
         let next = recovered.last_csn.next();
         let ends = ends.collect();
-        Ok(Self { log, cleaner, history, journal, next, ends })
+        Ok(Self { log, cleaner, history, role: None, journal, next, ends })
     }
 
     /// Appends one commit and waits until it is durable.
@@ -155,8 +161,10 @@ impl Broker {
                 rewritten: false,
                 compression: batch.compression(),
                 hops: 0,
+                transaction: None,
             };
             *end = envelope.end_offset();
+            let envelope = Envelope { transaction: producer.and(self.role), ..envelope };
             stored.push(StoredBatch { partition: *partition, envelope, batch });
         }
         self.history.in_flight = Some((csn, records));
@@ -202,13 +210,21 @@ impl Broker {
 
     pub(crate) fn plan(&mut self) -> Option<Job> {
         let compacted = self.history.compacted.clone();
+        let none = || (Csn(u64::MAX), TransactionIndex::default());
+        let (transactions_csn, transactions) =
+            self.history.transactions.clone().unwrap_or_else(none);
         self.cleaner.plan(&CleanerInputs {
             now: Timestamp(self.history.now),
             views_csn: self.history.views_csn.unwrap_or(Csn(u64::MAX)),
             is_compacted: &|partition| compacted.contains(&partition),
-            state_since: logmill_log::StateHistory {
-                default: Timestamp(self.history.state_since),
-                by_partition: self.history.state_since_of.clone(),
+            rules: CompactionRules {
+                state_since: logmill_log::StateHistory {
+                    default: Timestamp(self.history.state_since),
+                    by_partition: self.history.state_since_of.clone(),
+                },
+                topics: BTreeMap::from([(partition(0).topic, self.history.times)]),
+                transactions,
+                transactions_csn,
             },
         })
     }

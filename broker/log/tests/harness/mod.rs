@@ -120,6 +120,7 @@ pub(crate) fn stored(
         rewritten: false,
         compression: batch.compression(),
         hops: 0,
+        transaction: None,
     };
     StoredBatch { partition, envelope, batch }
 }

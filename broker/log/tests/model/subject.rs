@@ -236,12 +236,8 @@ impl Subject {
         self.reference.clean(Cleaning { tombstones, views });
         let reference = &self.reference;
         let is_compacted = |id| reference.is_compacted(id);
-        let policies = CleanerInputs {
-            now,
-            views_csn: views,
-            is_compacted: &is_compacted,
-            state_since: now.into(),
-        };
+        let policies =
+            CleanerInputs { now, views_csn: views, is_compacted: &is_compacted, rules: now.into() };
         let Some(job) = self.running.cleaner.plan(&policies) else { return Ok(()) };
         match job.run(&Throttle::new(u64::MAX)) {
             Ok(cleaned) => self.prepared = Some(cleaned),

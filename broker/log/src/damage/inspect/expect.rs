@@ -72,7 +72,8 @@ impl Existing {
                     .map(|deployment| (deployment.id.0, deployment.partition_ids().collect()));
                 update(&mut self.deployments, name, at.0, item);
             }
-            CatalogRecord::Version(..) | CatalogRecord::Place(..) => {}
+            // Only clusters have places and proxies, and their logs are not inspected.
+            CatalogRecord::Version(..) | CatalogRecord::Place(..) | CatalogRecord::Proxy(..) => {}
         }
     }
 
@@ -112,7 +113,9 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            kafka_settings: logmill_model::KafkaSettings::default(),
             owner: None,
+            layout: None,
         };
         CatalogRecord::Topic("t".parse().unwrap(), Some(topic))
     }

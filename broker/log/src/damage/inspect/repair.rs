@@ -98,6 +98,7 @@ fn stored(batch: RecordBatch, base: Offset, csn: Csn, recovered: &crate::Recover
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     };
     StoredBatch { partition: PartitionId::SEGMENTS, envelope, batch }
 }

@@ -18,6 +18,7 @@ fn envelope(base: u64, records: u32, bytes: u32, time: u64) -> Envelope {
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     }
 }
 

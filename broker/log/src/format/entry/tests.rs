@@ -23,6 +23,7 @@ fn stored(partition: PartitionId, offset: u64, csn: Csn, value: &[u8]) -> Stored
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     };
     StoredBatch { partition, envelope, batch }
 }

@@ -24,6 +24,17 @@ impl Partition {
         state.spans.iter().for_each(|span| visit(span, start));
     }
 
+    pub(crate) fn has_active_batches(&self) -> bool {
+        self.state.read().active.is_some()
+    }
+
+    /// Serves the batches of sealed files from there, since memory still has their removed records.
+    pub(crate) fn bypass_tail(&self) {
+        let mut state = self.state.write();
+        let sealed_end = state.spans.back().map_or(Offset::ZERO, |span| span.end);
+        state.tail_start = state.tail_start.max(sealed_end);
+    }
+
     pub(crate) fn spans_in(&self, files: &HashSet<u64>) -> SpansIn {
         let state = self.state.read();
         let is_in = |span: &&Span| files.contains(&span.file.id);

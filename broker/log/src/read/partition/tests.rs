@@ -35,6 +35,7 @@ fn envelope(base: u64, last_delta: u32) -> Envelope {
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     }
 }
 
