@@ -17,20 +17,24 @@ mod proposal;
 mod register;
 mod sequence;
 mod time;
+mod transactions;
 mod validator;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
-    CommitClass, Csn, Epoch, Offset, PartitionId, ProducerIdentity, ProducerName, TopicId,
+    CommitClass, Csn, Epoch, Offset, PartitionId, ProducerIdentity, ProducerName, Timestamp,
+    TopicId,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use crate::views::producers::ActiveProducer;
 use crate::{Commit, Committed, Outcome, Rejection};
 
+pub use capacity::is_backlogged;
 pub use handle::CommitHandle;
 pub use keys::Keys;
 pub use proposal::Proposal;
@@ -126,6 +130,15 @@ impl Sequencer {
     /// The topics that the holder of a producer name has written to.
     pub fn topics_of_producer(&self, name: &ProducerName) -> Result<BTreeSet<TopicId>, Error> {
         self.with_order(|order| order.validator.producers().topics(name))
+    }
+
+    /// The producers of a partition by ID. Scans all producers.
+    pub fn producers_of(
+        &self,
+        partition: PartitionId,
+        time: Timestamp,
+    ) -> Result<BTreeMap<u64, ActiveProducer>, Error> {
+        self.with_order(|order| order.validator.producers().in_partition(partition, time))
     }
 
     /// Writes changed producers to `_producers`, and waits until that is durable.
@@ -297,6 +310,7 @@ impl CommitOrder {
             .iter()
             .map(|stored| (stored.partition, stored.envelope.end_offset()))
             .collect();
+        self.views.announce(&internal);
         let views = Arc::clone(&self.views);
         let held = Arc::clone(&self.held);
         let load = self.capacity.load(self.validator.catalog(), &entry);

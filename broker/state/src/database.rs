@@ -5,7 +5,10 @@ pub mod directory;
 mod groups;
 pub mod lanes;
 pub mod panics;
+pub mod peers;
 mod position;
+mod read;
+mod remote;
 mod state_history;
 mod topics;
 
@@ -13,10 +16,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered, StoredBatch};
+use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered};
 use logmill_model::{
-    CommitClass, DiskLevel, Envelope, Epoch, Offset, PartitionId, Record, RecordBatch, ShardId,
-    Timestamp, as_ms,
+    CommitClass, DiskLevel, Epoch, Offset, PartitionId, Record, RecordBatch, ShardId, Timestamp,
+    as_ms,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -35,6 +38,8 @@ use crate::views::catalog::CatalogCopy;
 use crate::views::dead_letters::Marking;
 use crate::views::quarantine::Quarantine;
 use crate::{Append, Commit, Committed, Error, Outcome, Precondition, Rejection};
+
+pub use read::Isolation;
 
 /// A shard's log, views and sequencer.
 pub struct Database {
@@ -60,6 +65,8 @@ pub struct Database {
     catalog_changes: tokio::sync::Mutex<()>,
     /// Tracks which shard owns which name.
     pub directory: Directory,
+    /// The links to the other shards.
+    pub peers: peers::Peers,
     pub schedule_ids: ScheduleIds,
     panics: parking_lot::Mutex<RecentPanics>,
 }
@@ -78,6 +85,8 @@ pub struct CatalogChange {
     /// [`CommitClass::Produce`] if it adds data. Deletions and pauses are
     /// [`CommitClass::Housekeeping`], so that an operator can free space even on a full disk.
     pub class: CommitClass,
+    /// Whether it copies definitions of the first shard, which owns their names.
+    pub is_replication: bool,
 }
 
 /// The result of an attempt to change the catalog.
@@ -130,6 +139,7 @@ impl Database {
             policies: watch::Sender::new(()),
             space,
             catalog_changes: tokio::sync::Mutex::default(),
+            peers: peers::Peers::default(),
             directory: Directory::new(recovered.shard, epoch, cluster),
             schedule_ids: ScheduleIds::new(recovered.shard, epoch),
             panics: parking_lot::Mutex::default(),
@@ -183,64 +193,6 @@ impl Database {
         }
     }
 
-    /// Reads batches starting at `from`, from memory if they are cached.
-    pub async fn read(
-        &self,
-        partition: PartitionId,
-        from: Offset,
-        bytes_max: usize,
-    ) -> Result<Vec<StoredBatch>, Error> {
-        if let Some(batches) = self.log.read_tail(partition, from, bytes_max) {
-            return Ok(batches);
-        }
-        self.read_disk(partition, from, bytes_max).await
-    }
-
-    /// Like [`read`](Self::read), for clients: waits for a permit before it reads from disk, and starts
-    /// after accepted losses.
-    pub async fn read_with_permit(
-        &self,
-        partition: PartitionId,
-        from: Offset,
-        bytes_max: usize,
-    ) -> Result<Vec<StoredBatch>, Error> {
-        if let Some(batches) = self.log.read_tail(partition, from, bytes_max) {
-            return Ok(batches);
-        }
-        let _permit = self.reads.acquire().await.map_err(|_| Error::ShuttingDown)?;
-        let from = self.log.after_accepted(partition, from);
-        self.read_disk(partition, from, bytes_max).await
-    }
-
-    /// The record at an offset, and the envelope of its batch; `None` if it was removed.
-    pub async fn record_at(
-        &self,
-        partition: PartitionId,
-        offset: Offset,
-    ) -> Result<Option<(Envelope, Record)>, Error> {
-        let batches = match self.read(partition, offset, 1).await {
-            Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
-            batches => batches?,
-        };
-        let Some(stored) = batches.first() else { return Ok(None) };
-        Ok(stored.record_at(offset)?.map(|record| (stored.envelope, record)))
-    }
-
-    /// Reads batches starting at `from`, which are not in memory.
-    pub async fn read_disk(
-        &self,
-        partition: PartitionId,
-        from: Offset,
-        bytes_max: usize,
-    ) -> Result<Vec<StoredBatch>, Error> {
-        let read = self.log.read(partition, from, bytes_max).await;
-        read.map_err(|error| match error {
-            // The next owner of the log has the records: clients try again there.
-            logmill_log::Error::Fenced { .. } => Error::ShuttingDown,
-            error => self.views.catalog().read_error(error),
-        })
-    }
-
     /// Commits, and returns a rejection or an unknown outcome as an error.
     pub async fn commit(&self, commit: Commit) -> Result<Committed, Error> {
         match self.sequencer.commit(commit).await? {
@@ -273,15 +225,17 @@ impl Database {
         if let Some(why) = self.quarantine.everything() {
             return Err(Error::Quarantined(why.to_owned()));
         }
+        let _gate = self.peers.gate.read().await;
         let _guard = self.catalog_changes.lock().await;
         self.clear_orphans().await?;
         let mut conflict = None;
         for _ in 0..CATALOG_TRIES_MAX {
             let catalog = self.views.catalog();
             let (change, planned) = plan(&catalog)?;
-            if change.catalog.is_empty() && change.cursors.is_empty() {
+            if change.is_empty() {
                 return Ok(Changed::Done(planned));
             }
+            directory::require_definer(&change, &catalog)?;
             let names = new_names(&change, &catalog);
             let place =
                 |name: &PlacedName| Some((name.to_string(), self.directory.place(name, &catalog)?));
@@ -335,6 +289,11 @@ impl Database {
 }
 
 impl CatalogChange {
+    /// Whether it changes neither the catalog nor a cursor.
+    pub fn is_empty(&self) -> bool {
+        self.catalog.is_empty() && self.cursors.is_empty()
+    }
+
     pub(crate) fn into_commit(self, end: Offset) -> Result<Commit, Error> {
         let Self { preconditions, class, .. } = &self;
         let mut commit =

@@ -1,5 +1,6 @@
 //! The engine's error type and its mapping to error codes.
 
+use crate::TransactionError;
 use std::fmt;
 
 use logmill_model::{
@@ -33,7 +34,7 @@ pub enum Error {
     },
     /// A name is in use in another shard of the cluster.
     #[error(
-        "{name} already exists in shard {shard}, not in shard {own}; all topics of a deployment must be in the same shard, so move them with `logmill topic move`"
+        "{name} already exists in shard {shard}, not in shard {own}; the sources and the dead-letter topic of a deployment must be in the same shards, so move them with `logmill topic move`"
     )]
     NameTaken {
         /// The name.
@@ -46,6 +47,21 @@ pub enum Error {
     /// The shard did not respond in time.
     #[error("shard {0} did not respond in time; try again")]
     ShardTimeout(ShardId),
+    /// A request to another shard has failed.
+    #[error("a request to shard {shard} has failed: {cause}")]
+    ShardUnavailable {
+        /// The shard.
+        shard: ShardId,
+        /// The code of its error, or of that of the link.
+        code: ErrorCode,
+        /// Its error, or that of the link.
+        cause: String,
+    },
+    /// A change of a spread topic or deployment is committed, but not in effect everywhere yet.
+    #[error(
+        "the change is committed, but these shards have not applied it yet: {0}; they do so once they are reachable, so do not repeat it"
+    )]
+    NotReplicated(String),
     /// A topic cannot be moved as requested. Nothing was changed.
     #[error("cannot move topic {topic}: {what}")]
     MoveRejected {
@@ -81,6 +97,11 @@ pub enum Error {
         /// The deployment.
         deployment: DeploymentName,
     },
+    /// Another shard writes to the topic, reads it as a table, or still has records for it.
+    #[error(
+        "topic {0} is in use by a deployment of another shard, or records are still being forwarded to it; delete or redeploy the deployment first, and wait until `logmill status` lists no queue for it"
+    )]
+    TopicInUseRemotely(TopicName),
     /// The topic belongs to a stream module. Nothing was changed.
     #[error(
         "topic {0} holds the timers of a stream module; only the broker writes and changes it, and deletes it with the module"
@@ -518,6 +539,7 @@ impl Error {
                 | Self::OtherShard { .. }
                 | Self::NoFirstShard
                 | Self::ShardTimeout(_)
+                | Self::ShardUnavailable { .. }
                 | Self::StateNotReady(_)
                 | Self::NotProcessed { .. }
                 | Self::TooManyWaiters(_)
@@ -526,6 +548,7 @@ impl Error {
                 | Self::StateUnavailable(_)
                 | Self::Rejected(
                     Rejection::TooManyKeys(_)
+                        | Rejection::Backlog(_)
                         | Rejection::Moving(_)
                         | Rejection::BindingNotReady { .. }
                 )
@@ -547,7 +570,12 @@ impl Error {
     pub fn has_no_side_effects(&self) -> bool {
         !matches!(
             self,
-            Self::Unknown | Self::NoStore | Self::Log(_) | Self::Io { .. } | Self::Panicked(_)
+            Self::Unknown
+                | Self::NotReplicated(_)
+                | Self::NoStore
+                | Self::Log(_)
+                | Self::Io { .. }
+                | Self::Panicked(_)
         )
     }
 }
@@ -573,7 +601,7 @@ impl From<Error> for Fault {
             Error::NoFirstShard | Error::ShardTimeout(_) => ErrorCode::NotOwner,
             Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
             Error::TopicExists(_) => ErrorCode::TopicExists,
-            Error::TopicInUse { .. } => ErrorCode::TopicInUse,
+            Error::TopicInUse { .. } | Error::TopicInUseRemotely(_) => ErrorCode::TopicInUse,
             Error::PartitionCount { .. }
             | Error::FewerPartitions { .. }
             | Error::TimersTopic(_)
@@ -582,7 +610,9 @@ impl From<Error> for Fault {
             Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Error::TopicFull { .. } => ErrorCode::TopicFull,
             Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
-            Error::StateNotReady(_) | Error::StateUnavailable(_) => ErrorCode::Unavailable,
+            Error::StateNotReady(_)
+            | Error::StateUnavailable(_)
+            | Error::ShardUnavailable { .. } => ErrorCode::Unavailable,
             Error::NotProcessed { .. } => ErrorCode::NotProcessed,
             Error::RecordFailed { .. } => ErrorCode::RecordFailed,
             Error::TooManyWaiters(_) => ErrorCode::Overloaded,
@@ -626,7 +656,7 @@ impl From<Error> for Fault {
             | Error::Corrupt(_)
             | Error::Unreadable { .. }
             | Error::Quarantined(_) => ErrorCode::Corrupt,
-            Error::Unknown | Error::NoStore => ErrorCode::Unknown,
+            Error::Unknown | Error::NotReplicated(_) | Error::NoStore => ErrorCode::Unknown,
             Error::ShuttingDown => ErrorCode::ShuttingDown,
             Error::Log(_)
             | Error::UnreadableState { .. }
@@ -662,7 +692,7 @@ fn rejection_code(rejection: &Rejection) -> ErrorCode {
         Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } => ErrorCode::BatchTooLarge,
         Rejection::DiskFull => ErrorCode::DiskFull,
         Rejection::Invalid { .. } => ErrorCode::BadRequest,
-        Rejection::TooManyKeys(_) => ErrorCode::Overloaded,
+        Rejection::TooManyKeys(_) | Rejection::Backlog(_) => ErrorCode::Overloaded,
         Rejection::BindingNotReady { .. } | Rejection::Blocked(_) => ErrorCode::RouterNotReady,
         Rejection::Unroutable(_) => ErrorCode::RouterRejected,
         Rejection::DuplicateKeys { .. }
@@ -670,6 +700,18 @@ fn rejection_code(rejection: &Rejection) -> ErrorCode {
         | Rejection::ExpiredDuplicate { .. } => ErrorCode::Duplicate,
         Rejection::SequenceGap { .. } => ErrorCode::SequenceGap,
         Rejection::Fenced { .. } => ErrorCode::Fenced,
+        Rejection::Transaction(error) => match error {
+            TransactionError::Fenced => ErrorCode::Fenced,
+            TransactionError::UnknownProducer => ErrorCode::UnknownProducer,
+            TransactionError::Concurrent => ErrorCode::Overloaded,
+            TransactionError::NotRegistered | TransactionError::NotOpen => {
+                ErrorCode::TransactionState
+            }
+            TransactionError::Timeout(_)
+            | TransactionError::Unsupported(_)
+            | TransactionError::TooLarge => ErrorCode::BadRequest,
+            TransactionError::Full(_) => ErrorCode::QuotaExceeded,
+        },
         Rejection::UnknownProducer(_) => ErrorCode::UnknownProducer,
     }
 }

@@ -35,6 +35,10 @@
 //! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `placement/`, in snapshots only |
 //! | 43 | [`CronRecord`] | `_schedules` | `cron/NAME` |
 //! | 44 | [`AuditRecord`] | `_audit` | none |
+//! | 50 | [`TransactionRecord`] | `__transaction_state` | `transaction/ID` |
+//! | 51 | [`ParticipantRecord`] | `__transaction_state` | `participant/PRODUCER` |
+//! | 52 | [`TransactionsRecord::Open`] | `__transaction_state` | `open/PRODUCER/TOPIC ID/PARTITION` |
+//! | 53 | [`TransactionsRecord::Aborted`] | `__transaction_state` | `aborted/PRODUCER/TOPIC ID/PARTITION/OFFSET` |
 //!
 //! Records of `_requests` are those of [`HttpOutput`](logmill_model::HttpOutput), which have no type.
 //!
@@ -51,6 +55,7 @@ mod producers;
 mod replays;
 mod schedules;
 mod state;
+mod transactions;
 
 use bytes::{Buf, BufMut};
 use logmill_model::{PartitionId, TopicId};
@@ -76,6 +81,10 @@ pub use replays::{
 };
 pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
 pub use state::{StateKey, StateRecord, StoredEntry};
+pub use transactions::{
+    ParticipantRecord, PendingOffset, TransactionRecord, TransactionResult, TransactionState,
+    TransactionsRecord,
+};
 
 /// Bytes of a partition in a key or value.
 const PARTITION_BYTES: usize = 12;

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod cache;
+mod change;
 pub mod clock;
 pub mod commit;
 pub mod corrupt;
@@ -23,13 +24,14 @@ pub mod secrets_key;
 pub mod seed;
 pub mod store;
 pub mod testing;
-mod transaction;
+
 pub mod upgrade;
 pub mod views;
 
+pub use change::{
+    Append, Commit, Committed, Outcome, Precondition, Rejection, Revision, RevisionKey,
+    TransactionError,
+};
 pub use corrupt::CorruptRange;
 pub use error::{Error, MemberError};
 pub use secrets_key::SecretsKeyError;
-pub use transaction::{
-    Append, Commit, Committed, Outcome, Precondition, Rejection, Revision, RevisionKey,
-};

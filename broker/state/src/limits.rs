@@ -88,3 +88,12 @@ pub(crate) const GROUP_RECORDS_MAX: usize = 1000;
 
 const _: () = assert!(COMMIT_BYTES_MAX < PROPOSALS_BYTES_MAX);
 const _: () = assert!(COMMIT_BYTES_MAX * 2 <= MODULES_BYTES_MAX);
+
+/// Records in one partition's forwarding queue from which producers and lanes that write to it must wait.
+pub const FORWARDING_RECORDS_MAX: u64 = 250_000;
+
+/// As [`FORWARDING_RECORDS_MAX`], in stored bytes.
+pub const FORWARDING_BYTES_MAX: u64 = 256 << 20;
+
+/// Maximum partitions of one transaction, including those of its copies. Its markers must fit in one commit.
+pub const TRANSACTION_PARTITIONS_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;

@@ -99,7 +99,8 @@ async fn recover_state(
         producers,
         recovered.last_csn,
         recovered.last_time,
-    );
+    )
+    .with_participants(views.transactions.read().participants.clone());
     recover_keys(log, &catalog, recovered.last_time, validator.keys()).await?;
     let read_bytes = start.read_bytes;
     Ok(RecoveredState { validator, views, quarantine, deleted, read_bytes })
@@ -168,7 +169,8 @@ fn keys_of(
     let time = stored.envelope.append_ts;
     let base = stored.envelope.base_offset;
     let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return Vec::new() };
-    if time.ms_until(now) >= window_ms {
+    // A transaction precedes the window, and may have been aborted.
+    if time.ms_until(now) >= window_ms || stored.envelope.transaction.is_some() {
         return Vec::new();
     }
     let keys = fingerprints::from_batch(records).keys.into_iter();

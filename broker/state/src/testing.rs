@@ -1,5 +1,8 @@
 //! Test support for this crate and the engine: a mock clock, and logs to recover from.
 
+#[cfg(test)]
+pub(crate) mod transactions;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,6 +37,7 @@ pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
         rewritten: false,
         compression: batch.compression(),
         hops: 0,
+        transaction: None,
     };
     StoredBatch { partition: PartitionId::new(TopicId(16), 0), envelope, batch }
 }

@@ -18,18 +18,21 @@ mod segments;
 pub mod snapshot;
 pub mod table;
 pub mod tokens;
+pub mod transactions;
 pub mod view;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_log::Log;
-use logmill_model::{Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Timestamp};
-use parking_lot::{RwLock, RwLockReadGuard};
+use logmill_model::{
+    Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Timestamp, TransactionIndex,
+};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
-use crate::internal::{CursorsRecord, RecordPosition};
+use crate::internal::{CursorsRecord, RecordPosition, TransactionsRecord};
 use crate::{Error, Rejection};
 use catalog::CatalogCopy;
 use cursors::LaneCursor;
@@ -37,8 +40,9 @@ use dead_letters::DeadLetterIndex;
 use groups::Groups;
 use replays::Replays;
 use schedules::Schedules;
-use table::{DurableViews, InternalAppend};
+use table::{DurableViews, InternalAppend, InternalRecords};
 use tokens::Tokens;
+use transactions::Transactions;
 use view::{LogChange, ViewCopy};
 
 /// The views of all internal topics, and the log.
@@ -47,14 +51,30 @@ pub struct Views {
     views: DurableViews,
     /// The time of the newest entry.
     time: AtomicU64,
-    /// The ends of watched partitions. Locked only for a lookup or an insert.
+    /// The stable ends of watched partitions. Locked only for a lookup or an insert.
     ends: RwLock<HashMap<PartitionId, watch::Sender<Offset>>>,
+    /// The producers of transactions whose first batch in a partition is sequenced, but not in the view yet.
+    /// The log shows a batch before the views apply its commit.
+    opening: Mutex<BTreeMap<(PartitionId, Offset), u64>>,
 }
 
 impl Views {
     /// The views as of the log's newest entry, which has this time.
     pub fn new(log: Arc<dyn Log>, views: DurableViews, time: Timestamp) -> Self {
-        Self { log, views, time: AtomicU64::new(time.0), ends: RwLock::default() }
+        Self {
+            log,
+            views,
+            time: AtomicU64::new(time.0),
+            ends: RwLock::default(),
+            opening: Mutex::default(),
+        }
+    }
+
+    /// Holds readers back from the transactions that a commit opens. Call it before the log gets the commit.
+    pub(crate) fn announce(&self, internal: &[InternalAppend]) {
+        for (start, producer) in internal.iter().flat_map(opened) {
+            self.opening.lock().insert(start, producer);
+        }
     }
 
     /// The log of all partitions.
@@ -71,12 +91,18 @@ impl Views {
     ) {
         self.time.store(time.0, Ordering::Release);
         for append in internal {
+            let starts: Vec<_> = opened(&append).collect();
             self.views.fold(append).into_iter().for_each(|change| self.change_log(change));
+            for (start, _) in starts {
+                self.opening.lock().remove(&start);
+            }
         }
         let waiting = self.ends.read();
         for (partition, end) in ends {
             if let Some(sender) = waiting.get(partition) {
-                sender.send_replace(*end);
+                sender.send_replace(
+                    self.first_open(*partition).map_or(*end, |first| first.min(*end)),
+                );
             }
         }
     }
@@ -178,6 +204,43 @@ impl Views {
         self.views.tokens.snapshot()
     }
 
+    /// The transactions. Do not call other methods while holding the guard.
+    pub fn transactions(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<Transactions>>> {
+        self.views.transactions.read()
+    }
+
+    /// The first offset of a partition's oldest open transaction. It accounts for every batch that the log
+    /// has shown before this call.
+    pub fn first_open(&self, partition: PartitionId) -> Option<Offset> {
+        if partition.topic.is_internal() {
+            return None;
+        }
+        // In this order, a transaction that enters the view in between is found twice, instead of not at all.
+        let all = (partition, Offset::ZERO)..=(partition, Offset(u64::MAX));
+        let opening = self.opening.lock().range(all).next().map(|((_, first), _)| *first);
+        opening.into_iter().chain(self.transactions().index.first_open(partition)).min()
+    }
+
+    /// The offset up to which a partition can be read: its durable end, or the first offset of its oldest
+    /// open transaction. Kafka calls it the last stable offset.
+    pub fn stable_end(&self, partition: PartitionId) -> Offset {
+        let ends = self.log.ends(partition);
+        self.first_open(partition).map_or(ends.end, |first| first.clamp(ends.start, ends.end))
+    }
+
+    /// The open and aborted transactions, and the newest commit that they account for.
+    pub fn transaction_index(&self) -> (Csn, TransactionIndex) {
+        let csn = self.log.durable_csn();
+        let opening = self.opening.lock().clone();
+        let mut index = self.transactions().index.clone();
+        for ((partition, first), producer) in opening {
+            if index.first_open(partition).is_none_or(|known| first < known) {
+                index.set_open(partition, producer, Some(first));
+            }
+        }
+        (csn, index)
+    }
+
     /// The lanes of a deployment that have a cursor.
     pub fn lanes_of(&self, deployment: DeploymentId) -> Vec<(LaneId, LaneCursor)> {
         let mut lanes = self.views.cursors.read().lanes_of(deployment);
@@ -191,12 +254,27 @@ impl Views {
         Some((lane, self.cursor(lane)?))
     }
 
-    /// Watches the durable end of a partition; the channel closes when the partition is deleted.
+    /// Watches the [stable end](Self::stable_end) of a partition. Every append counts as a change. The
+    /// channel closes when the partition is deleted.
     pub fn watch(&self, partition: PartitionId) -> watch::Receiver<Offset> {
         let mut waiting = self.ends.write();
         waiting
             .entry(partition)
-            .or_insert_with(|| watch::channel(self.log.end_offset(partition)).0)
+            .or_insert_with(|| watch::channel(self.stable_end(partition)).0)
             .subscribe()
     }
+}
+
+/// Where the transactions that an append opens begin, each with its producer.
+fn opened(append: &InternalAppend) -> impl Iterator<Item = ((PartitionId, Offset), u64)> {
+    let records = match &append.records {
+        InternalRecords::Transactions(records) => &records[..],
+        _ => &[],
+    };
+    records.iter().filter_map(|(_, record)| match record {
+        TransactionsRecord::Open(producer, partition, first) => {
+            Some(((*partition, (*first)?), *producer))
+        }
+        _ => None,
+    })
 }

@@ -294,7 +294,10 @@ impl idempotency::Host for Host {
             let detail = "claims an empty key; claim one that identifies the record".to_owned();
             return Err(failure::lost(FailureReason::MissingKey, detail).into());
         }
-        let claim = self.with_state(|state| state.claim(&key).map_err(StateError::from))?;
+        let claim = self.with_state(|state| {
+            state.check_claims()?;
+            state.claim(&key).map_err(StateError::from)
+        })?;
         match claim.unwrap_or(Claim::First) {
             Claim::First => Ok(idempotency::Claim::First),
             Claim::Seen(source) => Ok(idempotency::Claim::Seen(to_guest::position(source))),

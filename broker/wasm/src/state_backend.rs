@@ -28,6 +28,14 @@ pub trait StateBackend: Send {
     /// Deletes a key of the lane.
     fn delete(&mut self, key: &str) -> Result<(), StateError>;
 
+    /// Checks that the module may claim keys.
+    ///
+    /// # Errors
+    /// [`StateError::Unavailable`]: the call is aborted.
+    fn check_claims(&mut self) -> Result<(), StateError> {
+        Ok(())
+    }
+
     /// Claims a key for the record of this call.
     ///
     /// # Errors

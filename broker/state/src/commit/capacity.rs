@@ -61,6 +61,15 @@ impl Capacity {
     pub(super) fn check(&self, catalog: &Catalog, commit: &Commit) -> Result<(), Rejection> {
         for append in &commit.appends {
             let partition = append.partition;
+            if let Some(shard) = catalog.forwarded_to(partition) {
+                // Forwarded records have another class. If they waited too, two shards could deadlock.
+                if commit.class == logmill_model::CommitClass::Produce
+                    && is_backlogged(&*self.log, partition)
+                {
+                    return Err(Rejection::Backlog(shard));
+                }
+                continue;
+            }
             let Some(max) = catalog.full_at_bytes(partition.topic) else { continue };
             // In this order, a batch that becomes durable in between counts twice, instead of not
             // at all.
@@ -89,5 +98,39 @@ impl Capacity {
             }
         }
         Load { in_flight: Arc::clone(&self.in_flight), batches }
+    }
+}
+
+/// Whether a forwarding queue is at its limit of records or bytes. Commits in flight do not count.
+pub fn is_backlogged(log: &dyn Log, queue: PartitionId) -> bool {
+    let offsets = log.ends(queue);
+    offsets.start.distance_to(offsets.end) >= crate::limits::FORWARDING_RECORDS_MAX
+        || log.partition_bytes(queue) >= crate::limits::FORWARDING_BYTES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_log::memory::MemoryLog;
+    use logmill_model::{Csn, Offset, Record, RecordBatch, Timestamp};
+
+    use super::*;
+    use crate::limits::FORWARDING_BYTES_MAX;
+    use crate::testing::stored_batch;
+
+    #[test]
+    fn few_large_records_fill_a_forwarding_queue() {
+        let record = Record { value: Some(vec![0_u8; 512 << 10].into()), ..Record::default() };
+        // All appends share its memory.
+        let batch = RecordBatch::from_records([&record]).unwrap();
+        let first = stored_batch(Offset::ZERO, batch.clone());
+        let log = MemoryLog::default();
+        let mut writer = log.writer();
+        for number in 0..FORWARDING_BYTES_MAX.div_ceil(first.bytes() as u64) {
+            assert!(!is_backlogged(&log, first.partition));
+            let appends = vec![stored_batch(Offset(number), batch.clone())];
+            let entry = NewEntry { csn: Csn(number + 1), time: Timestamp(1), appends };
+            writer.append(entry, Box::new(|_| {})).unwrap();
+        }
+        assert!(is_backlogged(&log, first.partition));
     }
 }

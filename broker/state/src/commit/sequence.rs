@@ -2,8 +2,8 @@
 
 use logmill_log::{NewEntry, StoredBatch};
 use logmill_model::{
-    Csn, DuplicateRecord, Envelope, Offset, PartitionId, RecordIndex, SequencedBatch, Timestamp,
-    TopicId,
+    Csn, DuplicateRecord, Envelope, Offset, PartitionId, ProducerIdentity, ProducerStamp,
+    RecordIndex, SequencedBatch, Timestamp, TopicId,
 };
 
 use super::duplicates::add_to_decisions;
@@ -67,8 +67,14 @@ impl CommitValidator {
             let offset = placed.bases[number];
             let end = self.end(partition).copied().unwrap_or_default();
             let at = AppendPoint { offset, time };
-            if let InternalRecords::Catalog(records) = &records {
-                records.iter().for_each(|(_, record)| self.apply(record));
+            match &records {
+                InternalRecords::Catalog(records) => {
+                    records.iter().for_each(|(_, record)| self.apply(record))
+                }
+                InternalRecords::Transactions(records) => {
+                    records.iter().for_each(|(_, record)| self.participants.apply(record))
+                }
+                _ => {}
             }
             placed_internal.push(InternalAppend { at, end, records });
         }
@@ -87,7 +93,17 @@ impl CommitValidator {
             self.classify(&append, &dropped, base_offset, append_ts);
         dropped.extend(duplicates.iter().map(|duplicate| duplicate.index));
         dropped.sort_unstable();
-        let Append { partition, batch, producer, hops, keys, sources, copied_from } = append;
+        let Append {
+            partition,
+            batch,
+            producer,
+            hops,
+            keys,
+            sources,
+            copied_from,
+            origin,
+            transaction,
+        } = append;
         let count = batch.last_delta().saturating_add(1);
         let rewritten = !duplicates.is_empty();
         let records = keys.map(|keys| keys.records);
@@ -121,11 +137,16 @@ impl CommitValidator {
             }
         }
         let Some(batch) = batch else { return };
+        let unsequenced = transaction.map(|(ProducerIdentity { id, epoch }, _)| ProducerStamp {
+            id,
+            epoch,
+            first_sequence: 0,
+        });
         let envelope = Envelope {
             base_offset,
             append_ts,
             csn,
-            producer,
+            producer: producer.or(unsequenced).or_else(|| origin.map(Into::into)),
             last_delta: batch.last_delta(),
             records: batch.record_count(),
             bytes: u32::try_from(batch.bytes().len()).expect("bounded by BATCH_BYTES_MAX"),
@@ -133,6 +154,7 @@ impl CommitValidator {
             rewritten,
             compression: batch.compression(),
             hops,
+            transaction: transaction.map(|(_, role)| role),
         };
         self.set_end(partition, envelope.end_offset());
         placed.appends.push(StoredBatch { partition, envelope, batch });

@@ -23,7 +23,9 @@ fn first_topic(id: u64) -> Commit {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        kafka_settings: logmill_model::KafkaSettings::default(),
         owner: None,
+        layout: None,
     };
     let record = CatalogRecord::Topic(format!("t{id}").parse().unwrap(), Some(topic)).encode();
     let partition = PartitionId::CATALOG;

@@ -4,6 +4,7 @@
 //! It gives a commit its CSN, time and offsets, or returns why it is rejected. **It does no I/O**,
 //! so the order of commits can be tested without a disk.
 
+use crate::views::transactions::Participants;
 use std::collections::HashMap;
 
 use logmill_log::NewEntry;
@@ -25,6 +26,7 @@ pub struct CommitValidator {
     revisions: HashMap<RevisionKey, Revision>,
     pub(super) producers: Producers,
     pub(super) keys: Keys,
+    pub(super) participants: Participants,
     catalog: Catalog,
     last_csn: Csn,
     last_time: Timestamp,
@@ -67,7 +69,21 @@ impl CommitValidator {
     ) -> Self {
         let keys = Keys::default();
         let shard = ShardId::default();
-        Self { ends, revisions, producers, keys, catalog, last_csn, last_time, shard }
+        Self {
+            ends,
+            revisions,
+            producers,
+            keys,
+            participants: Participants::default(),
+            catalog,
+            last_csn,
+            last_time,
+            shard,
+        }
+    }
+
+    pub(crate) fn with_participants(self, participants: Participants) -> Self {
+        Self { participants, ..self }
     }
 
     pub(crate) fn in_shard(self, shard: ShardId) -> Self {
@@ -117,13 +133,18 @@ impl CommitValidator {
         proposal: Proposal,
         now: Timestamp,
     ) -> Result<Sequenced, Rejection> {
-        let Proposal { commit, internal, revisions } = proposal;
+        let Proposal { mut commit, mut internal, revisions } = proposal;
         self.check_size(&commit)?;
         // First, because a duplicate remains one, whatever has changed since.
         self.check_producers(&commit, now)?;
         commit.preconditions.iter().try_for_each(|precondition| self.check(precondition))?;
         self.check_appends(&commit)?;
         self.check_starts(&internal)?;
+        let proposed = commit.appends.len();
+        self.add_transactions(&mut commit, &mut internal)?;
+        if commit.appends.len() > proposed {
+            self.check_size(&commit)?;
+        }
         self.check_keys(&commit, now)?;
         let sequenced = self.sequence(commit.appends, internal, now);
         for (key, revision) in revisions {
@@ -221,13 +242,14 @@ impl CommitValidator {
     /// Checks that each append is possible. A commit cannot write to a topic that it creates: the
     /// topic's partitions exist from the next commit on.
     fn check_appends(&self, commit: &Commit) -> Result<(), Rejection> {
-        for Append { partition, batch, copied_from, .. } in &commit.appends {
+        for Append { partition, batch, copied_from, transaction, .. } in &commit.appends {
             let end = self.end(*partition)?;
             let end = match copied_from {
                 Some(offset) if offset < end => {
                     return Err(Rejection::EndMoved { partition: *partition, end: *end });
                 }
-                None if self.catalog.is_sealed(partition.topic) => {
+                // The move waits for the transactions that have the topic already.
+                None if self.catalog.is_sealed(partition.topic) && transaction.is_none() => {
                     return Err(Rejection::Moving(*partition));
                 }
                 copied_from => copied_from.as_ref().unwrap_or(end),

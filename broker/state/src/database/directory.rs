@@ -8,9 +8,11 @@
 
 pub mod follow;
 
+use logmill_model::DeploymentName;
+use logmill_model::internal::Wiring;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use logmill_log::{Cluster, Contents};
@@ -27,6 +29,9 @@ use crate::{Error, Rejection};
 /// Timeout for claiming a name. Brokers exchange state once per second.
 const CLAIM_WAIT: Duration = Duration::from_secs(10);
 
+/// How long the deletion of a name may take to reach another shard, through the first one.
+const RELEASE_WAIT: Duration = Duration::from_secs(3);
+
 /// New names, each with the number of partitions if it is a topic.
 pub type NewNames = BTreeMap<PlacedName, u32>;
 
@@ -40,6 +45,7 @@ pub struct Directory {
     claimed: AtomicU64,
     /// Topics that the first shard is requested to create.
     missing: watch::Sender<BTreeSet<TopicName>>,
+    default_partitions: AtomicU32,
 }
 
 /// Names that no other shard can use until this is dropped.
@@ -67,7 +73,24 @@ impl Directory {
     pub fn new(shard: ShardId, epoch: Epoch, cluster: Option<Arc<dyn Cluster>>) -> Self {
         let claims = watch::Sender::default();
         let claimed = AtomicU64::new(0);
-        Self { shard, epoch, cluster, claims, claimed, missing: watch::Sender::default() }
+        Self {
+            shard,
+            epoch,
+            cluster,
+            claims,
+            claimed,
+            missing: watch::Sender::default(),
+            default_partitions: AtomicU32::new(1),
+        }
+    }
+
+    /// The partition count of a topic that is created on first use.
+    pub fn default_partitions(&self) -> u32 {
+        self.default_partitions.load(Ordering::Relaxed)
+    }
+
+    pub fn set_default_partitions(&self, partitions: u32) {
+        self.default_partitions.store(partitions, Ordering::Relaxed);
     }
 
     /// Requests that the first shard create a topic, which takes a few seconds.
@@ -143,6 +166,44 @@ impl Directory {
         self.cluster.as_ref().map(|_| self.shard)
     }
 
+    /// The number of shards that new topics are spread over.
+    pub fn shard_count(&self) -> u16 {
+        self.cluster.as_ref().map_or(1, |cluster| cluster.shard_count())
+    }
+
+    /// The contents that all shards have published, a second or two ago; none for a standalone broker.
+    pub fn contents(&self) -> Arc<Contents> {
+        let cluster = self.cluster.as_ref();
+        cluster.map(|cluster| Arc::clone(&cluster.contents().borrow())).unwrap_or_default()
+    }
+
+    /// All other shards that are known to exist.
+    pub fn other_shards(&self) -> BTreeSet<ShardId> {
+        let contents = self.contents();
+        let places = contents.values().flat_map(|published| published.places.values());
+        let all = (0..self.shard_count()).map(ShardId).chain(contents.keys().copied());
+        all.chain(places.map(|place| place.shard)).filter(|shard| *shard != self.shard).collect()
+    }
+
+    /// The shards that run a deployment of this shard's catalog.
+    pub fn shards_running(&self, catalog: &Catalog, name: &DeploymentName) -> Vec<ShardId> {
+        match catalog.shards_of(&PlacedName::Deployment(name.clone())) {
+            [] => vec![self.shard],
+            shards => shards.to_vec(),
+        }
+    }
+
+    /// How this shard's deployments, including replicas, use topics.
+    pub fn wiring<'a>(
+        &'a self,
+        catalog: &'a Catalog,
+    ) -> impl Iterator<Item = (&'a DeploymentName, Wiring)> {
+        catalog.deployments().filter_map(|(name, _)| {
+            let settings = &catalog.active_version(name)?.settings;
+            Some((name, Wiring::new(settings, self.shards_running(catalog, name))))
+        })
+    }
+
     /// Whether new names must be claimed.
     pub fn needs_claims(&self) -> bool {
         self.cluster.is_some() && self.shard != ShardId::FIRST
@@ -164,22 +225,30 @@ impl Directory {
         self.claims.send_modify(|all| all.extend(claims.clone()));
         let claimed = Claimed { directory: self, claims };
         let mut contents = cluster.contents();
-        let mut taken = None;
-        let granted = contents.wait_for(|all| {
-            let Some(first) = all.get(&ShardId::FIRST) else { return false };
-            taken = claimed.claims.keys().find_map(|name| {
-                let shard = shard_of(name, first).filter(|shard| *shard != self.shard);
-                shard.map(|shard| Error::NameTaken { name: name.clone(), shard, own: self.shard })
-            });
-            let is_granted = |(name, claim): (&PlacedName, &NameClaim)| {
-                first.places.get(name).is_some_and(|place| place.claim == claim.claim)
+        let is_granted = |all: &Arc<Contents>| {
+            all.get(&ShardId::FIRST).is_some_and(|first| {
+                claimed.claims.iter().all(|(name, claim)| {
+                    first.places.get(name).is_some_and(|place| place.claim == claim.claim)
+                })
+            })
+        };
+        let taken = |all: &Arc<Contents>| {
+            let first = all.get(&ShardId::FIRST)?;
+            claimed.claims.keys().find_map(|name| {
+                let shard = shard_of(name, first).filter(|shard| *shard != self.shard)?;
+                Some(Error::NameTaken { name: name.clone(), shard, own: self.shard })
+            })
+        };
+        // The contents may still have a name that was deleted just before.
+        let _ = timeout(RELEASE_WAIT, contents.wait_for(is_granted)).await.map(drop);
+        let is_decided = |all: &Arc<Contents>| taken(all).is_some() || is_granted(all);
+        let taken =
+            match timeout(CLAIM_WAIT.saturating_sub(RELEASE_WAIT), contents.wait_for(is_decided))
+                .await
+            {
+                Ok(Ok(all)) => taken(&all),
+                _ => return Err(Error::NoFirstShard),
             };
-            taken.is_some() || claimed.claims.iter().all(is_granted)
-        });
-        match timeout(CLAIM_WAIT, granted).await {
-            Ok(Ok(_)) => {}
-            _ => return Err(Error::NoFirstShard),
-        }
         taken.map_or(Ok(claimed), Err)
     }
 }
@@ -207,7 +276,26 @@ pub(crate) fn new_names(change: &CatalogChange, catalog: &Catalog) -> NewNames {
         }
         _ => None,
     });
-    new.collect()
+    new.filter(|_| !change.is_replication).collect()
+}
+
+/// Redirects a change of a spread topic or of a version to the first shard, which defines them.
+pub(crate) fn require_definer(change: &CatalogChange, catalog: &Catalog) -> Result<(), Error> {
+    let replica = change.catalog.iter().find_map(|record| match record {
+        CatalogRecord::Topic(name, _)
+            if catalog.topic(name).is_some_and(|topic| topic.is_replica()) =>
+        {
+            Some(PlacedName::Topic(name.clone()))
+        }
+        CatalogRecord::Version(name, ..) if catalog.is_replica(name) => {
+            Some(PlacedName::Deployment(name.clone()))
+        }
+        _ => None,
+    });
+    match replica.filter(|_| !change.is_replication) {
+        Some(name) => Err(Error::OtherShard { name: name.to_string(), shard: ShardId::FIRST }),
+        None => Ok(()),
+    }
 }
 
 impl Database {
@@ -254,4 +342,13 @@ impl Database {
             false => Ok(()),
         }
     }
+}
+
+/// How the deployments use topics that `shard` has no part of, as their shards have published.
+pub fn remote_wiring(
+    contents: &Contents,
+    shard: ShardId,
+) -> impl Iterator<Item = (&DeploymentName, &Wiring)> {
+    let all = contents.values().flat_map(|published| &published.wiring);
+    all.filter(move |(_, wiring)| !wiring.shards.contains(&shard))
 }

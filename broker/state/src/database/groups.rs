@@ -19,7 +19,7 @@ impl Database {
                 let new = new.clone().map(|index| PartitionId::new(topic, index));
                 let offset = Offset::ZERO;
                 let metadata = String::new();
-                let start = CommittedRecord { offset, metadata, committed_ts };
+                let start = CommittedRecord { offset, metadata, committed_ts, leader_epoch: None };
                 records.extend(new.map(|id| GroupsRecord(group.clone(), id, Some(start.clone()))));
             }
         }

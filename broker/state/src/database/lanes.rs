@@ -38,8 +38,8 @@ impl Database {
     ) -> Vec<(PartitionId, LostOffsets)> {
         let progress = cursor.stream.as_deref().filter(|_| self.quarantine.lane(home).is_none());
         let Some(progress) = progress else { return Vec::new() };
-        let topics = tables.iter().filter_map(|name| catalog.topic(name));
-        let lost = topics.flat_map(|topic| topic.partition_ids()).filter_map(|partition| {
+        let topics = tables.iter().filter_map(|name| catalog.reachable_topic(name));
+        let lost = topics.flat_map(|topic| topic.table_partitions()).filter_map(|partition| {
             let from = progress.table_position(partition);
             let to = self.log.start_offset(partition);
             (Offset::ZERO < from && from < to).then_some((partition, LostOffsets { from, to }))
@@ -120,9 +120,12 @@ impl Database {
         cursor.lag(self.log.count_outside_losses(lane.source, untouched))
     }
 
-    /// The append time of the first record at or after this offset.
+    /// The append time of the first record at or after this offset, even if an open transaction holds it back.
     pub async fn append_time(&self, partition: PartitionId, from: Offset) -> Option<Timestamp> {
-        let batches = self.read(partition, from, 1).await.ok()?;
+        let batches = match self.log.read_tail(partition, from, 1) {
+            Some(batches) => batches,
+            None => self.log.read(partition, from, 1).await.ok()?,
+        };
         Some(batches.first()?.envelope.append_ts)
     }
 }

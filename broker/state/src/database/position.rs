@@ -32,7 +32,8 @@ impl Database {
         let end = self.log.end_offset(partition);
         match at {
             StartPosition::Earliest => Ok(Some(start)),
-            StartPosition::Latest => Ok(Some(end)),
+            // An open transaction is still to come.
+            StartPosition::Latest => Ok(Some(self.views.stable_end(partition))),
             StartPosition::Offset(asked) if (start..=end).contains(&asked) => Ok(Some(asked)),
             StartPosition::Offset(asked) => Err(Error::OffsetOutOfRange { asked, start, end }),
             StartPosition::Time(_) | StartPosition::Ago(_) => Ok(None),

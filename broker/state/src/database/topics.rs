@@ -1,5 +1,7 @@
 //! Looks up and creates topics.
 
+use logmill_model::ShardId;
+use logmill_model::internal::TopicLayout;
 use std::sync::Arc;
 
 use logmill_model::{Offset, Owner, PartitionId, TopicId, TopicName, TopicPolicy};
@@ -37,8 +39,19 @@ impl Database {
         Ok(PartitionId::new(id, *partition))
     }
 
-    /// The id of one partition of a topic, if it exists.
+    /// The id of one partition of a topic, if it exists and is in this shard.
     pub fn partition(&self, name: &TopicName, index: u32) -> Result<PartitionId, Error> {
+        let id = self.partition_or_queue(name, index)?;
+        match self.topic(name)?.remote_shard(index) {
+            Some(shard) => {
+                Err(Error::OtherShard { name: format!("partition {index} of topic {name}"), shard })
+            }
+            None => Ok(id),
+        }
+    }
+
+    /// Like [`partition`](Self::partition), but returns the forwarding queue for a partition of another shard.
+    pub fn partition_or_queue(&self, name: &TopicName, index: u32) -> Result<PartitionId, Error> {
         let topic = self.topic(name)?;
         if index >= topic.partitions {
             return Err(Error::UnknownPartition {
@@ -60,6 +73,10 @@ impl Database {
 
     pub fn describe(&self, name: &TopicName, topic: &TopicRecord) -> TopicDescription {
         let partitions = (0..topic.partitions).map(|partition| {
+            if topic.remote_shard(partition).is_some() {
+                let (start, end) = Default::default();
+                return PartitionDescription { partition, start, end, bytes: 0, lost: 0 };
+            }
             let id = PartitionId::new(topic.id, partition);
             let start = self.log.start_offset(id);
             let end = self.log.end_offset(id);
@@ -76,8 +93,10 @@ impl Database {
             name: name.clone(),
             created_ts: topic.created_ts,
             policy: topic.policy,
+            kafka_settings: topic.kafka_settings.clone(),
             partitions: partitions.collect(),
-            shard: self.directory.cluster_shard(),
+            shard: topic.shards().first().copied().or_else(|| self.directory.cluster_shard()),
+            shards: topic.shards().to_vec(),
             webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
             owner: topic.owner.clone(),
         }
@@ -94,7 +113,7 @@ impl CatalogChange {
         policy: TopicPolicy,
         owner: Option<Owner>,
     ) {
-        let id = TopicId(TopicId::FIRST_USER + self.next_offset(catalog));
+        let id = self.next_topic_id(catalog);
         let created_ts = crate::clock::now();
         let topic = TopicRecord {
             id,
@@ -105,9 +124,34 @@ impl CatalogChange {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            kafka_settings: logmill_model::KafkaSettings::default(),
             owner,
+            layout: None,
         };
         self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
+    }
+
+    /// Sets the Kafka settings of the topic that was [added](Self::create_topic) last.
+    pub fn configure_topic(&mut self, settings: &logmill_model::KafkaSettings) {
+        if let Some(CatalogRecord::Topic(_, Some(topic))) = self.catalog.last_mut() {
+            topic.kafka_settings.clone_from(settings);
+        }
+    }
+
+    /// Spreads the topic that was [added](Self::create_topic) last over these shards, if they are several.
+    /// Only the first shard may do that.
+    pub fn spread_topic(&mut self, shards: &[ShardId]) {
+        if let Some(CatalogRecord::Topic(_, Some(topic))) = self.catalog.last_mut()
+            && shards.len() > 1
+        {
+            topic.layout =
+                Some(TopicLayout { shards: shards.to_vec(), here: Some(ShardId::FIRST) });
+        }
+    }
+
+    /// The ID for a topic or proxy whose record is added next.
+    pub fn next_topic_id(&self, catalog: &CatalogCopy) -> TopicId {
+        TopicId(TopicId::FIRST_USER + self.next_offset(catalog))
     }
 
     /// The offset that the next record of this change will have in `_catalog`.

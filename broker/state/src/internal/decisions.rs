@@ -438,6 +438,18 @@ impl DecisionsRecord {
         StoredOutput::At(stored)
     }
 
+    /// The number of outputs for a partition, including duplicates.
+    pub fn outputs_to(&self, partition: PartitionId) -> u64 {
+        let is_selected = |index: u32| self.written.get(index as usize) == Some(&partition);
+        let mut all = 0;
+        for range in &self.ranges {
+            let outputs = range.outputs.iter().filter(|(at, _)| is_selected(*at));
+            let each: u64 = outputs.map(|(_, count)| u64::from(*count)).sum();
+            all += each * u64::from(range.count);
+        }
+        all
+    }
+
     /// The record that produced the `position`th record that the commit appended to a partition.
     pub fn source_of(&self, partition: PartitionId, mut position: u64) -> Option<RecordPosition> {
         for duplicate in self.duplicates_in(partition) {

@@ -17,6 +17,9 @@ pub struct CommittedRecord {
     pub metadata: String,
     /// When it was committed.
     pub committed_ts: Timestamp,
+    /// The leader epoch that a Kafka client has passed, which is only returned to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_epoch: Option<u32>,
 }
 
 /// A record of `_groups`; None if the offset was deleted.
@@ -55,6 +58,7 @@ mod tests {
             offset: Offset(7),
             metadata: String::new(),
             committed_ts: Timestamp(5),
+            leader_epoch: None,
         };
         let partition = PartitionId::new(TopicId(17), 2);
         let record = GroupsRecord("a/b".parse().unwrap(), partition, Some(committed));
@@ -63,6 +67,12 @@ mod tests {
         let expected = b"\x1b\x01\xa2\x66offset\x07\x6ccommitted_ts\x05";
         assert_eq!(value.as_deref(), Some(&expected[..]));
         assert_eq!(GroupsRecord::decode(key.as_deref(), value.as_deref()), Ok(record));
+        let GroupsRecord(group, _, committed) =
+            GroupsRecord::decode(key.as_deref(), value.as_deref()).unwrap();
+        let committed =
+            committed.map(|committed| CommittedRecord { leader_epoch: Some(3), ..committed });
+        let value = GroupsRecord(group, partition, committed).encode().value.unwrap();
+        assert!(value.ends_with(b"\x6cleader_epoch\x03"));
         for key in ["", "offset/1/2", "offset/x/2/g", "offset/1/4294967296/g", "other/1/2/g"] {
             assert!(GroupsRecord::decode(Some(key.as_bytes()), None).is_err(), "{key}");
         }

@@ -4,8 +4,8 @@
 //! revision of the previous one, so outputs are never duplicated.
 
 use logmill_model::{
-    DeploymentId, DeploymentName, Error, ModuleLimits, Offset, PartitionId, Record, Timestamp,
-    TopicId, is_default, serialize_as_array,
+    DeploymentId, DeploymentName, Error, ModuleLimits, Offset, PartitionId, Record, ShardId,
+    Timestamp, TopicId, is_default, serialize_as_array,
 };
 use logmill_wire::{
     ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId, ReplayMode, ReplayState,
@@ -34,6 +34,11 @@ pub struct ReplayRecord {
     pub compare: ReplayBaseline,
     /// Maximum number of records per second.
     pub rate: Option<u64>,
+    /// The number of parts that share the rate equally, if it is spread.
+    pub rate_shares: Option<u64>,
+    /// The shards that each have a part with this ID; empty unless the deployment is spread.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shards: Vec<ShardId>,
     /// Whether records that are done or dropped are reprocessed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub again: bool,

@@ -1,6 +1,6 @@
 //! Provides commits, times and policies to the log's maintenance tasks.
 
-use logmill_log::{LogHost, NotCommitted, StateHistory, TaskFuture};
+use logmill_log::{CompactionRules, CompactionTimes, LogHost, NotCommitted, TaskFuture};
 use logmill_model::{CommitClass, Csn, Offset, PartitionId, Timestamp};
 use tokio::sync::watch;
 
@@ -41,11 +41,23 @@ impl LogHost for Database {
 
     fn compacted(&self) -> Box<dyn Fn(PartitionId) -> bool> {
         let catalog = self.views.catalog();
-        Box::new(move |partition| catalog.is_compacted(partition.topic))
+        Box::new(move |partition| catalog.is_compacted(partition))
     }
 
-    fn state_since(&self) -> StateHistory {
-        self.retained_state()
+    fn compaction_rules(&self) -> CompactionRules {
+        let catalog = self.views.catalog();
+        let topics = catalog.topics().filter_map(|(_, topic)| {
+            let times = CompactionTimes {
+                min_lag_ms: topic.min_compaction_lag_ms(),
+                max_lag_ms: topic.max_compaction_lag_ms(),
+                tombstones_kept_ms: topic.tombstone_retention_ms(),
+            };
+            (times != CompactionTimes::default()).then_some((topic.id, times))
+        });
+        let topics = topics.collect();
+        let (transactions_csn, transactions) = self.views.transaction_index();
+        let state_since = self.retained_state();
+        CompactionRules { state_since, topics, transactions, transactions_csn }
     }
 
     fn policies(&self) -> watch::Receiver<()> {

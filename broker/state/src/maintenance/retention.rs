@@ -82,7 +82,7 @@ impl Retention {
         if rules.is_empty() {
             return Ok(Pass::Complete);
         }
-        let starts = starts(&*db.log, &rules).await;
+        let starts = starts(&*db.log, &catalog, &rules).await;
         if starts.is_empty() {
             return Ok(Pass::Complete);
         }
@@ -181,7 +181,7 @@ impl Retention {
             return None;
         }
         let is_due = self.cutoff(decisions, Some(DECISIONS_CHECK_MS), now).is_some();
-        let sources: Vec<PartitionId> = on.flat_map(|topic| topic.partition_ids()).collect();
+        let sources: Vec<PartitionId> = on.flat_map(TopicRecord::local_partitions).collect();
         Some(RetentionRule {
             topic: decisions.topic,
             partitions: decisions.index..decisions.index.saturating_add(1),
@@ -262,12 +262,19 @@ struct RetentionRule {
 }
 
 /// The partitions to trim and their new starts, at most as many as fit one commit.
-async fn starts(log: &dyn Log, rules: &[RetentionRule]) -> Vec<(PartitionId, Offset)> {
+async fn starts(
+    log: &dyn Log,
+    catalog: &Catalog,
+    rules: &[RetentionRule],
+) -> Vec<(PartitionId, Offset)> {
     let mut starts = Vec::new();
     for rule in rules {
         for index in rule.partitions.clone() {
             let partition = PartitionId::new(rule.topic, index);
-            if let Some(start) = rule.start(log, partition).await {
+            // A forwarding queue is trimmed only once its records have arrived.
+            if catalog.forwarded_to(partition).is_none()
+                && let Some(start) = rule.start(log, partition).await
+            {
                 starts.push((partition, start));
             }
             if starts.len() == STARTS_MAX {
@@ -285,7 +292,7 @@ pub async fn removed_by(db: &Database, topic: &TopicRecord, policy: &TopicPolicy
     let current = RetentionRule::new(topic, &topic.policy, now);
     let proposed = RetentionRule::new(topic, policy, now);
     let mut records = 0;
-    for partition in topic.partition_ids() {
+    for partition in topic.local_partitions() {
         let Some(end) = proposed.start(log, partition).await else { continue };
         let start =
             current.start(log, partition).await.unwrap_or_else(|| log.start_offset(partition));

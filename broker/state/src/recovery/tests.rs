@@ -16,6 +16,7 @@ use crate::testing::{Disk as _, wait};
 use crate::{Append, Commit, Precondition};
 
 mod snapshots;
+mod transactions;
 
 fn settings() -> Settings {
     Settings { journal_file_bytes: 256 * 1024, ..Settings::default() }
@@ -56,7 +57,9 @@ fn topic(id: u64, there: bool) -> Commit {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        kafka_settings: logmill_model::KafkaSettings::default(),
         owner: None,
+        layout: None,
     };
     let name = format!("t{id}").parse().unwrap();
     to(PartitionId::CATALOG, &[CatalogRecord::Topic(name, there.then_some(record)).encode()])

@@ -97,6 +97,7 @@ impl StateTask {
 
     async fn maintain(&self) {
         let mut known = Consumers::new();
+        let mut sizes = Sizes::default();
         let mut sweep_at = Instant::now();
         let mut checkpoint_at = Instant::now();
         loop {
@@ -108,7 +109,7 @@ impl StateTask {
             let consumers = self.consumers();
             for (partition, (name, _)) in &known {
                 if !consumers.contains_key(partition) {
-                    record_size(name, 0);
+                    sizes.set(name, 0);
                     sweep_at = Instant::now();
                 }
             }
@@ -117,7 +118,7 @@ impl StateTask {
                 sweep_at = Instant::now();
             }
             known = consumers;
-            self.record_metrics(&known);
+            self.record_metrics(&known, &mut sizes);
             if Instant::now() >= checkpoint_at && !self.write_checkpoints().await {
                 checkpoint_at = Instant::now() + RETRY_AFTER;
             }
@@ -142,13 +143,13 @@ impl StateTask {
         consumers
     }
 
-    fn record_metrics(&self, consumers: &Consumers) {
+    fn record_metrics(&self, consumers: &Consumers, sizes: &mut Sizes) {
         for name in [HITS, MISSES, FLUSHES, REBUILDS, WRITTEN, FAILURES] {
             counter!(name).increment(0);
         }
         for (partition, state) in self.states() {
             if let Some((name, _)) = consumers.get(&partition) {
-                record_size(name, size(&state));
+                sizes.set(name, size(&state));
             }
         }
     }
@@ -234,6 +235,25 @@ fn size(state: &Arc<DeploymentState>) -> u64 {
     state.all().iter().map(|(_, lane)| lane.bytes()).sum()
 }
 
-fn record_size(name: &DeploymentName, bytes: u64) {
-    gauge!("logmill_deployment_state_bytes", "deployment" => name.to_string()).set(bytes as f64);
+/// This shard's part of the reported size of each state. A broker may own several shards of a deployment.
+#[derive(Default)]
+struct Sizes(BTreeMap<DeploymentName, u64>);
+
+impl Sizes {
+    fn set(&mut self, name: &DeploymentName, bytes: u64) {
+        let before = match bytes {
+            0 => self.0.remove(name),
+            _ => self.0.insert(name.clone(), bytes),
+        };
+        gauge!("logmill_deployment_state_bytes", "deployment" => name.to_string())
+            .increment(bytes as f64 - before.unwrap_or(0) as f64);
+    }
+}
+
+impl Drop for Sizes {
+    fn drop(&mut self) {
+        while let Some(name) = self.0.keys().next().cloned() {
+            self.set(&name, 0);
+        }
+    }
 }

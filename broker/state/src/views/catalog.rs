@@ -35,6 +35,10 @@ pub struct Catalog {
     versions: BTreeMap<(DeploymentName, u32), Arc<VersionRecord>>,
     /// The placement of names in other shards.
     places: BTreeMap<PlacedName, PlacementRecord>,
+    /// Topics of other shards that this one writes to, or reads as tables.
+    proxies: BTreeMap<TopicName, Arc<TopicRecord>>,
+    /// The spread topics and the proxies.
+    distributed: HashMap<TopicId, Arc<TopicRecord>>,
 }
 
 /// A topic that groups read.
@@ -63,24 +67,26 @@ impl Catalog {
                     Some(Moving::Sealed(_) | Moving::From(_)) => self.sealed.insert(topic.id),
                     Some(Moving::To(_)) | None => self.sealed.remove(&topic.id),
                 };
-                let old = self.topics.insert(name.clone(), Arc::new(topic.clone()));
-                match old {
-                    Some(old) if old.id == topic.id => {
-                        let added = old.partitions..topic.partitions;
-                        let added = added.map(|index| PartitionId::new(topic.id, index));
-                        Some(LogChange::Created(added.collect()))
-                            .filter(|_| old.partitions < topic.partitions)
-                    }
-                    _ => Some(LogChange::Created(topic.partition_ids().collect())),
-                }
+                let topic = Arc::new(topic.clone());
+                let old = self.topics.insert(name.clone(), Arc::clone(&topic));
+                self.add_partitions(old.as_deref(), topic)
+            }
+            CatalogRecord::Proxy(name, Some(topic)) => {
+                self.names.insert(topic.id, name.clone());
+                let topic = Arc::new(topic.clone());
+                let old = self.proxies.insert(name.clone(), Arc::clone(&topic));
+                self.add_partitions(old.as_deref(), topic)
+            }
+            CatalogRecord::Proxy(name, None) => {
+                let topic = self.proxies.remove(name)?;
+                Some(self.remove_partitions(&topic))
             }
             CatalogRecord::Topic(name, None) => {
                 let topic = self.topics.remove(name)?;
-                self.names.remove(&topic.id);
                 self.full_at_bytes.remove(&topic.id);
                 self.dedupe_windows_ms.remove(&topic.id);
                 self.sealed.remove(&topic.id);
-                Some(LogChange::Deleted(topic.partition_ids().collect()))
+                Some(self.remove_partitions(&topic))
             }
             CatalogRecord::Deployment(name, deployment) => {
                 let old = match deployment {
@@ -118,6 +124,64 @@ impl Catalog {
         }
     }
 
+    fn add_partitions(
+        &mut self,
+        old: Option<&TopicRecord>,
+        topic: Arc<TopicRecord>,
+    ) -> Option<LogChange> {
+        let before = old.filter(|old| old.id == topic.id).map_or(0, |old| old.partitions);
+        let added = topic.stored_partitions().filter(|id| id.number() >= before);
+        let change = (before < topic.partitions).then(|| LogChange::Created(added.collect()));
+        if topic.layout.is_some() {
+            self.distributed.insert(topic.id, topic);
+        }
+        change
+    }
+
+    fn remove_partitions(&mut self, topic: &TopicRecord) -> LogChange {
+        self.names.remove(&topic.id);
+        self.distributed.remove(&topic.id);
+        LogChange::Deleted(topic.stored_partitions().collect())
+    }
+
+    /// A topic that this shard can write to or read as a table: its own, or else a proxy.
+    pub fn reachable_topic(&self, name: &TopicName) -> Option<&Arc<TopicRecord>> {
+        self.topics.get(name).or_else(|| self.proxies.get(name))
+    }
+
+    pub fn proxies(&self) -> &BTreeMap<TopicName, Arc<TopicRecord>> {
+        &self.proxies
+    }
+
+    /// The spread topics and the proxies, in no order.
+    pub fn distributed(&self) -> impl Iterator<Item = (&TopicName, &Arc<TopicRecord>)> {
+        self.distributed.iter().filter_map(|(id, topic)| Some((self.names.get(id)?, topic)))
+    }
+
+    /// The shard that a log partition is the forwarding queue for, if it is one.
+    pub fn forwarded_to(&self, partition: PartitionId) -> Option<ShardId> {
+        let topic = self.distributed.get(&partition.topic)?;
+        topic.remote_shard(partition.index).filter(|_| partition.index < topic.partitions)
+    }
+
+    /// The shards of a spread topic or deployment that this shard has a part of; empty for all others.
+    pub fn shards_of(&self, name: &PlacedName) -> &[ShardId] {
+        let topic = match name {
+            PlacedName::Topic(name) => Some(name),
+            // All sources of all versions have the same shards.
+            PlacedName::Deployment(name) => {
+                self.active_version(name).and_then(|version| version.settings.on.first())
+            }
+        };
+        topic.and_then(|name| self.topic(name)).map_or(&[], |topic| topic.shards())
+    }
+
+    /// Whether a deployment is a copy of one that the first shard defines.
+    pub fn is_replica(&self, name: &DeploymentName) -> bool {
+        let source = self.active_version(name).and_then(|version| version.settings.on.first());
+        source.and_then(|name| self.topic(name)).is_some_and(|topic| topic.is_replica())
+    }
+
     /// The newest record of each key.
     pub fn records(&self) -> impl Iterator<Item = CatalogRecord> {
         let topics = self
@@ -132,7 +196,10 @@ impl Catalog {
         });
         let places = self.places.iter();
         let places = places.map(|(name, place)| CatalogRecord::Place(name.clone(), Some(*place)));
-        topics.chain(deployments).chain(versions).chain(places)
+        let proxies = self.proxies.iter();
+        let proxies = proxies
+            .map(|(name, topic)| CatalogRecord::Proxy(name.clone(), Some((**topic).clone())));
+        topics.chain(deployments).chain(versions).chain(places).chain(proxies)
     }
 
     /// The placement of a topic or deployment in another shard.
@@ -171,7 +238,8 @@ impl Catalog {
 
     /// All partitions except those of internal topics that always exist.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        let topic_partitions = self.topics.values().flat_map(|topic| topic.partition_ids());
+        let topics = self.topics.values().chain(self.proxies.values());
+        let topic_partitions = topics.flat_map(|topic| topic.stored_partitions());
         topic_partitions
             .chain(self.deployments.values().flat_map(|deployment| deployment.partition_ids()))
     }
@@ -197,7 +265,7 @@ impl Catalog {
     }
 
     /// Whether a topic accepts no records from clients and modules.
-    pub(crate) fn is_sealed(&self, id: TopicId) -> bool {
+    pub fn is_sealed(&self, id: TopicId) -> bool {
         self.sealed.contains(&id)
     }
 
@@ -207,13 +275,14 @@ impl Catalog {
         self.dedupe_windows_ms.get(&id).copied()
     }
 
-    /// Whether only the last value of each key of a topic is kept.
-    pub(crate) fn is_compacted(&self, id: TopicId) -> bool {
+    /// Whether only the last value of each key is kept. A forwarding queue keeps all.
+    pub(crate) fn is_compacted(&self, partition: PartitionId) -> bool {
+        let id = partition.topic;
         if id.is_internal() {
             return id.is_compacted();
         }
-        let topic = self.topic_name(id).and_then(|name| self.topic(name));
-        topic.is_some_and(|topic| topic.policy.compact)
+        let topic = self.topic_name(id).and_then(|name| self.reachable_topic(name));
+        topic.is_some_and(|topic| topic.policy.compact) && self.forwarded_to(partition).is_none()
     }
 
     pub fn deployment(&self, name: &DeploymentName) -> Option<&Arc<DeploymentRecord>> {
@@ -304,7 +373,7 @@ impl Catalog {
     ) -> Vec<LaneId> {
         on.into_iter()
             .filter_map(|name| self.topic(name))
-            .flat_map(|topic| topic.partition_ids())
+            .flat_map(|topic| topic.local_partitions())
             .map(|source| LaneId { deployment, source })
             .collect()
     }

@@ -313,6 +313,14 @@ impl View for Cursors {
         Halted::Owners(halted)
     }
 
+    /// Deletes the cursors of forwarders whose topic was deleted.
+    fn expired(&self, start_of: &dyn Fn(PartitionId) -> Option<Offset>) -> Vec<Record> {
+        let lanes = self.by_lane.keys().rev().take_while(|lane| lane.deployment.is_forwarder());
+        let ended = lanes.filter(|lane| start_of(PartitionId::new(lane.source.topic, 0)).is_none());
+        let ended = ended.take(crate::limits::EXPIRED_MAX);
+        ended.map(|lane| CursorsRecord::Cursor(*lane, None).encode()).collect()
+    }
+
     fn explain(lost: &CorruptRange) -> String {
         format!(
             "corrupt: {lost}; {ADVICE}; the lane then resumes from its last known cursor and reprocesses later records"

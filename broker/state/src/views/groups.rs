@@ -85,6 +85,7 @@ mod tests {
             offset: Offset(7),
             metadata: String::new(),
             committed_ts: Timestamp(1),
+            leader_epoch: None,
         };
         for topic in [17, 18] {
             groups.fold(at, GroupsRecord(name.clone(), partition(topic), Some(committed.clone())));

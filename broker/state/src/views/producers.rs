@@ -7,12 +7,12 @@
 mod checkpoint;
 mod recovery;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use logmill_model::limits::{KAFKA_EPOCHS, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS};
 use logmill_model::{
-    Csn, Envelope, Error, PartitionId, ProducerIdentity, ProducerName, ProducerStamp, RecordRef,
-    SequencedBatch, Timestamp, TopicId,
+    Csn, Envelope, Error, Offset, PartitionId, ProducerIdentity, ProducerName, ProducerStamp,
+    RecordRef, SequencedBatch, Timestamp, TopicId,
 };
 
 use super::catalog::Catalog;
@@ -69,6 +69,17 @@ struct Producer {
 struct Sequences {
     epoch: u32,
     batches: VecDeque<SequencedBatch>,
+}
+
+/// A producer that has written to a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ActiveProducer {
+    /// Its ID, and its epoch in the partition.
+    pub producer: ProducerIdentity,
+    /// The sequence and the append time of its last record.
+    pub last: Option<(u64, Timestamp)>,
+    /// The first offset of its open transaction.
+    pub transaction_start: Option<Offset>,
 }
 
 /// How a batch relates to the earlier ones of its producer.
@@ -128,6 +139,22 @@ impl Producers {
         let producer = self.by_name.get(name).and_then(|id| self.by_id.get(id));
         let partitions = producer.into_iter().flat_map(|producer| producer.partitions.keys());
         partitions.map(|partition| partition.topic).collect()
+    }
+
+    /// The producers of a partition by ID, without their transactions.
+    pub(crate) fn in_partition(
+        &self,
+        partition: PartitionId,
+        time: Timestamp,
+    ) -> BTreeMap<u64, ActiveProducer> {
+        let live = self.by_id.iter().filter(|(_, producer)| !producer.is_expired(time));
+        live.filter_map(|(&id, producer)| {
+            let Sequences { epoch, batches } = producer.partitions.get(&partition)?;
+            let last = batches.back().map(|batch| (batch.end().saturating_sub(1), batch.append_ts));
+            let producer = ProducerIdentity { id, epoch: *epoch };
+            Some((id, ActiveProducer { producer, last, transaction_start: None }))
+        })
+        .collect()
     }
 
     /// Checks a batch of `count` records against the earlier ones. Changes nothing.

@@ -69,6 +69,11 @@ impl Quarantine {
         self.why(TopicId::GROUPS, None)
     }
 
+    /// Why no transaction may change, and no record of one may be read: it may have been aborted.
+    pub fn transactions(&self) -> Option<&str> {
+        self.why(TopicId::TRANSACTIONS, None)
+    }
+
     /// Why no delayed record is delivered: that may have happened already.
     pub fn schedules(&self) -> Option<&str> {
         self.why(TopicId::SCHEDULES, None)

@@ -11,6 +11,9 @@ use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::internal::{ReplayProgressRecord, ReplayRange, ReplayRecord, ReplaysRecord};
 use crate::{Precondition, Revision, RevisionKey};
 
+/// One shard's parts of spread replays, and whether each has ended.
+pub type ReplayParts = BTreeMap<ReplayId, bool>;
+
 /// All retained replays.
 #[derive(Debug, Clone, Default)]
 pub struct Replays {
@@ -49,10 +52,11 @@ impl Replay {
 }
 
 impl Replays {
-    /// The id of the next replay in this shard. The newest one is never forgotten.
+    /// The id of the next replay in this shard. The highest one is never forgotten. Parts of spread replays
+    /// have ids of the first shard, which precede those of all others.
     pub fn next_id(&self, shard: ShardId) -> ReplayId {
         let last = self.by_id.last_key_value();
-        last.map_or_else(|| ReplayId::first_in(shard), |(last, _)| ReplayId(last.0 + 1))
+        ReplayId(last.map_or(0, |(last, _)| last.0 + 1)).max(ReplayId::first_in(shard))
     }
 
     pub fn get(&self, id: ReplayId) -> Option<(&Arc<ReplayRecord>, &Replay)> {
@@ -60,7 +64,7 @@ impl Replays {
         Some((replay.record.as_ref()?, replay))
     }
 
-    /// All replays, oldest first.
+    /// All replays, by id.
     pub fn all(&self) -> impl Iterator<Item = (ReplayId, &Arc<ReplayRecord>, &Replay)> {
         self.by_id.iter().filter_map(|(id, replay)| Some((*id, replay.record.as_ref()?, &**replay)))
     }
@@ -82,12 +86,54 @@ impl Replays {
         live.next().map(|(id, ..)| id)
     }
 
-    /// Tombstones for all finished replays except the newest `kept`.
+    /// The parts of spread replays, and whether each has ended.
+    pub fn parts(&self) -> ReplayParts {
+        let parts = self.all().filter(|(_, record, _)| !record.shards.is_empty());
+        parts.map(|(id, record, _)| (id, record.state.has_ended())).collect()
+    }
+
+    /// Tombstones for finished parts of spread replays. `others` has the parts that other shards have reported
+    /// since this view was taken.
+    ///
+    /// The first shard keeps the newest `kept` replays, and those that may be unfinished in any shard. The
+    /// others keep what it keeps. So **while it has a replay, a missing part was never started**.
+    pub fn forget_parts(
+        &self,
+        shard: ShardId,
+        kept: usize,
+        others: &BTreeMap<ShardId, ReplayParts>,
+    ) -> Vec<ReplaysRecord> {
+        let mut parts: Vec<_> =
+            self.all().filter(|(_, record, _)| !record.shards.is_empty()).collect();
+        if shard == ShardId::FIRST {
+            parts.truncate(parts.len().saturating_sub(kept));
+            parts.retain(|(id, record, _)| {
+                record.shards.iter().filter(|other| **other != shard).all(|other| {
+                    others.get(other).is_some_and(|theirs| theirs.get(id) != Some(&false))
+                })
+            });
+        } else {
+            let first = others.get(&ShardId::FIRST);
+            parts.retain(|(id, ..)| first.is_some_and(|theirs| !theirs.contains_key(id)));
+        }
+        parts.retain(|(_, record, _)| record.state.has_ended());
+        parts.into_iter().flat_map(|(id, _, replay)| replay.deletions(id)).collect()
+    }
+
+    /// Tombstones for all finished replays that are not spread, except the newest `kept` and the one with the
+    /// highest id.
     pub fn forget(&self, kept: usize) -> Vec<ReplaysRecord> {
-        let ended = self.all().filter(|(_, record, _)| record.state.has_ended());
-        let ended: Vec<_> = ended.collect();
+        let ended = self
+            .all()
+            .filter(|(_, record, _)| record.state.has_ended() && record.shards.is_empty());
+        let mut ended: Vec<_> = ended.collect();
+        ended.sort_by_key(|(_, record, _)| record.created_ts);
+        let highest = self.by_id.last_key_value().map(|(id, _)| *id);
         let old = &ended[..ended.len().saturating_sub(kept)];
-        old.iter().flat_map(|(id, _, replay)| replay.deletions(*id)).collect()
+        old.iter()
+            .filter(|(id, ..)| Some(*id) != highest)
+            .flat_map(|(id, _, replay)| replay.deletions(*id))
+            .collect()
     }
 }
 
@@ -182,6 +228,8 @@ mod tests {
         let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
         let limits = ModuleLimits::default();
         ReplayRecord {
+            rate_shares: None,
+            shards: Vec::new(),
             deployment: DeploymentId(3),
             name,
             mode,
@@ -207,6 +255,47 @@ mod tests {
     fn with(replays: &mut Replays, id: u64, state: ReplayState, mode: ReplayMode) {
         let record = Some(Box::new(replay(state, mode)));
         fold(replays, ReplaysRecord::Replay(ReplayId(id), record));
+    }
+
+    #[test]
+    fn the_part_of_a_spread_replay_does_not_affect_the_ids_of_its_shard() {
+        let mut replays = Replays::default();
+        with(&mut replays, 7, ReplayState::Done, ReplayMode::DryRun);
+        let first = ReplayId::first_in(ShardId(1));
+        assert_eq!(replays.next_id(ShardId(1)), first);
+        with(&mut replays, first.0, ReplayState::Done, ReplayMode::DryRun);
+        replays.forget(0).into_iter().for_each(|record| fold(&mut replays, record));
+        assert_eq!(replays.next_id(ShardId(1)), ReplayId(first.0 + 1));
+    }
+
+    #[test]
+    fn a_spread_replay_is_deleted_once_all_parts_have_ended_and_in_the_first_shard_first() {
+        use ReplayState::{Done, Running};
+        let shards = [ShardId::FIRST, ShardId(1)];
+        let with_parts = |states: [ReplayState; 4]| {
+            let mut replays = Replays::default();
+            for (id, state) in (1..).zip(states) {
+                let record =
+                    ReplayRecord { shards: shards.to_vec(), ..replay(state, ReplayMode::DryRun) };
+                fold(&mut replays, ReplaysRecord::Replay(ReplayId(id), Some(Box::new(record))));
+            }
+            replays
+        };
+        let evict = |replays: &mut Replays, shard, others: &BTreeMap<ShardId, ReplayParts>| {
+            for record in replays.forget_parts(shard, 1, others) {
+                fold(replays, record);
+            }
+            replays.all().map(|(id, ..)| id.0).collect::<Vec<_>>()
+        };
+        let mut first = with_parts([Running, Done, Done, Done]);
+        let mut second = with_parts([Done, Running, Done, Done]);
+        assert!(first.forget(0).is_empty());
+        assert_eq!(evict(&mut first, shards[0], &BTreeMap::new()), [1, 2, 3, 4]);
+        assert_eq!(evict(&mut second, shards[1], &BTreeMap::new()), [1, 2, 3, 4]);
+        let reported = BTreeMap::from([(shards[1], second.parts())]);
+        assert_eq!(evict(&mut first, shards[0], &reported), [1, 2, 4]);
+        let reported = BTreeMap::from([(shards[0], first.parts())]);
+        assert_eq!(evict(&mut second, shards[1], &reported), [1, 2, 4]);
     }
 
     #[test]

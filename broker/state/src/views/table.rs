@@ -18,6 +18,7 @@ use super::schedules::Schedules;
 use super::segments::Segments;
 use super::snapshot::PartitionSnapshot;
 use super::tokens::Tokens;
+use super::transactions::Transactions;
 use super::view::{AppendPoint, DurableView, LogChange, TopicLosses, View};
 use crate::{Append, Rejection, Revision, RevisionKey};
 

@@ -26,6 +26,12 @@ impl Tokens {
         self.by_name.iter().find(|(_, token)| token.hash.as_ref() == hash)
     }
 
+    /// The token of this name, and those that recently had it.
+    pub fn named(&self, name: &TokenName) -> Vec<&Arc<TokenRecord>> {
+        let revoked = self.revoked.iter().filter(|(former, _)| former == name);
+        self.by_name.get(name).into_iter().chain(revoked.map(|(_, token)| token)).collect()
+    }
+
     /// The name of a matching token, even if it has expired or was recently revoked.
     pub fn identify(&self, matches: impl Fn(&TokenRecord) -> bool) -> Option<TokenName> {
         let revoked = self.revoked.iter().map(|(name, token)| (name, token));

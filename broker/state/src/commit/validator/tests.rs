@@ -29,7 +29,9 @@ fn topic(name: &str, id: u64, partitions: u32) -> CatalogRecord {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        kafka_settings: logmill_model::KafkaSettings::default(),
         owner: None,
+        layout: None,
     };
     CatalogRecord::Topic(name.parse().unwrap(), Some(record))
 }

@@ -77,6 +77,7 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
 pub async fn run(db: Arc<Database>, stop: CancellationToken) {
     let Directory { shard, epoch, cluster, claims, missing, .. } = &db.directory;
     let Some(cluster) = cluster else { return };
+    (0..cluster.shard_count()).for_each(|shard| cluster.add_shard(ShardId(shard)));
     let mut published = None;
     let mut others = cluster.contents();
     let mut claims = claims.subscribe();
@@ -131,7 +132,10 @@ impl Database {
         if self.directory.shard != ShardId::FIRST {
             let catalog = self.views.catalog();
             for (id, range) in self.log.partitions() {
-                if let Some(topic) = catalog.topic_name(id.topic) {
+                if let Some(topic) = catalog.topic_name(id.topic)
+                    && catalog.forwarded_to(id).is_none()
+                    && id.number() == id.index
+                {
                     offsets.entry(topic.clone()).or_default().insert(id.index, range);
                 }
             }
@@ -142,12 +146,20 @@ impl Database {
     fn contents(&self, offsets: Offsets) -> ShardContents {
         let catalog = self.views.catalog();
         let copied = |(name, topic): (_, &Arc<_>)| (Clone::clone(name), Clone::clone(&**topic));
-        let visible = catalog.topics().filter(|(_, topic)| !topic.is_arriving());
+        let visible =
+            catalog.topics().filter(|(_, topic)| !topic.is_arriving() && !topic.is_replica());
+        let deployments = catalog.deployments().filter(|(name, _)| !catalog.is_replica(name));
+        let wiring = self.directory.wiring(&catalog).filter(|(name, _)| !catalog.is_replica(name));
+        let is_spreading =
+            self.directory.shard == ShardId::FIRST && self.directory.shard_count() > 1;
         let tokens = self.views.tokens();
         let tokens = tokens.by_name.iter().filter(|_| self.directory.shard == ShardId::FIRST);
         ShardContents {
             topics: visible.map(copied).collect(),
-            deployments: catalog.deployments().map(|(name, _)| name.clone()).collect(),
+            deployments: deployments.map(|(name, _)| name.clone()).collect(),
+            wiring: wiring.map(|(name, wiring)| (name.clone(), wiring)).collect(),
+            proxies: catalog.proxies().keys().cloned().collect(),
+            revision: if is_spreading { catalog.end() } else { Offset::ZERO },
             claims: self.directory.claims.borrow().clone(),
             missing: self.directory.missing.borrow().clone(),
             places: catalog.places().clone(),
@@ -175,7 +187,8 @@ impl Database {
                 others().flat_map(|(_, contents)| &contents.missing).collect::<BTreeSet<_>>()
             {
                 if catalog.group_topic(topic).is_none() {
-                    change.create_topic(catalog, topic, 1, TopicPolicy::default(), None);
+                    let partitions = self.directory.default_partitions();
+                    change.create_topic(catalog, topic, partitions, TopicPolicy::default(), None);
                 }
             }
             Ok((change, ()))
@@ -227,7 +240,9 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            kafka_settings: logmill_model::KafkaSettings::default(),
             owner: None,
+            layout: None,
         };
         let claim =
             |(name, claim): &(&str, u64)| (topic(name), NameClaim { claim: *claim, partitions: 2 });

@@ -49,7 +49,9 @@ impl Bench {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            kafka_settings: logmill_model::KafkaSettings::default(),
             owner: None,
+            layout: None,
         };
         let record = CatalogRecord::Topic("t".parse().unwrap(), Some(topic));
         self.append(PartitionId::CATALOG, &[record.encode()]).await;

@@ -18,7 +18,7 @@ fn cursors(revision: u64) -> Commit {
     to(PartitionId::CURSORS, &records)
 }
 
-fn append(storage: &FaultyStorage, commits: impl IntoIterator<Item = Commit>) {
+pub(super) fn append(storage: &FaultyStorage, commits: impl IntoIterator<Item = Commit>) {
     let (opened, recovered_state) = storage.open_log().unwrap();
     let mut validator = recovered_state.validator;
     let mut journal = opened.writer;
@@ -43,7 +43,7 @@ fn copy_of(storage: &FaultyStorage) -> FaultyStorage {
 }
 
 /// Writes a snapshot of the whole log.
-fn save_snapshot(storage: &FaultyStorage) {
+pub(super) fn save_snapshot(storage: &FaultyStorage) {
     let (opened, state) = storage.open_log().unwrap();
     let views = Views::new(Arc::clone(&opened.log), state.views, Timestamp(0));
     let captured = capture(&views, &*opened.log, opened.recovered.cluster);

@@ -58,7 +58,7 @@ impl Producers {
     /// Applies the envelope of an entry after the checkpoint. Envelopes come in the order of
     /// entries.
     pub fn recover(&mut self, partition: PartitionId, envelope: &Envelope) {
-        let Some(stamp) = envelope.producer else { return };
+        let Some(stamp) = envelope.sequenced_by() else { return };
         let Some(producer) = self.by_id.get(&stamp.id) else { return };
         let sequences = producer.partitions.get(&partition);
         let epoch = sequences.map_or(producer.epoch, |sequences| sequences.epoch);

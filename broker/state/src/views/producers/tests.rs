@@ -31,6 +31,7 @@ fn envelope(producer: ProducerStamp, count: u32, csn: u64, time: u64) -> Envelop
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     }
 }
 

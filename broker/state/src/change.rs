@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use logmill_model::{
     BatchKeys, CommitClass, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, OutputSources,
-    PartitionId, ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicId,
+    PartitionId, ProducerIdentity, ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicId,
+    TransactionRole,
 };
 
 /// Batches to append atomically, and their preconditions.
@@ -42,6 +43,10 @@ pub struct Append {
     pub sources: Option<OutputSources>,
     /// The batch's offset in another shard, if it was copied from there.
     pub copied_from: Option<Offset>,
+    /// Where the batch was committed first, if another shard has forwarded it.
+    pub origin: Option<logmill_model::BatchOrigin>,
+    /// The producer whose open transaction it is part of.
+    pub transaction: Option<(ProducerIdentity, TransactionRole)>,
 }
 
 impl Append {
@@ -51,7 +56,17 @@ impl Append {
         let keys = None;
         let sources = None;
         let copied_from = None;
-        Self { partition, batch, producer, hops: 0, keys, sources, copied_from }
+        Self {
+            partition,
+            batch,
+            producer,
+            hops: 0,
+            keys,
+            sources,
+            copied_from,
+            origin: None,
+            transaction: None,
+        }
     }
 }
 
@@ -113,6 +128,11 @@ pub enum Rejection {
     /// The partition's topic is moving to another shard.
     #[error("the topic is moving to another shard; try again in a few seconds")]
     Moving(PartitionId),
+    /// A forwarding queue for this shard is at its limit.
+    #[error(
+        "too many records wait to be forwarded to shard {0}; try again later, and see `logmill status` for the cause"
+    )]
+    Backlog(logmill_model::ShardId),
     /// A partition does not end at the expected offset.
     #[error("partition {partition} ends at {end}, not at the expected offset")]
     EndMoved {
@@ -216,6 +236,9 @@ pub enum Rejection {
     /// The producer never registered, or was idle for too long.
     #[error("unknown or expired producer {0}; register again and read back unacknowledged batches")]
     UnknownProducer(u64),
+    /// An append cannot be part of its transaction.
+    #[error(transparent)]
+    Transaction(TransactionError),
     /// The disk is too full for a commit of this class. Checked before everything else.
     #[error("disk full; free space or delete a topic, and writes resume automatically")]
     DiskFull,
@@ -253,4 +276,48 @@ pub enum Outcome {
     /// The broker stopped with the commit in flight: it was applied completely or not at all, and
     /// only reading back shows which.
     Unknown,
+}
+
+/// Why a transaction cannot be changed, or cannot have an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TransactionError {
+    /// The producer has an old epoch.
+    #[error(
+        "the producer is fenced: another one has registered its transactional ID, or its transaction has timed out"
+    )]
+    Fenced,
+    /// The transactional ID has expired, or belongs to another producer ID.
+    #[error(
+        "the transactional ID is not registered for this producer; initialize transactions again"
+    )]
+    UnknownProducer,
+    /// The previous transaction is still being completed.
+    #[error("the previous transaction is still being completed; try again")]
+    Concurrent,
+    /// The partition or group is not in an open transaction.
+    #[error("the partition or group was not added to an open transaction")]
+    NotRegistered,
+    /// No transaction is open, and the last one did not end in the requested way.
+    #[error("no transaction is open")]
+    NotOpen,
+    /// The timeout is out of range. Has the value, in milliseconds.
+    #[error("the transaction timeout must be between 1 and {max} ms, got {0}", max = logmill_model::limits::TRANSACTION_TIMEOUT_MS_MAX)]
+    Timeout(i32),
+    /// The records would have to do this.
+    #[error(
+        "records of a transaction cannot {0}; produce them without a transaction, or pass them on with a module"
+    )]
+    Unsupported(&'static str),
+    /// The transaction has too many partitions or offsets.
+    #[error("the transaction has too many partitions or offsets; use at most {max} partitions, and less offset metadata", max = crate::limits::TRANSACTION_PARTITIONS_MAX)]
+    TooLarge,
+    /// The broker keeps too many of these, with the remedy.
+    #[error("the broker has reached its limit of {0}")]
+    Full(&'static str),
+}
+
+impl From<TransactionError> for crate::Error {
+    fn from(error: TransactionError) -> Self {
+        Self::Rejected(Rejection::Transaction(error))
+    }
 }

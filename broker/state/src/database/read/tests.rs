@@ -1,0 +1,85 @@
+//! Tests which records of transactions the shared reader returns.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_log::MemoryStore;
+
+use super::*;
+use crate::Commit;
+use crate::clock::Clock;
+use crate::internal::TransactionResult;
+use crate::testing::Disk as _;
+use crate::testing::transactions::{
+    begin, end, partition, plain, producer, set_topic, transactional,
+};
+
+/// A record, one each of the open transactions of producers 7 and 8, and another record.
+async fn with_open_transactions() -> Arc<Database> {
+    let (log, state) = MemoryStore::default().open_log().unwrap();
+    let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
+    let mut commits: Vec<Commit> = vec![set_topic(Some(1)), plain(0)];
+    for id in [7, 8] {
+        commits.extend([begin(producer(id), 1), transactional(producer(id), 0)]);
+    }
+    commits.push(plain(0));
+    for commit in commits {
+        db.commit(commit).await.unwrap();
+    }
+    db
+}
+
+/// The number of records of each batch from an offset on. Each batch has one offset.
+async fn counts(db: &Database, isolation: Isolation, from: u64) -> Vec<u32> {
+    let read = db.read_limited(&db.reads, isolation, partition(0), Offset(from), 1 << 20);
+    read.await.unwrap().0.iter().map(|stored| stored.batch.record_count()).collect()
+}
+
+#[tokio::test]
+async fn a_reader_stops_at_the_oldest_open_transaction() {
+    let db = with_open_transactions().await;
+    let stable_end = db.views.watch(partition(0));
+    assert_eq!(counts(&db, Isolation::Committed, 0).await, [1]);
+    assert_eq!(counts(&db, Isolation::Uncommitted, 0).await, [1; 4]);
+    for from in 1..4 {
+        assert!(counts(&db, Isolation::Committed, from).await.is_empty(), "{from}");
+        assert!(db.record_at(partition(0), Offset(from)).await.unwrap().is_none(), "{from}");
+    }
+    db.commit(end(producer(8), TransactionResult::Commit)).await.unwrap();
+    assert_eq!(counts(&db, Isolation::Committed, 0).await, [1]);
+    assert_eq!(*stable_end.borrow(), Offset(1));
+    db.commit(end(producer(7), TransactionResult::Commit)).await.unwrap();
+    assert_eq!(counts(&db, Isolation::Committed, 0).await, [1, 1, 1, 1, 0, 0]);
+    assert_eq!(*stable_end.borrow(), Offset(6));
+}
+
+#[tokio::test]
+async fn only_the_batches_of_an_aborted_transaction_come_without_records() {
+    let db = with_open_transactions().await;
+    for commit in [
+        end(producer(7), TransactionResult::Abort),
+        end(producer(8), TransactionResult::Commit),
+        begin(producer(7), 1),
+        transactional(producer(7), 0),
+        end(producer(7), TransactionResult::Commit),
+    ] {
+        db.commit(commit).await.unwrap();
+    }
+    assert_eq!(counts(&db, Isolation::Committed, 0).await, [1, 0, 1, 1, 0, 0, 1, 0]);
+    assert_eq!(counts(&db, Isolation::Uncommitted, 0).await, [1, 1, 1, 1, 0, 0, 1, 0]);
+    assert!(db.record_at(partition(0), Offset(1)).await.unwrap().is_none());
+    assert!(db.record_at(partition(0), Offset(2)).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_reader_passes_a_gap_before_an_open_transaction() {
+    let db = with_open_transactions().await;
+    db.commit(end(producer(7), TransactionResult::Commit)).await.unwrap();
+    // What the log returns for offset 0 once compaction has removed the first two batches.
+    let rest = db.log.read(partition(0), Offset(2), 1 << 20).await.unwrap();
+    let batches = db.committed(partition(0), Offset(0), rest).unwrap();
+    assert_eq!(batches.len(), 1);
+    let envelope = batches[0].envelope;
+    assert_eq!((envelope.end_offset(), envelope.records), (Offset(2), 0));
+    assert_eq!((envelope.producer, envelope.transaction), (None, None));
+}

@@ -1,0 +1,327 @@
+//! `__transaction_state`: the transactions of Kafka producers.
+//!
+//! The first shard *coordinates*: it has a [`TransactionRecord`] for each transactional ID. Each shard with
+//! partitions in a transaction *participates*: it has a [`ParticipantRecord`] for the producer, and the
+//! offsets that its transactions cover.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logmill_model::{
+    AbortedRange, ClusterId, Error, GroupName, Offset, PartitionId, ProducerIdentity, Record,
+    ShardId, Timestamp, TopicId, TopicName, TransactionalId,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Kind, key_parts};
+use crate::RevisionKey;
+
+const TRANSACTION: Kind = Kind(50, "transaction");
+const PARTICIPANT: Kind = Kind(51, "transaction participant");
+const OPEN: Kind = Kind(52, "open range");
+const ABORTED: Kind = Kind(53, "aborted range");
+
+/// An upper estimate of the memory for a record or an entry of its collections, without texts, in bytes.
+const ENTRY_BYTES: usize = 64;
+
+/// How a transaction ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TransactionResult {
+    /// Its records and offsets take effect.
+    Commit,
+    /// They are discarded.
+    Abort,
+}
+
+/// The state of a transactional ID, with Kafka's names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TransactionState {
+    /// The producer has not begun a transaction since it registered.
+    Empty,
+    /// A transaction is open.
+    Ongoing,
+    /// The result is decided, but other shards may lack their markers.
+    Prepare(TransactionResult),
+    /// All markers are stored.
+    Complete(TransactionResult),
+}
+
+/// A transactional ID, and its current or last transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransactionRecord {
+    /// Counts the changes of this record.
+    pub revision: u64,
+    /// The only producer that may use the ID.
+    pub producer: ProducerIdentity,
+    /// Its identity before it requested a new epoch, with which it may repeat that request (KIP-360).
+    pub previous: Option<ProducerIdentity>,
+    /// How long a transaction may be open, in milliseconds.
+    pub timeout_ms: u64,
+    /// Counts the transactions.
+    pub number: u64,
+    /// The state.
+    pub state: TransactionState,
+    /// When the transaction began, or else when the producer registered.
+    pub started_ts: Timestamp,
+    /// The cluster in which the transaction began. A restore into another one aborts it.
+    pub cluster: ClusterId,
+    /// The partitions of the transaction.
+    pub partitions: BTreeMap<TopicName, BTreeSet<u32>>,
+    /// The other shards that may participate.
+    pub shards: BTreeSet<ShardId>,
+    /// The groups of an open transaction, with the offsets that a commit stores for them.
+    pub groups: BTreeMap<GroupName, Vec<PendingOffset>>,
+}
+
+/// An offset that a group commits with a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingOffset {
+    /// The topic, by name, since its ID changes when it moves to the first shard.
+    pub topic: TopicName,
+    /// The topic's ID when the offset was added, which distinguishes it from a later topic of its name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic_id: Option<TopicId>,
+    /// The partition.
+    pub partition: u32,
+    /// The offset of the next record to process; None deletes the committed one.
+    pub offset: Option<Offset>,
+    /// Metadata from the client.
+    pub metadata: String,
+    /// The leader epoch that a Kafka client has passed, which is only returned to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_epoch: Option<u32>,
+}
+
+impl TransactionRecord {
+    /// An upper estimate of its size, encoded or in memory, in bytes.
+    pub fn bytes(&self) -> usize {
+        let partitions = self.partitions.iter();
+        let partitions = partitions.map(|(topic, all)| topic.as_str().len() + 8 * all.len());
+        let groups = self.groups.keys().map(|group| group.as_str().len());
+        let offsets = self.groups.values().flatten();
+        let offsets = offsets.map(|offset| offset.topic.as_str().len() + offset.metadata.len());
+        let entries = partitions.chain(groups).chain(offsets).map(|bytes| bytes + ENTRY_BYTES);
+        16 * ENTRY_BYTES + entries.sum::<usize>()
+    }
+}
+
+/// One shard's part in the current or last transaction of a producer. It outlives the transaction, so that
+/// delayed requests of the coordinator or the producer are recognized.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ParticipantRecord {
+    /// Counts the changes of this record.
+    pub revision: u64,
+    /// The producer's transactional ID.
+    pub id: TransactionalId,
+    /// The producer's epoch. Batches of earlier ones are fenced.
+    pub epoch: u32,
+    /// The [number](TransactionRecord::number) of the transaction.
+    pub number: u64,
+    /// None while it is open. The sequencer adds the markers to the commit that sets it.
+    pub result: Option<TransactionResult>,
+    /// When the shard joined it.
+    pub started_ts: Timestamp,
+    /// The local partitions that the producer may append to; empty once it has ended.
+    pub partitions: BTreeSet<PartitionId>,
+}
+
+/// A record of `__transaction_state`; None deletes its key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TransactionsRecord {
+    /// A transactional ID.
+    Transaction(TransactionalId, Option<Box<TransactionRecord>>),
+    /// The part of this shard, by producer ID.
+    Participant(u64, Option<ParticipantRecord>),
+    /// The first offset of a producer's open transaction in a partition. Only the sequencer writes it.
+    Open(u64, PartitionId, Option<Offset>),
+    /// The offset of the marker that ends an aborted range.
+    Aborted(AbortedRange, Option<Offset>),
+}
+
+impl TransactionsRecord {
+    fn key(&self) -> String {
+        match self {
+            Self::Transaction(id, _) => format!("transaction/{id}"),
+            Self::Participant(producer, _) => format!("participant/{producer}"),
+            Self::Open(producer, PartitionId { topic, index }, _) => {
+                format!("open/{producer}/{}/{index}", topic.0)
+            }
+            Self::Aborted(AbortedRange { partition, producer, first }, _) => {
+                format!("aborted/{producer}/{}/{}/{first}", partition.topic.0, partition.index)
+            }
+        }
+    }
+
+    /// The key and revision of a record that has revisions. A deleted one has revision 0.
+    pub fn revision(&self) -> Option<(RevisionKey, u64)> {
+        let revision = match self {
+            Self::Transaction(_, record) => record.as_ref().map(|record| record.revision),
+            Self::Participant(_, record) => record.as_ref().map(|record| record.revision),
+            Self::Open(..) | Self::Aborted(..) => return None,
+        };
+        let key = RevisionKey { topic: TopicId::TRANSACTIONS, key: self.key().into() };
+        Some((key, revision.unwrap_or(0)))
+    }
+
+    /// Encodes the record to append.
+    pub fn encode(&self) -> Record {
+        let key = self.key();
+        match self {
+            Self::Transaction(_, record) => TRANSACTION.record(key, record.as_ref()),
+            Self::Participant(_, record) => PARTICIPANT.record(key, record.as_ref()),
+            Self::Open(.., first) => OPEN.record(key, first.as_ref()),
+            Self::Aborted(_, marker) => ABORTED.record(key, marker.as_ref()),
+        }
+    }
+
+    /// Decodes a record of `__transaction_state`.
+    ///
+    /// # Errors
+    /// [`Error::Layout`].
+    pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
+        // Transactional IDs may contain slashes.
+        if let ["transaction", id] = key_parts(key, 2)[..] {
+            return Ok(Self::Transaction(id.parse()?, TRANSACTION.decode(value)?));
+        }
+        let number = |text: &str| text.parse::<u64>().map_err(|error| PARTICIPANT.bad(error));
+        let partition = |topic, index: &str| {
+            let index = index.parse().map_err(|error| PARTICIPANT.bad(error))?;
+            Ok::<_, Error>(PartitionId::new(TopicId(number(topic)?), index))
+        };
+        Ok(match key_parts(key, 5)[..] {
+            ["participant", producer] => {
+                Self::Participant(number(producer)?, PARTICIPANT.decode(value)?)
+            }
+            ["open", producer, topic, index] => {
+                Self::Open(number(producer)?, partition(topic, index)?, OPEN.decode(value)?)
+            }
+            ["aborted", producer, topic, index, first] => {
+                let partition = partition(topic, index)?;
+                let first = Offset(number(first)?);
+                let range = AbortedRange { partition, producer: number(producer)?, first };
+                Self::Aborted(range, ABORTED.decode(value)?)
+            }
+            _ => return Err(TRANSACTION.bad("unknown key")),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn partition() -> PartitionId {
+        PartitionId::new(TopicId(17), 2)
+    }
+
+    /// Checks the bytes of a record, and that its key alone decodes to `deleted`.
+    fn check(record: &TransactionsRecord, key: &str, value: &[u8], deleted: &TransactionsRecord) {
+        for (record, value) in [(record, Some(value)), (deleted, None)] {
+            let encoded = record.encode();
+            assert_eq!(encoded.key.as_deref(), Some(key.as_bytes()));
+            assert_eq!(encoded.value.as_deref(), value);
+            assert_eq!(&TransactionsRecord::decode(Some(key.as_bytes()), value).unwrap(), record);
+        }
+        let other_type = [&[49][..], &value[1..]].concat();
+        for bad in [&other_type[..], &value[..value.len() - 1]] {
+            assert!(TransactionsRecord::decode(Some(key.as_bytes()), Some(bad)).is_err(), "{key}");
+        }
+    }
+
+    #[test]
+    fn a_transaction_has_golden_bytes() {
+        let offset = PendingOffset {
+            topic_id: None,
+            topic: "t".parse().unwrap(),
+            partition: 2,
+            offset: Some(Offset(6)),
+            metadata: "m".to_owned(),
+            leader_epoch: None,
+        };
+        let transaction = TransactionRecord {
+            revision: 1,
+            producer: ProducerIdentity { id: 7, epoch: 2 },
+            previous: None,
+            timeout_ms: 3,
+            number: 4,
+            state: TransactionState::Prepare(TransactionResult::Commit),
+            started_ts: Timestamp(5),
+            cluster: ClusterId([0xab; 16]),
+            partitions: BTreeMap::from([("t".parse().unwrap(), BTreeSet::from([2]))]),
+            shards: BTreeSet::from([ShardId(1)]),
+            groups: BTreeMap::from([("g".parse().unwrap(), vec![offset])]),
+        };
+        let record = |value| TransactionsRecord::Transaction("a/b".parse().unwrap(), value);
+        let expected =
+            b"\x32\x01\xab\x68revision\x01\x68producer\xa2\x62id\x07\x65epoch\x02\x68previous\
+            \xf6\x6atimeout_ms\x03\x66number\x04\x65state\xa1\x67prepare\x66commit\
+            \x6astarted_ts\x05\x67cluster\x78\x20abababababababababababababababab\
+            \x6apartitions\xa1\x61t\x81\x02\x66shards\x81\x01\x66groups\xa1\x61g\x81\xa4\
+            \x65topic\x61t\x69partition\x02\x66offset\x06\x68metadata\x61m";
+        check(&record(Some(Box::new(transaction))), "transaction/a/b", expected, &record(None));
+    }
+
+    #[test]
+    fn the_other_states_have_golden_bytes() {
+        for (state, expected) in [
+            (TransactionState::Empty, &b"\x65empty"[..]),
+            (TransactionState::Ongoing, &b"\x67ongoing"[..]),
+            (
+                TransactionState::Complete(TransactionResult::Abort),
+                &b"\xa1\x68complete\x65abort"[..],
+            ),
+        ] {
+            assert_eq!(&TRANSACTION.encode(&state)[2..], expected);
+        }
+    }
+
+    #[test]
+    fn a_participant_has_golden_bytes() {
+        let participant = ParticipantRecord {
+            revision: 1,
+            id: "a/b".parse().unwrap(),
+            epoch: 2,
+            number: 4,
+            result: Some(TransactionResult::Abort),
+            started_ts: Timestamp(5),
+            partitions: BTreeSet::from([partition()]),
+        };
+        let record = |value| TransactionsRecord::Participant(7, value);
+        let expected =
+            b"\x33\x01\xa7\x68revision\x01\x62id\x63a/b\x65epoch\x02\x66number\x04\x66result\
+            \x65abort\x6astarted_ts\x05\x6apartitions\x81\xa2\x65topic\x11\x65index\x02";
+        check(&record(Some(participant)), "participant/7", expected, &record(None));
+    }
+
+    #[test]
+    fn ranges_have_golden_bytes() {
+        let open = |first| TransactionsRecord::Open(7, partition(), first);
+        check(&open(Some(Offset(3))), "open/7/17/2", b"\x34\x01\x03", &open(None));
+        let range = AbortedRange { partition: partition(), producer: 7, first: Offset(3) };
+        let aborted = |marker| TransactionsRecord::Aborted(range, marker);
+        check(&aborted(Some(Offset(9))), "aborted/7/17/2/3", b"\x35\x01\x09", &aborted(None));
+    }
+
+    #[test]
+    fn bad_keys_are_rejected() {
+        assert!(TransactionsRecord::decode(None, None).is_err());
+        for key in [
+            "",
+            "other/7",
+            "transaction",
+            "transaction/",
+            "participant/x",
+            "participant/7/1",
+            "open/7/17",
+            "open/7/x/2",
+            "open/7/17/4294967296",
+            "open/7/17/2/3",
+            "aborted/7/17/2",
+            "aborted/-1/17/2/3",
+            "aborted/7/17/2/3/4",
+        ] {
+            assert!(TransactionsRecord::decode(Some(key.as_bytes()), None).is_err(), "{key}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The view of `__transaction_state`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logmill_model::{
+    Error, Offset, PartitionId, Record, RecordRef, TopicId, TransactionIndex, TransactionalId,
+};
+
+use super::view::{AppendPoint, LogChange, View};
+use crate::internal::{ParticipantRecord, TransactionRecord, TransactionState, TransactionsRecord};
+use crate::{Revision, RevisionKey};
+
+/// The transactions that a shard coordinates or takes part in.
+#[derive(Debug, Clone, Default)]
+pub struct Transactions {
+    /// Empty except in the first shard.
+    pub by_id: BTreeMap<TransactionalId, TransactionRecord>,
+    pub participants: Participants,
+    pub index: TransactionIndex,
+    /// The memory of `by_id`, in bytes.
+    pub bytes: usize,
+    active: BTreeSet<TransactionalId>,
+}
+
+impl Transactions {
+    /// The IDs whose transaction is open, or lacks markers.
+    pub fn active(&self) -> impl Iterator<Item = (&TransactionalId, &TransactionRecord)> {
+        self.active.iter().filter_map(|id| self.by_id.get_key_value(id))
+    }
+}
+
+/// A shard's parts in transactions. The sequencer has its own copy.
+#[derive(Debug, Clone, Default)]
+pub struct Participants {
+    pub by_producer: BTreeMap<u64, ParticipantRecord>,
+    /// The first offsets of open transactions, by producer and partition.
+    pub open: BTreeMap<(u64, PartitionId), Offset>,
+}
+
+impl Participants {
+    pub(crate) fn apply(&mut self, record: &TransactionsRecord) {
+        match record {
+            TransactionsRecord::Participant(producer, record) => {
+                set(&mut self.by_producer, *producer, record.clone());
+            }
+            TransactionsRecord::Open(producer, partition, first) => {
+                set(&mut self.open, (*producer, *partition), *first);
+            }
+            TransactionsRecord::Transaction(..) | TransactionsRecord::Aborted(..) => {}
+        }
+    }
+
+    /// The partitions in which a producer's open transaction has records, with the offset of the first.
+    pub fn ranges(&self, producer: u64) -> impl Iterator<Item = (PartitionId, Offset)> {
+        let from = self.open.range((producer, PartitionId::new(TopicId(0), 0))..);
+        let own = from.take_while(move |((id, _), _)| *id == producer);
+        own.map(|((_, partition), first)| (*partition, *first))
+    }
+
+    /// An open transaction that has, or may still get, records in a topic.
+    pub fn writer_of(&self, topic: TopicId) -> Option<&TransactionalId> {
+        let writes = |(producer, record): &(&u64, &ParticipantRecord)| {
+            let ranges = self.ranges(**producer).map(|(partition, _)| partition);
+            record.partitions.iter().copied().chain(ranges).any(|id| id.topic == topic)
+        };
+        self.by_producer.iter().find(writes).map(|(_, record)| &record.id)
+    }
+}
+
+fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> Option<V> {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    }
+}
+
+impl View for Transactions {
+    const IS_IN_SNAPSHOT: bool = true;
+
+    type Record = TransactionsRecord;
+
+    fn decode(record: RecordRef<'_>) -> Result<TransactionsRecord, Error> {
+        TransactionsRecord::decode(record.key, record.value)
+    }
+
+    fn fold(&mut self, _: AppendPoint, record: TransactionsRecord) -> Option<LogChange> {
+        self.participants.apply(&record);
+        match record {
+            TransactionsRecord::Transaction(id, record) => {
+                match record.as_ref().map(|record| record.state) {
+                    Some(TransactionState::Ongoing | TransactionState::Prepare(_)) => {
+                        self.active.insert(id.clone())
+                    }
+                    _ => self.active.remove(&id),
+                };
+                self.bytes += record.as_ref().map_or(0, |record| record.bytes());
+                let before = set(&mut self.by_id, id, record.map(|record| *record));
+                self.bytes -= before.map_or(0, |record| record.bytes());
+            }
+            TransactionsRecord::Participant(..) => {}
+            TransactionsRecord::Open(producer, partition, first) => {
+                self.index.set_open(partition, producer, first);
+            }
+            TransactionsRecord::Aborted(range, marker) => self.index.set_aborted(range, marker),
+        }
+        None
+    }
+
+    fn revision(record: &TransactionsRecord) -> Option<(RevisionKey, Option<Revision>)> {
+        record.revision().map(|(key, revision)| (key, Some((0, revision))))
+    }
+
+    fn newest(&self) -> Vec<Record> {
+        let Participants { by_producer, open } = &self.participants;
+        let ids = self.by_id.iter().map(|(id, record)| {
+            TransactionsRecord::Transaction(id.clone(), Some(Box::new(record.clone())))
+        });
+        let participants = by_producer.iter().map(|(producer, record)| {
+            TransactionsRecord::Participant(*producer, Some(record.clone()))
+        });
+        let open = open.iter().map(|((producer, partition), first)| {
+            TransactionsRecord::Open(*producer, *partition, Some(*first))
+        });
+        let aborted = self.index.aborted();
+        let aborted =
+            aborted.map(|(range, marker)| TransactionsRecord::Aborted(range, Some(marker)));
+        ids.chain(participants).chain(open).chain(aborted).map(|record| record.encode()).collect()
+    }
+}
