@@ -2,14 +2,15 @@
 //!
 //! | object | content |
 //! |---|---|
-//! | `cluster.json` | the cluster ID; creating it bootstraps the cluster |
+//! | `cluster.json` | the cluster ID and the shard count; creating it bootstraps the cluster |
 //! | `brokers/ID-REVISION.json` | a broker's addresses; rewritten on every heartbeat |
 //! | `brokers/ID.drained` | present while a broker is drained |
 //! | `retired/ID-HASH` | names the token hash of a broker whose heartbeat object was removed |
 //! | `contents/SHARD-EPOCH.json` | a shard's topics and deployments |
+//! | `restoring` | names the backup of a cluster until all of its shards are restored |
 //! | `shards/N/log/…` | the database of a shard's log |
 //! | `shards/N/objects/…` | its modules |
-//! | `shards/N/restoring` | present while a restore is in progress |
+//! | `shards/N/restoring` | present while a single log is restored |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use logmill_log::storage::is_volume_entry;
+use logmill_model::limits::SHARDS_MAX;
 use logmill_model::{ClusterId, ShardId};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
@@ -28,8 +30,11 @@ use crate::metered::MeteredStore;
 use crate::self_test;
 
 const CLUSTER: &str = "cluster.json";
-/// Version of the bucket layout.
-const FORMAT: u32 = 1;
+/// The marker that keeps all shards closed while the backup of a cluster is restored.
+pub(crate) const RESTORING: &str = "restoring";
+/// The newest version of the bucket layout. Version 2 adds the shard count. A cluster with a count
+/// of 1 is still created with version 1.
+const FORMAT: u32 = 2;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
 /// tools.
@@ -46,6 +51,7 @@ pub struct Bucket {
     /// The URL as configured, for error messages.
     url: String,
     cluster: ClusterId,
+    shard_count: u16,
     is_local: bool,
     write_interval: Duration,
 }
@@ -54,18 +60,21 @@ pub struct Bucket {
 struct Cluster {
     format: u32,
     cluster: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    shard_count: Option<u16>,
 }
 
 impl Bucket {
     /// Opens the cluster at `url`, creating it if needed. The URL is `s3://BUCKET/PREFIX`, the same
-    /// with `gs` or `az`, or `file:///DIRECTORY`.
+    /// with `gs` or `az`, or `file:///DIRECTORY`. A new cluster gets `shard_count`, or 1.
     ///
     /// # Errors
     /// If the bucket is unusable. It is left unchanged, except for self-test objects.
-    pub async fn open(url: &str) -> Result<Self, Error> {
+    /// [`Error::ShardCount`] if the cluster has another count than the given one.
+    pub async fn open(url: &str, shard_count: Option<u16>) -> Result<Self, Error> {
         let (store, prefix) = connect(url)?;
         let is_local = url.starts_with("file:");
-        Self::in_store(store, prefix, url, is_local).await
+        Self::open_in(store, prefix, url, is_local, shard_count).await
     }
 
     /// Opens or creates the cluster in an already connected store.
@@ -78,6 +87,16 @@ impl Bucket {
         url: &str,
         is_local: bool,
     ) -> Result<Self, Error> {
+        Self::open_in(store, prefix, url, is_local, None).await
+    }
+
+    async fn open_in(
+        store: Arc<dyn ObjectStore>,
+        prefix: Path,
+        url: &str,
+        is_local: bool,
+        asked: Option<u16>,
+    ) -> Result<Self, Error> {
         let store: Arc<dyn ObjectStore> = Arc::new(MeteredStore::new(store, prefix.clone()));
         let failed = |error| Error::store(url, error);
         let path = prefix.clone().join(CLUSTER);
@@ -86,7 +105,7 @@ impl Bucket {
             None => match ensure_empty(&*store, &prefix, url, is_local).await {
                 Ok(()) => {
                     self_test::run(&store, &prefix, url).await?;
-                    create_cluster(&*store, &path, url).await?
+                    create_cluster(&*store, &path, url, asked).await?
                 }
                 // Another broker may have created the cluster concurrently.
                 Err(error) => match read(&*store, &path).await.map_err(failed)? {
@@ -106,12 +125,29 @@ impl Bucket {
             return Err(bad(what));
         }
         let cluster = found.cluster.parse().map_err(|error| bad(format!("{CLUSTER}: {error}")))?;
+        let shard_count = found.shard_count.unwrap_or(1);
+        if !(1..=SHARDS_MAX).contains(&shard_count) {
+            return Err(bad(format!("{CLUSTER} has a shard count of {shard_count}")));
+        }
+        if let Some(asked) = asked.filter(|asked| *asked != shard_count) {
+            return Err(Error::ShardCount { url: url.to_owned(), found: shard_count, asked });
+        }
         let cached_store = Arc::clone(&store);
         let caches = Arc::default();
         // A directory does not bill requests.
         let write_interval = if is_local { Duration::ZERO } else { WRITE_INTERVAL };
         let url = url.to_owned();
-        Ok(Self { store, cached_store, caches, prefix, url, cluster, is_local, write_interval })
+        Ok(Self {
+            store,
+            cached_store,
+            caches,
+            prefix,
+            url,
+            cluster,
+            shard_count,
+            is_local,
+            write_interval,
+        })
     }
 
     /// Sets the interval at which a busy log writes small commits. With zero, commits never wait.
@@ -136,6 +172,12 @@ impl Bucket {
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
+    }
+
+    /// The number of shards that new topics are spread over.
+    #[must_use]
+    pub fn shard_count(&self) -> u16 {
+        self.shard_count
     }
 
     /// The URL as configured.
@@ -168,6 +210,11 @@ impl Bucket {
 
     pub(crate) fn path(&self, relative: &str) -> Path {
         relative.split('/').fold(self.prefix.clone(), Path::join)
+    }
+
+    /// The content of [`RESTORING`], if it exists.
+    pub(crate) async fn restoring(&self) -> Result<Option<Bytes>, object_store::Error> {
+        read(&*self.store, &self.path(RESTORING)).await
     }
 
     pub(crate) fn shard_path(&self, shard: ShardId) -> Path {
@@ -259,14 +306,21 @@ async fn ensure_empty(
 }
 
 /// Creates the cluster ID, or returns the one that another broker created concurrently.
-async fn create_cluster(store: &dyn ObjectStore, path: &Path, url: &str) -> Result<Bytes, Error> {
+async fn create_cluster(
+    store: &dyn ObjectStore,
+    path: &Path,
+    url: &str,
+    shard_count: Option<u16>,
+) -> Result<Bytes, Error> {
     let mut id = [0; 16];
     getrandom::fill(&mut id).map_err(|error| Error::Url {
         url: url.to_owned(),
         what: format!("failed to generate a cluster ID: {error}"),
     })?;
-    let cluster = Cluster { format: FORMAT, cluster: ClusterId(id).to_string() };
-    let json = serde_json::to_vec(&cluster).expect("two plain fields");
+    let shard_count = shard_count.filter(|count| *count > 1);
+    let format = if shard_count.is_some() { FORMAT } else { 1 };
+    let cluster = Cluster { format, cluster: ClusterId(id).to_string(), shard_count };
+    let json = serde_json::to_vec(&cluster).expect("it has only plain fields");
     let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
     let created = store.put_opts(path, PutPayload::from(json), options).await;
     // Read back to find the winner, even if the response was lost.
@@ -284,6 +338,19 @@ async fn create_cluster(store: &dyn ObjectStore, path: &Path, url: &str) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_shard_count_is_fixed_when_the_cluster_is_created() {
+        for (first, count) in [(None, 1), (Some(1), 1), (Some(4), 4)] {
+            let dir = tempfile::tempdir().unwrap();
+            let url = format!("file://{}", dir.path().display());
+            for asked in [first, None, Some(count)] {
+                assert_eq!(Bucket::open(&url, asked).await.unwrap().shard_count(), count);
+            }
+            let other = Bucket::open(&url, Some(2)).await;
+            assert!(matches!(other, Err(Error::ShardCount { asked: 2, .. })), "{other:?}");
+        }
+    }
 
     #[tokio::test]
     async fn a_directory_may_be_the_root_of_a_volume() {

@@ -30,9 +30,19 @@ pub enum Error {
         "{path} belongs to a broker of cluster {known}, but {url} has cluster {found}; check --store, or use an empty data directory"
     )]
     OtherCluster { path: String, url: String, known: String, found: String },
+    /// The cluster was created with another shard count.
+    #[error(
+        "the cluster in {url} has a shard count of {found}, which cannot be changed to {asked}; use an empty prefix, or run `logmill serve --shards {found}`"
+    )]
+    ShardCount { url: String, found: u16, asked: u16 },
     /// Copying a log into the store failed.
     #[error("cannot restore {path}: {cause}")]
     Restore { path: String, cause: String },
+    /// The store has only a part of a cluster's backup.
+    #[error(
+        "the restore of a cluster into {url} is running or was interrupted; wait for it, run `logmill serve --restore-from DIR` with the same backup again, or use an empty prefix"
+    )]
+    PartlyRestored { url: String },
     /// A backup can only be restored into an empty location.
     #[error("{url} already contains a cluster's log; use an empty bucket or another prefix")]
     HasLog { url: String },

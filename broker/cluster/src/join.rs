@@ -13,7 +13,7 @@ use logmill_log::{Cluster, has_journal};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::restore::restore;
+use crate::restore::{read_manifest, require_whole, restore};
 use crate::{Bucket, Error, Members};
 
 const FILE: &str = "cluster.json";
@@ -31,10 +31,10 @@ struct Identity {
 }
 
 /// Opens a bucket, retrying while the store is unreachable.
-async fn open_with_retry(url: &str) -> Result<Bucket, Error> {
+async fn open_with_retry(url: &str, shard_count: Option<u16>) -> Result<Bucket, Error> {
     let mut attempts = 0_u32;
     loop {
-        match Bucket::open(url).await {
+        match Bucket::open(url, shard_count).await {
             Err(error) if error.is_temporary() => {
                 if attempts.is_multiple_of(WARN_EVERY) {
                     tracing::warn!(%error, "waiting for the store");
@@ -49,7 +49,7 @@ async fn open_with_retry(url: &str) -> Result<Bucket, Error> {
 
 /// Joins the cluster at `url`. If it has no log yet, restores `restore_from` (a backup or a stopped
 /// broker's directory); with `is_backup`, it must have none. Locks `data` until the process exits.
-/// For `write_interval`, see [`Bucket::with_write_interval`].
+/// For `write_interval`, see [`Bucket::with_write_interval`]; for `shard_count`, [`Bucket::open`].
 ///
 /// # Errors
 /// If the store or the directory is unusable.
@@ -59,6 +59,7 @@ pub async fn join(
     restore_from: Option<&Path>,
     is_backup: bool,
     write_interval: Option<Duration>,
+    shard_count: Option<u16>,
 ) -> Result<Arc<dyn Cluster>, Error> {
     let failed = |cause: io::Error| Error::Data { path: data.display().to_string(), cause };
     let storage = DiskStorage::open(data).map_err(failed)?;
@@ -69,7 +70,9 @@ pub async fn join(
     if has_journal(&storage) {
         return Err(Error::OwnLog { path: data.display().to_string() });
     }
-    let mut bucket = open_with_retry(url).await?;
+    let manifest = restore_from.map(|from| read_manifest(from, shard_count)).transpose()?.flatten();
+    let shard_count = manifest.as_ref().map(|backup| backup.shard_count).or(shard_count);
+    let mut bucket = open_with_retry(url, shard_count).await?;
     if let Some(interval) = write_interval {
         bucket = bucket.with_write_interval(interval);
     }
@@ -94,10 +97,11 @@ pub async fn join(
     }
     let bucket = Arc::new(bucket.with_disk_cache(&data.join(CACHE)).await.map_err(failed)?);
     if let Some(from) = restore_from {
-        let is_restored = restore(&bucket, from, data).await?;
+        let is_restored = restore(&bucket, from, manifest.as_ref(), data).await?;
         if is_backup && !is_restored {
             return Err(Error::HasLog { url: url.to_owned() });
         }
     }
+    require_whole(&bucket).await?;
     Ok(Members::new(bucket, known.broker, Some(lock)).await?)
 }

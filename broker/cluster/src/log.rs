@@ -5,6 +5,7 @@
 //! logs of a broker share their caches and memory budgets (`caches.rs`).
 
 mod caches;
+mod checkpoint;
 mod clock;
 mod export;
 mod import;

@@ -131,7 +131,7 @@ impl Members {
         let last = members.objects().await.map_err(failed)?.newest.remove(&id);
         let retired = members.list_retired().await.map_err(failed)?;
         let mut state = State { retired, ..State::default() };
-        state.me.shards.insert(ShardId::FIRST);
+        state.me.shards.extend((0..members.bucket.shard_count()).map(ShardId));
         if let Some((revision, object)) = last {
             state.revision = revision + 1;
             // After a crash, reclaim the previous shards unless a peer has taken them.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logmill_cluster::Sizes;
-use logmill_log::{Durability, Error, StoredBatch};
+use logmill_log::{CompactionTimes, Durability, Error, StoredBatch};
 use logmill_model::{Offset, PartitionId, Record, RecordBatch, ShardId};
 use metrics::set_default_local_recorder;
 use tokio::time::Instant;
@@ -144,6 +144,28 @@ async fn a_tombstone_expires_only_with_the_values_before_it() {
         let kept = shard.consume(&[COMPACTED], 1 << 20).await;
         let offsets: Vec<u64> = kept.iter().map(|stored| stored.envelope.base_offset.0).collect();
         assert_eq!(offsets, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_topic_is_compacted_by_its_own_times() {
+    let mut shard = CountedStore::new().open(false).await;
+    *shard.host.times.lock() = CompactionTimes {
+        min_lag_ms: 10_000,
+        max_lag_ms: Some(20_000),
+        tombstones_kept_ms: Some(60_000),
+    };
+    for value in [Some(vec![7].into()), None] {
+        let record = Record { key: Some(vec![1].into()), value, ..Record::default() };
+        shard.commit(COMPACTED, RecordBatch::from_records(&[record]).unwrap()).await;
+    }
+    // The last batch stays when its tombstone has expired, so that consumers reach the end.
+    for (elapsed_ms, expected) in [(0, &[1, 1][..]), (30_000, &[1]), (90_000, &[0])] {
+        shard.host.elapsed_ms.store(elapsed_ms, Ordering::Relaxed);
+        skip(CLEANUP / 2).await;
+        let kept = shard.consume(&[COMPACTED], 1 << 20).await;
+        let records: Vec<u32> = kept.iter().map(|stored| stored.envelope.records).collect();
+        assert_eq!(records, expected, "after {elapsed_ms} ms");
     }
 }
 

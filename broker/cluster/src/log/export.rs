@@ -5,6 +5,7 @@
 //! journal's segment metadata, and the producer checkpoint, which recovery can do without.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -16,16 +17,50 @@ use logmill_log::{
     StoredBatch, open,
 };
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{BackupReport, Csn, Envelope, Offset, PartitionId, Timestamp, as_ms};
+use logmill_model::{
+    BackupReport, BatchOrigin, Csn, Envelope, Offset, PartitionId, Timestamp, as_ms,
+};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
+use super::checkpoint::FixedLog;
+use super::partitions::Partitions;
 use super::reader::SlateLog;
 
 /// Total read buffer size, shared by all partitions.
 const BUFFER_BYTES: usize = 256 << 20;
 /// Number of entries to append before waiting for durability.
 const IN_FLIGHT: u64 = 4096;
+
+/// The log that is copied.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    /// A log that this broker owns, up to the entry that is durable when the copy begins.
+    Owned(&'a SlateLog),
+    /// A checkpoint.
+    Fixed(&'a FixedLog<'a>),
+}
+
+impl<'a> Source<'a> {
+    fn index(self) -> &'a Partitions {
+        match self {
+            Self::Owned(log) => &log.0.partitions,
+            Self::Fixed(log) => &log.partitions,
+        }
+    }
+
+    async fn read(
+        self,
+        id: PartitionId,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>, Error> {
+        match self {
+            Self::Owned(log) => Box::pin(log.read(id, from, bytes_max)).await,
+            Self::Fixed(log) => Box::pin(log.read(id, from, bytes_max)).await,
+        }
+    }
+}
 
 /// A partition that is being copied.
 struct Part {
@@ -55,14 +90,17 @@ fn rejected(what: impl ToString) -> Error {
     Error::BackupRejected(what.to_string())
 }
 
-/// Copies everything that is durable now.
+/// Copies a log and its objects.
 pub(super) async fn export(
-    log: &SlateLog,
+    log: Source<'_>,
     objects: &dyn Objects,
     request: BackupRequest,
 ) -> Result<BackupReport, Error> {
     let begin = Instant::now();
-    let _copying = Copying::begin(log)?;
+    let _copying = match log {
+        Source::Owned(log) => Some(Copying::begin(log)?),
+        Source::Fixed(_) => None,
+    };
     let BackupRequest { to, objects: dir, has_object, on_progress, .. } = request;
     let place = to.display().to_string();
     let opened = spawn_blocking(move || {
@@ -78,7 +116,10 @@ pub(super) async fn export(
     });
     let (storage, opened) = opened.await.map_err(|_| Error::Interrupted)??;
     let Opened { mut journal, log: copy, .. } = opened;
-    let newest = log.durable_csn();
+    let newest = match log {
+        Source::Owned(log) => log.durable_csn(),
+        Source::Fixed(log) => log.newest,
+    };
     let bytes = copy_entries(log, newest, &mut *journal, on_progress).await?;
     spawn_blocking(|| journal.close()).await.map_err(|_| Error::Interrupted)??;
     drop(copy);
@@ -99,17 +140,18 @@ pub(super) async fn export(
         files: files + 1,
         bytes,
         copied_bytes: bytes,
+        all_shards: false,
         elapsed_ms: as_ms(begin.elapsed()),
     })
 }
 
 async fn copy_entries(
-    log: &SlateLog,
+    log: Source<'_>,
     newest: Csn,
     journal: &mut dyn LogWriter,
     on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
 ) -> Result<u64, Error> {
-    let partitions = log.partitions();
+    let partitions = log.index().all();
     let buffer = (BUFFER_BYTES / partitions.len().max(1)).clamp(64 << 10, 8 << 20);
     let mut parts = BTreeMap::new();
     // The next entry of each partition, oldest first.
@@ -142,7 +184,7 @@ async fn copy_entries(
         csn = csn.next();
         time = appends.iter().map(|stored| stored.envelope.append_ts).fold(time, Timestamp::max);
         for StoredBatch { envelope, .. } in &mut appends {
-            *envelope = Envelope { csn, append_ts: time, ..*envelope };
+            *envelope = renumber(*envelope, csn, time);
         }
         bytes += appends.iter().map(|stored| stored.bytes() as u64).sum::<u64>();
         let (durable, is_durable) = oneshot::channel();
@@ -151,7 +193,7 @@ async fn copy_entries(
         journal.append(NewEntry { csn, time, appends }, done).map_err(|_| Error::Interrupted)?;
         if csn.0.is_multiple_of(IN_FLIGHT)
             && (is_durable.await != Ok(Durability::Durable)
-                || !on_progress(bytes, log.stats().journal_bytes))
+                || !on_progress(bytes, log.index().total_bytes()))
         {
             return Err(Error::Interrupted);
         }
@@ -159,18 +201,30 @@ async fn copy_entries(
     Ok(bytes)
 }
 
+/// The envelope in the copy. The copies of other shards are renumbered too, so the commit that has
+/// forwarded a batch is unknown: its former number would lead a trace to an unrelated one.
+fn renumber(envelope: Envelope, csn: Csn, append_ts: Timestamp) -> Envelope {
+    let origin = envelope.origin().map(|origin| BatchOrigin { csn: Csn::ZERO, ..origin });
+    let producer = origin.map(Into::into).or(envelope.producer);
+    Envelope { append_ts, csn, producer, ..envelope }
+}
+
 impl Part {
     /// The CSN of the next batch, unless it is after `newest`. Refills the buffer if needed.
     async fn peek(
         &mut self,
-        log: &SlateLog,
+        log: Source<'_>,
         id: PartitionId,
         newest: Csn,
         buffer: usize,
     ) -> Result<Option<Csn>, Error> {
-        while self.batches.is_empty() && self.next < log.end_offset(id) {
+        while self.batches.is_empty() {
+            let Range { start, end } = log.index().ends(id);
+            if self.next >= end {
+                break;
+            }
             // Retention may have advanced the start offset.
-            self.next = self.next.max(log.start_offset(id));
+            self.next = self.next.max(start);
             let batches = match log.read(id, self.next, buffer).await {
                 Err(Error::OutOfRange { .. }) => continue,
                 batches => batches?,
@@ -195,6 +249,38 @@ fn strip_local_records(stored: StoredBatch) -> Option<StoredBatch> {
     if !records.iter().any(|record| is_kept(record.key)) {
         return None;
     }
-    let batch = records.retain(|record| is_kept(record.key)).compress(stored.batch.compression());
+    let batch = records.retain(|record| is_kept(record.key)).compress_as(stored.batch.codec());
     Some(StoredBatch { envelope: stored.envelope.for_batch(&batch), batch, ..stored })
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Compression, ProducerStamp, ShardId};
+
+    use super::*;
+
+    #[test]
+    fn a_copy_keeps_producers_but_not_the_commits_of_other_shards() {
+        let copy = |stamp: ProducerStamp| {
+            let envelope = Envelope {
+                base_offset: Offset(0),
+                append_ts: Timestamp(1),
+                csn: Csn(9),
+                producer: Some(stamp),
+                last_delta: 0,
+                records: 1,
+                bytes: 1,
+                crc: 0,
+                rewritten: false,
+                compression: Compression::Zstd,
+                hops: 1,
+                transaction: None,
+            };
+            renumber(envelope, Csn(2), Timestamp(1))
+        };
+        let stamp = ProducerStamp { id: 4, epoch: 5, first_sequence: 6 };
+        assert_eq!(copy(stamp).producer, Some(stamp));
+        let origin = BatchOrigin { shard: ShardId(1), csn: Csn(7), queue_offset: 3 };
+        assert_eq!(copy(origin.into()).origin(), Some(BatchOrigin { csn: Csn::ZERO, ..origin }));
+    }
 }

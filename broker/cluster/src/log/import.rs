@@ -3,20 +3,56 @@
 //! Partitions are copied sequentially, preserving offsets, timestamps and CSNs. An interrupted copy
 //! is resumed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_log::{Error, Log, StoredBatch};
-use logmill_model::{Csn, Timestamp};
+use logmill_model::internal::CatalogRecord;
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{Csn, PartitionId, Timestamp};
 use slatedb::WriteBatch;
 
 use super::rows;
 use super::writer::{Chunks, CurrentSlice};
-use super::{Shared, failed};
+use super::{Shared, failed, io_error};
 
 /// Bytes copied per step.
 const READ_BYTES: usize = 8 << 20;
 /// A producer idle for more than this many entries must register again, unless it is checkpointed.
 const PRODUCERS_ENTRIES: u64 = 1_000_000;
+
+/// Whether a log has spread topics or proxies, which depend on the logs of other shards.
+pub(super) async fn needs_other_shards(log: &dyn Log) -> Result<bool, Error> {
+    let bad = |error: logmill_model::Error| io_error("read", "the catalog", &error);
+    let id = PartitionId::CATALOG;
+    // By name, and by whether it is a proxy.
+    let mut has_layout = BTreeMap::new();
+    let mut next = log.start_offset(id);
+    while next < log.end_offset(id) {
+        let batches = match log.read(id, next, READ_BYTES).await {
+            Err(Error::CorruptRange { to, .. }) if log.after_accepted(id, next) >= to => {
+                next = to;
+                continue;
+            }
+            batches => batches?,
+        };
+        let Some(last) = batches.last() else { break };
+        next = last.envelope.end_offset();
+        for stored in &batches {
+            let records = stored.batch.decompressed(BATCH_BYTES_MAX).map_err(bad)?;
+            for record in records.iter() {
+                let (key, topic) =
+                    match CatalogRecord::decode(record.key, record.value).map_err(bad)? {
+                        CatalogRecord::Topic(name, topic) => ((name, false), topic),
+                        CatalogRecord::Proxy(name, topic) => ((name, true), topic),
+                        _ => continue,
+                    };
+                has_layout.insert(key, topic.is_some_and(|topic| topic.layout.is_some()));
+            }
+        }
+    }
+    Ok(has_layout.into_values().any(|has| has))
+}
 
 /// Copies all of `log`, whose latest entry is `last_csn`.
 pub(super) async fn import(

@@ -14,10 +14,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use logmill_log::{
-    CleanerStats, Error, KeyCompaction, Log as _, LogHost, LogMaintenance, MaintenanceTask,
-    NotCommitted,
+    CleanerStats, Error, KeyCompaction, LagTracker, Log as _, LogHost, LogMaintenance,
+    MaintenanceTask, NotCommitted,
 };
-use logmill_model::Csn;
+use logmill_model::{Csn, Offset, PartitionId};
 use parking_lot::RwLock;
 use slatedb::manifest::{Segment, SortedRun, SsTableView};
 use tokio::sync::watch;
@@ -40,11 +40,13 @@ const NEW_BYTES_MIN: u64 = 64 << 10;
 const COMPACT_LITTLE_EVERY: Duration = Duration::from_secs(3600);
 /// The average rate at which compacted partitions are rewritten while they grow slowly, per second.
 const REWRITE_BYTES_PER_SECOND: u64 = 64 << 10;
+/// The same limit for rewrites that a topic's maximum compaction lag requires.
+const OVERDUE_BYTES_PER_SECOND: u64 = 4 << 20;
 /// Interval between flushes of the memtable, which let the garbage collector proceed.
 const FLUSH_EVERY: Duration = Duration::from_secs(60);
 /// A smaller memtable is not worth the requests of a flush.
 const FLUSH_BYTES_MIN: u64 = 1 << 20;
-/// How long tombstones are retained, so that readers see them.
+/// How long tombstones are retained by default, so that readers see them.
 const TOMBSTONES_KEPT: Duration = Duration::from_secs(24 * 3600);
 const READ_BYTES: usize = 4 << 20;
 
@@ -104,6 +106,9 @@ struct Progress {
     keys_read: Instant,
     /// The bytes that had been appended to compacted partitions by then.
     keys_read_at: u64,
+    /// Whether a minimum lag or an open transaction kept some keys from being read.
+    has_unread_keys: bool,
+    lags: LagTracker,
     /// When a flush was last considered.
     flush_checked: Instant,
 }
@@ -111,7 +116,13 @@ struct Progress {
 impl SlateMaintenance {
     async fn run(self: Arc<Self>, host: Arc<dyn LogHost>, stop: CancellationToken) {
         let now = Instant::now();
-        let mut progress = Progress { keys_read: now, keys_read_at: 0, flush_checked: now };
+        let mut progress = Progress {
+            keys_read: now,
+            keys_read_at: 0,
+            has_unread_keys: false,
+            lags: LagTracker::default(),
+            flush_checked: now,
+        };
         while timeout(INTERVAL, stop.cancelled()).await.is_err() {
             match self.run_once(&*host, &mut progress).await {
                 Ok(()) => self.stats.send_modify(|stats| stats.jobs += 1),
@@ -128,7 +139,7 @@ impl SlateMaintenance {
         let shared = &self.log.0;
         shared.caches.count_logs();
         shared.caches.read_ahead.remove_expired();
-        let compacts_keys = self.is_key_compaction_due(progress);
+        let compacts_keys = self.is_key_compaction_due(host, progress);
         // Only entries that are in the checkpoint are compacted.
         let entries_max = if compacts_keys { 0 } else { CHECKPOINT_ENTRIES };
         if shared.newest().0.0 > host.checkpointed_csn().0 + entries_max {
@@ -152,15 +163,19 @@ impl SlateMaintenance {
     }
 
     /// Key compaction reads and rewrites all compacted partitions, so it runs when they have grown
-    /// by half, or after a time that is proportional to their size.
-    fn is_key_compaction_due(&self, progress: &Progress) -> bool {
+    /// by half, or after a time that is proportional to their size. A maximum lag shortens that.
+    fn is_key_compaction_due(&self, host: &dyn LogHost, progress: &Progress) -> bool {
         let shared = &self.log.0;
         let new = shared.partitions.appended_bytes(Slice::COMPACTED) - progress.keys_read_at;
-        if new == 0 {
-            return false;
-        }
         let manifest = shared.db.manifest();
         let stored = manifest.segment(&Slice::COMPACTED.0.to_be_bytes()).map_or(0, stored_bytes);
+        let pause = Duration::from_secs(stored / OVERDUE_BYTES_PER_SECOND).max(COMPACT_KEYS_EVERY);
+        if progress.keys_read.elapsed() >= pause && self.is_overdue(host, &progress.lags) {
+            return true;
+        }
+        if new == 0 && !progress.has_unread_keys {
+            return false;
+        }
         let paced = Duration::from_secs(stored / REWRITE_BYTES_PER_SECOND);
         let interval = if new < NEW_BYTES_MIN {
             paced.max(COMPACT_LITTLE_EVERY)
@@ -170,6 +185,14 @@ impl SlateMaintenance {
             COMPACT_KEYS_EVERY
         };
         progress.keys_read.elapsed() >= interval
+    }
+
+    /// Whether a partition has reached the maximum lag of its topic.
+    fn is_overdue(&self, host: &dyn LogHost, lags: &LagTracker) -> bool {
+        let (rules, now) = (host.compaction_rules(), host.confirmed_now());
+        self.log.partitions().iter().any(|(id, ends)| {
+            lags.is_overdue(*id, ends, &rules, now, TOMBSTONES_KEPT) && self.log.0.is_compacted(*id)
+        })
     }
 
     /// Reads the keys of compacted partitions, and requests a rewrite.
@@ -182,9 +205,12 @@ impl SlateMaintenance {
             progress.keys_read = Instant::now();
             return Ok(());
         }
-        self.read_keys(&mut keys).await?;
+        let ends = self.read_keys(&mut keys).await?;
         // Only tables are rewritten.
         shared.flush_memtable().await.map_err(|error| failed("write to", &shared.place, &error))?;
+        progress.lags = keys.lags(&ends);
+        progress.has_unread_keys =
+            ends.iter().any(|(id, end)| !id.topic.is_internal() && *end < self.log.end_offset(*id));
         *self.compactions.keys.write() = Some(Arc::new(keys));
         self.compactions.has_new_keys.store(true, Ordering::Release);
         progress.keys_read = Instant::now();
@@ -205,25 +231,30 @@ impl SlateMaintenance {
         shared.flush_memtable().await
     }
 
-    /// Reads all keys of compacted partitions.
-    async fn read_keys(&self, keys: &mut KeyCompaction) -> Result<(), Error> {
+    /// Reads all keys of compacted partitions. Returns how far each partition was read.
+    async fn read_keys(
+        &self,
+        keys: &mut KeyCompaction,
+    ) -> Result<Vec<(PartitionId, Offset)>, Error> {
         let shared = &self.log.0;
+        let mut read = Vec::new();
         for (partition, ends) in self.log.partitions() {
             if !shared.is_compacted(partition) {
                 continue;
             }
             let mut next = ends.start;
-            while next < ends.end {
+            let mut deferred = None;
+            while next < ends.end && deferred.is_none() {
                 let batches = self.log.read(partition, next, READ_BYTES).await?;
                 let Some(last) = batches.last() else { break };
                 next = last.envelope.end_offset();
-                if !batches.iter().all(|stored| keys.add(stored)) {
-                    break;
-                }
+                let first = batches.iter().find(|stored| !keys.add(stored));
+                deferred = first.map(|stored| stored.envelope.base_offset);
             }
             shared.partitions.bypass_tail(partition, next.min(ends.end));
+            read.push((partition, deferred.unwrap_or(ends.end)));
         }
-        Ok(())
+        Ok(read)
     }
 }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_log::backup::BackupRequest;
+use logmill_log::backup::{BackupRequest, Checkpoint};
 use logmill_log::{
     ByteLimit, Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, Stats, StoredBatch,
 };
@@ -13,10 +13,10 @@ use slatedb::config::{DurabilityLevel, ScanOptions};
 use slatedb::{ErrorKind, KeyValue};
 
 use super::caches::PART_BYTES;
-use super::export::export;
+use super::export::{Source, export};
 use super::read_ahead::{Extent, WINDOW_BYTES_MAX, Window};
 use super::rows::{self, Slice};
-use super::{Shared, failed, io_error};
+use super::{Shared, checkpoint, failed, io_error};
 
 /// Maximum size of a page of envelopes.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -298,7 +298,11 @@ impl Log for SlateLog {
     }
 
     fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport> {
-        Box::pin(async move { export(self, &*self.0.objects, request).await })
+        Box::pin(async move { export(Source::Owned(self), &*self.0.objects, request).await })
+    }
+
+    fn checkpoint(&self) -> LogFuture<'_, Checkpoint> {
+        Box::pin(checkpoint::create(&self.0))
     }
 
     fn ensure_partition(&self, partition: PartitionId) {

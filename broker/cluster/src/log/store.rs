@@ -5,22 +5,28 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use logmill_log::backup::{BackupRequest, Checkpoint};
 use logmill_log::{
     Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OnPanic, OpenLog, Recovered,
     Stats, TimeCorrections, spawn_logged,
 };
-use logmill_model::{Csn, DiskUsage, Epoch, ShardId, Timestamp};
+use logmill_model::{BackupReport, Csn, DiskUsage, Epoch, ShardId, Timestamp};
 use object_store::path::Path;
 use object_store::{ObjectStoreExt as _, PutPayload};
 use parking_lot::Mutex;
+use slatedb::admin::Admin;
 use slatedb::config::{
     CompactorOptions, GarbageCollectorDirectoryOptions, GarbageCollectorOptions, Settings,
 };
-use slatedb::{BlockCachePolicy, CompactorBuilder, Db, PrefixExtractor, PrefixTarget};
+use slatedb::{
+    BlockCachePolicy, CompactorBuilder, Db, DbReader, DbReaderMode, PrefixExtractor, PrefixTarget,
+};
 use tokio::sync::watch;
 
 use super::caches::UNFLUSHED_BYTES;
+use super::checkpoint::FixedLog;
 use super::clock::{DatabaseClock, last_write_time};
+use super::export::{Source, export};
 use super::maintenance::{Compactions, KeepLive, SlateMaintenance, SliceScheduler};
 use super::pacer::Pacer;
 use super::partitions::Partitions;
@@ -212,13 +218,22 @@ impl SlateStore {
         Ok((shared, compactions, slice, newest))
     }
 
-    async fn open(self, on_fatal: OnFatal) -> Result<OpenLog, Error> {
-        let marked = read(&*self.bucket.store(), &self.restoring()).await;
+    /// Fails while this shard, or the whole cluster, is being restored.
+    async fn require_whole(&self) -> Result<(), Error> {
+        let (store, mark) = (self.bucket.store(), self.restoring());
+        let marks = tokio::try_join!(read(&*store, &mark), self.bucket.restoring());
         let place = self.bucket.shard_location(self.shard);
-        if marked.map_err(|error| io_error("read", &place, &error))?.is_some() {
+        let (own, all) = marks.map_err(|error| io_error("read", &place, &error))?;
+        if own.is_some() || all.is_some() {
             let what = "restore was interrupted; start a broker with --restore-from again";
             return Err(io_error("open", &place, &what));
         }
+        Ok(())
+    }
+
+    async fn open(self, on_fatal: OnFatal) -> Result<OpenLog, Error> {
+        self.require_whole().await?;
+        let place = self.bucket.shard_location(self.shard);
         let published = last_published_csn(&self.bucket, self.shard);
         let (taken, published) = tokio::join!(self.take_over(), published);
         let (shared, compactions, slice, newest) = taken?;
@@ -256,6 +271,11 @@ impl SlateStore {
         let before = log.db.get(rows::OPENED).await.map_err(error)?;
         let before =
             before.and_then(|value| value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)));
+        if before.is_none() {
+            // A restore may have begun since the first check. One that begins after this check
+            // either finds the epoch, or fences this write.
+            self.require_whole().await?;
+        }
         let epoch = Epoch(before.unwrap_or_default() + 1);
         let written = async {
             log.db.put(rows::OPENED, epoch.0.to_be_bytes()).await?;
@@ -271,41 +291,59 @@ impl SlateStore {
     }
 
     /// Copies another log and its objects into this store. Returns false if a log already exists.
+    /// With `is_alone`, no other shard is restored, so the log must not depend on any. Otherwise the
+    /// caller has closed all shards with the bucket's marker, and only a log that a broker has opened
+    /// counts as existing: any other one is completed.
     ///
     /// # Errors
     /// If either log fails. The call can be retried.
-    pub async fn restore(&self, from: &dyn LogStore) -> Result<bool, Error> {
+    pub async fn restore(&self, from: &dyn LogStore, is_alone: bool) -> Result<bool, Error> {
         let store = self.bucket.store();
         let mark = self.restoring();
         let place = self.bucket.shard_location(self.shard);
         let failed_at = |error| io_error("use", &place, &error);
-        // Check without opening the log, which would fence its owner.
-        let is_continued = read(&*store, &mark).await.map_err(failed_at)?.is_some();
-        let log = self.bucket.shard_path(self.shard);
-        let has_log = store.list(Some(&log)).try_next().await.map_err(failed_at)?.is_some();
-        if has_log && !is_continued {
-            return Ok(false);
+        if is_alone {
+            // Check without opening the log, which would fence its owner.
+            let is_continued = read(&*store, &mark).await.map_err(failed_at)?.is_some();
+            let log = self.bucket.shard_path(self.shard);
+            let has_log = store.list(Some(&log)).try_next().await.map_err(failed_at)?.is_some();
+            if has_log && !is_continued {
+                return Ok(false);
+            }
         }
-        store.put(&mark, PutPayload::from_static(b"")).await.map_err(failed_at)?;
-        let (shared, _, slice, _) = self.take_over().await?;
         let opened = from.open(ExpectedState::default(), Arc::new(|_| {})).await?;
         let OpenLog { log, recovered, writer: _writer, .. } = opened;
-        import::import(&shared, slice, &*log, recovered.last_csn, recovered.last_time).await?;
-        let objects = from.objects();
-        let copies = self.objects();
-        for name in objects.list(MODULES).await? {
-            let name = format!("{MODULES}/{name}");
-            if let Some(bytes) = objects.get(&name).await? {
-                copies.put(&name, bytes).await?;
+        if is_alone {
+            if import::needs_other_shards(&*log).await? {
+                let what = "the log is one shard of a cluster, and shares topics with the others; restore the backup of the whole cluster";
+                return Err(io_error("restore", &place, &what));
+            }
+            store.put(&mark, PutPayload::from_static(b"")).await.map_err(failed_at)?;
+        }
+        let (shared, _, slice, _) = self.take_over().await?;
+        // A broker may have opened the log before the marker was written.
+        let epoch = shared.db.get(rows::OPENED).await;
+        let is_unused = epoch.map_err(|error| failed("read", &place, &error))?.is_none();
+        if is_unused {
+            import::import(&shared, slice, &*log, recovered.last_csn, recovered.last_time).await?;
+            let objects = from.objects();
+            let copies = self.objects();
+            for name in objects.list(MODULES).await? {
+                let name = format!("{MODULES}/{name}");
+                if let Some(bytes) = objects.get(&name).await? {
+                    copies.put(&name, bytes).await?;
+                }
             }
         }
         let closed = shared.db.close().await;
         closed.map_err(|error| failed("close", &shared.place, &error))?;
-        store.delete(&mark).await.map_err(failed_at)?;
-        Ok(true)
+        if is_alone {
+            store.delete(&mark).await.map_err(failed_at)?;
+        }
+        Ok(is_unused)
     }
 
-    /// Path of the marker that exists while a restore is incomplete.
+    /// Path of the marker that exists while a restore of this shard alone is incomplete.
     fn restoring(&self) -> Path {
         self.bucket.path(&format!("shards/{}/restoring", self.shard.0))
     }
@@ -353,6 +391,46 @@ impl LogStore for SlateStore {
         true
     }
 
+    fn export(
+        &self,
+        checkpoint: Checkpoint,
+        request: BackupRequest,
+    ) -> LogFuture<'_, BackupReport> {
+        Box::pin(async move {
+            let place = self.bucket.shard_location(self.shard);
+            let Ok(id) = checkpoint.id.parse() else {
+                return Err(io_error("read", &place, &"invalid checkpoint ID"));
+            };
+            let caches = self.bucket.caches();
+            let builder =
+                DbReader::builder(self.bucket.shard_path(self.shard), self.bucket.store())
+                    .with_reader_mode(DbReaderMode::Checkpoint(id))
+                    .with_db_cache(Arc::clone(&caches.blocks), caches.next_id())
+                    .with_segment_extractor(Arc::new(BySlice));
+            let db =
+                Box::pin(builder.build()).await.map_err(|error| failed("open", &place, &error))?;
+            let objects = self.objects();
+            let copied = match Box::pin(FixedLog::load(&db, &place, &checkpoint)).await {
+                Ok(log) => Box::pin(export(Source::Fixed(&log), &*objects, request)).await,
+                Err(error) => Err(error),
+            };
+            let closed = db.close().await.map_err(|error| failed("close", &place, &error));
+            copied.and_then(|report| closed.map(|()| report))
+        })
+    }
+
+    fn discard(&self, checkpoint: Checkpoint) -> LogFuture<'_, ()> {
+        Box::pin(async move {
+            let place = self.bucket.shard_location(self.shard);
+            let Ok(id) = checkpoint.id.parse() else {
+                return Err(io_error("write to", &place, &"invalid checkpoint ID"));
+            };
+            let admin =
+                Admin::builder(self.bucket.shard_path(self.shard), self.bucket.store()).build();
+            admin.delete_checkpoint(id).await.map_err(|error| failed("write to", &place, &error))
+        })
+    }
+
     fn free_bytes(&self) -> Option<u64> {
         None
     }
@@ -365,11 +443,22 @@ impl LogStore for SlateStore {
 
 #[cfg(test)]
 mod tests {
+    use logmill_log::MemoryStore;
     use object_store::memory::InMemory;
     use tokio::sync::mpsc;
     use tokio::time::timeout;
 
     use super::*;
+    use crate::bucket::RESTORING;
+
+    async fn empty_bucket() -> Arc<Bucket> {
+        let bucket = Bucket::in_store(Arc::new(InMemory::new()), Path::default(), "memory:", false);
+        Arc::new(bucket.await.unwrap())
+    }
+
+    fn first_shard(bucket: &Arc<Bucket>) -> SlateStore {
+        SlateStore::new(Arc::clone(bucket), ShardId(0), Arc::new(Ownership::alone("memory:")))
+    }
 
     async fn open(bucket: &Arc<Bucket>, on_fatal: OnFatal) -> (Arc<Ownership>, OpenLog) {
         let ownership = Arc::new(Ownership::alone("memory:"));
@@ -380,8 +469,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_panic_of_the_ownership_check_is_fatal() {
-        let bucket = Bucket::in_store(Arc::new(InMemory::new()), Path::default(), "memory:", false);
-        let bucket = Arc::new(bucket.await.unwrap());
+        let bucket = empty_bucket().await;
         let (report, mut reported) = mpsc::channel(1);
         // The check calls this when it finds the next owner.
         let on_fatal = Arc::new(move |error: &Error| {
@@ -393,5 +481,32 @@ mod tests {
         ownership.dispute();
         let error = timeout(Duration::from_secs(30), reported.recv()).await.unwrap().unwrap();
         assert!(matches!(error, Error::Panicked { task: "ownership check" }), "{error}");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_restore_completes_the_empty_log_of_a_broker_that_it_has_overtaken() {
+        let bucket = empty_bucket().await;
+        let store = first_shard(&bucket);
+        let (shared, ..) = Box::pin(store.take_over()).await.unwrap();
+        bucket.store().put(&bucket.path(RESTORING), PutPayload::from_static(b"1")).await.unwrap();
+        assert!(Box::pin(store.increment_epoch(&shared)).await.is_err());
+
+        let backup = MemoryStore::default();
+        let module = "modules/a.wasm";
+        backup.objects().put(module, bytes::Bytes::from_static(b"a")).await.unwrap();
+        assert!(Box::pin(store.restore(&backup, false)).await.unwrap());
+        assert!(store.objects().get(module).await.unwrap().is_some());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_restore_does_not_continue_a_log_that_a_broker_has_opened() {
+        let bucket = empty_bucket().await;
+        let store = first_shard(&bucket);
+        let _opened = open(&bucket, Arc::new(|_: &Error| ())).await;
+        bucket.store().put(&store.restoring(), PutPayload::from_static(b"")).await.unwrap();
+        for is_alone in [false, true] {
+            assert!(!Box::pin(store.restore(&MemoryStore::default(), is_alone)).await.unwrap());
+        }
+        store.require_whole().await.unwrap();
     }
 }

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use logmill_log::Contents;
 use logmill_model::internal::{ShardContents, TokenRecord};
 use logmill_model::{Epoch, ShardId, Timestamp};
@@ -109,9 +111,14 @@ impl Members {
                 state.versions.get(shard).is_none_or(|known| known < version)
             });
         }
-        for (shard, version) in newest {
+        // One after another, the reads of many busy shards would delay new names and revoked tokens by seconds.
+        let mut reads = FuturesUnordered::new();
+        reads.extend(newest.into_iter().map(|(shard, version)| async move {
+            let json = read(&*self.bucket.store(), &path(self, shard, version.epoch)).await;
+            json.map(|json| (shard, version, json))
+        }));
+        while let Some((shard, version, json)) = reads.try_next().await? {
             // A missing object was superseded by a version that a later heartbeat will announce.
-            let json = read(&*self.bucket.store(), &path(self, shard, version.epoch)).await?;
             let Some(json) = json else { continue };
             let contents = match serde_json::from_slice(&json) {
                 Ok(contents) => contents,
@@ -171,6 +178,7 @@ mod tests {
             expires_ts: None,
             access_key: None,
             owner: None,
+            scram: None,
         };
         let tokens =
             ["changed", "kept", "revoked"].map(|name| (name.parse().unwrap(), token.clone()));

@@ -24,6 +24,10 @@ impl Cluster for Members {
         self.bucket.cluster()
     }
 
+    fn shard_count(&self) -> u16 {
+        self.bucket.shard_count()
+    }
+
     fn join(
         self: Arc<Self>,
         broker: BrokerAddress,

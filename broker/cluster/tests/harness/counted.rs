@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use logmill_cluster::{Bucket, Ownership, Sizes, SlateStore};
 use logmill_log::{
-    Durability, ExpectedState, Log, LogHost, LogStore as _, LogWriter, NewEntry, NotCommitted,
-    OpenLog, StateHistory, StoredBatch, TaskFuture,
+    CompactionRules, CompactionTimes, Durability, ExpectedState, Log, LogHost, LogStore as _,
+    LogWriter, NewEntry, NotCommitted, OpenLog, StoredBatch, TaskFuture,
 };
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Csn, Offset, PartitionId, RecordBatch, ShardId, Timestamp, TopicId};
@@ -123,6 +123,8 @@ pub(crate) struct Host {
     pub(crate) keeps_all: AtomicBool,
     /// Moves the clock forward.
     pub(crate) elapsed_ms: AtomicU64,
+    /// The settings of [`COMPACTED`].
+    pub(crate) times: Mutex<CompactionTimes>,
 }
 
 impl LogHost for Host {
@@ -148,8 +150,9 @@ impl LogHost for Host {
         Box::new(move |partition| partition == COMPACTED && !keeps_all)
     }
 
-    fn state_since(&self) -> StateHistory {
-        Timestamp::ZERO.into()
+    fn compaction_rules(&self) -> CompactionRules {
+        let topics = BTreeMap::from([(COMPACTED.topic, *self.times.lock())]);
+        CompactionRules { topics, ..Timestamp::ZERO.into() }
     }
 
     fn policies(&self) -> watch::Receiver<()> {

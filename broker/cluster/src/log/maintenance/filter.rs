@@ -112,7 +112,8 @@ impl FilterState {
         };
         let stored = rows::decode_batch(partition, value).map_err(bad)?;
         let records = stored.envelope.records;
-        Ok(match keys.compact(stored, self.includes_oldest(partition)) {
+        let end = self.shared.partitions.ends(partition).end;
+        Ok(match keys.compact(stored, self.includes_oldest(partition), end) {
             None => Decision::Drop,
             Some(kept) if kept.envelope.records == records => Decision::Keep,
             Some(kept) => Decision::Modify(ValueDeletable::Value(rows::encode_batch(&kept))),
