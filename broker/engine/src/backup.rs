@@ -1,5 +1,7 @@
 //! Backups: the log copies itself and its modules up to one entry, while the broker runs.
 
+mod cluster;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,6 +13,7 @@ use logmill_state::database::Database;
 use logmill_state::module_objects::{self, digest_of};
 use logmill_wasm::CancelFlag;
 use logmill_wire::BackupProgress;
+use parking_lot::Mutex;
 
 use crate::Error;
 use crate::modules::is_intact;
@@ -22,12 +25,15 @@ pub struct Backups {
     running: AtomicBool,
     done_bytes: AtomicU64,
     total_bytes: AtomicU64,
+    /// The number of backups of the cluster that this engine has begun.
+    coordinated: AtomicU64,
+    lease: Mutex<cluster::Lease>,
 }
 
 impl Backups {
     pub(crate) fn new(db: Arc<Database>, stopping: CancelFlag) -> Self {
-        let (running, done_bytes, total_bytes) = Default::default();
-        Self { db, stopping, running, done_bytes, total_bytes }
+        let (running, done_bytes, total_bytes, coordinated, lease) = Default::default();
+        Self { db, stopping, running, done_bytes, total_bytes, coordinated, lease }
     }
 
     /// The progress of the current backup, if there is one.
@@ -42,21 +48,34 @@ impl Backups {
     /// earlier backup in the same directory are not copied again.
     ///
     /// # Errors
-    /// [`Error::Backup`] if the directory holds other files, or another backup is running. [`Error::Log`] if
+    /// [`Error::Backup`] if the directory holds other files, another backup is running, or the shard shares
+    /// topics with others. [`Error::Log`] if
     /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
     /// incomplete, and the next one continues it.
     pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
+        if self.db.views.catalog().distributed().next().is_some() {
+            let why = "this shard shares topics with others, and cannot be restored alone; back up the whole cluster with `logmill backup DIR`";
+            return Err(Error::Backup(why.to_owned()));
+        }
         // The guard lives until the copy finishes, even if the caller is canceled.
         let running = Running::begin(Arc::clone(self))?;
-        let request = BackupRequest {
+        let request = self.request(to, move |done, total| running.report_progress(done, total));
+        Ok(self.db.log.back_up(request).await?)
+    }
+
+    fn request(
+        &self,
+        to: PathBuf,
+        on_progress: impl Fn(u64, u64) -> bool + Send + 'static,
+    ) -> BackupRequest {
+        BackupRequest {
             to,
             objects: module_objects::DIRECTORY,
             has_object: |name| digest_of(name).is_some(),
             is_intact,
             created: self.db.clock.now(),
-            on_progress: Box::new(move |done, total| running.report_progress(done, total)),
-        };
-        Ok(self.db.log.back_up(request).await?)
+            on_progress: Box::new(on_progress),
+        }
     }
 }
 

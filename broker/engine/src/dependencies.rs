@@ -2,7 +2,8 @@
 //!
 //! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
-use logmill_model::{DeploymentSpec, EventTime, TopicName, World};
+use logmill_model::internal::Wiring;
+use logmill_model::{DeploymentSpec, TopicName, World};
 
 /// The topics that a deployment writes to: those of its outputs or copies, and of its dead letters.
 pub(crate) fn written_topics(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
@@ -66,20 +67,27 @@ pub fn upstream_cycle<'a, 'b>(
     after: &'a DeploymentSpec,
     others: impl Iterator<Item = &'b DeploymentSpec>,
 ) -> Option<&'a TopicName> {
-    let follows = |settings: &DeploymentSpec| {
-        settings.stream().is_some_and(|stream| stream.event_time == EventTime::Upstream)
-    };
-    if !follows(after) {
+    let wiring = |settings: &DeploymentSpec| Wiring::new(settings, Vec::new());
+    let topic = wiring_cycle(&wiring(after), others.map(wiring))?.clone();
+    after.on.iter().find(|source| **source == topic)
+}
+
+/// Like [`upstream_cycle`], for the deployments of any shards.
+pub(crate) fn wiring_cycle(
+    after: &Wiring,
+    others: impl Iterator<Item = Wiring>,
+) -> Option<&TopicName> {
+    if !after.follows_upstream {
         return None;
     }
-    let mut followers: Vec<&DeploymentSpec> = others.filter(|other| follows(other)).collect();
-    let mut reached: Vec<&TopicName> = after.outputs().collect();
+    let mut followers: Vec<Wiring> = others.filter(|other| other.follows_upstream).collect();
+    let mut reached = after.outputs.clone();
     while let Some(topic) = reached.pop() {
-        if let Some(source) = after.on.iter().find(|source| *source == topic) {
+        if let Some(source) = after.on.iter().find(|source| **source == topic) {
             return Some(source);
         }
-        let readers = followers.extract_if(.., |other| other.on.contains(topic));
-        reached.extend(readers.flat_map(DeploymentSpec::outputs));
+        let readers = followers.extract_if(.., |other| other.on.contains(&topic));
+        reached.extend(readers.flat_map(|reader| reader.outputs));
     }
     None
 }

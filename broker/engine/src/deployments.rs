@@ -9,6 +9,8 @@ pub(crate) mod lost;
 pub(crate) mod modules;
 mod plan;
 pub(crate) mod queues;
+mod remote;
+pub(crate) mod replicas;
 mod reset;
 pub(crate) mod state;
 mod stream_lanes;
@@ -119,12 +121,15 @@ impl Deployments {
         for _ in 0..CATALOG_TRIES_MAX {
             let plan = resolve()?;
             self.check_dependencies(name, &plan.settings)?;
+            self.link_topics(name, &plan.settings).await?;
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
+                self.check_spread_module(name, &plan.settings, module)?;
                 self.try_init(&plan.settings, plan.limits, module).await?;
             }
             let _control = control.lock_begun(name).await;
             require_complete_reset(&self.db.views.catalog(), name)?;
             if resolve()? == plan {
+                let _rewiring = Box::pin(self.begin_rewiring(name, &plan.settings)).await?;
                 return self.apply_deploy(request, plan).await;
             }
         }
@@ -383,22 +388,8 @@ impl Deployments {
                 let record = catalog.existing(name)?;
                 check(record.owner.as_ref())?;
                 webhooks::check_filter_users(catalog, name, &[])?;
-                let class = CommitClass::Housekeeping;
-                let mut change = CatalogChange { class, ..CatalogChange::default() };
-                change.catalog.push(CatalogRecord::Deployment(name.clone(), None));
-                for number in catalog.version_numbers(name) {
-                    change.catalog.push(CatalogRecord::Version(name.clone(), number, None));
-                }
+                let mut change = self.plan_deletion(catalog, name)?;
                 delete_timers(catalog, name, &mut change)?;
-                let views = &self.db.views;
-                let lanes = views.lanes_of(record.id).into_iter();
-                for (lane, cursor) in lanes.chain(views.requests_lane(record.id)) {
-                    change.end_lane(lane, &cursor);
-                }
-                // Delete its start records, with those that retention may commit before this change.
-                let starts =
-                    record.partition_ids().map(|partition| SegmentsRecord::Start(partition, None));
-                change.segments.extend(starts);
                 Ok((change, record.id))
             })
             .await;
@@ -436,7 +427,8 @@ impl Deployments {
         result
     }
 
-    /// Checks that a deployment belongs here: it exists, or one of its topics does.
+    /// Checks that a deployment belongs here: it exists, or the first of its topics that exists is here.
+    /// The sources come first. The first shard defines all that are spread.
     fn require_deployment<'a>(
         &self,
         name: &DeploymentName,
@@ -445,19 +437,46 @@ impl Deployments {
         let directory = &self.db.directory;
         let catalog = self.db.views.catalog();
         let placed = PlacedName::Deployment(name.clone());
-        let topics = Vec::from_iter(topics);
-        let shard_of =
-            |topic: &&TopicName| directory.place(&PlacedName::Topic((*topic).clone()), &catalog);
+        let shard_of = |topic: &TopicName| match catalog.topic(topic) {
+            Some(topic) if topic.is_replica() => Some(ShardId::FIRST),
+            Some(_) => Some(directory.shard),
+            None => directory.place(&PlacedName::Topic(topic.clone()), &catalog),
+        };
         let shard = match directory.place(&placed, &catalog) {
+            _ if catalog.is_replica(name) => ShardId::FIRST,
             _ if catalog.deployment(name).is_some() => return Ok(()),
             Some(shard) => shard,
-            None if topics.iter().any(|topic| catalog.topic(topic).is_some()) => return Ok(()),
             // This shard's quotas and limits must not reject a deployment of another.
-            None if let Some(shard) = topics.iter().find_map(shard_of) => shard,
-            None if !directory.needs_claims() => return Ok(()),
-            None => ShardId::FIRST,
+            None => topics.into_iter().find_map(shard_of).unwrap_or(ShardId::FIRST),
         };
-        Err(Error::OtherShard { name: placed.to_string(), shard })
+        match shard == directory.shard || directory.cluster.is_none() {
+            true => Ok(()),
+            false => Err(Error::OtherShard { name: placed.to_string(), shard }),
+        }
+    }
+
+    /// The change that deletes a deployment with its versions and cursors.
+    fn plan_deletion(
+        &self,
+        catalog: &CatalogCopy,
+        name: &DeploymentName,
+    ) -> Result<CatalogChange, Error> {
+        let record = catalog.existing(name)?;
+        let mut change =
+            CatalogChange { class: CommitClass::Housekeeping, ..CatalogChange::default() };
+        change.catalog.push(CatalogRecord::Deployment(name.clone(), None));
+        for number in catalog.version_numbers(name) {
+            change.catalog.push(CatalogRecord::Version(name.clone(), number, None));
+        }
+        let views = &self.db.views;
+        let lanes = views.lanes_of(record.id).into_iter();
+        for (lane, cursor) in lanes.chain(views.requests_lane(record.id)) {
+            change.end_lane(lane, &cursor);
+        }
+        // Delete its start records, with those that retention may commit before this change.
+        let starts = record.partition_ids().map(|partition| SegmentsRecord::Start(partition, None));
+        change.segments.extend(starts);
+        Ok(change)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Opens the engine, wires its features together, runs its background tasks and shuts it down.
 
+use crate::shards::Shards;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ use crate::rules::wait::{FormatReason, WaitReason};
 use crate::supervisor::{LaneServices, Supervisor};
 use crate::{
     AuditLog, Backups, DeadLetters, Deployments, Error, Groups, Options, Principal, Queues,
-    Rebuilds, Replays, Schedules, Tokens, Topics, Traces, groups, schedules, usage,
+    Rebuilds, Replays, Schedules, Tokens, Topics, Traces, Transactions, groups, schedules, usage,
 };
 
 /// Why an engine no longer accepts work.
@@ -61,9 +62,11 @@ struct Inner {
     supervisor: Arc<Supervisor>,
     topics: Topics,
     deployments: Deployments,
+    shards: Shards,
     rebuilds: Rebuilds,
     queues: Queues,
     groups: Arc<Groups>,
+    transactions: Transactions,
     schedules: Schedules,
     tokens: Tokens,
     traces: Traces,
@@ -98,6 +101,11 @@ impl Engine {
             fatal_sender.send_replace(Some(error.to_string()));
         });
         let (opened, state) = recover(&*options.log, on_fatal).await?;
+        if options.cluster.is_none()
+            && state.views.catalog.snapshot().distributed().next().is_some()
+        {
+            return Err(needs_cluster());
+        }
         let objects = options.log.objects();
         let used = state.views.catalog.snapshot().modules();
         let modules = Modules::open(Arc::clone(&objects), runtime_of(&options)?, &used).await?;
@@ -116,6 +124,7 @@ impl Engine {
         clock.resume(&options.data_dir, opened.recovered.last_time);
         let Started { db, recovered, maintenance } =
             Database::start(opened, state, clock, options.state_history, options.cluster.clone());
+        db.directory.set_default_partitions(options.default_partitions);
         let state_task = StateTask::new(
             Arc::clone(&db),
             Arc::clone(&objects),
@@ -126,23 +135,23 @@ impl Engine {
         let (pause, pauses) = mpsc::channel(ALARMS_MAX);
         let lanes = LaneServices::new(&options, in_flight, pause);
         let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
-        let trace_rules = Arc::clone(&supervisor.rules);
         let (topics, deployments) = topics_and_deployments(&supervisor, &options);
+        let groups = Arc::new(Groups::new(Arc::clone(&db)));
+        let transactions =
+            Transactions::new(topics.clone(), Arc::clone(&groups), recovered.cluster);
         let engine = Self(Arc::new(Inner {
             queues: Queues { db: Arc::clone(&db), supervisor: Arc::clone(&supervisor) },
+            shards: Shards::new(topics.clone(), deployments.clone(), transactions.clone()),
             rebuilds: Rebuilds::new(Arc::clone(&supervisor)),
-            groups: Arc::new(Groups::new(Arc::clone(&db))),
+            groups,
+            transactions,
             schedules: Schedules { db: Arc::clone(&db), topics: topics.clone() },
             tokens: Tokens {
                 db: Arc::clone(&db),
                 secrets: topics.secrets.clone(),
                 allows_anonymous: false.into(),
             },
-            traces: Traces {
-                db: Arc::clone(&db),
-                rules: trace_rules,
-                supervisor: Arc::clone(&supervisor),
-            },
+            traces: Traces::new(&supervisor),
             audit: AuditLog { db: Arc::clone(&db) },
             snapshot_task: SnapshotTask::new(Arc::clone(&db), objects, recovered.cluster),
             state_task,
@@ -191,8 +200,16 @@ impl Engine {
         self.supervise("retention", move |db, stop| retention::run(db, interval, stop));
         self.supervise("expiry", move |db, stop| expired::run(db, interval, stop));
         self.supervise("shard directory", follow::run);
+        let shards = self.shards().clone();
+        self.supervise("forwarding", move |_, stop| shards.clone().forward(stop));
+        let shards = self.shards().clone();
+        self.supervise("proxies", move |_, stop| shards.clone().maintain_proxies(stop));
+        let shards = self.shards().clone();
+        self.supervise("replication", move |_, stop| shards.clone().replicate(stop));
         let groups = Arc::clone(&self.0.groups);
         self.supervise("idle groups", move |_, stop| groups::idle::run(Arc::clone(&groups), stop));
+        let transactions = self.transactions().clone();
+        self.supervise("transactions", move |_, stop| transactions.clone().maintain(stop));
         let topics = self.topics().clone();
         self.supervise("schedules", move |_, stop| schedules::run(topics.clone(), stop));
         let owner = self.deployments().clone();
@@ -232,6 +249,11 @@ impl Engine {
         &self.0.deployments
     }
 
+    /// The links to the other shards of a cluster.
+    pub fn shards(&self) -> &Shards {
+        &self.0.shards
+    }
+
     /// The leases of queues.
     pub fn queues(&self) -> &Queues {
         &self.0.queues
@@ -256,6 +278,11 @@ impl Engine {
     /// Consumer groups.
     pub fn groups(&self) -> &Groups {
         &self.0.groups
+    }
+
+    /// The transactions of Kafka producers.
+    pub fn transactions(&self) -> &Transactions {
+        &self.0.transactions
     }
 
     /// Delayed records and cron entries.
@@ -462,6 +489,8 @@ impl Engine {
             open_dead_letters: self.dead_letters().count_open(),
             topics: self.topics().list(),
             deployments,
+            forwarding: self.shards().queues(),
+            open_transactions: self.transactions().oldest_open(),
         }
     }
 
@@ -560,6 +589,12 @@ fn topics_and_deployments(
         create_topics: options.create_topics,
     };
     (topics, deployments)
+}
+
+fn needs_cluster() -> Error {
+    let why = "it is one shard of a cluster, and shares topics with the others; restore the backup of the whole cluster with `logmill serve --store URL --restore-from DIR`";
+    let what = "a standalone broker cannot serve this log".to_owned();
+    Error::Io { what, source: std::io::Error::other(why) }
 }
 
 fn spawn_error(source: std::io::Error) -> Error {

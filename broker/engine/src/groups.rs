@@ -126,6 +126,8 @@ pub struct CommittedOffset {
     pub offset: Option<Offset>,
     /// Client-defined metadata.
     pub metadata: String,
+    /// The leader epoch that a Kafka client has passed, which is only returned to it.
+    pub leader_epoch: Option<u32>,
 }
 
 impl Groups {
@@ -271,14 +273,19 @@ impl Groups {
         let committed_ts = db.clock.now();
         let mut records = Vec::new();
         let mut partitions = Vec::new();
-        for CommittedOffset { partition, offset, metadata } in offsets {
+        for CommittedOffset { partition, offset, metadata, leader_epoch } in offsets {
             let id = db.group_partition(&partition)?;
             let before = db.views.groups().committed(name, id).map(|committed| committed.offset);
             partitions.push(id);
             if matches!(by, Committer::Member(_)) && before.is_some() && offset <= before {
                 continue;
             }
-            let committed = offset.map(|offset| CommittedRecord { offset, metadata, committed_ts });
+            let committed = offset.map(|offset| CommittedRecord {
+                offset,
+                metadata,
+                committed_ts,
+                leader_epoch,
+            });
             records.push(GroupsRecord(name.clone(), id, committed));
         }
         let group = self.get(name)?;
@@ -287,6 +294,27 @@ impl Groups {
             Committer::Classic(id, generation) => members.classic()?.check_commit(id, generation),
         };
         commit_records(db, &group, records, check).await
+    }
+
+    /// Commits the pending offsets of a transaction, unless the Kafka member has lost its partitions.
+    pub(crate) async fn commit_for_member(
+        &self,
+        name: &GroupName,
+        member: &str,
+        generation: i32,
+        commit: Commit,
+    ) -> Result<(), Error> {
+        if let Some(why) = self.db.quarantine.groups() {
+            return Err(Error::Quarantined(why.to_owned()));
+        }
+        let check = |members: &mut Members| members.classic()?.check_member(member, generation);
+        commit_checked(&self.db, &*self.get(name)?, commit, check).await
+    }
+
+    /// Waits for the commits in flight of a group's members.
+    pub(crate) async fn wait_for_commits(&self, name: &GroupName) -> Result<(), Error> {
+        drop(self.get(name)?.commits.write().await);
+        Ok(())
     }
 
     /// Returns a group's committed offsets for `partitions`, or for all partitions.
@@ -301,7 +329,7 @@ impl Groups {
         if let Some(why) = self.db.quarantine.groups() {
             return Err(Error::Quarantined(why.to_owned()));
         }
-        drop(self.get(name)?.commits.write().await);
+        self.wait_for_commits(name).await?;
         let catalog = self.db.views.catalog();
         let ids: Option<Vec<PartitionId>> = partitions
             .map(|all| all.iter().filter_map(|partition| self.find_partition(partition)).collect());
@@ -314,6 +342,7 @@ impl Groups {
                 partition: TopicPartition { topic, partition: id.index },
                 offset: Some(committed.offset),
                 metadata: committed.metadata.clone(),
+                leader_epoch: committed.leader_epoch,
             })
         });
         Ok(named.collect())
@@ -340,6 +369,15 @@ pub(crate) async fn commit_records(
     let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
     let class = CommitClass::Housekeeping;
     let commit = Commit { appends: vec![append], class, ..Commit::default() };
+    commit_checked(db, group, commit, check).await
+}
+
+async fn commit_checked(
+    db: &Database,
+    group: &Group,
+    commit: Commit,
+    check: impl FnOnce(&mut Members) -> Result<(), MemberError>,
+) -> Result<(), Error> {
     let permit = db.sequencer.reserve(commit.batch_bytes()).await?;
     let _in_flight = group.commits.read().await;
     let committed = {

@@ -434,9 +434,11 @@ impl Lane {
             _ if self.home().stop.is_cancelled() => Continue(()),
             Some(Blocker::DiskFull) => Break(Interrupt::WaitForSpace(CommitClass::Produce)),
             Some(Blocker::Claim(wait)) => Break(Interrupt::WaitForClaim(wait)),
-            Some(why @ (Blocker::StateFull { .. } | Blocker::MisplacedKey { .. })) => {
-                Break(Interrupt::Halt(why.to_string()))
-            }
+            Some(
+                why @ (Blocker::StateFull { .. }
+                | Blocker::MisplacedKey { .. }
+                | Blocker::State(ReadError::SpreadClaims)),
+            ) => Break(Interrupt::Halt(why.to_string())),
             Some(Blocker::State(why)) => Break(Interrupt::Recover(why)),
             Some(blocker) => Break(Interrupt::Wait(blocker.to_string().into())),
             None => Continue(()),

@@ -30,23 +30,28 @@ mod replay;
 mod rules;
 mod schedules;
 mod settings;
+mod shards;
 mod spans;
 mod state_value;
 mod supervisor;
 mod tokens;
 mod topics;
 mod trace;
+mod transactions;
 mod usage;
 
 pub use logmill_log::{
     BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, LinkCredential, spawn_logged,
 };
 pub use logmill_state::corrupt::CorruptRange;
-pub use logmill_state::internal::AuditRecord;
+pub use logmill_state::internal::{
+    AuditRecord, TransactionRecord, TransactionResult, TransactionState,
+};
 pub use logmill_state::recovery::expected::expected_state;
 pub use logmill_state::secrets_key::{SecretsKey, SecretsKeyError};
 pub use logmill_state::store::StateBudget;
-pub use logmill_state::{Error, MemberError, clock};
+pub use logmill_state::views::producers::ActiveProducer;
+pub use logmill_state::{Error, MemberError, TransactionError, clock};
 
 pub use crate::audit::AuditLog;
 pub use crate::backup::Backups;
@@ -72,6 +77,7 @@ pub use crate::replay::module_test::{
 };
 pub use crate::rules::wait::{BlockedBy, FormatReason, WaitReason};
 pub use crate::schedules::Schedules;
+pub use crate::shards::Shards;
 pub use crate::spans::{Span, Tracer, Work};
 pub use crate::tokens::{AccessKey, NewToken, Tokens};
 pub use crate::topics::Topics;
@@ -80,6 +86,10 @@ pub use crate::topics::read::PartitionChunk;
 pub use crate::topics::subscribe::{Chunk, Subscribe, Subscription};
 pub use crate::trace::Traces;
 pub use crate::trace::timeline::TimelinePart;
+pub use crate::transactions::Transactions;
+pub use logmill_log::TaskFuture;
+pub use logmill_state::database::Isolation;
+pub use logmill_state::database::peers::{PeerRequest, PeerResponse, ShardLinks};
 
 #[cfg(test)]
 mod tests;

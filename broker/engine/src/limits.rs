@@ -226,6 +226,16 @@ pub(crate) const UNUSED_MODULES_EVERY: Duration = Duration::from_secs(15);
 pub(crate) const TRACE_BYTES_MAX: usize = 64 << 20;
 /// Bytes of decisions that it reads at once.
 pub(crate) const TRACE_READ_BYTES: usize = 1 << 20;
+/// How many requests a trace sends to other shards.
+pub(crate) const TRACE_REQUESTS_MAX: usize = 256;
+/// How many equal records of one commit a trace finds in another shard.
+pub(crate) const TRACE_EQUAL_MAX: u64 = 1000;
+/// How many partitions of topics a trace searches for the time of a commit.
+pub(crate) const TRACE_PARTITIONS_MAX: usize = 256;
+/// How long before the arrival of a record a trace looks for its commit, if it cannot find that time.
+pub(crate) const TRACE_FORWARD_DELAY_MS: u64 = 10_000;
+/// How long before its commit a trace begins to look for a forwarded record, since clocks differ.
+pub(crate) const TRACE_CLOCK_SKEW_MS: u64 = 1000;
 
 /// Bytes of uncompressed batches that one request for a timeline searches.
 pub(crate) const TIMELINE_BYTES_MAX: usize = 256 << 20;
@@ -266,6 +276,28 @@ pub(crate) const SCHEDULE_SKIP_MS: u64 = 60_000;
 /// Cron entries, and the bytes of the record of each.
 pub(crate) const CRONS_MAX: usize = 1000;
 pub(crate) const CRON_RECORD_BYTES_MAX: usize = 16 << 10;
+
+/// Bytes and batches that a forwarder sends at once. One batch may exceed the bytes.
+pub(crate) const FORWARD_BYTES_MAX: usize = 2 << 20;
+pub(crate) const FORWARD_BATCHES_MAX: usize = 1000;
+
+/// How long a forwarder waits after a failure.
+pub(crate) const FORWARD_RETRY_WAIT: Duration = Duration::from_millis(200);
+
+/// How often a forwarder removes acknowledged records, and repeats an unchanged watermark.
+pub(crate) const FORWARD_UPDATE_EVERY: Duration = Duration::from_secs(1);
+
+/// How long a new proxy is kept without a deployment, in milliseconds.
+pub(crate) const PROXY_KEPT_MS: u64 = 60_000;
+
+/// How long a change of a spread topic or deployment waits for the other shards.
+pub(crate) const REPLICATION_WAIT: Duration = Duration::from_secs(20);
+
+/// How long the first shard holds a request for newer definitions.
+pub(crate) const REPLICATION_POLL: Duration = Duration::from_secs(5);
+
+/// How often the shards of a stream module exchange the activity of their lanes.
+pub(crate) const LANE_REPORT_EVERY: Duration = Duration::from_millis(500);
 
 /// How long a lane waits before it retries after an error outside of its module.
 pub(crate) const LANE_RETRY_WAIT: Duration = Duration::from_millis(500);
@@ -329,3 +361,12 @@ pub(crate) const REBUILD_EXAMPLE_BYTES: usize = 1024;
 pub(crate) const SWAP_PAGE_KEYS: usize = 1024;
 /// The size at which such a page ends.
 pub(crate) const SWAP_PAGE_BYTES: usize = 512 << 10;
+
+/// Maximum size of a transaction's partitions and pending offsets, in bytes.
+pub(crate) const TRANSACTION_BYTES_MAX: usize = 1024 * 1024;
+/// Memory for all transactional IDs, in bytes.
+pub(crate) const TRANSACTIONS_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Maximum aborted ranges of a shard. Each takes up to 64 bytes until retention removes its records.
+pub(crate) const ABORTED_RANGES_MAX: usize = 1_000_000;
+/// The bit that marks the producer ID of a transactional ID, which every shard can thus recognize.
+pub(crate) const TRANSACTIONAL_PRODUCER: u64 = 1 << 52;

@@ -22,6 +22,8 @@ pub struct Options {
     pub create_topics: bool,
     /// Whether producing to or reading from a missing topic creates it.
     pub topics_on_demand: bool,
+    /// The partition count of a topic that a client creates by using it.
+    pub default_partitions: u32,
     /// Whether modules are compiled in separate processes. The program must then begin with
     /// `logmill_wasm::run_if_compiler_process`.
     pub compile_in_subprocess: bool,
@@ -59,6 +61,7 @@ impl Options {
             data_dir,
             create_topics: true,
             topics_on_demand: false,
+            default_partitions: 1,
             compile_in_subprocess: false,
             shared_code_cache: None,
             clock: Clock::machine(),

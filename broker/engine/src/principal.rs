@@ -289,7 +289,10 @@ impl Principal {
         let tables = settings.tables();
         self.require(Right::Consume, tables)?;
         // The deploy creates those that are missing.
-        self.require(Right::Deploy, tables.iter().filter(|table| catalog.topic(table).is_none()))?;
+        self.require(
+            Right::Deploy,
+            tables.iter().filter(|table| catalog.reachable_topic(table).is_none()),
+        )?;
         self.authorize_timers(catalog, settings.on.iter().chain(tables))
     }
 
@@ -423,6 +426,7 @@ impl Token {
             expires_ts: None,
             access_key: None,
             owner: None,
+            scram: None,
         };
         Self { name, token: Arc::new(token) }
     }

@@ -43,6 +43,8 @@ pub(crate) struct Queue {
 /// A request to a lane. The reply fails if the lane stops first.
 pub(crate) enum QueueRequest {
     Receive(Receive),
+    /// Asks for a notification once a record may be available, which may be at once.
+    Watch,
     /// Workers' verdicts on leased records.
     Disposition(Vec<(LeaseId, Disposition)>, oneshot::Sender<Vec<SettleOutcome>>),
     /// Results of the broker's own sender.
@@ -121,7 +123,7 @@ pub(crate) struct Leased {
 }
 
 /// A record of a queue.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct QueuedRecord {
     /// Its offset in the source.
     pub offset: Offset,

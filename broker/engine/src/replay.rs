@@ -10,6 +10,7 @@ pub(crate) mod history;
 mod lane;
 pub(crate) mod module_test;
 mod order;
+mod placement;
 mod recorded;
 pub(crate) mod runner;
 pub(crate) mod store;
@@ -359,7 +360,8 @@ impl Job {
     fn wait_to_retry(&self) -> Result<(), Error> {
         self.sleep_until(Instant::now() + LANE_RETRY_WAIT)?;
         if let Some(rate) = self.record.rate {
-            let permitted = self.started.elapsed().as_secs().saturating_mul(rate);
+            let permitted = self.started.elapsed().as_secs().saturating_mul(rate)
+                / self.record.rate_shares.unwrap_or(1);
             self.handled.fetch_max(permitted, Ordering::Relaxed);
         }
         Ok(())
@@ -380,7 +382,8 @@ impl Job {
     fn pace(&self) -> Result<(), Error> {
         let Some(rate) = self.record.rate else { return Ok(()) };
         let before = self.handled.fetch_add(1, Ordering::Relaxed);
-        let micros = before.saturating_mul(1_000_000) / rate.max(1);
+        let shares = self.record.rate_shares.unwrap_or(1);
+        let micros = before.saturating_mul(1_000_000 * shares) / rate.max(1);
         self.sleep_until(self.started + Duration::from_micros(micros))
     }
 
@@ -440,14 +443,16 @@ pub(crate) fn shadow_topic(topic: &TopicName, id: ReplayId) -> Result<TopicName,
     Ok(format!("{topic}.replay-{id}").parse()?)
 }
 
-/// Commits a change to a replay, and evicts the oldest replays.
+/// Commits a change to a replay, with the tombstones in `records`, and evicts the oldest replays that are
+/// not spread.
 pub(crate) async fn commit_replay(
     db: &Database,
     id: ReplayId,
     record: ReplayRecord,
+    mut records: Vec<ReplaysRecord>,
 ) -> Result<(), Error> {
-    let others = REPLAYS_KEPT - usize::from(record.state.has_ended());
-    let mut records = db.views.replays().forget(others);
+    let others = REPLAYS_KEPT - usize::from(record.state.has_ended() && record.shards.is_empty());
+    records.extend(db.views.replays().forget(others));
     records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
     let records: Vec<Record> = records.iter().map(ReplaysRecord::encode).collect();
     let append = Append::new(PartitionId::REPLAYS, RecordBatch::from_records(&records)?);
@@ -466,5 +471,5 @@ pub(crate) async fn end_replay(
     let record = db.views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
     let Some(record) = record.filter(|record| !record.state.has_ended()) else { return Ok(()) };
     let ended_ts = Some(db.clock.now());
-    commit_replay(db, id, ReplayRecord { state, reason, ended_ts, ..record }).await
+    commit_replay(db, id, ReplayRecord { state, reason, ended_ts, ..record }, Vec::new()).await
 }

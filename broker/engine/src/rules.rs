@@ -9,6 +9,7 @@
 mod copies;
 pub(crate) mod routers;
 pub(crate) mod table;
+mod unapplied;
 pub(crate) mod wait;
 
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch};
 use logmill_state::commit::fingerprints;
 use logmill_state::database::Database;
+use logmill_state::database::peers::Definitions;
 use logmill_state::{Append, Rejection};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::OwnedSemaphorePermit;
@@ -26,6 +28,7 @@ use crate::limits::INLINE_RECORDS_MAX;
 use crate::modules::pool::Pool;
 use copies::Copier;
 use table::RoutingTable;
+use unapplied::Unapplied;
 
 /// The rules of the topics of a shard.
 pub(crate) struct Rules {
@@ -35,6 +38,8 @@ pub(crate) struct Rules {
     table: RwLock<Arc<RoutingTable>>,
     /// Held while a table is built, so that each is built once.
     building: Mutex<()>,
+    /// The spread topics that accept no records in this shard.
+    unapplied: RwLock<Unapplied>,
 }
 
 /// What happens to a record that a binding fails on, or that an unrouted policy rejects. A dead letter is
@@ -50,7 +55,13 @@ pub(crate) enum OnFailure {
 impl Rules {
     pub(crate) fn new(db: &Arc<Database>, pool: Pool) -> Arc<Self> {
         let table = RwLock::new(Arc::new(RoutingTable::build(db, None)));
-        Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default() })
+        Arc::new(Self {
+            db: Arc::clone(db),
+            pool,
+            table,
+            building: Mutex::default(),
+            unapplied: RwLock::default(),
+        })
     }
 
     /// The table of the durable catalog. The first call after a change of the catalog builds and swaps it,
@@ -71,6 +82,42 @@ impl Rules {
         built
     }
 
+    /// Whether a topic is a replica for which the first shard may have bindings or routers that this one lacks.
+    pub(crate) fn is_outdated(
+        &self,
+        catalog: &logmill_state::views::catalog::Catalog,
+        topic: &logmill_model::TopicName,
+    ) -> bool {
+        self.db.directory.needs_claims()
+            && !self.db.peers.is_current()
+            && catalog.topic(topic).is_some_and(|topic| topic.is_replica())
+    }
+
+    /// Blocks exactly the topics whose bindings or routers in this shard differ from their definitions.
+    pub(crate) fn block_unapplied(&self, wanted: &Definitions) {
+        let topics = unapplied::find(&self.db.views.catalog(), wanted);
+        *self.unapplied.write() = topics;
+    }
+
+    /// Checks that this shard has all bindings and routers that the records of a topic may pass.
+    fn check_applied(
+        &self,
+        table: &RoutingTable,
+        topic: &logmill_model::TopicName,
+    ) -> Result<(), Error> {
+        let unapplied = self.unapplied.read();
+        if unapplied.is_empty() {
+            return Ok(());
+        }
+        match table.reachable(topic).iter().find_map(|topic| unapplied.get(topic)) {
+            Some(name) => Err(Error::RouterNotReady {
+                deployment: name.clone(),
+                state: format!("not applied in shard {} yet", self.db.shard()),
+            }),
+            None => Ok(()),
+        }
+    }
+
     /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
     /// Returns the permit that limits how many batches of copies are in memory, if there are bindings.
     ///
@@ -86,6 +133,10 @@ impl Rules {
         for append in &*appends {
             if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
                 table.catalog.require_ordinary(topic)?;
+                if self.is_outdated(&table.catalog, topic) {
+                    return Err(Error::ShardTimeout(logmill_model::ShardId::FIRST));
+                }
+                self.check_applied(table, topic)?;
             }
         }
         add_keys(table, appends).await?;

@@ -1,6 +1,7 @@
 //! Resolves the settings of a deploy request: the request overrides the previous version, which overrides the
 //! defaults. Checks that the result fits the module and its world.
 
+pub(crate) mod placement;
 pub(crate) mod previous;
 pub(crate) mod stream;
 

@@ -193,6 +193,11 @@ impl Supervisor {
         }
     }
 
+    /// Whether a deployment is a replica that the first shard may have changed, so that it must not run.
+    pub(crate) fn is_outdated(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+        catalog.is_replica(name) && !self.db.peers.is_current()
+    }
+
     async fn load_and_launch(&self, name: &DeploymentName) {
         let deployment = self.get_or_insert(name);
         deployment.stop_lanes().await;
@@ -204,6 +209,10 @@ impl Supervisor {
                 .set_module_status(ModuleStatus::Failed("its settings are missing".to_owned()));
             return;
         };
+        let is_held = deployment.is_held.load(std::sync::atomic::Ordering::Relaxed);
+        if is_held || self.is_outdated(&catalog, name) {
+            return deployment.set_module_status(ModuleStatus::Compiling);
+        }
         // Also if no lane starts: replays and rebuilds of a paused deployment use its claims.
         if let Some(consumer) = version.settings.consumer() {
             deployment.deployment_store(record.id).set_window(consumer.idempotency_window_ms);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use logmill_model::internal::ScramVerifiers;
 use logmill_model::{
     CommitClass, Owner, PartitionId, Quotas, RecordBatch, Right, Rights, Secret, TokenDescription,
     TokenName,
@@ -33,6 +34,8 @@ pub struct NewToken {
     pub name: TokenName,
     /// The SHA-256 of its secret; without one, these are the rights of clients without a token.
     pub hash: Option<[u8; 32]>,
+    /// The SCRAM verifiers of its secret.
+    pub scram: Option<Box<ScramVerifiers>>,
     /// The token's rights.
     pub rights: Rights,
     /// When it expires, in milliseconds from now, if ever.
@@ -75,7 +78,7 @@ impl Tokens {
     /// access key; [`Error::Quarantined`]; [`Error::Secret`] if its access key cannot be
     /// stored; [`Error::ConfirmationRequired`].
     pub async fn create(&self, new: NewToken) -> Result<TokenDescription, Error> {
-        let NewToken { name, hash, rights, ttl_ms, access_key, replace, owner } = new;
+        let NewToken { name, hash, scram, rights, ttl_ms, access_key, replace, owner } = new;
         check_new(&name, access_key.is_some(), ttl_ms)?;
         let seal = |AccessKey { id, secret }: AccessKey| {
             let secret = self.secrets.seal(&purpose(&id), &secret)?;
@@ -84,7 +87,7 @@ impl Tokens {
         let access_key = access_key.map(seal).transpose()?;
         let created_ts = self.db.clock.now();
         let expires_ts = ttl_ms.map(|ms| created_ts.plus_ms(ms));
-        let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key, owner };
+        let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key, owner, scram };
         self.change_token(&name, |tokens| {
             let existing = tokens.by_name.get(&name);
             if !replace
@@ -270,6 +273,16 @@ impl Tokens {
         let has_key =
             |token: &TokenRecord| token.access_key.as_ref().is_some_and(|key| key.id == id);
         self.db.views.tokens().identify(has_key)
+    }
+
+    /// The hash and SCRAM verifiers of each token of this name, even if it has expired or was recently
+    /// revoked. Only [`grant`](Self::grant) decides whether a token is valid.
+    #[must_use]
+    pub fn scram_verifiers(&self, name: &str) -> Vec<([u8; 32], Box<ScramVerifiers>)> {
+        let Ok(name) = name.parse::<TokenName>() else { return Vec::new() };
+        let tokens = self.db.views.tokens();
+        let named = tokens.named(&name);
+        named.into_iter().filter_map(|token| token.hash.zip(token.scram.clone())).collect()
     }
 
     /// Whether a token is still accepted, with the same rights.

@@ -1,6 +1,7 @@
 //! Creates, alters, deletes and describes topics.
 
 pub(crate) mod partitions;
+mod placement;
 mod plan;
 pub(crate) mod produce;
 pub(crate) mod read;
@@ -9,11 +10,13 @@ pub(crate) mod subscribe;
 pub(crate) mod transfer;
 pub(crate) mod webhooks;
 
+use logmill_state::database::peers::PeerRequest;
+use logmill_state::response;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, OnExpired, Owner, PolicyChange, ShardId, TopicName, TopicPolicy,
-    limits,
+    CommitClass, DeploymentName, KafkaChange, KafkaSettings, OnExpired, Owner, PolicyChange,
+    ShardId, Timestamp, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
@@ -49,7 +52,7 @@ impl Topics {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        self.create_owned(name, partitions, policy, None).await
+        self.create_owned(name, partitions, policy, &KafkaChange::new(), None, &[]).await
     }
 
     async fn create_owned(
@@ -57,9 +60,12 @@ impl Topics {
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
+        kafka: &KafkaChange,
         owner: Option<Owner>,
+        shards: &[ShardId],
     ) -> Result<TopicDescription, Error> {
         check_settings(partitions, policy)?;
+        let kafka_settings = KafkaSettings::default().changed(kafka)?;
         self.db
             .change_catalog(|catalog| {
                 if catalog.topic(name).is_some() {
@@ -67,6 +73,8 @@ impl Topics {
                 }
                 let mut change = CatalogChange::default();
                 change.create_topic(catalog, name, partitions, policy, owner.clone());
+                change.configure_topic(&kafka_settings);
+                change.spread_topic(shards);
                 Ok((change, ()))
             })
             .await?;
@@ -84,10 +92,46 @@ impl Topics {
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
+        kafka: &KafkaChange,
         owner: Option<Owner>,
     ) -> Result<TopicDescription, Error> {
         self.require_shard(name, shard)?;
-        self.create_owned(name, partitions, policy, owner).await
+        self.create_owned(name, partitions, policy, kafka, owner, &[]).await
+    }
+
+    /// Creates a topic in the shards of the topic that it is `like`, or else in those that suit it.
+    ///
+    /// # Errors
+    /// As [`create`](Self::create). [`Error::OtherShard`] if it belongs in that shard alone: create it there with
+    /// [`create_in`](Self::create_in). [`Error::InvalidParameter`] if its settings do not suit the shards of `like`.
+    pub async fn create_placed(
+        &self,
+        like: Option<&TopicName>,
+        name: &TopicName,
+        partitions: u32,
+        policy: TopicPolicy,
+        kafka: &KafkaChange,
+        owner: Option<Owner>,
+    ) -> Result<TopicDescription, Error> {
+        check_settings(partitions, policy)?;
+        self.require_shard(name, None)?;
+        let catalog = self.db.views.catalog();
+        if catalog.topic(name).is_some() {
+            return Err(Error::TopicExists(name.clone()));
+        }
+        let shards = placement::choose(
+            &catalog,
+            self.db.directory.shard_count(),
+            like,
+            partitions,
+            &policy,
+        )?;
+        placement::check_partitions(name, &shards, partitions)?;
+        placement::check_policy(name, &shards, &policy)?;
+        if let [shard] = shards[..] {
+            self.require_shard(name, Some(shard))?;
+        }
+        self.create_owned(name, partitions, policy, kafka, owner, &shards).await
     }
 
     /// Durably changes the policy of a topic. Settings absent from `requested` are kept.
@@ -101,17 +145,33 @@ impl Topics {
         requested: &PolicyChange,
         owner: Option<&Owner>,
     ) -> Result<TopicDescription, Error> {
+        self.configure(name, requested, &KafkaChange::new(), owner).await
+    }
+
+    /// Like [`alter`](Self::alter), and changes the topic's Kafka settings in the same commit.
+    ///
+    /// # Errors
+    /// As [`alter`](Self::alter).
+    pub async fn configure(
+        &self,
+        name: &TopicName,
+        requested: &PolicyChange,
+        kafka: &KafkaChange,
+        owner: Option<&Owner>,
+    ) -> Result<TopicDescription, Error> {
         self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
                 check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
                 catalog.require_ordinary(name)?;
                 let policy = topic.policy.changed(requested)?;
+                placement::check_policy(name, topic.shards(), &policy)?;
                 // Allowed on a full disk, since a shorter retention frees space.
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
-                if policy != topic.policy {
-                    let topic = TopicRecord { policy, ..(**topic).clone() };
+                let kafka_settings = topic.kafka_settings.changed(kafka)?;
+                if policy != topic.policy || kafka_settings != topic.kafka_settings {
+                    let topic = TopicRecord { policy, kafka_settings, ..(**topic).clone() };
                     change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
                 }
                 Ok((change, ()))
@@ -155,10 +215,31 @@ impl Topics {
         let topic = db.topic(name)?;
         db.views.catalog().require_ordinary(name)?;
         let policy = topic.policy.changed(change)?;
-        if confirmed {
+        placement::check_policy(name, topic.shards(), &policy)?;
+        if confirmed || policy == topic.policy {
             return Ok(());
         }
-        let has_records = topic.partition_ids().any(|id| !db.log.ends(id).is_empty());
+        let mut losses = Vec::from_iter(self.policy_loss(name, policy).await?);
+        for shard in topic.shards().iter().filter(|shard| **shard != db.shard()) {
+            let request = PeerRequest::PolicyLosses(name.clone(), policy);
+            let more = db.peers.call(*shard, request, response!(Losses(losses))).await?;
+            losses.extend(more.into_iter().map(|loss| format!("{loss} in shard {shard}")));
+        }
+        if losses.is_empty() {
+            return Ok(());
+        }
+        Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
+    }
+
+    /// Describes what this shard's partitions of a topic would lose with a policy.
+    pub(crate) async fn policy_loss(
+        &self,
+        name: &TopicName,
+        policy: TopicPolicy,
+    ) -> Result<Option<String>, Error> {
+        let db = &self.db;
+        let topic = db.topic(name)?;
+        let has_records = topic.local_partitions().any(|id| !db.log.ends(id).is_empty());
         let consequence = match retention::removed_by(db, &topic, &policy).await {
             0 if policy.compact && !topic.policy.compact && has_records => {
                 plan::compaction_loss(name)
@@ -167,10 +248,18 @@ impl Topics {
                 plan::dedupe_loss(name)
             }
             0 if self.drops_backlog(&topic, &policy).await => plan::ttl_loss(name),
-            0 => return Ok(()),
+            0 => return Ok(None),
             records => format!("delete the oldest records of topic {name} ({records})"),
         };
-        Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+        Ok(Some(consequence))
+    }
+
+    /// Rejects deleting or moving a topic that another shard depends on.
+    async fn require_no_remote_users(&self, name: &TopicName) -> Result<(), Error> {
+        match self.db.is_used_remotely(name).await? {
+            true => Err(Error::TopicInUseRemotely(name.clone())),
+            false => Ok(()),
+        }
     }
 
     /// Whether a deployment would drop an unprocessed record as expired only under the new policy.
@@ -201,16 +290,36 @@ impl Topics {
     /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] while a deployment reads from or writes to it;
     /// [`Error::InvalidParameter`] if it does not have the given `owner`.
     pub async fn delete(&self, name: &TopicName, owner: Option<&Owner>) -> Result<(), Error> {
+        self.delete_created_at(name, owner, None).await
+    }
+
+    /// Like [`delete`](Self::delete), but a topic with a creation time other than `created_ts` counts as unknown.
+    ///
+    /// # Errors
+    /// As [`delete`](Self::delete).
+    pub async fn delete_created_at(
+        &self,
+        name: &TopicName,
+        owner: Option<&Owner>,
+        created_ts: Option<Timestamp>,
+    ) -> Result<(), Error> {
+        // A replica redirects to the first shard, which asks the others.
+        if self.db.topic(name).is_ok_and(|topic| !topic.is_replica()) {
+            self.require_no_remote_users(name).await?;
+        }
         self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+                if created_ts.is_some_and(|expected| expected != topic.created_ts) {
+                    return Err(Error::UnknownTopic(name.clone()));
+                }
                 require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
                 catalog.require_ordinary(name)?;
                 if let Some(user) = catalog.users_of(name).first() {
                     let deployment = DeploymentName::clone(user);
                     return Err(Error::TopicInUse { topic: name.clone(), deployment });
                 }
-                let segments = self.db.starts_of(topic.partition_ids());
+                let segments = self.db.starts_of(topic.stored_partitions());
                 let catalog = vec![CatalogRecord::Topic(name.clone(), None)];
                 let class = CommitClass::Housekeeping;
                 Ok((CatalogChange { catalog, segments, class, ..CatalogChange::default() }, ()))
@@ -247,14 +356,15 @@ impl Topics {
         Ok(self.db.describe(name, &topic))
     }
 
-    /// One topic. If it is missing and the broker creates topics on demand, creates it with one partition.
+    /// One topic. If it is missing and the broker creates topics on demand, creates it.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub async fn open(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         match self.describe(name) {
             Err(Error::UnknownTopic(_)) if self.topics_on_demand => {
-                match self.create(name, 1, TopicPolicy::default()).await {
+                let partitions = self.db.directory.default_partitions();
+                match self.create(name, partitions, TopicPolicy::default()).await {
                     Err(Error::TopicExists(_)) => self.describe(name),
                     created => created,
                 }

@@ -8,6 +8,7 @@
 //! envelope does not.
 
 mod copies;
+mod forwarded;
 mod links;
 pub(crate) mod timeline;
 
@@ -18,15 +19,17 @@ use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Csn, DeadLetter, DeploymentId, DeploymentName, Envelope, HttpOutput, LaneId, Offset,
-    PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicName,
+    PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicName, TransactionRole,
 };
 use logmill_state::database::Database;
+use logmill_state::database::peers::Source;
 use logmill_state::internal::{
     AttemptOutcome, DecisionsRecord, RecordPosition, RecordedAttempt, StoredOutput,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
-    DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource,
+    DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedForwarding,
+    TracedOutput, TracedSource,
 };
 
 use crate::Error;
@@ -35,7 +38,7 @@ use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
 use crate::matching::{Expression, MatchInput};
 use crate::rules::Rules;
 use crate::supervisor::Supervisor;
-use links::LinkSearch;
+use forwarded::Lineage;
 
 /// Finds the lineage of records and the decisions of deployments.
 pub struct Traces {
@@ -45,6 +48,14 @@ pub struct Traces {
 }
 
 impl Traces {
+    pub(crate) fn new(supervisor: &Arc<Supervisor>) -> Self {
+        Self {
+            db: Arc::clone(&supervisor.db),
+            rules: Arc::clone(&supervisor.rules),
+            supervisor: Arc::clone(supervisor),
+        }
+    }
+
     /// All attempts to handle a record, its copies, and the consumers that it still waits for.
     ///
     /// Its sources end before the first whose topic `shows` rejects; skipping that one would join records
@@ -52,7 +63,7 @@ impl Traces {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::UnknownPartition`]; [`Error::OffsetOutOfRange`] if the record is
-    /// missing; [`Error::Corrupt`].
+    /// missing; [`Error::InvalidParameter`] if it is not committed, or is a marker; [`Error::Corrupt`].
     pub async fn trace(
         &self,
         topic: &TopicName,
@@ -68,6 +79,7 @@ impl Traces {
         if !(start..end).contains(&offset) {
             return Err(Error::OffsetOutOfRange { asked: offset, start, end });
         }
+        require_committed(db, source, offset).await?;
         let catalog = db.views.catalog();
         let mut waiting = Vec::new();
         // The expressions that have yet to see the record, each with its index in `waiting`.
@@ -93,19 +105,24 @@ impl Traces {
                 waiting[index].unselected = is_unselected(&expression, topic, &record)?;
             }
         }
-        let search = Search { db, quota, catalog: &catalog, source, offset };
+        let lineage = Lineage::new(self, quota);
+        let search = Search { db, quota, catalog: &catalog, source, offset, lineage: &lineage };
         let (mut attempts, mut is_whole) = search.run(&consumers).await?;
         is_whole &= self.add_dropped_copies(topic, source, offset, quota, &mut attempts).await?;
-        let mut copies = Vec::new();
-        let links = LinkSearch::new(self, &catalog, (source, offset), quota).await?;
-        if let Some(mut links) = links {
-            copies = links.copies().await?;
-            is_whole &= links.is_whole();
+        let copied = Box::pin(lineage.copies(source, offset)).await?;
+        is_whole &= !copied.is_cut;
+        let mut links = Box::pin(lineage.source(source, offset)).await?;
+        let is_copy = links.source.as_ref().is_some_and(|found| found.traced.copied);
+        let mut sources = Vec::new();
+        while let Some(found) = links.source.take().filter(|found| shows(found.topic.as_ref())) {
+            sources.push(found.traced.clone());
+            // A record at the limit of hops may still pass as many bindings.
+            if sources.len() > 2 * usize::from(HOPS_MAX) {
+                break;
+            }
+            links = Box::pin(lineage.source_before(found)).await?;
         }
-        let sources = self.sources(source, offset, quota).await?;
-        let is_copy = sources.first().is_some_and(|(_, source)| source.copied);
-        let shown = sources.into_iter().take_while(|(id, _)| shows(catalog.topic_name(*id)));
-        let sources = shown.map(|(_, source)| source).collect();
+        is_whole &= !links.is_cut;
         let is_dlq = catalog.deployments().any(|(name, _)| {
             catalog
                 .active_version(name)
@@ -117,66 +134,38 @@ impl Traces {
             stored.is_some_and(|(_, record)| record.control(DeadLetter::MARKER).is_some());
         let position = RecordPosition { partition: source, offset };
         let dead_letter = is_dead_letter.then(|| db.views.dead_letters().status(position));
-        Ok(Trace { sources, attempts, copies, waiting, dead_letter, is_whole })
+        Ok(Trace { sources, attempts, copies: copied.copies, waiting, dead_letter, is_whole })
     }
 
-    /// The records that a record was derived or copied from, nearest first, as far as they can be
-    /// established.
-    async fn sources(
-        &self,
-        mut partition: PartitionId,
-        mut offset: Offset,
-        quota: &ScanQuota,
-    ) -> Result<Vec<(TopicId, TracedSource)>, Error> {
-        let mut sources = Vec::new();
-        // A record at the limit of hops may still pass as many bindings.
-        while sources.len() <= 2 * usize::from(HOPS_MAX)
-            && let Some((source_partition, source)) = self.origin(partition, offset, quota).await?
-        {
-            (partition, offset) = (source_partition, source.offset);
-            sources.push((partition.topic, source));
-        }
-        Ok(sources)
-    }
-
-    /// The record that a consumer or a binding made this one from.
-    async fn origin(
-        &self,
-        partition: PartitionId,
-        offset: Offset,
-        quota: &ScanQuota,
-    ) -> Result<Option<(PartitionId, TracedSource)>, Error> {
-        if let Some(found) = self.source(partition, offset, quota).await? {
-            return Ok(Some(found));
-        }
-        let catalog = self.db.views.catalog();
-        let links = LinkSearch::new(self, &catalog, (partition, offset), quota).await?;
-        let Some(mut links) = links else { return Ok(None) };
-        links.source().await
-    }
-
-    /// The record that a consumer made this one from.
+    /// The record that a consumer in this shard made this one from.
     async fn source(
         &self,
         partition: PartitionId,
         offset: Offset,
         quota: &ScanQuota,
-    ) -> Result<Option<(PartitionId, TracedSource)>, Error> {
+    ) -> Result<Option<Source>, Error> {
         let db = &self.db;
-        let stored = match db.read(partition, offset, 1).await {
-            Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
-            batches => batches?.into_iter().next(),
-        };
-        let Some(envelope) =
-            stored.map(|stored| stored.envelope).filter(|envelope| envelope.hops > 0)
-        else {
-            return Ok(None);
-        };
+        let envelope = envelope_at(db, partition, offset).await?;
+        let Some(envelope) = envelope.filter(|envelope| envelope.hops > 0) else { return Ok(None) };
         let csn = envelope.csn;
         let ts = envelope.append_ts;
         let Some(first) = find_in_commit(db, partition, csn, ts, 0).await? else {
             return Ok(None);
         };
+        let found = self.decisions_in_commit(partition, (csn, ts), quota).await?;
+        let Some((name, decisions)) = found else { return Ok(None) };
+        let input = decisions.source_of(partition, first.distance_to(offset));
+        Ok(input.map(|input| source_at(db, &db.views.catalog(), input, (name, decisions.version))))
+    }
+
+    /// The decisions of a commit with their consumer, if they have outputs for a partition or queue.
+    async fn decisions_in_commit(
+        &self,
+        partition: PartitionId,
+        (csn, ts): (Csn, Timestamp),
+        quota: &ScanQuota,
+    ) -> Result<Option<(DeploymentName, DecisionsRecord)>, Error> {
+        let db = &self.db;
         let catalog = db.views.catalog();
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             let Some(decisions) = PartitionId::decisions_of(record.id) else { continue };
@@ -186,21 +175,8 @@ impl Traces {
             let stored = batches.iter().find_map(|stored| stored.batch.plain());
             for record in stored.iter().flatten() {
                 let decisions = DecisionsRecord::decode(record.value)?;
-                let found = decisions.source_of(partition, first.distance_to(offset));
-                if let Some(RecordPosition { partition: source, offset }) = found {
-                    let version = decisions.version;
-                    let topic = catalog.display_topic(source.topic);
-                    let deployment = name.clone();
-                    let partition = source.index;
-                    let traced = TracedSource {
-                        deployment,
-                        version,
-                        copied: false,
-                        topic,
-                        partition,
-                        offset,
-                    };
-                    return Ok(Some((source, traced)));
+                if decisions.outputs_to(partition) > 0 {
+                    return Ok(Some((name.clone(), decisions)));
                 }
             }
         }
@@ -220,7 +196,9 @@ impl Traces {
         let catalog = self.db.views.catalog();
         let deployment = catalog.existing(name)?;
         let partition = PartitionId::decisions_of(deployment.id);
-        let Some(partition) = partition.filter(|_| deployment.world.has_lanes()) else {
+        let is_selected = query.shard.is_none_or(|shard| shard == self.db.shard());
+        let Some(partition) = partition.filter(|_| is_selected && deployment.world.has_lanes())
+        else {
             return Ok(DecisionsPage::default());
         };
         let next = match query.next {
@@ -243,7 +221,7 @@ impl Traces {
                 page.decisions.extend(decisions.attempts().filter(is_selected).map(|found| {
                     TracedDecision {
                         topic: catalog.display_topic(found.position.partition.topic),
-                        partition: found.position.partition.index,
+                        partition: found.position.partition.number(),
                         offset: found.position.offset,
                         version: decisions.version,
                         attempt: found.attempt,
@@ -266,6 +244,7 @@ struct Search<'a> {
     catalog: &'a Catalog,
     source: PartitionId,
     offset: Offset,
+    lineage: &'a Lineage<'a>,
 }
 
 impl Search<'_> {
@@ -278,12 +257,14 @@ impl Search<'_> {
         else {
             return Ok((Vec::new(), true));
         };
-        let mut attempts = Vec::new();
+        let mut attempts = Vec::<TracedAttempt>::new();
         let mut is_whole = true;
         for (name, id) in consumers {
             let Some(decisions) = PartitionId::decisions_of(*id) else { continue };
             is_whole &= self.scan(decisions, appended, name, &mut attempts).await?;
         }
+        let mut outputs = attempts.iter().flat_map(|attempt| &attempt.outputs);
+        is_whole &= outputs.all(|output| output.forwarding != Some(TracedForwarding::Unknown));
         Ok((attempts, is_whole))
     }
 
@@ -342,7 +323,26 @@ impl Search<'_> {
             let http = partition.topic == TopicId::REQUESTS;
             let place = decisions.stored(partition, position);
             let duplicate = matches!(place, StoredOutput::DuplicateOf(..));
+            let mut forwarding = None;
             let (partition, offset) = match place {
+                StoredOutput::DuplicateOf(queue, _)
+                    if self.catalog.forwarded_to(queue).is_some() =>
+                {
+                    forwarding = Some(TracedForwarding::Unknown);
+                    (queue, None)
+                }
+                StoredOutput::At(position) if self.catalog.forwarded_to(partition).is_some() => {
+                    let locating = self.lineage.locate(
+                        self.catalog,
+                        partition,
+                        (csn, ts),
+                        decisions,
+                        position,
+                    );
+                    let found = Box::pin(locating).await?;
+                    forwarding = found.err();
+                    (partition, found.ok())
+                }
                 StoredOutput::DuplicateOf(partition, offset) => (partition, Some(offset)),
                 StoredOutput::At(position) if http || topic.is_some() => {
                     (partition, find_in_commit(self.db, partition, csn, ts, position).await?)
@@ -366,6 +366,7 @@ impl Search<'_> {
                 topic,
                 partition: partition.index,
                 offset,
+                forwarding,
             });
         }
         let verdict = found.decision.into();
@@ -373,6 +374,30 @@ impl Search<'_> {
         let attempt = found.attempt;
         let redriven = found.is_redriven;
         Ok(TracedAttempt { deployment, version, attempt, redriven, verdict, reason, ts, outputs })
+    }
+}
+
+/// Describes the record that a version of a deployment has read. The partition of a record in another shard
+/// is its forwarding queue or its table copy.
+fn source_at(
+    db: &Database,
+    catalog: &Catalog,
+    RecordPosition { partition, offset }: RecordPosition,
+    (deployment, version): (DeploymentName, u32),
+) -> Source {
+    let remote = catalog.forwarded_to(PartitionId::new(partition.topic, partition.number()));
+    Source {
+        traced: TracedSource {
+            deployment,
+            version,
+            copied: false,
+            topic: catalog.display_topic(partition.topic),
+            partition: partition.number(),
+            offset,
+        },
+        topic: catalog.topic_name(partition.topic).cloned(),
+        shard: remote.unwrap_or_else(|| db.shard()),
+        partition: remote.is_none().then_some(partition),
     }
 }
 
@@ -389,6 +414,39 @@ fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result
 /// allows a full read.
 fn search_bytes_max(quota: &ScanQuota) -> usize {
     quota.bytes_max.clamp(TRACE_READ_BYTES, TRACE_BYTES_MAX)
+}
+
+/// Rejects an offset at which a transaction leaves readers no record.
+async fn require_committed(
+    db: &Database,
+    partition: PartitionId,
+    offset: Offset,
+) -> Result<(), Error> {
+    let is_stable = offset < db.views.stable_end(partition);
+    let envelope = envelope_at(db, partition, offset).await?;
+    let what = match envelope.filter(|envelope| envelope.base_offset <= offset) {
+        _ if !is_stable => "is in or behind an open transaction; trace it once that has ended",
+        Some(envelope) if envelope.transaction.is_some_and(TransactionRole::is_marker) => {
+            "marks the end of a transaction, and has no record"
+        }
+        Some(envelope) if db.views.transactions().index.is_aborted(partition, &envelope) => {
+            "is part of an aborted transaction, so no deployment gets its record"
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::InvalidParameter(format!("offset {offset} {what}")))
+}
+
+/// The envelope of the batch at an offset, or else of the next one; None if there is none.
+async fn envelope_at(
+    db: &Database,
+    partition: PartitionId,
+    offset: Offset,
+) -> Result<Option<Envelope>, Error> {
+    match db.read(partition, offset, 1).await {
+        Err(Error::OffsetOutOfRange { .. }) => Ok(None),
+        batches => Ok(batches?.into_iter().next().map(|stored| stored.envelope)),
+    }
 }
 
 /// Reads a record and charges it to the quota; None if it was removed.

@@ -161,7 +161,10 @@ async fn the_space_of_a_deleted_topic_is_reclaimed() {
     produce(&engine, &topic(), 0..400).await;
     produce(&engine, &other, 20..60).await;
     let bytes = bytes_on(&storage);
-    engine.topics().delete(&topic(), None).await.unwrap();
+    let created_ts = engine.topics().describe(&topic()).unwrap().created_ts;
+    let earlier = logmill_model::Timestamp(created_ts.0 - 1);
+    engine.topics().delete_created_at(&topic(), None, Some(earlier)).await.unwrap_err();
+    engine.topics().delete_created_at(&topic(), None, Some(created_ts)).await.unwrap();
     wait(&engine, |stats| stats.reclaimed_bytes > 150_000).await;
     shrinks_below(&storage, bytes - 150_000).await;
     engine.shutdown().await.unwrap();

@@ -197,7 +197,12 @@ async fn a_topic_is_compared_with_its_specification() {
         owner: Some(owner("prod")),
     };
     assert_eq!(bench.plan_topic(&desired()).await.unwrap(), Plan::default());
-    bench.engine.topics().create_in(None, &topic(), 2, policy, Some(owner("prod"))).await.unwrap();
+    bench
+        .engine
+        .topics()
+        .create_in(None, &topic(), 2, policy, &Default::default(), Some(owner("prod")))
+        .await
+        .unwrap();
     let plan = bench.plan_topic(&desired()).await.unwrap();
     assert!(changed(&plan) == ["webhook_secret"] && plan.confirmation.is_none(), "{plan:?}");
     bench.engine.topics().set_webhook(&topic(), secret("first"), false, None).await.unwrap();
@@ -241,6 +246,7 @@ async fn a_token_is_compared_by_its_grants_and_changed_in_place() {
     let new = NewToken {
         name: "app".parse().unwrap(),
         hash: Some([1; 32]),
+        scram: None,
         rights,
         ttl_ms: None,
         access_key: Some(AccessKey { id: "id".to_owned(), secret: Secret::new("key") }),

@@ -20,6 +20,7 @@ mod key_runs;
 mod late;
 mod recreated;
 mod sweep;
+mod transactions;
 
 const LEASE_MS: u64 = 30_000;
 

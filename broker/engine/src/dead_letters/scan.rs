@@ -80,7 +80,8 @@ impl DeadLetters {
 
     /// The number of open dead letters in a topic.
     pub(crate) fn count_open_in(&self, catalog: &Catalog, topic: &TopicName) -> u64 {
-        let partitions = catalog.topic(topic).into_iter().flat_map(|topic| topic.partition_ids());
+        let partitions =
+            catalog.topic(topic).into_iter().flat_map(|topic| topic.local_partitions());
         let open = partitions.map(|id| {
             let start = self.db.log.start_offset(id);
             let end = self.db.log.end_offset(id);

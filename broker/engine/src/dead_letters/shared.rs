@@ -100,7 +100,8 @@ impl DeadLetters {
         let topics = catalog.deployments().filter_map(|(name, _)| dlq(name));
         let topics: BTreeSet<_> = topics.filter(|topic| !seen.insert(*topic)).collect();
         let topics = topics.into_iter().filter_map(|topic| catalog.topic(topic));
-        let ids: BTreeSet<PartitionId> = topics.flat_map(|topic| topic.partition_ids()).collect();
+        let ids: BTreeSet<PartitionId> =
+            topics.flat_map(|topic| topic.local_partitions()).collect();
         let mut shared = self.shared.lock();
         shared.partitions.retain(|id, _| ids.contains(id));
         for id in &ids {
@@ -125,7 +126,7 @@ impl DeadLetters {
     ) -> u64 {
         let shared = self.shared.lock();
         let mut open = 0;
-        for id in catalog.topic(topic).into_iter().flat_map(|topic| topic.partition_ids()) {
+        for id in catalog.topic(topic).into_iter().flat_map(|topic| topic.local_partitions()) {
             let start = self.db.log.start_offset(id);
             let index = shared.partitions.get(&id);
             let own = index.and_then(|index| index.ranges.get(name.as_str()));

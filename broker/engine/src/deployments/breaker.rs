@@ -1,6 +1,7 @@
 //! Pauses deployments whose module fails on every record.
 
 use logmill_model::{DeploymentName, DesiredState};
+use logmill_state::database::peers::PeerRequest;
 use tokio::sync::mpsc;
 
 use crate::Error;
@@ -25,9 +26,26 @@ impl Deployments {
     async fn pause_requested(&self, request: &PauseRequest) -> Result<(), Error> {
         // This always parses: the name was checked when it was deployed.
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
-        let this = self.clone();
-        let version = request.version;
         let reason = request.reason.clone();
+        if self.db.views.catalog().is_replica(&name) {
+            let request = PeerRequest::Pause(name, request.version, reason);
+            return self
+                .db
+                .peers
+                .call(logmill_model::ShardId::FIRST, request, logmill_state::response!(Done))
+                .await;
+        }
+        self.pause_version(name, request.version, reason).await
+    }
+
+    /// Pauses a deployment that this shard defines, if this version is still running.
+    pub(crate) async fn pause_version(
+        &self,
+        name: DeploymentName,
+        version: u32,
+        reason: String,
+    ) -> Result<(), Error> {
+        let this = self.clone();
         self.run_change(name.clone(), async move { this.apply_pause(&name, version, reason).await })
             .await
     }

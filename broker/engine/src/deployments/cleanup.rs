@@ -94,9 +94,12 @@ impl Deployments {
         let selection = settings.selection();
         if !selection.selects_all() && selection != active.settings.selection() {
             losses.push(format!(
-                "replace the selection of {name}, and drop the waiting records that the new one does not match, as they become due"
-            ));
+                "replace the selection of {name}, and drop the waiting records that the new one does not match, as they become due" ));
         }
+        let is_new = |loss: &String| !losses.iter().any(|own| loss.starts_with(own.as_str()));
+        let mut more = self.replica_losses(name, Some(settings), max_state_bytes).await?;
+        more.retain(is_new);
+        losses.extend(more);
         Ok(losses)
     }
 

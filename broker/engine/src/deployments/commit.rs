@@ -1,5 +1,7 @@
 //! Commits a deploy: a version with the topics and lanes that it needs.
 
+use crate::settings::placement;
+use logmill_model::DeploymentName;
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
@@ -44,8 +46,7 @@ impl Deployments {
         };
         for name in &plan.settings.on {
             let Ok(topic) = self.db.topic(name) else { continue };
-            for index in 0..topic.partitions {
-                let partition = PartitionId::new(topic.id, index);
+            for partition in topic.local_partitions() {
                 starts.insert(partition, self.db.position(partition, from).await?);
             }
         }
@@ -60,8 +61,8 @@ impl Deployments {
         catalog: &CatalogCopy,
     ) -> Result<(CatalogChange, Deployed), Error> {
         let mut change = CatalogChange::default();
-        let created = self.create_missing(&plan.settings, catalog, &mut change)?;
         let name = &request.name;
+        let created = self.create_missing(name, &plan.settings, catalog, &mut change)?;
         check_filter_users(catalog, name, &plan.settings.on)?;
         routers::check_deploy(catalog, name, &plan.settings, |topic| {
             self.replays.writes_to(topic)
@@ -144,7 +145,12 @@ impl Deployments {
 
     /// Creates the lane that sends a module's HTTP requests. The lane outlives the grants, since it
     /// may have pending requests.
-    fn plan_requests(&self, id: DeploymentId, grants: &HttpGrants, change: &mut CatalogChange) {
+    pub(super) fn plan_requests(
+        &self,
+        id: DeploymentId,
+        grants: &HttpGrants,
+        change: &mut CatalogChange,
+    ) {
         let is_needed = !grants.is_empty() && self.db.views.requests_lane(id).is_none();
         if let Some(source) = PartitionId::requests_of(id).filter(|_| is_needed) {
             let first = self.db.log.start_offset(source);
@@ -157,23 +163,26 @@ impl Deployments {
     /// An output topic gets as many partitions as the largest source. A dead-letter topic gets one:
     /// its records are then in the order in which they failed, a redrive keeps the order of records
     /// without a key, and an offset alone identifies a dead letter. A stream module's sources get one
-    /// per lane, and so does its timers topic, which is always created.
+    /// per lane, and so does its timers topic, which is always created. The topics of a spread deployment
+    /// get its shards, except its tables, and its dead-letter topic gets one partition in each.
     pub(super) fn create_missing(
         &self,
+        name: &DeploymentName,
         spec: &DeploymentSpec,
         catalog: &CatalogCopy,
         change: &mut CatalogChange,
     ) -> Result<Vec<TopicName>, Error> {
         let sources = spec.on.iter().filter_map(|source| catalog.topic(source));
-        let lanes = spec.stream().map_or(1, |stream| stream.lanes);
+        self.check_placement(catalog, name, spec)?;
+        let shards = placement::spread_over(catalog, name, spec);
+        let shard_count = u32::try_from(shards.len().max(1)).unwrap_or(1);
+        let lanes = spec.stream().map_or(shard_count, |stream| stream.lanes);
         let output_partitions = sources.map(|source| source.partitions).max().unwrap_or(lanes);
         let mut created = Vec::new();
         for topic in spec.topics().collect::<BTreeSet<_>>() {
-            match catalog.topic(topic) {
+            match catalog.reachable_topic(topic) {
                 Some(record) if record.moving.is_some() => {
-                    return Err(Error::DeploymentRejected(format!(
-                        "topic {topic} is moving to another shard; try again after the move"
-                    )));
+                    return Err(super::remote::moving(topic));
                 }
                 Some(_) => {}
                 None if !self.create_topics && spec.timers() != Some(topic) => {
@@ -184,10 +193,15 @@ impl Deployments {
                         output_partitions
                     } else if spec.inputs().any(|input| input == topic) {
                         lanes
+                    } else if spec.dlq() == Some(topic) {
+                        shard_count
                     } else {
                         1
                     };
                     change.create_topic(catalog, topic, partitions, TopicPolicy::default(), None);
+                    if partitions.is_multiple_of(shard_count) {
+                        change.spread_topic(shards);
+                    }
                     created.push(topic.clone());
                 }
             }

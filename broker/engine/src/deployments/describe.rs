@@ -115,9 +115,14 @@ impl Deployments {
                 _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
                 _ => None,
             });
-            let lost_table = (lane.source.index as usize)
-                .checked_rem(stream_lanes.len())
-                .and_then(|index| stream_lanes[index].lost_table.as_ref())
+            let lost_table = version
+                .settings
+                .stream()
+                .and_then(|stream| {
+                    let number = stream.lane_of(lane.source.index);
+                    let at = stream_lanes.binary_search_by_key(&number, |lane| lane.lane).ok()?;
+                    stream_lanes[at].lost_table.as_ref()
+                })
                 .filter(|_| lost.is_none() && !status.is_corrupt);
             let waiting = lost_table.map(|table| lost_table_reason(name, table)).or(waiting);
             let open = status.limit.as_ref().map_or(0, |limit| limit.records);
@@ -181,7 +186,13 @@ impl Deployments {
             (DesiredState::Paused { reason }, _) => {
                 (DeploymentStatus::Paused, Some(reason.clone()))
             }
-            (DesiredState::Running, ModuleStatus::Compiling) => (DeploymentStatus::Compiling, None),
+            (DesiredState::Running, ModuleStatus::Compiling) => {
+                let waits = running
+                    .is_some_and(|running| self.supervisor.is_outdated(catalog, &running.name));
+                let reason =
+                    || format!("shard {} waits for its definition from shard 0", self.db.shard());
+                (DeploymentStatus::Compiling, waits.then(reason))
+            }
             (DesiredState::Running, _) => {
                 let is_replayed_to = |topic: &TopicName| self.replays.writes_to(topic);
                 (DeploymentStatus::Running, describe_bypass(catalog, settings, is_replayed_to))
@@ -223,6 +234,22 @@ impl Deployments {
         let unknown = || self.db.quarantine.no_deployment(name);
         let log = std::sync::Arc::clone(&self.supervisor.get(name).ok_or_else(unknown)?.log);
         Ok(if wait { log.next(after, max).await } else { log.read(after, max) })
+    }
+
+    /// Reads this shard's log of a spread deployment, and numbers its future lines from `floor` at least.
+    /// Also returns a sequence that no later line is below.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`].
+    pub fn module_log_part(
+        &self,
+        name: &DeploymentName,
+        after: Option<u64>,
+        max: usize,
+        floor: u64,
+    ) -> Result<(Vec<ModuleLogLine>, u64), Error> {
+        let unknown = || self.db.quarantine.no_deployment(name);
+        Ok(self.supervisor.get(name).ok_or_else(unknown)?.log.read_part(after, max, floor))
     }
 
     /// The topics that a deployment reads and writes, including its dead-letter topic, but not its tables.

@@ -25,6 +25,18 @@ pub struct Lag {
     pub timers_ms: Option<u64>,
 }
 
+impl Lag {
+    /// Adds the lanes that another shard has of the same deployment.
+    pub fn merge(&mut self, part: &Self) {
+        self.runs &= part.runs;
+        self.records += part.records;
+        self.parked += part.parked;
+        self.age_ms = self.age_ms.zip(part.age_ms).map(|(own, other)| own.max(other));
+        self.watermark_ms = self.watermark_ms.max(part.watermark_ms);
+        self.timers_ms = self.timers_ms.max(part.timers_ms);
+    }
+}
+
 impl Deployments {
     /// The lag of each consumer. May read from disk for each lane.
     pub async fn lags(&self) -> Vec<Lag> {

@@ -101,5 +101,5 @@ pub(super) fn describe_loss(
     (partition, lost): (PartitionId, LostOffsets),
 ) -> Option<SkippedLane> {
     let topic = catalog.topic_name(partition.topic)?.clone();
-    Some(SkippedLane { topic, partition: partition.index, lost })
+    Some(SkippedLane { topic, partition: partition.number(), lost })
 }

@@ -6,7 +6,6 @@ use logmill_model::{
     DeploymentName, DeploymentSpec, Idempotency, Offset, PartitionId, StartPosition, TopicName,
     Unrouted, World,
 };
-use logmill_state::internal::PlacedName;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{DeployRequest, Plan};
 
@@ -14,7 +13,7 @@ use crate::deployments::Deployments;
 use crate::deployments::cleanup::replacement;
 use crate::deployments::webhooks::{check_filter_users, secret_header_effects};
 use crate::rules::routers;
-use crate::settings::{ResolvedSettings, rejected, stream};
+use crate::settings::{ResolvedSettings, stream};
 use crate::{Error, Principal};
 
 impl Deployments {
@@ -67,7 +66,7 @@ impl Deployments {
             principal.check_quotas(&catalog, name, memory_bytes)?;
         }
         let settings = &resolved.settings;
-        let missing = self.missing_topics(name, settings, &catalog)?;
+        let missing = self.missing_topics(name, settings, &catalog).await?;
         if resolved.previous.is_none() {
             self.check_start(settings, &catalog)?;
         }
@@ -83,6 +82,7 @@ impl Deployments {
         let mut confirmation = None;
         if !resolved.keeps_version() {
             if let Some(module) = &module {
+                self.check_spread_module(name, settings, module)?;
                 self.try_init(settings, resolved.limits, module).await?;
             }
             let checked = check_filter_users(&catalog, name, &settings.on).and_then(|()| {
@@ -91,6 +91,7 @@ impl Deployments {
                 })
             });
             let checked = checked.and_then(|()| stream::check_deploy(&catalog, name, settings));
+            let checked = checked.and_then(|()| self.plan_rewiring(&catalog, name, settings));
             conflict = checked.err().or(conflict);
             confirmation = self.destructive_effects(name, &resolved, &catalog).await?;
         }
@@ -109,7 +110,7 @@ impl Deployments {
         let Some(from @ StartPosition::Offset(asked)) = from else { return Ok(()) };
         for source in &settings.on {
             if let Some(topic) = catalog.topic(source) {
-                for partition in topic.partition_ids() {
+                for partition in topic.local_partitions() {
                     self.db.untimed_position(partition, from)?;
                 }
             } else if asked != Offset::ZERO {
@@ -123,26 +124,26 @@ impl Deployments {
         Ok(())
     }
 
-    /// The topics of a version that do not exist, except its timers topic. Fails if one is in another shard.
-    fn missing_topics(
+    /// The topics of a version that do not exist in any shard, except its timers topic.
+    async fn missing_topics(
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
         catalog: &Catalog,
     ) -> Result<Vec<TopicName>, Error> {
-        let (local, missing): (BTreeSet<&TopicName>, BTreeSet<&TopicName>) =
-            settings.topics().partition(|topic| catalog.topic(topic).is_some());
-        for &topic in &missing {
-            let placed = PlacedName::Topic(topic.clone());
-            let Some(shard) = self.db.directory.place(&placed, catalog) else { continue };
-            if local.is_empty() && catalog.deployment(name).is_none() {
-                return Err(Error::OtherShard { name: placed.to_string(), shard });
-            }
-            return Err(rejected(format!(
-                "topic {topic} is in shard {shard}, unlike other topics of {name}; move them to one shard with `logmill topic move`"
-            )));
-        }
-        Ok(missing.into_iter().filter(|topic| settings.timers() != Some(*topic)).cloned().collect())
+        let remote = self.find_remote_topics(name, settings).await?;
+        let is_remote = |topic: &TopicName| {
+            remote.iter().any(|(found, proxy)| found == topic && proxy.is_some())
+        };
+        let missing: BTreeSet<_> = settings
+            .topics()
+            .filter(|topic| {
+                catalog.reachable_topic(topic).is_none()
+                    && !is_remote(topic)
+                    && settings.timers() != Some(*topic)
+            })
+            .collect();
+        Ok(missing.into_iter().cloned().collect())
     }
 
     /// What a new version destroys, or may destroy by the time that it is deployed.

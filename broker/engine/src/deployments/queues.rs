@@ -24,7 +24,7 @@ use crate::supervisor::Supervisor;
 use crate::{Error, Principal, QueuedRecord};
 
 /// The result of a queue poll.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Polled {
     /// The result of settling each lease, in request order.
     pub outcomes: Vec<logmill_wire::SettleOutcome>,
@@ -83,6 +83,32 @@ impl Queues {
         let topic = self.db.views.catalog().display_topic(lane.source.topic);
         let partition = lane.source.index;
         Ok(Polled { outcomes: outcomes?, topic, partition, until, records })
+    }
+
+    /// Checks the limits of a poll, before it is divided among shards.
+    ///
+    /// # Errors
+    /// [`Error::QueueRejected`].
+    pub fn check_poll(poll: &QueuePoll) -> Result<(), Error> {
+        check(poll)
+    }
+
+    /// Waits until a record may be available, and leases nothing.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`], [`Error::QueueRejected`].
+    pub async fn wait_for_records(&self, name: &DeploymentName) -> Result<(), Error> {
+        let queue = self.queue(name).await?;
+        let mut available = queue.available.subscribe();
+        for (_, requests) in queue.round_robin(self.db.now()) {
+            if requests.send(QueueRequest::Watch).await.is_err() {
+                // The queue is restarting after a change.
+                tokio::time::sleep(Duration::from_millis(5)).await;
+                return Ok(());
+            }
+        }
+        let _ = available.changed().await;
+        Ok(())
     }
 
     /// Whether this queue may have issued a lease: its id is not forged. It may have expired.

@@ -51,6 +51,31 @@ impl Deployments {
         .await
     }
 
+    /// Checks this shard's part of a [reset](Self::reset) of all shards, and changes nothing.
+    ///
+    /// # Errors
+    /// [`Error::ConfirmationRequired`]; those of a reset.
+    pub async fn check_spread_reset(&self, request: &ResetRequest) -> Result<(), Error> {
+        let name = &request.name;
+        if matches!(request.to, StartPosition::Offset(_)) {
+            return Err(rejected(
+                name,
+                "an offset requires a single partition; specify the topic and the partition, or use a time",
+            ));
+        }
+        let moves = self.plan_moves(request).await?;
+        // A lane that is reset would adopt the clocks of lanes that are not reset yet.
+        let is_paused =
+            matches!(self.db.views.catalog().existing(name)?.state, DesiredState::Paused { .. });
+        if !is_paused && moves.iter().any(|planned| planned.is_home) {
+            return Err(rejected(
+                name,
+                "its lanes share their clocks across shards; run `logmill module pause` first, and resume it once the reset has succeeded",
+            ));
+        }
+        self.confirm_resending(request, &moves)
+    }
+
     /// [Resets](Self::reset) a queue, once the caller has confirmed the effect.
     ///
     /// # Errors

@@ -278,7 +278,7 @@ fn selected_lanes(
     let mut lanes = BTreeMap::new();
     for name in request.topic.as_ref().map_or(&settings.on[..], std::slice::from_ref) {
         let Some(topic) = catalog.topic(name) else { continue };
-        for source in topic.partition_ids() {
+        for source in topic.local_partitions() {
             if request.partition.is_none_or(|only| only == source.index) {
                 let home = timers.map_or(source, |home| {
                     PartitionId::new(home.id, source.index % home.partitions)

@@ -74,10 +74,9 @@ impl Deployments {
             let topic = catalog.topic_name(source.topic)?;
             let partition = format!("{topic}/{}", source.index);
             Some(if cursor.record.next < self.db.log.end_offset(source) {
-                Holder {
-                    cause: format!("{partition}, which has unread records"),
-                    is_stalled: false,
-                }
+                let is_readable = cursor.record.next < self.db.views.stable_end(source);
+                let what = if is_readable { "unread records" } else { "an open transaction" };
+                Holder { cause: format!("{partition}, which has {what}"), is_stalled: false }
             } else if stream.event_time == EventTime::Upstream {
                 let find = || self.upstream_holder(catalog, topic, format);
                 writers.entry(source.topic).or_insert_with(find).clone()

@@ -114,6 +114,8 @@ impl Deployments {
         principal.authorize_reads(&catalog, target)?;
         require_complete_reset(&catalog, name)?;
         self.check_dependencies(name, target)?;
+        self.link_topics(name, target).await?;
+        let _rewiring = Box::pin(self.begin_rewiring(name, target)).await?;
         let mut effects = rollback_effects(name, to, active, target);
         if !effects.is_empty() && !confirmed {
             // One confirmation covers everything, so it must name the other losses too.
@@ -151,11 +153,11 @@ impl Deployments {
         })?;
         stream::check_deploy(catalog, name, &target.settings)?;
         let mut read = on.iter().chain(target.settings.tables());
-        if let Some(missing) = read.find(|topic| catalog.topic(topic).is_none()) {
+        if let Some(missing) = read.find(|topic| catalog.reachable_topic(topic).is_none()) {
             return Err(Error::UnknownTopic(missing.clone()));
         }
         let mut change = CatalogChange::default();
-        let created = self.create_missing(&target.settings, catalog, &mut change)?;
+        let created = self.create_missing(name, &target.settings, catalog, &mut change)?;
         let before = version(catalog, name, record.active_version)?;
         let records_before = self.end_version(name, record, catalog, &target.settings, &mut change);
         let active_version = to;
@@ -264,7 +266,11 @@ impl Deployments {
             this.try_limits(&name, requested).await?;
             let _control = this.supervisor.control.lock(&name).await;
             let unconfirmed = requested.max_state_bytes.filter(|_| !confirmed);
-            if let Some(consequence) = this.state_excess(&name, unconfirmed).await? {
+            let mut losses = Vec::from_iter(this.state_excess(&name, unconfirmed).await?);
+            if losses.is_empty() && unconfirmed.is_some() {
+                losses = this.replica_losses(&name, None, unconfirmed).await?;
+            }
+            if let Some(consequence) = losses.into_iter().next() {
                 return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
             }
             let plan = |catalog: &CatalogCopy| {

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use logmill_model::{GroupName, Offset, PartitionId, Right, StartPosition, TopicName};
+use logmill_model::{GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicName};
+use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
+use logmill_state::response;
 use logmill_wire::{
     GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState, MovedOffset,
     TopicPartition,
@@ -147,7 +149,8 @@ impl Groups {
         let db = &self.db;
         let removed_before =
             |start: Offset| committed.map_or(0, |next| start.0.saturating_sub(next.0));
-        if let Some(shard) = db.group_topic(&topic).ok()?.shard {
+        let spread = || db.topic(&topic).ok()?.remote_shard(partition);
+        if let Some(shard) = db.group_topic(&topic).ok()?.shard.or_else(spread) {
             // A backup served by a standalone broker has no other shards.
             let contents = db.directory.cluster.as_ref()?.contents();
             // The offsets that its owner has published are a few seconds old.
@@ -217,7 +220,8 @@ impl Groups {
     /// Durably moves the committed offsets of an empty group; `dry_run` only reports the changes.
     ///
     /// # Errors
-    /// [`Error::GroupInUse`], [`Error::UnknownTopic`], [`Error::OffsetOutOfRange`].
+    /// [`Error::GroupInUse`], [`Error::UnknownTopic`], [`Error::OffsetOutOfRange`],
+    /// [`Error::ShardUnavailable`].
     pub async fn reset(&self, reset: &GroupReset) -> Result<Vec<MovedOffset>, Error> {
         let GroupReset { group: name, topic, partition: only, to, dry_run } = reset;
         let db = &self.db;
@@ -228,20 +232,21 @@ impl Groups {
         if matches!(to, StartPosition::Offset(_)) && only.is_none() && count > 1 {
             return Err(Error::AmbiguousOffset { topic: topic.clone(), partitions: count });
         }
+        let indexes: Vec<u32> = only.map_or_else(|| (0..count).collect(), |only| vec![only]);
+        let remote = self.remote_offsets(topic, &indexes, *to).await?;
         let mut moved = Vec::new();
         let mut records = Vec::new();
-        for index in (0..count).filter(|index| only.is_none_or(|only| only == *index)) {
+        for index in indexes {
             let partition = TopicPartition { topic: topic.clone(), partition: index };
             let id = db.group_partition(&partition)?;
-            let offset = match (db.partition(topic, index), to) {
-                // The client has already resolved the position in the other shard.
-                (Err(_), StartPosition::Offset(offset)) => *offset,
-                (found, _) => db.position(found?, *to).await?,
+            let offset = match remote.get(&index) {
+                Some(offset) => *offset,
+                None => db.position(db.partition(topic, index)?, *to).await?,
             };
             let before = db.views.groups().committed(name, id).map(|committed| committed.offset);
             let metadata = String::new();
             let committed_ts = db.clock.now();
-            let committed = CommittedRecord { offset, metadata, committed_ts };
+            let committed = CommittedRecord { offset, metadata, committed_ts, leader_epoch: None };
             records.push(GroupsRecord(name.clone(), id, Some(committed)));
             moved.push(MovedOffset {
                 topic: topic.clone(),
@@ -256,23 +261,107 @@ impl Groups {
         Ok(moved)
     }
 
-    /// Deletes the committed offsets of a group without members: all, or those in these partitions.
+    /// The offset of a position in each of these partitions that is in another shard. The owners resolve it,
+    /// because the offsets that they publish are too old.
+    async fn remote_offsets(
+        &self,
+        topic: &TopicName,
+        indexes: &[u32],
+        at: StartPosition,
+    ) -> Result<BTreeMap<u32, Offset>, Error> {
+        let db = &self.db;
+        let home = db.group_topic(topic)?.shard;
+        let record = db.topic(topic).ok();
+        let mut by_shard = BTreeMap::<ShardId, Vec<u32>>::new();
+        for &index in indexes {
+            if let Some(shard) = record.as_ref().map_or(home, |record| record.remote_shard(index)) {
+                by_shard.entry(shard).or_default().push(index);
+            }
+        }
+        let mut all = BTreeMap::new();
+        for (shard, partitions) in by_shard {
+            let resolve = |at: StartPosition| {
+                let request = PeerRequest::Offsets(topic.clone(), partitions.clone(), at);
+                db.peers.call(shard, request, response!(Offsets(offsets)))
+            };
+            let offsets = if let StartPosition::Offset(asked) = at {
+                // Checked here, because any error of another shard means that it is unavailable.
+                let starts = resolve(StartPosition::Earliest).await?;
+                let ends = resolve(StartPosition::Latest).await?;
+                for (start, end) in starts.into_iter().zip(ends) {
+                    if !(start..=end).contains(&asked) {
+                        return Err(Error::OffsetOutOfRange { asked, start, end });
+                    }
+                }
+                vec![asked; partitions.len()]
+            } else {
+                resolve(at).await?
+            };
+            all.extend(partitions.into_iter().zip(offsets));
+        }
+        Ok(all)
+    }
+
+    /// Deletes the committed offsets of a group without members.
     ///
     /// # Errors
     /// [`Error::UnknownGroup`], [`Error::GroupInUse`].
-    pub async fn delete(
+    pub async fn delete(&self, name: &GroupName) -> Result<(), Error> {
+        let records = self.deletions(name, None).await?;
+        if records.is_empty() && !self.names().contains(name) {
+            return Err(Error::UnknownGroup(name.clone()));
+        }
+        self.commit_if_empty(name, records).await
+    }
+
+    /// Deletes the committed offsets in these partitions, except in the topics that members subscribe to.
+    /// Returns those topics.
+    ///
+    /// # Errors
+    /// [`Error::GroupInUse`] if the subscriptions are unknown, or grow concurrently.
+    pub async fn delete_offsets(
+        &self,
+        name: &GroupName,
+        mut partitions: Vec<TopicPartition>,
+    ) -> Result<BTreeSet<TopicName>, Error> {
+        let in_use = || Error::GroupInUse(name.clone());
+        let group = self.get(name)?;
+        let kept = self.subscriptions(&mut group.members()).ok_or_else(in_use)?;
+        partitions.retain(|partition| !kept.contains(&partition.topic));
+        let records = self.deletions(name, Some(partitions.as_slice())).await?;
+        let mut is_in_use = false;
+        let check = |members: &mut Members| {
+            is_in_use = self.subscriptions(members).is_none_or(|topics| {
+                partitions.iter().any(|partition| topics.contains(&partition.topic))
+            });
+            if is_in_use { Err(MemberError::Rebalancing) } else { Ok(()) }
+        };
+        let done = commit_records(&self.db, &group, records, check).await;
+        if is_in_use { Err(in_use()) } else { done.map(|()| kept) }
+    }
+
+    /// The topics that members subscribe to; None if their protocol does not reveal that.
+    fn subscriptions(&self, members: &mut Members) -> Option<BTreeSet<TopicName>> {
+        members.expire(Instant::now());
+        match &*members {
+            Members::None => Some(BTreeSet::new()),
+            Members::Native(native) => {
+                let catalog = self.db.views.catalog();
+                Some(native.topics().filter_map(|id| catalog.topic_name(id).cloned()).collect())
+            }
+            Members::Classic(classic) => classic.subscriptions(),
+        }
+    }
+
+    /// The records that delete a group's offsets: all, or those in these partitions.
+    async fn deletions(
         &self,
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<GroupsRecord>, Error> {
         let offsets = self.committed_offsets(name, partitions).await?;
-        let has_members = self.names().contains(name);
-        if offsets.is_empty() && partitions.is_none() && !has_members {
-            return Err(Error::UnknownGroup(name.clone()));
-        }
         let ids = offsets.iter().filter_map(|entry| self.db.group_partition(&entry.partition).ok());
-        let records = ids.map(|id| GroupsRecord(name.clone(), id, None)).collect();
-        self.commit_if_empty(name, records).await
+        Ok(ids.map(|id| GroupsRecord(name.clone(), id, None)).collect())
     }
 
     async fn commit_if_empty(

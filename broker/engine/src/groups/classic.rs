@@ -4,6 +4,7 @@
 //! Pure: a function of requests and the time. Pending requests poll again after each change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -56,6 +57,7 @@ struct Member {
     topics: BTreeSet<TopicName>,
     instance: Option<String>,
     client: String,
+    host: IpAddr,
     protocols: Vec<(String, Bytes)>,
     session: Duration,
     rebalance: Duration,
@@ -109,6 +111,7 @@ impl Classic {
             topics,
             instance: join.instance,
             client: join.client,
+            host: join.host,
             protocols: join.protocols,
             session: join.session,
             rebalance: join.rebalance,
@@ -306,6 +309,17 @@ impl Classic {
         }
     }
 
+    /// Checks what a transactional producer passes about its consumer, which may be nothing (KIP-447).
+    pub(crate) fn check_member(&self, id: &str, generation: i32) -> Result<(), MemberError> {
+        if !id.is_empty() && !self.members.contains_key(id) {
+            return Err(MemberError::Unknown);
+        }
+        if generation >= 0 && generation != self.generation {
+            return Err(MemberError::OldGeneration);
+        }
+        Ok(())
+    }
+
     /// The next deadline at which the group changes without a request.
     pub(crate) fn next_change(&self) -> Option<Instant> {
         let expiry = self.members.values().map(|member| member.last_seen + member.session).min();
@@ -422,12 +436,19 @@ impl Classic {
         (&self.protocol_type, &self.protocol)
     }
 
+    /// The topics that its members subscribe to; None if their protocol does not reveal that.
+    pub(crate) fn subscriptions(&self) -> Option<BTreeSet<TopicName>> {
+        let topics = self.members.values().flat_map(|member| &member.topics);
+        (self.is_empty() || self.protocol_type == "consumer").then(|| topics.cloned().collect())
+    }
+
     /// Each member: its id, instance, client, metadata and assignment.
     pub(crate) fn members(&self) -> impl Iterator<Item = ClassicMember> + '_ {
         self.members.iter().map(|(id, member)| ClassicMember {
             id: id.clone(),
             instance: member.instance.clone(),
             client: member.client.clone(),
+            host: member.host,
             metadata: self.metadata(member),
             assignment: member.assignment.clone(),
         })

@@ -1,6 +1,7 @@
 //! Request, response and error types for group members.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -19,6 +20,8 @@ pub struct Join {
     pub instance: Option<String>,
     /// The client's name.
     pub client: String,
+    /// The client's address.
+    pub host: IpAddr,
     /// The protocol type, such as `consumer`.
     pub protocol_type: String,
     /// The supported protocols with their metadata, in order of preference.
@@ -71,6 +74,8 @@ pub struct ClassicMember {
     pub instance: Option<String>,
     /// The client's name.
     pub client: String,
+    /// The client's address.
+    pub host: IpAddr,
     /// Its metadata for the group's protocol.
     pub metadata: Bytes,
     /// The assignment from the leader.

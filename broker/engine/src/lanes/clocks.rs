@@ -48,7 +48,9 @@ impl Lane {
                     None
                 };
                 for (input, driver) in inputs {
-                    watermarks.observe(input, &driver.delivery, upstream, driver.source.end(), now);
+                    // Not the stable end: the records in and behind an open transaction are still to come.
+                    let end = self.db.log.end_offset(driver.id.source);
+                    watermarks.observe(input, &driver.delivery, upstream, end, now);
                 }
             }
             if let Some(activities) = &self.context.activities {
@@ -73,11 +75,11 @@ impl Lane {
             return Vec::new();
         };
         let catalog = self.db.views.catalog();
-        let topics = context.tables.iter().filter_map(|(name, _)| catalog.topic(name));
-        let unread = topics.flat_map(|topic| topic.partition_ids()).map(|partition| {
+        let topics = context.tables.iter().filter_map(|(name, _)| catalog.reachable_topic(name));
+        let unread = topics.flat_map(|topic| topic.table_partitions()).map(|partition| {
             let next =
                 self.progress().map_or(Offset::ZERO, |progress| progress.table_position(partition));
-            (partition, next..self.db.log.end_offset(partition))
+            (partition, next..self.db.views.stable_end(partition))
         });
         unread.filter(|(_, unread)| !unread.is_empty()).collect()
     }
@@ -117,7 +119,7 @@ impl Lane {
             // This watermark never rests, so it is committed only for those who wait for it.
             Some(Followed::Clock(_)) => {
                 advance_ms >= IDLE_WATERMARK_STEP_MS
-                    && has_downstream(&self.db.views.catalog(), &self.context.spec().deployment)
+                    && has_downstream(&self.db, &self.context.spec().deployment)
             }
             _ => !context.spec.event_time.is_none() && advance_ms > 0,
         }

@@ -1,5 +1,6 @@
 //! Reads the records of a run: the parked ones that are due, new ones, and those of tables.
 
+use crate::rules::wait::WaitReason;
 use std::collections::VecDeque;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::{Arc, OnceLock};
@@ -152,6 +153,7 @@ impl Lane {
             batches.new = Some(self.read_new().await?);
         }
         // Last, so that a record finds the rows that were written before it.
+        self.update_table_copies().await?;
         batches.tables = self.read_tables().await?;
         Continue(batches)
     }
@@ -231,6 +233,27 @@ impl Lane {
             // The next step finds the lane lost.
             Err(Error::OffsetOutOfRange { .. }) => Break(Interrupt::Restart),
             Err(error) => Break(interrupt(&error, from, false)),
+        }
+    }
+
+    /// Fetches the rows that other shards have for the lane's tables.
+    async fn update_table_copies(&self) -> Flow {
+        let tables = self.context.stream.as_ref().map_or(&[][..], |stream| &stream.spec.tables);
+        let catalog = (!tables.is_empty()).then(|| self.db.views.catalog());
+        if catalog.is_none_or(|catalog| catalog.distributed().next().is_none()) {
+            return Continue(());
+        }
+        match self
+            .home()
+            .stop
+            .run_until_cancelled(Box::pin(self.db.update_table_copies(tables)))
+            .await
+        {
+            Some(Ok(())) => Continue(()),
+            Some(Err(error)) => {
+                Break(Interrupt::Wait(WaitReason::from(error).context("cannot read its tables")))
+            }
+            None => Break(Interrupt::Restart),
         }
     }
 

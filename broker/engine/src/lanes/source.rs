@@ -28,7 +28,7 @@ impl SourceReader {
     }
 
     pub(crate) fn end(&self) -> Offset {
-        self.db.log.end_offset(self.source)
+        self.db.views.stable_end(self.source)
     }
 
     pub(crate) fn position(&self, offset: Offset) -> RecordPosition {

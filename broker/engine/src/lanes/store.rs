@@ -12,7 +12,7 @@ mod state;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{LaneId, Offset, Timestamp};
+use logmill_model::{LaneId, Offset, PartitionId, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::internal::{DecisionsRecord, RecordPosition, StateKey};
 use logmill_state::store::{LaneState, StateChanges};
@@ -84,6 +84,8 @@ pub(crate) struct Buffered<C> {
     removal: Option<Layer>,
     /// Why the current call was aborted at a read.
     read_error: Option<ReadError>,
+    /// Whether the deployment also runs in other shards.
+    is_spread: bool,
 }
 
 /// Which changes of a record are kept.
@@ -113,7 +115,9 @@ impl LaneStore {
         let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, self.id.source);
         let due = std::mem::take(&mut self.due);
         let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone(), due);
-        RunStore::from_parts(state, claims)
+        let store = RunStore::from_parts(state, claims);
+        store.deny_claims_if_spread(&self.db, self.id.source);
+        store
     }
 
     /// Discards the changes that are not durable.
@@ -135,8 +139,22 @@ impl LaneStore {
 
 impl<C: CallClaims> CallStore<C> {
     pub(crate) fn from_parts(state: StateBuffer, claims: C) -> Self {
-        let (stream, removal, read_error) = Default::default();
-        Self(Arc::new(Mutex::new(Buffered { state, claims, stream, removal, read_error })))
+        let (stream, removal, read_error, is_spread) = Default::default();
+        Self(Arc::new(Mutex::new(Buffered {
+            state,
+            claims,
+            stream,
+            removal,
+            read_error,
+            is_spread,
+        })))
+    }
+
+    /// Aborts the calls that claim a key if this source of the deployment is spread over shards.
+    pub(crate) fn deny_claims_if_spread(&self, db: &Database, source: PartitionId) {
+        let catalog = db.views.catalog();
+        let topic = catalog.topic_name(source.topic).and_then(|name| catalog.topic(name));
+        self.lock().is_spread = topic.is_some_and(|topic| topic.shards().len() > 1);
     }
 
     /// Starts a record, discarding any changes of the previous one that were not kept. A timer that is

@@ -6,6 +6,7 @@
 //! cursor of that partition has the lane's clocks, and its ID names the lane's state.
 
 pub(crate) mod partitioners;
+pub(crate) mod shared;
 pub(crate) mod upstream;
 pub(crate) mod watermarks;
 
@@ -54,7 +55,7 @@ pub(crate) struct StreamCall {
 impl StreamContext {
     /// Creates a context that does not check keys.
     pub(crate) fn new(spec: &StreamSpec, catalog: &Catalog) -> Self {
-        let table = |name: &TopicName| Some((name.clone(), catalog.topic(name)?.id));
+        let table = |name: &TopicName| Some((name.clone(), catalog.reachable_topic(name)?.id));
         let tables = spec.tables.iter().filter_map(table).collect();
         Self { spec: spec.clone(), tables, partitioners: None }
     }

@@ -13,6 +13,7 @@ mod redrive;
 mod space;
 mod state;
 mod streams;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -219,7 +220,9 @@ impl Bench {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            kafka_settings: logmill_model::KafkaSettings::default(),
             owner: None,
+            layout: None,
         };
         let record = CatalogRecord::Topic(name.parse().unwrap(), Some(topic));
         self.append(PartitionId::CATALOG, &[record.encode()]).await;

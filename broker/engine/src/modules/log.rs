@@ -95,6 +95,25 @@ impl ModuleLog {
         lines.kept.iter().filter(|line| line.sequence >= first).take(max).cloned().collect()
     }
 
+    /// Like [`read`](Self::read), and numbers future lines from `floor` at least. Also returns a number
+    /// that no later line is below, whether it is written yet or not.
+    pub(crate) fn read_part(
+        &self,
+        after: Option<u64>,
+        max: usize,
+        floor: u64,
+    ) -> (Vec<ModuleLogLine>, u64) {
+        let next = {
+            let mut lines = self.lines.lock();
+            lines.next = lines.next.max(floor);
+            lines.next
+        };
+        let lines = self.read(after, max);
+        let end =
+            lines.last().filter(|_| lines.len() == max).map_or(next, |last| last.sequence + 1);
+        (lines, end)
+    }
+
     /// Like [`read`](Self::read), but waits until there is a line.
     pub(crate) async fn next(&self, after: Option<u64>, max: usize) -> Vec<ModuleLogLine> {
         loop {
@@ -153,6 +172,16 @@ mod tests {
         let log = ModuleLog::starting_at(after);
         log.write(after, LogLevel::Info, None, "after");
         assert_eq!(log.read(last, 10).len(), 1);
+    }
+
+    #[test]
+    fn no_later_line_is_below_the_end_of_a_part() {
+        let log = ModuleLog::default();
+        (0..3).for_each(|_| log.write(Timestamp(1), LogLevel::Info, None, "early"));
+        assert_eq!(log.read_part(None, 2, 50).1, 2);
+        assert_eq!(log.read_part(Some(1), 2, 0).1, 50);
+        log.write(Timestamp(1), LogLevel::Info, None, "late");
+        assert_eq!(log.read(Some(2), 2)[0].sequence, 50);
     }
 
     #[tokio::test]

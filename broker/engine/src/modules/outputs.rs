@@ -286,12 +286,18 @@ impl BatchAccumulator {
         write: &RecordWrite,
         keyless: u64,
     ) -> Result<PartitionId, TopicMissing> {
-        let topic = catalog.topic(&write.topic).ok_or_else(|| TopicMissing(write.topic.clone()))?;
+        let topic = catalog
+            .reachable_topic(&write.topic)
+            .ok_or_else(|| TopicMissing(write.topic.clone()))?;
         let index = match &write.record.key {
             Some(key) => partition_of_key(key, topic.partitions),
             None => u32::try_from(keyless % u64::from(topic.partitions.max(1)))
                 .expect("less than a u32"),
         };
+        // A dead letter stays in its lane's shard, which lists and redrives it.
+        let is_dead_letter = topic.layout.is_some()
+            && write.record.control(logmill_model::DeadLetter::MARKER).is_some();
+        let index = if is_dead_letter { topic.local_index(index) } else { index };
         let partition = PartitionId::new(topic.id, index);
         if let Some(due) = write.deliver_at {
             self.bytes += BatchBuilder::encoded_bytes(&write.record);
@@ -473,7 +479,9 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            kafka_settings: logmill_model::KafkaSettings::default(),
             owner: None,
+            layout: None,
         };
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
@@ -508,7 +516,9 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            kafka_settings: logmill_model::KafkaSettings::default(),
             owner: None,
+            layout: None,
         };
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));

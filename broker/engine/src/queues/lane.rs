@@ -63,6 +63,8 @@ pub(crate) struct QueueLane {
     pub(super) last_failures: LastFailures,
     /// When to check for expired and removed records, if the lane has a backlog.
     pub(super) sweep_at: Instant,
+    /// The last cursor at which a sweep has found a batch with records.
+    pub(super) records_at: Option<Offset>,
     /// No record is leased before this time, after a broker-side error.
     pub(super) paused_until: Option<Instant>,
     /// Whether that error was corruption. It stays in the status until a poll succeeds.
@@ -103,6 +105,7 @@ impl QueueLane {
             expiries: ExpiryIndex::default(),
             last_failures: LastFailures::default(),
             sweep_at: Instant::now(),
+            records_at: None,
             paused_until: None,
             is_corrupt: false,
             requests,
@@ -187,6 +190,10 @@ impl QueueLane {
                             }
                         }
                     }
+                }
+                QueueRequest::Watch => {
+                    self.is_awaited = true;
+                    done += 1;
                 }
                 QueueRequest::Settle(sent, reply) => {
                     done += 1 + sent.len();

@@ -73,8 +73,9 @@ impl QueueLane {
                 if let Some((offset, record)) = batch.first_from(next) {
                     return Ok(Some(batch.new_record(*offset, record)));
                 }
-                // Compaction has removed its last records.
+                // It is a marker or aborted, or compaction has removed its last records.
                 self.driver.delivery.skip_to(batch.envelope.end_offset());
+                self.must_commit = true;
                 continue;
             }
             if next >= self.driver.source.end() {

@@ -116,7 +116,7 @@ impl QueueLane {
             return Err("disk full".to_owned().into());
         }
         let catalog = self.driver.db.views.catalog();
-        let Some(topic) = catalog.topic(name) else {
+        let Some(topic) = catalog.reachable_topic(name) else {
             let text = format!("topic {name} does not exist; create it to continue");
             return Err(WaitReason::for_topic(name, text));
         };
@@ -124,7 +124,13 @@ impl QueueLane {
             let max = catalog.full_at_bytes(id.topic);
             max.is_some_and(|max| self.driver.db.log.partition_bytes(id) >= max)
         };
-        if topic.partition_ids().any(is_full) {
+        let log = &*self.driver.db.log;
+        if let Some((_, shard)) =
+            topic.queues().find(|(id, _)| logmill_state::commit::is_backlogged(log, *id))
+        {
+            return Err(Error::from(logmill_state::Rejection::Backlog(shard)).into());
+        }
+        if topic.local_partitions().any(is_full) {
             let text = format!(
                 "topic {name} is full, and rejects records; raise its limit with `logmill topic alter {name}`"
             );

@@ -1,4 +1,4 @@
-//! The lane's timer: settles expired records and skips removed ones, whether or not a worker polls.
+//! The lane's timer: settles expired records, and skips removed ones and empty batches, whether or not a worker polls.
 
 use std::ops::ControlFlow::{self, Continue};
 use std::time::Duration;
@@ -33,8 +33,9 @@ impl QueueLane {
             let removed = self.skip_removed();
             // Like a paused module, a paused queue settles no record by itself.
             let expired = if self.leasing.is_paused { 0 } else { self.expire_waiting().await };
+            let has_skipped = !self.leasing.is_paused && self.skip_empty().await;
             let now = self.driver.db.clock.now();
-            if removed > 0 || expired > 0 {
+            if removed > 0 || expired > 0 || has_skipped {
                 // There may be more than fit one commit.
                 wait_ms = 0;
             } else if let Some(next) = self.expiries.next_after(now) {
@@ -43,6 +44,28 @@ impl QueueLane {
         }
         self.sweep_at = Instant::now() + Duration::from_millis(wait_ms);
         self.commit().await
+    }
+
+    /// Moves the cursor past a bounded number of batches without records, such as markers and aborted
+    /// ones. They would otherwise count as lag until a worker polls. Returns whether it has moved.
+    async fn skip_empty(&mut self) -> bool {
+        let before = self.driver.delivery.cursor().next;
+        for _ in 0..QUEUE_STEP_MAX {
+            let next = self.driver.delivery.cursor().next;
+            if self.records_at == Some(next) || !self.driver.has_unread() {
+                break;
+            }
+            let source = &self.driver.source;
+            // The lane reports an error when it needs the record.
+            let Ok(Some(stored)) = source.batch_at(source.position(next)).await else { break };
+            if stored.envelope.records > 0 {
+                self.records_at = Some(next);
+                break;
+            }
+            self.driver.delivery.skip_to(stored.envelope.end_offset());
+            self.must_commit = true;
+        }
+        self.driver.delivery.cursor().next > before
     }
 
     /// Skips records that retention has removed, as many as fit one commit. Returns their number.

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use logmill_model::internal::{PlacedName, Wiring};
 use logmill_model::{
-    DeploymentId, DeploymentSpec, LaneId, PartitionId, ResourceKind, Right, StartPosition,
+    DeploymentId, DeploymentSpec, LaneId, PartitionId, ResourceKind, Right, ShardId, StartPosition,
     TopicName, TopicPolicy, World,
 };
 use logmill_state::database::CatalogChange;
@@ -19,7 +20,7 @@ use tokio::sync::MutexGuard;
 
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::REPLAYS_RUNNING_MAX;
-use crate::replay::{Replays, order, shadow_topic};
+use crate::replay::{Replays, order, placement, shadow_topic};
 use crate::rules::routers;
 use crate::settings::{ResolvedSettings, unknown_version};
 use crate::{Error, Principal};
@@ -32,8 +33,8 @@ impl Replays {
     /// Starts a replay, and returns its description immediately.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRejected`] with the reason.
-    /// Nothing has changed then.
+    /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRejected`] with the reason;
+    /// [`Error::ShardUnavailable`]. Nothing has changed then.
     pub async fn create(
         &self,
         principal: &Principal,
@@ -71,6 +72,9 @@ impl Replays {
             })?;
         }
         principal.authorize_state_history(&catalog, name)?;
+        placement::check(db, &request, &version).await?;
+        let shards = catalog.shards_of(&PlacedName::Deployment(name.clone())).to_vec();
+        let evicted = placement::evict_parts(db, &shards).await?;
         let former = order::former_sources(principal, name, &version.version.settings, &catalog);
         for used in std::iter::once(&mut version).chain(&mut baseline) {
             let on = &mut used.version.settings.on;
@@ -88,6 +92,8 @@ impl Replays {
             mode,
             compare: request.compare,
             rate: request.rate,
+            rate_shares: placement::rate_shares(&request, &shards),
+            shards,
             again: request.again,
             failed: request.failed,
             version,
@@ -116,13 +122,15 @@ impl Replays {
                 "{running} replays are running; wait for one, or cancel it with `logmill replay cancel ID`"
             )));
         }
-        let id = replays.next_id(self.db.shard());
+        let id = placement::id_of(db, &request)?;
         authorize(principal, id, &record)?;
-        routers::check_replay(&db.views.catalog(), name, &destinations(id, &record))?;
+        let outputs = destinations(id, &record);
+        routers::check_replay(&db.views.catalog(), name, &outputs)?;
+        let _announced = Box::pin(placement::check_readers(db, &record, outputs)).await?;
         if mode == ReplayMode::Shadow {
             self.create_shadow_topics(id, &record).await?;
         }
-        super::commit_replay(db, id, record).await?;
+        super::commit_replay(db, id, record, evicted).await?;
         self.start_replay(id);
         self.describe(id, false)
     }
@@ -140,6 +148,18 @@ impl Replays {
         let replays = self.db.views.replays();
         let mut unfinished = replays.all().filter(|(_, record, _)| !record.state.has_ended());
         unfinished.any(|(id, record, _)| destinations(id, record).contains(topic))
+    }
+
+    /// How the running and paused replays write to topics; empty for a standalone broker.
+    pub(crate) fn wiring(&self) -> Vec<Wiring> {
+        if self.db.directory.cluster.is_none() {
+            return Vec::new();
+        }
+        let replays = self.db.views.replays();
+        let unfinished = replays.all().filter(|(_, record, _)| !record.state.has_ended());
+        unfinished
+            .map(|(id, record, _)| placement::wiring_of(&self.db, record, destinations(id, record)))
+            .collect()
     }
 
     /// The version that handles the records: one of the deployment, or one that is yet to be deployed.
@@ -222,6 +242,7 @@ impl Replays {
             ));
         }
         let mut ranges = Vec::new();
+        sources.retain(|(_, source)| catalog.forwarded_to(*source).is_none());
         for (topic, source) in sources {
             let index = source.index;
             let position = async |at: StartPosition| match self.db.position(source, at).await {
@@ -232,6 +253,12 @@ impl Replays {
             };
             let from = position(*from).await?;
             let to = position(to.unwrap_or(StartPosition::Latest)).await?;
+            let stable = self.db.views.stable_end(source);
+            if from.max(to) > stable {
+                return Err(rejected(format!(
+                    "a transaction is open from offset {stable} of {topic}/{index}; choose an earlier range, or wait until it has ended"
+                )));
+            }
             if to < from {
                 return Err(rejected(format!(
                     "--to is before --from: {to} and {from} in {topic}/{index}"
@@ -252,20 +279,35 @@ impl Replays {
 
     async fn create_shadow_topics(&self, id: ReplayId, record: &ReplayRecord) -> Result<(), Error> {
         let originals = written_topics(record);
+        let is_spread = !record.shards.is_empty();
         let create = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let mut change = CatalogChange::default();
             for topic in &originals {
                 let shadow = shadow_topic(topic, id)?;
-                if catalog.topic(&shadow).is_some() {
-                    continue;
+                let source = record.version.version.settings.on.first().filter(|_| is_spread);
+                let create = source.map_or_else(
+                    || format!("`logmill topic create {shadow}`"),
+                    |source| format!("`logmill topic create {shadow} --like {source}`"),
+                );
+                match catalog.topic(&shadow) {
+                    Some(found) if !is_spread || found.shards() == record.shards => continue,
+                    None if !is_spread || self.db.shard() == ShardId::FIRST => {}
+                    _ => {
+                        return Err(rejected(format!(
+                            "topic {shadow} is not in all shards of {}; create it with {create}",
+                            record.name
+                        )));
+                    }
                 }
                 if !self.create_topics {
                     return Err(rejected(format!(
-                        "topic {shadow} does not exist, and this broker does not create topics automatically; create it with `logmill topic create {shadow}`"
+                        "topic {shadow} does not exist, and this broker does not create topics automatically; create it with {create}"
                     )));
                 }
-                let partitions = catalog.topic(topic).map_or(1, |topic| topic.partitions);
+                let partitions = catalog.reachable_topic(topic).map_or(1, |topic| topic.partitions);
+                let partitions = placement::shadow_partitions(partitions, &record.shards);
                 change.create_topic(catalog, &shadow, partitions, TopicPolicy::default(), None);
+                change.spread_topic(&record.shards);
             }
             Ok((change, ()))
         };
@@ -301,7 +343,13 @@ impl Replays {
         principal.authorize_state_history(&self.db.views.catalog(), &name)
     }
 
-    /// All replays, oldest first.
+    /// The shards of a spread replay that this shard has a part of; empty for all others.
+    #[must_use]
+    pub fn shards_of(&self, id: ReplayId) -> Vec<ShardId> {
+        self.db.views.replays().get(id).map(|(record, _)| record.shards.clone()).unwrap_or_default()
+    }
+
+    /// All replays, by id.
     #[must_use]
     pub fn list(&self) -> Vec<ReplayDescription> {
         let replays = self.db.views.replays();
@@ -379,6 +427,12 @@ impl Replays {
             elapsed_ms: record.created_ts.ms_until(until),
             partitions,
             topics,
+            missing_shards: record
+                .shards
+                .iter()
+                .copied()
+                .filter(|shard| *shard != self.db.shard())
+                .collect(),
             counts,
             examples: Vec::new(),
         }
@@ -401,6 +455,9 @@ impl Replays {
 
     /// Pauses, resumes or cancels a replay. Its outputs are kept.
     ///
+    /// The part of a spread replay may end before the others. It then stays as it is, except that one that
+    /// is done can be canceled with them.
+    ///
     /// # Errors
     /// [`Error::ReplayRejected`] if it has ended, or if there is none with this id.
     pub async fn change(
@@ -412,11 +469,17 @@ impl Replays {
         let before = self.db.views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
         let before = before.ok_or_else(|| self.unknown_replay(id))?;
         if before.state.has_ended() {
-            return Err(rejected(format!("replay {id} is already {}", before.state)));
+            if before.shards.is_empty() {
+                return Err(rejected(format!("replay {id} is already {}", before.state)));
+            }
+            if (before.state, state) != (ReplayState::Done, ReplayState::Canceled) {
+                return self.describe(id, false);
+            }
         }
         self.stop(id).await;
         let ended_ts = state.has_ended().then(|| self.db.clock.now());
-        super::commit_replay(&self.db, id, ReplayRecord { state, ended_ts, ..before }).await?;
+        super::commit_replay(&self.db, id, ReplayRecord { state, ended_ts, ..before }, Vec::new())
+            .await?;
         if state == ReplayState::Running {
             self.start_replay(id);
         }

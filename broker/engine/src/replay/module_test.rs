@@ -365,6 +365,7 @@ fn envelope(base_offset: Offset, append_ts: Timestamp, hops: u8, batch: &RecordB
         rewritten: false,
         compression: batch.compression(),
         hops,
+        transaction: None,
     };
     Envelope { rewritten: false, ..empty.for_batch(batch) }
 }

@@ -87,9 +87,9 @@ pub(super) async fn plan(
     let catalog = db.views.catalog();
     let mut lanes = Vec::new();
     if let Some(stream) = settings.stream() {
-        let timers = catalog.topic(&stream.timers).map(|topic| topic.id);
+        let timers = catalog.topic(&stream.timers);
         let timers = timers.ok_or_else(|| Error::UnknownTopic(stream.timers.clone()))?;
-        for index in 0..stream.lanes {
+        for index in (0..stream.lanes).filter(|index| timers.remote_shard(*index).is_none()) {
             let selects_timers = request.topic.as_ref().is_none_or(|only| *only == stream.timers)
                 && request.partition.is_none_or(|only| only == index);
             let is_read = |range: &&ReplayRange| stream.lane_of(range.source.index) == index;
@@ -97,13 +97,14 @@ pub(super) async fn plan(
             if inputs.is_empty() && !selects_timers {
                 continue;
             }
-            let source = PartitionId::new(timers, index);
+            let source = PartitionId::new(timers.id, index);
             // An offset has no meaning in another partition. Its recorded attempts are repeated anyway.
             let others =
                 Source::from_home(&catalog, settings, source).filter(|_| !has_offset(request));
             for Source { partition: source, .. } in others.unwrap_or_default() {
                 let from = db.position(source, request.from).await?;
                 let to = db.position(source, request.to.unwrap_or(StartPosition::Latest)).await?;
+                let to = to.min(db.views.stable_end(source));
                 if from < to && inputs.iter().all(|input| input.source != source) {
                     inputs.push(input(&ReplayRange { source, from, to }));
                 }

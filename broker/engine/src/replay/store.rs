@@ -201,8 +201,11 @@ impl ReplayStore {
         Self::from_parts(buffer, claims)
     }
 
-    /// Names the records of topics that the lane does not read, with the catalog of `db`.
+    /// Names the records of topics that the lane does not read, with the catalog of `db`. Denies claims if
+    /// the sources are spread there.
     pub(crate) fn with_topics_of(self, db: &Arc<Database>) -> Self {
+        let source = self.lock().claims.topics.sources[0].partition;
+        self.deny_claims_if_spread(db, source);
         self.lock().claims.topics.db = Some(Arc::clone(db));
         self
     }
@@ -486,11 +489,9 @@ impl Source {
         let Some(stream) = settings.stream() else { return Some(sources) };
         for topic in &settings.on {
             let Some(record) = catalog.topic(topic) else { continue };
-            let indices = (0..record.partitions).filter(|at| stream.lane_of(*at) == home.index);
-            sources.extend(indices.map(|index| Self {
-                topic: topic.clone(),
-                partition: PartitionId::new(record.id, index),
-            }));
+            let read =
+                record.local_partitions().filter(|id| stream.lane_of(id.index) == home.index);
+            sources.extend(read.map(|partition| Self { topic: topic.clone(), partition }));
         }
         Some(sources)
     }

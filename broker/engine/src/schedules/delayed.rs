@@ -31,7 +31,7 @@ impl Schedules {
         db.check_space(CommitClass::Produce)?;
         self.topics.open(&topic).await?;
         db.views.catalog().require_ordinary(&topic)?;
-        let id = db.partition(&topic, partition.unwrap_or(0))?;
+        let id = db.partition_or_queue(&topic, partition.unwrap_or(0))?;
         if db.topic(&topic)?.moving.is_some() {
             return Err(Rejection::Moving(id).into());
         }

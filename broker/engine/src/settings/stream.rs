@@ -128,12 +128,13 @@ pub(crate) fn check_deploy(
     }
     let others = catalog.deployments().filter(|(other, _)| *other != name);
     let others = others.filter_map(|(other, _)| Some(&catalog.active_version(other)?.settings));
-    match upstream_cycle(settings, others) {
-        Some(topic) => Err(rejected(format!(
-            "with --event-time upstream, the watermark of {name} would depend on itself through topic {topic}; use another event time for a module of this cycle"
-        ))),
-        None => Ok(()),
-    }
+    upstream_cycle(settings, others).map_or(Ok(()), |topic| Err(watermark_cycle(name, topic)))
+}
+
+pub(super) fn watermark_cycle(name: &DeploymentName, topic: &TopicName) -> Error {
+    rejected(format!(
+        "with --event-time upstream, the watermark of {name} would depend on itself through topic {topic}; use another event time for a module of this cycle"
+    ))
 }
 
 /// Checks that the stream modules which read a topic can do so with this many partitions.
@@ -204,7 +205,9 @@ mod tests {
                 identity: None,
                 webhook: None,
                 queue_deleted_ts: None,
+                kafka_settings: logmill_model::KafkaSettings::default(),
                 owner: None,
+                layout: None,
             };
             catalog.apply(&CatalogRecord::Topic(name.parse().unwrap(), Some(topic)));
         }

@@ -1,5 +1,6 @@
 //! One running deployment: its module, its lanes and its log.
 
+use crate::lanes::stream::shared::SharedByLanes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -35,6 +36,8 @@ pub(crate) struct Deployment {
     pub(crate) name: DeploymentName,
     pub(crate) log: Arc<ModuleLog>,
     pub(crate) expression_failures: Arc<FailureCounter>,
+    /// Whether it is a replica that was stopped because its definition could not be applied.
+    pub(crate) is_held: std::sync::atomic::AtomicBool,
     module_status: Mutex<ModuleStatus>,
     lanes: Mutex<Lanes>,
     /// The state of its lanes; None before its first use.
@@ -63,6 +66,8 @@ pub(super) struct Lanes {
     pub(super) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
     /// Set if the deployment is a queue.
     pub(super) queue: Option<Arc<Queue>>,
+    /// Set if the deployment is a consumer.
+    pub(super) shared: Option<SharedByLanes>,
 }
 
 impl Deployment {
@@ -72,6 +77,7 @@ impl Deployment {
             name,
             log: Arc::new(ModuleLog::starting_at(now)),
             module_status: Mutex::new(ModuleStatus::Compiling),
+            is_held: false.into(),
             lanes: Mutex::default(),
             deployment_store: Mutex::default(),
             slots: Arc::new(Semaphore::new(RUNS_MAX)),
@@ -120,6 +126,11 @@ impl Deployment {
     /// Returns the queue, if the deployment is a running queue.
     pub(crate) fn queue(&self) -> Option<Arc<Queue>> {
         self.lanes.lock().queue.clone()
+    }
+
+    /// Returns what its lanes share, if the deployment is a running consumer.
+    pub(crate) fn shared(&self) -> Option<SharedByLanes> {
+        self.lanes.lock().shared.clone()
     }
 
     /// Whether this is a queue that no worker has polled recently.

@@ -1,5 +1,7 @@
 //! Starts the lanes of a deployment: those of a module, a queue or a webhook.
 
+use crate::lanes::stream::shared::SharedByLanes;
+use futures_util::FutureExt as _;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -86,6 +88,8 @@ impl<'a> Launcher<'a> {
         let stream_context = stream.map(|stream| self.stream_context(stream, &planned));
         let activities = stream.filter(|stream| stream.idle_ms > 0);
         let activities = activities.map(|stream| Arc::new(LaneActivities::new(stream.lanes)));
+        let partitioners = stream_context.as_ref().and_then(|context| context.partitioners.clone());
+        self.share(SharedByLanes { activities: activities.clone(), partitioners });
         for inputs in group_inputs(planned, stream) {
             // Created for all inputs, so that each reports why it is halted.
             let drivers: Vec<_> = inputs.iter().map(|input| self.driver(input)).collect();
@@ -112,13 +116,32 @@ impl<'a> Launcher<'a> {
         self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
     }
 
+    /// Connects the lanes of a stream module to those in its other shards.
+    fn share(&mut self, shared: SharedByLanes) {
+        let db = &self.supervisor.db;
+        let catalog = db.views.catalog();
+        let name = &self.deployment.name;
+        if catalog.is_replica(name)
+            && (shared.activities.is_some() || shared.partitioners.is_some())
+        {
+            let shards = db.directory.shards_running(&catalog, name);
+            let following = shared.clone().follow(Arc::clone(db), name.clone(), shards);
+            logmill_log::spawn_logged(
+                "exchange of lane activity",
+                self.stop.clone().run_until_cancelled_owned(following).map(drop),
+            );
+        }
+        self.lanes.shared = Some(shared);
+    }
+
     /// Creates the context of a stream module, with what its lanes have learned about its producers.
     fn stream_context(&self, spec: &StreamSpec, inputs: &[PlannedLane]) -> StreamContext {
         let progress = inputs.iter().filter_map(|input| input.cursor.record.stream.as_deref());
-        let excluded = progress.fold(0, |all, progress| all | progress.excluded_partitioners);
+        let partitioners = Partitioners::new(spec.lanes, 0);
+        progress.for_each(|progress| partitioners.merge(progress.excluded_partitioners, false));
         let checks_keys = spec.lanes > 1 && spec.misplaced_keys != MisplacedKeys::Allow;
         StreamContext {
-            partitioners: checks_keys.then(|| Arc::new(Partitioners::new(spec.lanes, excluded))),
+            partitioners: checks_keys.then(|| Arc::new(partitioners)),
             ..StreamContext::new(spec, &self.supervisor.db.views.catalog())
         }
     }

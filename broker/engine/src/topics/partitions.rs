@@ -45,6 +45,7 @@ impl Topics {
                 return Ok((change, Vec::new()));
             }
             catalog.require_ordinary(name)?;
+            super::placement::check_partitions(name, topic.shards(), partitions)?;
             stream::check_growth(catalog, name, partitions)?;
             let consumers = consumers_of(catalog, name);
             if !accepts_moved_keys
@@ -72,6 +73,14 @@ impl Topics {
             self.supervisor.activate(&consumer).await;
         }
         Ok(())
+    }
+
+    /// Makes the shards that write to a topic from elsewhere use its new partitions.
+    ///
+    /// # Errors
+    /// [`Error::NotReplicated`].
+    pub async fn announce_partitions(&self, name: &TopicName) -> Result<(), Error> {
+        self.db.announce_partitions(name).await
     }
 
     /// Describes the effect of growing a topic to this many partitions, if a consumer depends on key
@@ -119,12 +128,19 @@ impl Topics {
             .is_some_and(|delivery| delivery.order == Order::Key);
         let state = catalog.deployment(name).and_then(|record| PartitionId::state_of(record.id));
         let log = &self.db.log;
-        is_ordered || state.is_some_and(|id| log.start_offset(id) < log.end_offset(id))
+        // This shard knows only its own part of the state.
+        let is_spread = catalog.topic(topic).is_some_and(|topic| topic.layout.is_some());
+        let is_consumer = catalog
+            .active_version(name)
+            .is_some_and(|version| version.settings.consumer().is_some());
+        is_ordered
+            || (is_spread && is_consumer)
+            || state.is_some_and(|id| log.start_offset(id) < log.end_offset(id))
     }
 }
 
 /// The consumers that read a topic, as a source or as a table.
-fn consumers_of(catalog: &Catalog, topic: &TopicName) -> Vec<DeploymentName> {
+pub(crate) fn consumers_of(catalog: &Catalog, topic: &TopicName) -> Vec<DeploymentName> {
     let consumers = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
     let reads = |name: &DeploymentName| {
         catalog.active_version(name).is_some_and(|version| {

@@ -38,6 +38,12 @@ impl Topics {
             topic => topic?,
         };
         check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner.as_ref())?;
+        if let Some(shard) = shard.filter(|_| topic.layout.is_some()) {
+            return Err(Error::InvalidParameter(format!(
+                "topic {name} is spread over shards, not in shard {shard} alone; remove that setting, or use another topic"
+            )));
+        }
+        super::placement::check_partitions(name, topic.shards(), *partitions)?;
         if let Some(shard) = other_shard {
             return Err(Error::InvalidParameter(format!(
                 "topic {name} is in shard {own}, not in shard {shard}; move it with `logmill topic move`"

@@ -8,13 +8,17 @@ use std::sync::Arc;
 
 use logmill_model::{
     BatchKeys, Compression, Csn, DuplicateRecord, Epoch, Offset, ProducerIdentity, ProducerName,
-    ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicName,
+    ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicName, TransactionRole,
+    TransactionalId,
 };
 use logmill_state::commit::{Registrant, fingerprints};
 use logmill_state::views::Views;
-use logmill_state::{Append, Commit, Committed, Outcome, Precondition, Rejection};
+use logmill_state::{
+    Append, Commit, Committed, Outcome, Precondition, Rejection, TransactionError,
+};
 
 use crate::Error;
+use crate::limits::TRANSACTIONAL_PRODUCER;
 use crate::rules::{OnFailure, count_duplicates, with_records};
 use crate::topics::Topics;
 use route::Route;
@@ -33,13 +37,16 @@ pub struct Produce {
     pub producer: Option<ProducerStamp>,
     /// The end offset that the partition must have, or else the batch is rejected.
     pub expected_end: Option<Offset>,
+    /// The transactional ID of the producer, if the batch is part of its open transaction. The same for
+    /// all batches of a commit.
+    pub transaction: Option<TransactionalId>,
 }
 
 impl Produce {
     /// A batch without a registered producer, for any end of the partition.
     #[must_use]
     pub fn new(partition: u32, batch: RecordBatch) -> Self {
-        Self { partition, batch, producer: None, expected_end: None }
+        Self { partition, batch, producer: None, expected_end: None, transaction: None }
     }
 }
 
@@ -116,10 +123,27 @@ impl Topics {
         topic: &TopicName,
         batches: Vec<Produce>,
     ) -> Result<impl Future<Output = Result<Vec<Ack>, Error>> + Send + use<>, Error> {
+        for Produce { partition, .. } in &batches {
+            self.db.partition(topic, *partition)?;
+        }
         self.produce_with(topic, batches, Vec::new()).await
     }
 
-    /// Like [`produce_all`](Self::produce_all), with other appends in the same commit.
+    /// Like [`produce_all`](Self::produce_all), for partitions of any shards. Batches for other shards go to
+    /// their forwarding queues, and their acks have the offsets in those.
+    ///
+    /// # Errors
+    /// As [`produce_all`](Self::produce_all).
+    pub async fn produce_across(
+        &self,
+        topic: &TopicName,
+        batches: Vec<Produce>,
+    ) -> Result<impl Future<Output = Result<Vec<Ack>, Error>> + Send + use<>, Error> {
+        self.produce_with(topic, batches, Vec::new()).await
+    }
+
+    /// Like [`produce_all`](Self::produce_all), with other appends in the same commit. Batches for partitions of
+    /// other shards go to their forwarding queues.
     pub(crate) async fn produce_with(
         &self,
         topic: &TopicName,
@@ -129,13 +153,21 @@ impl Topics {
         let db = &self.db;
         let traced = TracedProduce::begin(self, topic, &batches).await?;
         let rules = &self.supervisor.rules;
-        let table = rules.table();
+        let mut table = rules.table();
+        if rules.is_outdated(&table.catalog, topic) {
+            Box::pin(db.peers.wait_until_current()).await;
+            table = rules.table();
+        }
         let routers = self.supervisor.routers_of(&table, topic)?;
         let mut commit = Commit::default();
         let count = batches.len();
         let mut decompressed = 0;
-        for Produce { partition, batch, producer, expected_end } in &batches {
-            let partition = db.partition(topic, *partition)?;
+        let mut transaction = None;
+        for produce in &batches {
+            transaction = self.transaction_of(produce)?;
+        }
+        for Produce { partition, batch, producer, expected_end, .. } in &batches {
+            let partition = db.partition_or_queue(topic, *partition)?;
             let keys = if table.catalog.dedupe_window_ms(partition.topic).is_some() {
                 // These records stay in memory as well.
                 decompressed += decompressed_bytes(batch);
@@ -171,6 +203,11 @@ impl Topics {
         }
         commit.appends.extend(others);
         let _copying = rules.apply(&table, &mut commit.appends, OnFailure::Reject).await?;
+        for (index, append) in commit.appends.iter_mut().enumerate() {
+            let role =
+                if index < count { TransactionRole::Records } else { TransactionRole::Copies };
+            append.transaction = transaction.map(|producer| (producer, role));
+        }
         let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
         let handle = db.sequencer.propose_in(permit, commit)?;
         let views = Arc::clone(&db.views);
@@ -180,6 +217,28 @@ impl Topics {
             traced.into_iter().for_each(|traced| traced.end(&result));
             result
         })
+    }
+
+    /// The producer of a transactional batch. The caller was authorized for the transactional ID, so the
+    /// producer must be that of the ID. The sequencer checks the rest.
+    fn transaction_of(&self, produce: &Produce) -> Result<Option<ProducerIdentity>, Error> {
+        let Some(id) = &produce.transaction else {
+            // Otherwise any client could take a sequence or an epoch from a transactional producer.
+            return match produce.producer.filter(|stamp| stamp.id & TRANSACTIONAL_PRODUCER != 0) {
+                Some(_) => Err(TransactionError::NotRegistered.into()),
+                None => Ok(None),
+            };
+        };
+        if let Some(why) = self.db.quarantine.transactions() {
+            return Err(Error::Quarantined(why.to_owned()));
+        }
+        let transactions = self.db.views.transactions();
+        let participants = &transactions.participants.by_producer;
+        let is_known = |stamp: &ProducerStamp| {
+            participants.get(&stamp.id).is_some_and(|known| known.id == *id)
+        };
+        let stamp = produce.producer.filter(is_known).ok_or(TransactionError::NotRegistered)?;
+        Ok(Some(ProducerIdentity { id: stamp.id, epoch: stamp.epoch }))
     }
 }
 

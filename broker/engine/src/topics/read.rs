@@ -1,11 +1,8 @@
 //! Reads single partitions, for protocols whose clients keep their own positions.
 
 use logmill_log::StoredBatch;
-use logmill_model::{
-    CommitClass, Offset, PartitionId, RecordBatch, StartPosition, TopicName, TopicPolicy,
-};
-use logmill_state::internal::{SegmentsRecord, StartRecord};
-use logmill_state::{Append, Commit};
+use logmill_model::{Offset, StartPosition, TopicName, TopicPolicy};
+use logmill_state::database::Isolation;
 use logmill_wire::TopicDescription;
 use tokio::sync::watch;
 
@@ -21,6 +18,8 @@ pub struct PartitionChunk {
     pub start: Offset,
     /// The durable end.
     pub end: Offset,
+    /// The first offset of the oldest open transaction, or else the durable end.
+    pub stable_end: Offset,
 }
 
 impl Topics {
@@ -48,6 +47,7 @@ impl Topics {
         partition: u32,
         from: Offset,
         bytes_max: usize,
+        isolation: Isolation,
     ) -> Result<PartitionChunk, Error> {
         let db = &self.db;
         let id = db.partition(topic, partition)?;
@@ -59,12 +59,31 @@ impl Topics {
         let batches = if from == end || bytes_max == 0 {
             Vec::new()
         } else {
-            db.read_with_permit(id, from, bytes_max).await?
+            db.read_limited(&db.reads, isolation, id, from, bytes_max).await?.0
         };
-        Ok(PartitionChunk { batches, start, end })
+        // Afterwards, so that no batch is beyond them.
+        let stable_end = db.views.stable_end(id);
+        Ok(PartitionChunk { batches, start, end: db.log.end_offset(id), stable_end })
     }
 
-    /// Watches the durable end of a partition. The channel closes when the topic is deleted.
+    /// The offset up to which a partition can be read.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`].
+    pub fn readable_end(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        isolation: Isolation,
+    ) -> Result<Offset, Error> {
+        let id = self.db.partition(topic, partition)?;
+        Ok(match isolation {
+            Isolation::Committed => self.db.views.stable_end(id),
+            Isolation::Uncommitted => self.db.log.end_offset(id),
+        })
+    }
+
+    /// Watches the stable end of a partition. Every append counts as a change. The channel closes when the topic is deleted.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`].
@@ -94,16 +113,11 @@ impl Topics {
         if before > end {
             return Err(Error::OffsetOutOfRange { asked: before, start, end });
         }
-        if before > start {
-            let record = SegmentsRecord::Start(id, Some(StartRecord { offset: before })).encode();
-            let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records([&record])?);
-            let class = CommitClass::Housekeeping;
-            self.db.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
-        }
+        self.db.trim([(id, before)].into_iter()).await?;
         Ok(before.max(start))
     }
 
-    /// A topic. Creates it with one partition if it is missing and the broker's settings allow that.
+    /// A topic. Creates it if it is missing and the broker's settings allow that.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
@@ -116,7 +130,8 @@ impl Topics {
                 Err(Error::NoFirstShard)
             }
             Err(Error::UnknownTopic(_)) => {
-                match self.create(name, 1, TopicPolicy::default()).await {
+                let partitions = self.db.directory.default_partitions();
+                match self.create(name, partitions, TopicPolicy::default()).await {
                     Err(Error::TopicExists(_)) => self.describe(name),
                     created => created,
                 }

@@ -9,10 +9,10 @@ use std::time::Instant;
 use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    DeploymentName, Message, Offset, PartitionId, PlainBatch, Record, RecordBatch, RecordFilter,
-    RecordRef, StartPosition, TopicName,
+    DeploymentName, Envelope, Message, Offset, PartitionId, PlainBatch, Record, RecordBatch,
+    RecordFilter, RecordRef, StartPosition, TopicName,
 };
-use logmill_state::database::Database;
+use logmill_state::database::{Database, Isolation};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -45,7 +45,7 @@ pub struct Chunk {
     pub batches: Vec<StoredBatch>,
     /// The offset to continue at.
     pub next: Offset,
-    /// The durable end.
+    /// The [end](Subscription::end) of the subscription.
     pub end: Offset,
 }
 
@@ -106,10 +106,11 @@ impl Subscription {
         self.next
     }
 
-    /// The durable end now.
+    /// The durable end now, or the first offset of the oldest open transaction. It is never before the
+    /// position, which may have been chosen behind that offset.
     #[must_use]
     pub fn end(&self) -> Offset {
-        self.db.log.end_offset(self.partition)
+        self.db.views.stable_end(self.partition).max(self.next)
     }
 
     /// Moves back to an earlier position of this subscription.
@@ -135,14 +136,15 @@ impl Subscription {
             _ => None,
         };
         let reads = active.as_ref().map_or(&self.db.reads, |active| &active.permits);
-        let mut _permit = None;
-        let mut batches = match self.db.log.read_tail(self.partition, next, bytes_max) {
-            Some(batches) => batches,
-            None => {
-                _permit = Some(reads.acquire().await.map_err(|_| Error::ShuttingDown)?);
-                self.db.read_disk(self.partition, next, bytes_max).await?
-            }
-        };
+        let (mut batches, _permit) = self
+            .db
+            .read_limited(reads, Isolation::Committed, self.partition, next, bytes_max)
+            .await?;
+        // Native clients know no transactions.
+        for StoredBatch { envelope, .. } in &mut batches {
+            *envelope =
+                Envelope { producer: envelope.sequenced_by(), transaction: None, ..*envelope };
+        }
         let after = self.db.log.after_accepted(self.partition, next);
         if batches.is_empty() && after > next {
             self.next = after;

@@ -5,6 +5,8 @@
 //! duplicated. The topic stays usable until it is sealed. If the client fails, another one can
 //! resume the move.
 
+use std::time::Duration;
+
 use logmill_model::{
     CommitClass, Envelope, Offset, PartitionId, RecordBatch, ShardId, Timestamp, TopicId, TopicName,
 };
@@ -17,6 +19,7 @@ use logmill_state::internal::{
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_state::{Append, Commit};
 use logmill_wire::{MoveStep, TopicDescription, TopicPartition};
+use tokio::time::timeout;
 
 use crate::Error;
 use crate::rules::with_records;
@@ -24,6 +27,9 @@ use crate::topics::Topics;
 
 /// Upper bound on how long producers retry an unacknowledged batch, in milliseconds.
 const PRODUCER_RETRY_MS: u64 = 3_600_000;
+
+/// How long a move waits for open transactions.
+const TRANSACTIONS_WAIT: Duration = Duration::from_secs(10);
 
 fn rejected(topic: &TopicName, what: impl Into<String>) -> Error {
     Error::MoveRejected { topic: topic.clone(), what: what.into() }
@@ -43,7 +49,10 @@ impl Topics {
     ) -> Result<TopicDescription, Error> {
         match step {
             MoveStep::Begin => self.mark_moving(topic, Moving::To(shard)).await?,
-            MoveStep::Seal => self.mark_moving(topic, Moving::Sealed(shard)).await?,
+            MoveStep::Seal => {
+                self.mark_moving(topic, Moving::Sealed(shard)).await?;
+                self.wait_for_transactions(topic).await?;
+            }
             MoveStep::Receive { from } => self.receive(topic, from).await?,
             MoveStep::Finish { starts } => self.finish(topic, &starts).await?,
             MoveStep::End => return self.end_move(topic, shard).await,
@@ -55,6 +64,13 @@ impl Topics {
 
     async fn mark_moving(&self, name: &TopicName, to: Moving) -> Result<(), Error> {
         let (Moving::To(shard) | Moving::Sealed(shard) | Moving::From(shard)) = to;
+        if self.db.topic(name)?.layout.is_some() {
+            return Err(rejected(
+                name,
+                "its partitions are spread over shards; create another topic with `logmill topic create --shard`, and copy the records with a binding",
+            ));
+        }
+        self.require_no_remote_users(name).await?;
         self.db.directory.add_shard(shard)?;
         let plan = |catalog: &CatalogCopy| {
             let unknown = || Error::UnknownTopic(name.clone());
@@ -105,6 +121,21 @@ impl Topics {
             Ok((change, ()))
         };
         self.db.change_catalog(plan).await
+    }
+
+    /// Waits until no transaction has records in a sealed topic, or may add some. No new one can join it.
+    async fn wait_for_transactions(&self, name: &TopicName) -> Result<(), Error> {
+        let topic = self.db.topic(name)?.id;
+        let mut changes = self.db.views.watch(PartitionId::TRANSACTIONS);
+        let has_ended =
+            |_: &Offset| self.db.views.transactions().participants.writer_of(topic).is_none();
+        match timeout(TRANSACTIONS_WAIT, changes.wait_for(has_ended)).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(rejected(
+                name,
+                "a Kafka transaction that writes to it is still open; repeat the move to finish it once that has ended or timed out",
+            )),
+        }
     }
 
     /// Creates the topic in its new shard, hidden.
@@ -159,7 +190,7 @@ impl Topics {
             let keys =
                 if has_keys { Some(with_records(batch.clone(), keys_of).await?) } else { None };
             commit.appends.push(Append {
-                producer: envelope.producer.filter(|_| is_recent),
+                producer: envelope.producer.filter(|_| is_recent && envelope.origin().is_none()),
                 hops: envelope.hops,
                 keys,
                 copied_from: Some(envelope.base_offset),
@@ -167,6 +198,8 @@ impl Topics {
             });
         }
         if !commit.appends.is_empty() {
+            // A backup must not have a copy that is ahead of its original.
+            let _gate = self.db.peers.gate.read().await;
             self.db.commit(commit).await?;
         }
         Ok(end)

@@ -66,6 +66,7 @@ impl Traces {
         let Some(encoded) = records.iter().next() else { return Ok(true) };
         let destinations = table.bindings.destinations(topic, &MatchInput::new(encoded)).found;
         let ts = envelope.append_ts;
+        let is_forwarded = envelope.origin().is_some();
         let mut search = KeySearch { db: &self.db, quota, envelope, record, bytes: 0 };
         for destination in destinations {
             let Some(name) = destination.binding else { continue };
@@ -73,6 +74,12 @@ impl Traces {
             let Some(to) = catalog.topic(destination.topic) else { continue };
             let Some(window_ms) = to.policy.dedupe_window_ms else { continue };
             if catalog.active_version(name).is_none_or(|version| version.created_ts > ts) {
+                continue;
+            }
+            // The copy may be in another shard, or in another commit than the forwarded original.
+            let is_spread =
+                |name: &TopicName| catalog.topic(name).is_some_and(|topic| topic.layout.is_some());
+            if is_spread(destination.topic) || (is_forwarded && is_spread(topic)) {
                 continue;
             }
             // The commit itself is cheap to search, and usually has the copy.
@@ -97,6 +104,7 @@ impl Traces {
                     topic: Some(destination.topic.clone()),
                     partition,
                     offset: Some(offset),
+                    forwarding: None,
                 }],
             });
         }

@@ -2,27 +2,35 @@
 //!
 //! A binding stores no decisions, so a link is inferred: a copy equals its source, is in the same commit,
 //! and has one more hop. A binding of that time must also route the record there. If equal records leave
-//! more than one explanation, there is no link.
+//! more than one explanation, there is no link. The search runs in the shard of the commit, and includes the
+//! records that it has forwarded.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
+use logmill_model::internal::TopicRecord;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    DeploymentKind, DeploymentName, Envelope, Idempotency, Offset, PartitionId, Record,
-    RecordBatch, Timestamp, TopicName,
+    Csn, DeploymentKind, DeploymentName, Idempotency, Offset, PartitionId, Record, RecordBatch,
+    Timestamp, TopicName,
 };
-use logmill_state::internal::VersionRecord;
+use logmill_state::database::peers::{CommitQuery, Direction, ForwardedRecord, Links, Source};
+use logmill_state::internal::{RecordPosition, VersionRecord};
 use logmill_state::views::catalog::Catalog;
-use logmill_wire::{TracedCopy, TracedSource};
+use logmill_wire::TracedCopy;
 
-use super::{Traces, read_record, search_bytes_max};
+use super::forwarded::{Lineage, commit_time, is_queued};
+use super::{read_record, search_bytes_max, source_at};
 use crate::Error;
-use crate::backward::{ScanQuota, batch_bytes};
-use crate::limits::TRACE_READ_BYTES;
+use crate::backward::batch_bytes;
+use crate::limits::{
+    TRACE_EQUAL_MAX, TRACE_FORWARD_DELAY_MS, TRACE_PARTITIONS_MAX, TRACE_READ_BYTES,
+};
 use crate::matching::MatchInput;
 use crate::matching::bindings::{Binding, Bindings};
 
+/// For a record in another shard: its forwarding queue here, and its offset there.
 type Position = (PartitionId, Offset);
 
 /// A binding that sends the record from one topic to another.
@@ -33,78 +41,172 @@ struct Step {
     to: TopicName,
 }
 
-/// A search for the source and the copies of one record.
+/// A search for the source or the copies of one record.
 pub(super) struct LinkSearch<'a> {
-    traces: &'a Traces,
-    quota: &'a ScanQuota,
+    lineage: &'a Lineage<'a>,
     catalog: &'a Catalog,
     position: Position,
-    envelope: Envelope,
+    csn: Csn,
+    /// The time of the commit, or a guess at an earlier one.
+    ts: Timestamp,
+    is_ts_guessed: bool,
+    hops: u8,
     record: Record,
     /// The bindings at the time of the commit, in name order, with the numbers of their versions.
     bindings: Vec<(DeploymentName, u32, Arc<VersionRecord>)>,
     /// Bytes read so far.
     bytes: usize,
+    /// Whether it may have missed forwarded records.
+    may_lack_records: bool,
 }
 
 impl<'a> LinkSearch<'a> {
     /// Starts a search; `None` if the record was removed, or if there were no bindings.
     pub(super) async fn new(
-        traces: &'a Traces,
+        lineage: &'a Lineage<'a>,
         catalog: &'a Catalog,
         position: Position,
-        quota: &'a ScanQuota,
     ) -> Result<Option<Self>, Error> {
-        let found = read_record(&traces.db, position.0, position.1, quota).await?;
+        let found = read_record(&lineage.traces.db, position.0, position.1, lineage.quota).await?;
         let Some((envelope, record)) = found else { return Ok(None) };
-        let bindings = bindings_at(catalog, envelope.append_ts);
-        let search =
-            Self { traces, quota, catalog, position, envelope, record, bindings, bytes: 0 };
+        let search = Self {
+            lineage,
+            catalog,
+            position,
+            csn: envelope.csn,
+            ts: envelope.append_ts,
+            is_ts_guessed: false,
+            hops: envelope.hops,
+            record,
+            bindings: bindings_at(catalog, envelope.append_ts),
+            bytes: 0,
+            may_lack_records: false,
+        };
         Ok((!search.bindings.is_empty()).then_some(search))
     }
 
-    /// Whether the search has stayed within its limit.
-    pub(super) fn is_whole(&self) -> bool {
-        self.bytes < search_bytes_max(self.quota)
+    /// Like [`new`](Self::new), for a record that has left through `queue`. `ts` is the time of its commit,
+    /// if that is known.
+    pub(super) fn of_sent(
+        lineage: &'a Lineage<'a>,
+        catalog: &'a Catalog,
+        queue: PartitionId,
+        sent: ForwardedRecord,
+        ts: Option<Timestamp>,
+    ) -> Option<Self> {
+        let ForwardedRecord { offset, csn, arrived_ts, hops, record, .. } = sent;
+        let search = Self {
+            lineage,
+            catalog,
+            position: (queue, offset),
+            csn,
+            ts: ts.unwrap_or_else(|| arrived_ts.minus_ms(TRACE_FORWARD_DELAY_MS)),
+            is_ts_guessed: ts.is_none(),
+            hops,
+            record: record?,
+            bindings: bindings_at(catalog, ts.unwrap_or(arrived_ts)),
+            bytes: 0,
+            may_lack_records: false,
+        };
+        (!search.bindings.is_empty()).then_some(search)
     }
 
-    /// The copies that the bindings of the record's topic made.
-    pub(super) async fn copies(&mut self) -> Result<Vec<TracedCopy>, Error> {
-        let (catalog, position) = (self.catalog, self.position);
-        let mut copies = Vec::new();
-        let Some(topic) = catalog.topic_name(position.0.topic) else { return Ok(copies) };
-        let steps = self.steps_from(topic)?;
-        for step in steps {
-            let pairs = self.pairs(&step, self.envelope.hops).await?;
-            if let Some((_, (to, offset))) = pairs.into_iter().find(|pair| pair.0 == position) {
-                let Step { binding: deployment, to: topic, .. } = step;
-                copies.push(TracedCopy { deployment, topic, partition: to.index, offset });
+    /// Whether a binding of a topic copies the record.
+    pub(super) fn is_copied_from(&self, topic: &TopicName) -> Result<bool, Error> {
+        Ok(!self.steps_from(topic)?.is_empty())
+    }
+
+    pub(super) async fn run(mut self, direction: Direction) -> Result<Links, Error> {
+        let catalog = self.catalog;
+        let mut links = Links::default();
+        let Some(topic) = catalog.topic_name(self.position.0.topic) else { return Ok(links) };
+        let steps = match direction {
+            Direction::Source => self.steps_to(topic)?,
+            Direction::Copies => self.steps_from(topic)?,
+        };
+        if self.is_ts_guessed && !steps.is_empty() {
+            self.find_time(&steps).await?;
+        }
+        match direction {
+            Direction::Source => {
+                links.source = self.source(steps).await?;
+                links.is_cut =
+                    links.source.is_none() && (self.may_lack_records || !self.is_whole());
+            }
+            Direction::Copies => {
+                self.add_copies(steps, &mut links).await?;
+                links.is_cut |= !self.is_whole();
             }
         }
-        Ok(copies)
+        Ok(links)
+    }
+
+    /// Whether the search has stayed within its limit.
+    fn is_whole(&self) -> bool {
+        self.bytes < search_bytes_max(self.lineage.quota)
+    }
+
+    /// Looks up the time of the commit in the topics of these steps. It may have forwarded all of their records.
+    async fn find_time(&mut self, steps: &[Step]) -> Result<(), Error> {
+        let mut partitions = Vec::new();
+        let mut seen = BTreeSet::new();
+        for step in steps {
+            for name in [&step.from, &step.to] {
+                if let Some(topic) = self.catalog.topic(name)
+                    && seen.insert(name)
+                {
+                    partitions.extend(topic.local_partitions());
+                }
+            }
+        }
+        partitions.truncate(TRACE_PARTITIONS_MAX);
+        match commit_time(&self.lineage.traces.db, &partitions, self.csn).await? {
+            Some(ts) => (self.ts, self.is_ts_guessed) = (ts, false),
+            None => self.may_lack_records = true,
+        }
+        Ok(())
+    }
+
+    /// Adds the copies that the bindings of the record's topic made.
+    async fn add_copies(&mut self, steps: Vec<Step>, links: &mut Links) -> Result<(), Error> {
+        let position = self.position;
+        for step in steps {
+            let pairs = self.pairs(&step, self.hops).await?;
+            if let Some((_, (to, offset))) = pairs.into_iter().find(|pair| pair.0 == position) {
+                let Step { binding: deployment, to: topic, .. } = step;
+                links.copies.push(TracedCopy { deployment, topic, partition: to.index, offset });
+            } else {
+                // It may be on its way, or have been dropped on arrival.
+                links.is_cut |= self.spans_shards(&step);
+            }
+        }
+        Ok(())
     }
 
     /// The record that this one is a copy of.
-    pub(super) async fn source(&mut self) -> Result<Option<(PartitionId, TracedSource)>, Error> {
-        let (catalog, position) = (self.catalog, self.position);
-        let Some(topic) = catalog.topic_name(position.0.topic) else { return Ok(None) };
-        let Some(hops) = self.envelope.hops.checked_sub(1) else { return Ok(None) };
-        let steps = self.steps_to(topic)?;
+    async fn source(&mut self, steps: Vec<Step>) -> Result<Option<Source>, Error> {
+        let position = self.position;
+        let Some(hops) = self.hops.checked_sub(1) else { return Ok(None) };
         for step in steps {
             let pairs = self.pairs(&step, hops).await?;
-            if let Some(((from, offset), _)) = pairs.into_iter().find(|pair| pair.1 == position) {
-                let source = TracedSource {
-                    deployment: step.binding,
-                    version: step.version,
-                    copied: true,
-                    topic: step.from.to_string(),
-                    partition: from.index,
-                    offset,
-                };
-                return Ok(Some((from, source)));
+            if let Some(((partition, offset), _)) =
+                pairs.into_iter().find(|pair| pair.1 == position)
+            {
+                let (db, from) = (&self.lineage.traces.db, RecordPosition { partition, offset });
+                let mut source = source_at(db, self.catalog, from, (step.binding, step.version));
+                source.traced.copied = true;
+                return Ok(Some(source));
             }
         }
         Ok(None)
+    }
+
+    /// Whether a topic of a step has partitions in other shards.
+    fn spans_shards(&self, step: &Step) -> bool {
+        let mut topics = [&step.from, &step.to]
+            .into_iter()
+            .filter_map(|name| self.catalog.reachable_topic(name));
+        topics.any(|topic| topic.layout.is_some())
     }
 
     /// Where the bindings of a topic send the record.
@@ -152,15 +254,18 @@ impl<'a> LinkSearch<'a> {
 
     /// The equal records with this number of hops that took a step, each with its copy. Empty if in doubt.
     async fn pairs(&mut self, step: &Step, hops: u8) -> Result<Vec<(Position, Position)>, Error> {
-        let sources = self.equal_records(&step.from, hops).await?;
+        let sources = self.equal_records(&step.from, hops, false).await?;
         if sources.is_empty() {
             return Ok(Vec::new());
         }
-        let copies = self.equal_records(&step.to, hops.saturating_add(1)).await?;
+        // Equal records with a key are copied to one partition.
+        let is_scattered = self.record.key.is_none();
+        let copies = self.equal_records(&step.to, hops.saturating_add(1), is_scattered).await?;
         let pairs = pair_in_order(&sources, &copies);
         let Some((_, copy)) = pairs.first().copied() else { return Ok(pairs) };
+        // A proxy does not tell whether its topic has a window.
         let may_be_dropped = self.record.control(Idempotency::HEADER).is_some()
-            && self.catalog.topic(&step.to).is_some_and(|to| to.policy.dedupe_window_ms.is_some());
+            && self.catalog.topic(&step.to).is_none_or(|to| to.policy.dedupe_window_ms.is_some());
         // The count proves nothing if a dedupe window dropped the copy in favor of an equal record.
         let is_doubtful = may_be_dropped && self.has_other_origin(step, hops, copy).await?;
         Ok(if is_doubtful || !self.is_whole() { Vec::new() } else { pairs })
@@ -173,29 +278,93 @@ impl<'a> LinkSearch<'a> {
         hops: u8,
         copy: Position,
     ) -> Result<bool, Error> {
-        let is_routed = !self.traces.rules.table().routers_of(&step.from).is_empty();
-        if is_routed || self.traces.source(copy.0, copy.1, self.quota).await?.is_some() {
+        let (traces, quota) = (self.lineage.traces, self.lineage.quota);
+        let is_routed = !traces.rules.table().routers_of(&step.from).is_empty();
+        let is_output = match self.catalog.forwarded_to(copy.0) {
+            Some(_) => {
+                traces.decisions_in_commit(copy.0, (self.csn, self.ts), quota).await?.is_some()
+            }
+            None => traces.source(copy.0, copy.1, quota).await?.is_some(),
+        };
+        if is_routed || is_output {
             return Ok(true);
         }
         let others = self.steps_to(&step.to)?;
         for other in others {
-            if other.from != step.from && !self.equal_records(&other.from, hops).await?.is_empty() {
+            if other.from != step.from
+                && !self.equal_records(&other.from, hops, false).await?.is_empty()
+            {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// The records of the commit in a topic that equal the record and have this number of hops.
-    async fn equal_records(&mut self, topic: &TopicName, hops: u8) -> Result<Vec<Position>, Error> {
-        let (traces, catalog) = (self.traces, self.catalog);
-        let db = &traces.db;
-        let csn = self.envelope.csn;
+    /// The records of the commit in a topic that equal the record and have this number of hops. Other shards
+    /// are asked if this one has none, or if they may be `scattered` over partitions.
+    async fn equal_records(
+        &mut self,
+        topic: &TopicName,
+        hops: u8,
+        scattered: bool,
+    ) -> Result<Vec<Position>, Error> {
+        let catalog = self.catalog;
+        let Some(record) = catalog.reachable_topic(topic) else { return Ok(Vec::new()) };
+        let mut found = self.equal_here(record, hops).await?;
+        if found.is_empty() || scattered {
+            found.extend(Box::pin(self.equal_elsewhere(topic, record, hops)).await?);
+        }
+        Ok(found)
+    }
+
+    async fn equal_elsewhere(
+        &mut self,
+        name: &TopicName,
+        topic: &TopicRecord,
+        hops: u8,
+    ) -> Result<Vec<Position>, Error> {
+        let lineage = self.lineage;
+        let db = &lineage.traces.db;
+        let queues: Vec<_> = topic.queues().collect();
+        let mut shards = BTreeSet::new();
+        for (queue, shard) in queues {
+            shards.insert(shard);
+            // Before the requests: a record that has left its queue by then has arrived.
+            let is_waiting = is_queued(db, queue, (self.csn, self.ts)).await?;
+            self.may_lack_records |= is_waiting;
+        }
+        let mut calls = Vec::new();
+        for shard in shards {
+            let query = CommitQuery {
+                topic: name.clone(),
+                partition: None,
+                shard: db.shard(),
+                csn: self.csn,
+                ts: self.ts,
+                equal_to: Some((hops, self.record.clone())),
+                max: TRACE_EQUAL_MAX,
+            };
+            calls.push(lineage.received(shard, query));
+        }
         let mut found = Vec::new();
-        let Some(topic) = catalog.topic(topic) else { return Ok(found) };
-        for index in 0..topic.partitions {
-            let partition = PartitionId::new(topic.id, index);
-            let mut next = db.log.offset_at(partition, self.envelope.append_ts).await?;
+        for received in join_all(calls).await {
+            self.may_lack_records |= received
+                .as_ref()
+                .is_none_or(|received| received.is_partial || received.count() >= TRACE_EQUAL_MAX);
+            for (index, offsets) in received.unwrap_or_default().offsets {
+                found.push((PartitionId::new(topic.id, index), offsets.start));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn equal_here(&mut self, topic: &TopicRecord, hops: u8) -> Result<Vec<Position>, Error> {
+        let lineage = self.lineage;
+        let db = &lineage.traces.db;
+        let csn = self.csn;
+        let mut found = Vec::new();
+        for partition in topic.local_partitions() {
+            let mut next = db.log.offset_at(partition, self.ts).await?;
             let end = db.log.end_offset(partition);
             while next < end && self.is_whole() {
                 let batches = db.read(partition, next, TRACE_READ_BYTES).await?;
@@ -203,7 +372,7 @@ impl<'a> LinkSearch<'a> {
                 next = if last.envelope.csn > csn { end } else { last.envelope.end_offset() };
                 for stored in batches.iter().filter(|stored| stored.envelope.csn <= csn) {
                     self.bytes += stored.bytes();
-                    self.quota.charge(batch_bytes(stored));
+                    lineage.quota.charge(batch_bytes(stored));
                     if stored.envelope.csn != csn || stored.envelope.hops != hops {
                         continue;
                     }
@@ -220,6 +389,12 @@ impl<'a> LinkSearch<'a> {
         }
         Ok(found)
     }
+}
+
+/// Whether a binding had a topic as a destination at a time.
+pub(super) fn is_copied_to(catalog: &Catalog, topic: &TopicName, ts: Timestamp) -> bool {
+    let bindings = bindings_at(catalog, ts);
+    bindings.iter().any(|(_, _, version)| version.settings.outputs().any(|to| to == topic))
 }
 
 /// The bindings that existed at a time, each with its active version, or else the newest one of that time.

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use logmill_engine::{Engine, Options};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{
-    CleanerStats, ExpectedState, LogFuture, LogHost, LogMaintenance, LogStore, MaintenanceTask,
-    NotCommitted, Objects, OnFatal, OpenLog, StateHistory, TaskFuture,
+    CleanerStats, CompactionRules, ExpectedState, LogFuture, LogHost, LogMaintenance, LogStore,
+    MaintenanceTask, NotCommitted, Objects, OnFatal, OpenLog, TaskFuture,
 };
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Csn, DiskUsage, PartitionId, Timestamp};
@@ -101,8 +101,8 @@ impl LogHost for Panicking<Arc<dyn LogHost>> {
         self.inner.compacted()
     }
 
-    fn state_since(&self) -> StateHistory {
-        self.inner.state_since()
+    fn compaction_rules(&self) -> CompactionRules {
+        self.inner.compaction_rules()
     }
 
     fn policies(&self) -> watch::Receiver<()> {

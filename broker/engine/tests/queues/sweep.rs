@@ -11,7 +11,7 @@ use super::{Bench, ordered, queue, retry, settings};
 use crate::harness::topic;
 
 /// Waits until the queue's description satisfies a condition.
-async fn described(
+pub(super) async fn described(
     bench: &Bench,
     holds: impl Fn(&DeploymentDescription) -> bool,
 ) -> DeploymentDescription {

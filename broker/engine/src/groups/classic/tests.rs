@@ -14,6 +14,7 @@ fn request(member: &str) -> Join {
         member: member.to_owned(),
         instance: None,
         client: "c".to_owned(),
+        host: [127, 0, 0, 1].into(),
         protocol_type: "consumer".to_owned(),
         protocols: vec![("range".to_owned(), Bytes::from_static(b"m"))],
         session: SESSION,

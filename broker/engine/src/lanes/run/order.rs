@@ -175,7 +175,7 @@ impl Run {
         };
         let input = *input;
         let Some((offset, record)) = open.take_from(self.deliveries[input].cursor().next) else {
-            // Compaction may have removed its last records.
+            // It may be a marker or aborted, or compaction may have removed its last records.
             self.deliveries[input].skip_to(open.envelope.end_offset());
             self.order.open = None;
             self.order.is_over = self.budget.decompressed >= RUN_BYTES_MAX;

@@ -117,6 +117,10 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
         self.write(key.into(), None)
     }
 
+    fn check_claims(&mut self) -> Result<(), StateError> {
+        if self.is_spread { self.checked(Err(ReadError::SpreadClaims)) } else { Ok(()) }
+    }
+
     fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
         self.claims.claim(key)
     }
@@ -193,8 +197,14 @@ mod tests {
     fn a_call_changes_no_more_than_its_limit() {
         let state =
             StateBuffer::new(LaneState::in_memory(), StateAhead::default(), DueEntries::default());
-        let mut buffered =
-            Buffered { state, claims: (), stream: None, removal: None, read_error: None };
+        let mut buffered = Buffered {
+            state,
+            claims: (),
+            stream: None,
+            removal: None,
+            read_error: None,
+            is_spread: false,
+        };
         let half = Some(Bytes::from(vec![0; STATE_CALL_BYTES_MAX / 2]));
         buffered.write("a".into(), half.clone()).unwrap();
         // Setting it again adds nothing.

@@ -15,13 +15,17 @@ use super::due::DueEntries;
 /// The entries that a scan fetches from the lane's state at once, at most.
 const SCAN_FETCH_MAX: usize = 1024;
 
-/// Why the state of a lane cannot be read. Costs no attempt.
+/// Why the state or the claims of a lane cannot be read. Costs no attempt.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ReadError {
     #[error(transparent)]
     Unavailable(#[from] StateUnavailable),
     #[error("the lane's state cannot be decoded: {0}")]
     Layout(#[from] logmill_model::Error),
+    #[error(
+        "the module calls claim-key, but its sources are spread over shards, which cannot see each other's claims; deploy a version without claims, or use sources that are in one shard, from `logmill topic create NAME --shard 0`"
+    )]
+    SpreadClaims,
 }
 
 /// Changes of runs that are not durable yet, oldest first, each with the resulting state size.

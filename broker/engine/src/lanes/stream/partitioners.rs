@@ -34,6 +34,18 @@ impl Partitioners {
         self.excluded.load(Ordering::Relaxed)
     }
 
+    /// Adds what other lanes have ruled out. If that contradicts this, the other lanes win only if they
+    /// `take_precedence`; the keys of the losers are misplaced from then on.
+    pub(crate) fn merge(&self, other: u8, take_precedence: bool) {
+        let merge =
+            |own: u8| match Partitioner::ALL.into_iter().any(|one| (own | other) & bit(one) == 0) {
+                true => Some(own | other),
+                false => take_precedence.then_some(other),
+            };
+        // An error means that it is unchanged.
+        let _ = self.excluded.fetch_update(Ordering::Relaxed, Ordering::Relaxed, merge);
+    }
+
     /// Checks a key of a source's partition, and learns from it unless it is misplaced.
     pub(crate) fn check(&self, key: &[u8], partition: u32) -> Result<(), MisplacedKey> {
         let fits = |partitioner: &Partitioner| {

@@ -3,23 +3,65 @@
 //! Each commit of a lane has its output watermark, in the same commit as the outputs before it. So a reader
 //! that notes the writers' lowest watermark, and then the end of its partition, has reached that watermark
 //! once it has read up to that end.
+//!
+//! Another shard sends the watermark of its lanes after the outputs before it have arrived.
 
-use logmill_model::{DeploymentName, EventTime, LaneId, Timestamp, TopicName};
+use logmill_model::internal::PlacedName;
+use logmill_model::{DeploymentName, EventTime, LaneId, ShardId, Timestamp, TopicName};
 use logmill_state::database::Database;
-use logmill_state::views::catalog::Catalog;
+use logmill_state::database::directory::remote_wiring;
+pub(crate) use logmill_state::database::peers::Upstream;
 
-/// The watermark of the deployments that write to a topic.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Upstream {
-    /// The lowest output watermark, and its deployment.
-    At(Timestamp, DeploymentName),
-    /// This writer has no watermark.
-    WithoutEventTime(DeploymentName),
-    NoWriter,
+/// Finds the deployment that holds the upstream watermark of a topic, in any shard.
+pub(crate) fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
+    let local = slowest_local_writer(db, topic);
+    if db.directory.cluster.is_none() {
+        return local;
+    }
+    let catalog = db.views.catalog();
+    let contents = db.directory.contents();
+    // Until all shards have published their contents, there may be other writers.
+    let places = contents.get(&ShardId::FIRST).map(|first| first.places.values());
+    let is_known =
+        places.is_some_and(|mut places| places.all(|place| contents.contains_key(&place.shard)));
+    let Some(id) = catalog.topic(topic).map(|topic| topic.id).filter(|_| is_known) else {
+        return Upstream::NoWriter;
+    };
+    let writes = |name: &&DeploymentName| {
+        catalog
+            .active_version(name)
+            .is_some_and(|version| version.settings.outputs().any(|output| output == topic))
+    };
+    let spread = catalog.deployments().map(|(name, _)| name).filter(writes);
+    let spread =
+        spread.map(|name| (name, catalog.shards_of(&PlacedName::Deployment(name.clone()))));
+    let remote =
+        remote_wiring(&contents, db.shard()).filter(|(_, wiring)| wiring.outputs.contains(topic));
+    let writers = spread.chain(remote.map(|(name, wiring)| (name, &wiring.shards[..])));
+    let reported = db.peers.upstream.lock();
+    let mut slowest = local;
+    for (name, shards) in writers {
+        for shard in shards.iter().filter(|shard| **shard != db.shard()) {
+            let report =
+                reported.get(&(id, *shard)).filter(|report| **report != Upstream::NoWriter);
+            let report =
+                report.cloned().unwrap_or_else(|| Upstream::At(Timestamp::ZERO, name.clone()));
+            slowest = slower(slowest, report);
+        }
+    }
+    slowest
 }
 
-/// Finds the deployment that holds the upstream watermark of a topic.
-pub(crate) fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
+fn slower(one: Upstream, other: Upstream) -> Upstream {
+    match (&one, &other) {
+        (Upstream::At(first, _), Upstream::At(second, _)) if second < first => other,
+        (Upstream::NoWriter, _) | (Upstream::At(..), Upstream::WithoutEventTime(_)) => other,
+        _ => one,
+    }
+}
+
+/// Like [`slowest_writer`], for the lanes of this shard.
+pub(crate) fn slowest_local_writer(db: &Database, topic: &TopicName) -> Upstream {
     let catalog = db.views.catalog();
     let mut slowest = None::<(Timestamp, &DeploymentName)>;
     for (name, record) in catalog.deployments() {
@@ -31,7 +73,7 @@ pub(crate) fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
         let Some(timers) = stream.and_then(|stream| catalog.topic(&stream.timers)) else {
             return Upstream::WithoutEventTime(name.clone());
         };
-        for source in timers.partition_ids() {
+        for source in timers.local_partitions() {
             let cursor = db.views.cursor(LaneId { deployment: record.id, source });
             let progress = cursor.and_then(|cursor| cursor.record.stream);
             let watermark = progress.map_or(Timestamp::ZERO, |progress| progress.output_watermark);
@@ -42,11 +84,19 @@ pub(crate) fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
 }
 
 /// Whether another deployment follows the output watermark of this one.
-pub(crate) fn has_downstream(catalog: &Catalog, name: &DeploymentName) -> bool {
+pub(crate) fn has_downstream(db: &Database, name: &DeploymentName) -> bool {
+    let catalog = db.views.catalog();
     let Some(writer) = catalog.active_version(name) else { return false };
+    writer.settings.outputs().any(|output| is_followed(db, output))
+}
+
+/// Whether a stream module of any shard takes its watermark from the writers of a topic.
+pub(crate) fn is_followed(db: &Database, topic: &TopicName) -> bool {
+    let catalog = db.views.catalog();
     let mut readers = catalog.deployments().filter_map(|(name, _)| catalog.active_version(name));
     readers.any(|reader| {
         reader.settings.stream().is_some_and(|stream| stream.event_time == EventTime::Upstream)
-            && writer.settings.outputs().any(|output| reader.settings.on.contains(output))
-    })
+            && reader.settings.on.contains(topic)
+    }) || remote_wiring(&db.directory.contents(), db.shard())
+        .any(|(_, reader)| reader.follows_upstream && reader.on.contains(topic))
 }

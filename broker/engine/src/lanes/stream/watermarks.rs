@@ -4,6 +4,7 @@
 //! lane's is the lowest among the partitions that are not idle. A lane whose partitions are all idle
 //! follows the slowest busy lane. If all lanes are idle, the highest watermark advances with the clock.
 
+use logmill_state::database::peers::Activity;
 use std::collections::VecDeque;
 
 use logmill_model::{Clocks, Offset, StreamSpec, Timestamp};
@@ -53,14 +54,6 @@ pub(crate) enum Followed {
 /// The activity of a deployment's lanes, by index.
 #[derive(Debug)]
 pub(crate) struct LaneActivities(Mutex<Vec<Activity>>);
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Activity {
-    /// With the lane's watermark.
-    Busy(Timestamp),
-    /// With the highest watermark of its partitions, if any has had a record.
-    Idle { since: Timestamp, highest: Option<Timestamp> },
-}
 
 impl Watermarks {
     /// Starts to observe a lane's inputs at `now`, so that an outage makes no partition idle.
@@ -161,6 +154,21 @@ impl LaneActivities {
     /// A lane counts as busy until it reports otherwise.
     pub(crate) fn new(lanes: u32) -> Self {
         Self(Mutex::new(vec![Activity::Busy(Timestamp::ZERO); lanes as usize]))
+    }
+
+    /// The last activity of each lane.
+    pub(crate) fn all(&self) -> Vec<(u32, Activity)> {
+        (0..).zip(self.0.lock().iter().copied()).collect()
+    }
+
+    /// Records the activities of lanes that another shard runs.
+    pub(crate) fn update(&self, activities: impl Iterator<Item = (u32, Activity)>) {
+        let mut lanes = self.0.lock();
+        for (lane, activity) in activities {
+            if let Some(known) = lanes.get_mut(lane as usize) {
+                *known = activity;
+            }
+        }
     }
 
     /// Records the activity of a lane. If it is idle, returns the watermark to follow.

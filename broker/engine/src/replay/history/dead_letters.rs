@@ -88,15 +88,13 @@ impl RedrivenLetters {
     }
 }
 
-/// The partitions of the dead-letter topics of all versions of a deployment.
+/// The local partitions of the dead-letter topics of all versions of a deployment.
 fn dead_letter_partitions(catalog: &Catalog, name: &DeploymentName) -> BTreeSet<PartitionId> {
     let numbers = catalog.version_numbers(name);
     let topics = numbers
         .iter()
         .filter_map(|number| catalog.topic(catalog.version(name, *number)?.settings.dlq()?));
-    topics
-        .flat_map(|topic| (0..topic.partitions).map(move |index| PartitionId::new(topic.id, index)))
-        .collect()
+    topics.flat_map(|topic| topic.local_partitions()).collect()
 }
 
 /// The record of a dead letter, if this deployment failed on it.

@@ -130,6 +130,8 @@ impl LaneReplay<'_> {
     ) -> Result<ReplayOutcome, Error> {
         let mut writes = Vec::new();
         let mut lost = 0_usize;
+        let mut forwarded = 0_usize;
+        let catalog = self.job.db.views.catalog();
         if first.outputs > 0 && first.decision == Decision::Done {
             for (topic, partition, written) in self.job.wait(self.outputs_of(position, first.at))? {
                 let record = match written {
@@ -138,12 +140,20 @@ impl LaneReplay<'_> {
                 };
                 match record {
                     Some((_, record)) => writes.push(ReplayOutput::new(topic, &record)),
+                    None if catalog.forwarded_to(partition).is_some() => forwarded += 1,
                     None => lost += 1,
                 }
             }
         }
-        let missing =
-            (lost > 0).then(|| format!("{lost} of its outputs were removed, or were duplicates"));
+        let causes = [
+            (lost, "were removed, or were duplicates"),
+            (forwarded, "were forwarded to other shards"),
+        ];
+        let missing = causes
+            .into_iter()
+            .filter(|(number, _)| *number > 0)
+            .map(|(number, cause)| format!("{number} of its outputs {cause}"))
+            .reduce(|first, second| format!("{first}; {second}"));
         let verdict = first.decision.into();
         let detail = None;
         Ok(limited(ReplayOutcome { verdict, detail, outputs: writes, missing }))
@@ -168,12 +178,14 @@ impl LaneReplay<'_> {
                 TopicId::REQUESTS => Some(TopicName::requests()),
                 id => db.views.catalog().topic_name(id).cloned(),
             };
+            // A forwarding queue does not keep its records.
+            let is_kept = db.views.catalog().forwarded_to(partition).is_none();
             if let Some(topic) = topic {
                 let stored = match record.stored(partition, place) {
-                    StoredOutput::At(place) => {
+                    StoredOutput::At(place) if is_kept => {
                         find_in_commit(db, partition, csn, ts, place).await?
                     }
-                    StoredOutput::DuplicateOf(..) => None,
+                    StoredOutput::At(_) | StoredOutput::DuplicateOf(..) => None,
                 };
                 locations.push((topic, partition, stored));
             }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use logmill_model::{Csn, DeploymentName, LaneId, Offset, PartitionId, RecordSource};
+use logmill_state::database::peers::Source as Link;
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wire::{
     TimelineCause, TimelineChange, TimelineFailure, TimelineKind, TimelineOmission, TimelineValue,
@@ -19,7 +20,8 @@ use crate::Error;
 use crate::backward::ScanQuota;
 use crate::limits::{TIMELINE_EARLIER_BYTES_MAX, TIMELINE_LOOKUP_TIME_MAX};
 use crate::modules::failures::RecentFailure;
-use crate::trace::find_in_commit;
+use crate::trace::forwarded::Lineage;
+use crate::trace::{envelope_at, find_in_commit};
 
 impl Search<'_> {
     pub(super) async fn describe(&mut self, cursors: &mut [Cursor]) -> Result<(), Error> {
@@ -226,12 +228,15 @@ impl Search<'_> {
         let allows = self.scope.allows;
         // The events of a page share batches, which each lookup would charge again.
         let quota = ScanQuota::unlimited();
+        let lineage = Lineage::new(self.traces, &quota);
+        let links = Box::pin(lineage.source(partition, offset)).await?;
+        let envelope = envelope_at(&self.traces.db, partition, offset).await?;
+        let is_forwarded = envelope.is_some_and(|envelope| envelope.origin().is_some());
         let writer =
-            match Box::pin(self.traces.origin(partition, offset, &quota)).await? {
-                Some((origin, source)) => {
+            match links.source {
+                Some(Link { topic, traced: source, .. }) => {
                     // `source.topic` is for display, and may equal the name of another topic.
-                    let topic = self.scope.catalog.topic_name(origin.topic);
-                    if !allows(TimelinePart::Positions(topic)) {
+                    if !allows(TimelinePart::Positions(topic.as_ref())) {
                         return Ok(None);
                     }
                     Some(TimelineWriter {
@@ -244,6 +249,8 @@ impl Search<'_> {
                         }),
                     })
                 }
+                // This shard may not know the writer.
+                None if links.is_cut || is_forwarded => None,
                 // Routers, replies and delayed outputs have no decisions.
                 None => self.scope.only_writer(partition.topic, place.ts).map(|name| {
                     TimelineWriter { deployment: name.clone(), source: None, copied: false }

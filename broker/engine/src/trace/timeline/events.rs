@@ -40,7 +40,8 @@ impl Search<'_> {
     async fn has_key(&mut self, position: RecordPosition) -> Result<bool, Stop> {
         let RecordPosition { partition, offset } = position;
         let ends = self.traces.db.log.ends(partition);
-        if !self.scope.topics.contains(&partition.topic) || !ends.contains(&offset) {
+        let is_queue = self.scope.catalog.forwarded_to(partition).is_some();
+        if is_queue || !self.scope.topics.contains(&partition.topic) || !ends.contains(&offset) {
             return Ok(false);
         }
         if let Some(has_key) = self.keys.get(position) {

@@ -94,9 +94,7 @@ impl<'a> Scope<'a> {
         // A topic that is being moved here is searched in its old shard.
         let Some(topic) = catalog.topic(name).filter(|topic| !topic.is_arriving()) else { return };
         self.topics.insert(topic.id);
-        for index in 0..topic.partitions {
-            self.sources.push((PartitionId::new(topic.id, index), source));
-        }
+        self.sources.extend(topic.local_partitions().map(|partition| (partition, source)));
     }
 
     fn add_consumer(&mut self, name: &'a DeploymentName, id: DeploymentId, read: &[&TopicName]) {
@@ -156,6 +154,6 @@ impl<'a> Scope<'a> {
     pub(super) fn locate(&self, position: RecordPosition) -> RecordSource {
         let RecordPosition { partition, offset } = position;
         let topic = self.catalog.display_topic(partition.topic);
-        RecordSource { topic, partition: partition.index, offset }
+        RecordSource { topic, partition: partition.number(), offset }
     }
 }

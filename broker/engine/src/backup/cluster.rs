@@ -1,0 +1,391 @@
+//! The backup of all shards of a cluster, which the first shard coordinates.
+//!
+//! No shard may be copied with records or definitions that the copy of their sender lacks. So the gates of all
+//! shards are held while each creates a checkpoint. The first shard goes first, so that no group's offset is
+//! ahead of its partition. The checkpoints are then copied from the store, while all shards continue.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use logmill_log::Cluster;
+use logmill_log::backup::{Checkpoint, ClusterBackup};
+use logmill_model::{BackupReport, Csn, ModuleDigest, ShardId, as_ms};
+use logmill_state::database::peers::{PeerRequest, PeerResponse};
+use logmill_state::{module_objects, response};
+use tokio::sync::OwnedRwLockWriteGuard;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::{Backups, Running};
+use crate::Error;
+
+/// The longest wait for the changes that are in progress. New ones wait meanwhile.
+const GATE_WAIT: Duration = Duration::from_secs(10);
+/// The longest time that a backup holds a gate, in case its coordinator fails.
+const LEASE: Duration = Duration::from_secs(30);
+
+/// A shard's point in time, with the modules that it needs.
+type Fixed = (ShardId, Checkpoint, Vec<ModuleDigest>);
+
+/// The hold of backups on this shard's gate. A later backup has a higher ID.
+#[derive(Default)]
+pub(super) struct Lease {
+    held: Option<(u64, OwnedRwLockWriteGuard<()>)>,
+    /// No backup up to this one can hold the gate again, so a delayed request cannot renew its lease.
+    ended: u64,
+}
+
+impl Lease {
+    /// Ends all backups up to this one. Returns the one that held the gate.
+    fn end_up_to(&mut self, backup: u64) -> Option<u64> {
+        self.ended = self.ended.max(backup);
+        self.held.take_if(|(holder, _)| *holder <= backup).map(|(holder, _)| holder)
+    }
+
+    fn begin(&mut self, backup: u64, gate: OwnedRwLockWriteGuard<()>) -> Result<(), Error> {
+        if backup <= self.ended {
+            return Err(lease_lost());
+        }
+        self.held = Some((backup, gate));
+        Ok(())
+    }
+}
+
+fn lease_lost() -> Error {
+    Error::Backup("the lease has expired, or the shard has another owner; try again".to_owned())
+}
+
+fn panicked(_: tokio::task::JoinError) -> Error {
+    Error::Panicked("the backup panicked")
+}
+
+impl Backups {
+    /// Copies all shards of the cluster, in a consistent state, to an empty directory of this machine. If
+    /// there is no other shard, this is [`create`](Self::create).
+    ///
+    /// # Errors
+    /// [`Error::OtherShard`] unless this is the first shard; [`Error::Backup`];
+    /// [`Error::Log`]. The directory then has no manifest, and cannot be restored.
+    pub async fn create_for_cluster(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
+        let Some(cluster) = self.db.directory.cluster.clone() else { return self.create(to).await };
+        self.db.require_first_shard()?;
+        if self.other_shards().is_empty() {
+            let report = self.create(to).await?;
+            // A topic may have moved there before the copy began.
+            if !self.other_shards().is_empty() {
+                let why = "a shard was added meanwhile, so the directory has only shard 0; empty it, and try again";
+                return Err(Error::Backup(why.to_owned()));
+            }
+            return Ok(report);
+        }
+        let running = Arc::new(Running::begin(Arc::clone(self))?);
+        let backups = Arc::clone(self);
+        // Spawned, so that gates and checkpoints are released even if the caller is canceled.
+        let backup = tokio::spawn(async move { backups.coordinate(cluster, to, running).await });
+        backup.await.map_err(panicked)?
+    }
+
+    async fn coordinate(
+        &self,
+        cluster: Arc<dyn Cluster>,
+        to: PathBuf,
+        running: Arc<Running>,
+    ) -> Result<BackupReport, Error> {
+        let begin = Instant::now();
+        let created = self.db.clock.now();
+        let dir = to.clone();
+        spawn_blocking(move || ClusterBackup::begin(&dir)).await.map_err(panicked)??;
+        let mut fixed = Vec::new();
+        let number = self.coordinated.fetch_add(1, Relaxed) + 1;
+        let backup = (self.db.directory.epoch.0 << 32) | number;
+        let copied = match self.fix_all(backup, || self.other_shards(), &mut fixed).await {
+            Ok(()) => self.copy_all(&cluster, &to, &fixed, &running).await,
+            Err(error @ Error::Backup(_)) => Err(error),
+            Err(error) => Err(Error::Backup(error.to_string())),
+        };
+        let mut shards = Vec::new();
+        for (shard, checkpoint, _) in fixed {
+            shards.push(shard);
+            let store = cluster.store(shard);
+            if let Err(error) = store.discard(checkpoint).await {
+                tracing::warn!(%error, "failed to delete the checkpoint of a backup; it will expire");
+            }
+        }
+        let report = copied?;
+        let count = cluster.shard_count();
+        let finishing = spawn_blocking(move || ClusterBackup::finish(&to, created, count, &shards));
+        finishing.await.map_err(panicked)??;
+        Ok(BackupReport { elapsed_ms: as_ms(begin.elapsed()), ..report })
+    }
+
+    /// All shards except the first. Its catalog has each shard with a name before that is published.
+    fn other_shards(&self) -> BTreeSet<ShardId> {
+        let mut shards = self.db.directory.other_shards();
+        shards.extend(self.db.views.catalog().places().values().map(|place| place.shard));
+        shards.remove(&ShardId::FIRST);
+        shards
+    }
+
+    /// Creates a checkpoint of each shard while all gates are held. Adds them to `fixed`, even on failure.
+    async fn fix_all(
+        &self,
+        backup: u64,
+        other_shards: impl FnOnce() -> BTreeSet<ShardId> + Send,
+        fixed: &mut Vec<Fixed>,
+    ) -> Result<(), Error> {
+        let first = BTreeSet::from([ShardId::FIRST]);
+        let mut done = self.tell(&first, PeerRequest::Hold(backup)).await;
+        // No shard can get a name while the first one is held.
+        let others = other_shards();
+        if done.is_ok() {
+            done = self.tell(&others, PeerRequest::Hold(backup)).await;
+        }
+        if done.is_ok() {
+            done = self.fix(&first, backup, fixed).await;
+        }
+        if done.is_ok() {
+            done = self.fix(&others, backup, fixed).await;
+        }
+        let released = self.tell(&(&first | &others), PeerRequest::Release(backup)).await;
+        done.and(released)
+    }
+
+    /// Sends a request to shards, and waits for all of them.
+    async fn tell(&self, shards: &BTreeSet<ShardId>, request: PeerRequest) -> Result<(), Error> {
+        let mut calls = Vec::new();
+        for shard in shards {
+            calls.push(self.db.peers.call(*shard, request.clone(), response!(Done)));
+        }
+        join_all(calls).await.into_iter().collect()
+    }
+
+    async fn fix(
+        &self,
+        shards: &BTreeSet<ShardId>,
+        backup: u64,
+        fixed: &mut Vec<Fixed>,
+    ) -> Result<(), Error> {
+        let mut calls = Vec::new();
+        for shard in shards {
+            let request = PeerRequest::Checkpoint(backup);
+            calls.push(self.db.peers.call(
+                *shard,
+                request,
+                response!(Checkpoint(checkpoint, modules)),
+            ));
+        }
+        let results = join_all(calls).await;
+        let mut done = Ok(());
+        for (shard, result) in shards.iter().zip(results) {
+            match result {
+                Ok((checkpoint, modules)) => fixed.push((*shard, checkpoint, modules)),
+                Err(error) => done = Err(error),
+            }
+        }
+        done
+    }
+
+    /// Copies the checkpoints. The report has the first shard's commit, and the sums of all.
+    async fn copy_all(
+        &self,
+        cluster: &Arc<dyn Cluster>,
+        to: &Path,
+        fixed: &[Fixed],
+        running: &Arc<Running>,
+    ) -> Result<BackupReport, Error> {
+        let mut all = BackupReport {
+            to: to.display().to_string(),
+            csn: Csn::ZERO,
+            files: 1,
+            bytes: 0,
+            copied_bytes: 0,
+            all_shards: true,
+            elapsed_ms: 0,
+        };
+        for (shard, checkpoint, modules) in fixed {
+            let dir = ClusterBackup::shard_directory(to, *shard);
+            let (running, before) = (Arc::clone(running), all.bytes);
+            let request = self.request(dir.clone(), move |done, total| {
+                running.report_progress(before + done, before + total)
+            });
+            let store = cluster.store(*shard);
+            let report = store.export(checkpoint.clone(), request).await?;
+            // Only the first shard keeps its unused modules until the backup ends.
+            if !modules.iter().all(|digest| dir.join(module_objects::path(*digest)).exists()) {
+                let why = format!(
+                    "shard {shard} lacks a module, which may have been deleted during the backup; try again"
+                );
+                return Err(Error::Backup(why));
+            }
+            if *shard == ShardId::FIRST {
+                all.csn = report.csn;
+            }
+            all.files += report.files;
+            all.bytes += report.bytes;
+            all.copied_bytes += report.copied_bytes;
+        }
+        Ok(all)
+    }
+
+    fn is_held_by(&self, backup: u64) -> bool {
+        self.lease.lock().held.as_ref().is_some_and(|(holder, _)| *holder == backup)
+    }
+
+    /// See [`PeerRequest::Hold`].
+    pub(crate) async fn hold(self: &Arc<Self>, backup: u64) -> Result<PeerResponse, Error> {
+        if self.is_held_by(backup) {
+            return Ok(PeerResponse::Done);
+        }
+        // An earlier backup that still holds the gate has lost its coordinator.
+        self.lease.lock().end_up_to(backup.saturating_sub(1));
+        let gate = timeout(GATE_WAIT, Arc::clone(&self.db.peers.gate).write_owned()).await;
+        let busy = "a change has not finished in time; try again";
+        let gate = gate.map_err(|_| Error::Backup(busy.to_owned()))?;
+        self.lease.lock().begin(backup, gate)?;
+        let backups = Arc::downgrade(self);
+        tokio::spawn(async move {
+            sleep(LEASE).await;
+            if backups.upgrade().is_some_and(|backups| backups.release(backup).is_ok()) {
+                tracing::warn!(
+                    "the lease of a backup has expired; forwarding and changes continue"
+                );
+            }
+        });
+        Ok(PeerResponse::Done)
+    }
+
+    /// See [`PeerRequest::Checkpoint`].
+    pub(crate) async fn checkpoint(&self, backup: u64) -> Result<PeerResponse, Error> {
+        if !self.is_held_by(backup) {
+            return Err(lease_lost());
+        }
+        let checkpoint = self.db.log.checkpoint().await?;
+        let modules = self.db.views.catalog().modules().into_iter().collect();
+        Ok(PeerResponse::Checkpoint(checkpoint, modules))
+    }
+
+    /// See [`PeerRequest::Release`].
+    pub(crate) fn release(&self, backup: u64) -> Result<PeerResponse, Error> {
+        let holder = self.lease.lock().end_up_to(backup);
+        (holder == Some(backup)).then_some(PeerResponse::Done).ok_or_else(lease_lost)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_log::{MemoryStore, TaskFuture};
+    use logmill_state::clock::Clock;
+    use logmill_state::database::Database;
+    use logmill_state::database::peers::ShardLinks;
+    use logmill_state::testing::Disk as _;
+    use logmill_wasm::CancelFlag;
+    use logmill_wire::Fault;
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    const SECOND: ShardId = ShardId(1);
+
+    fn open_shard() -> Arc<Backups> {
+        let (opened, recovered) = MemoryStore::default().open_log().unwrap();
+        let started = Database::start(opened, recovered, Clock::machine(), Duration::MAX, None);
+        Arc::new(Backups::new(started.db, CancelFlag::default()))
+    }
+
+    /// Whether the shard accepts forwarded records and changes.
+    fn is_open(shard: &Backups) -> bool {
+        shard.db.peers.gate.try_read().is_ok()
+    }
+
+    /// What happens to the second shard after its checkpoint.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    enum Event {
+        Nothing,
+        Expiry,
+        Failover,
+    }
+
+    struct Links {
+        owners: Mutex<[Arc<Backups>; 2]>,
+        event: Event,
+    }
+
+    impl Links {
+        fn owner(&self, shard: ShardId) -> Arc<Backups> {
+            Arc::clone(&self.owners.lock()[usize::from(shard.0)])
+        }
+
+        fn checkpoint(&self, shard: ShardId, backup: u64) -> PeerResponse {
+            assert!(self.owners.lock().iter().all(|owner| !is_open(owner)));
+            match (shard, self.event) {
+                (SECOND, Event::Expiry) => assert!(self.owner(shard).release(backup).is_ok()),
+                (SECOND, Event::Failover) => self.owners.lock()[1] = open_shard(),
+                _ => {}
+            }
+            let checkpoint = Checkpoint { id: String::new(), corrections: Vec::new() };
+            PeerResponse::Checkpoint(checkpoint, Vec::new())
+        }
+    }
+
+    impl ShardLinks for Links {
+        fn call(
+            &self,
+            shard: ShardId,
+            request: PeerRequest,
+        ) -> TaskFuture<'_, Result<PeerResponse, Fault>> {
+            Box::pin(async move {
+                let owner = self.owner(shard);
+                let response = match request {
+                    PeerRequest::Hold(backup) => owner.hold(backup).await,
+                    PeerRequest::Checkpoint(backup) => Ok(self.checkpoint(shard, backup)),
+                    PeerRequest::Release(backup) => owner.release(backup),
+                    other => unreachable!("a backup does not send {other:?}"),
+                };
+                response.map_err(Fault::from)
+            })
+        }
+    }
+
+    #[tokio::test]
+    async fn an_expiry_or_a_failover_fails_the_backup_and_opens_all_gates() {
+        for event in [Event::Nothing, Event::Expiry, Event::Failover] {
+            let links = Arc::new(Links { owners: Mutex::new([open_shard(), open_shard()]), event });
+            let first = links.owner(ShardId::FIRST);
+            first.db.peers.connect(Arc::<Links>::clone(&links));
+            let mut fixed = Vec::new();
+            let done = first.fix_all(1, || BTreeSet::from([SECOND]), &mut fixed).await;
+            assert_eq!(done.is_ok(), event == Event::Nothing, "{event:?}: {done:?}");
+            let shards: Vec<_> = fixed.iter().map(|(shard, ..)| *shard).collect();
+            assert_eq!(shards, [ShardId::FIRST, SECOND]);
+            assert!(is_open(&first) && is_open(&links.owner(SECOND)), "{event:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_expires_and_cannot_be_renewed() {
+        let shard = open_shard();
+        shard.hold(1).await.unwrap();
+        assert!(!is_open(&shard));
+        drop(timeout(LEASE * 2, shard.db.peers.gate.read()).await.unwrap());
+        assert!(shard.hold(1).await.is_err());
+        assert!(is_open(&shard));
+        let error = shard.checkpoint(1).await.unwrap_err();
+        assert!(error.to_string().contains("the lease has expired"), "{error}");
+        assert!(shard.release(1).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backup_replaces_one_that_has_lost_its_coordinator() {
+        let shard = open_shard();
+        shard.hold(1).await.unwrap();
+        shard.hold(2).await.unwrap();
+        assert!(shard.release(1).is_err());
+        assert!(!is_open(&shard));
+        shard.release(2).unwrap();
+        assert!(is_open(&shard));
+    }
+}

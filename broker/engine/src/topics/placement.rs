@@ -1,0 +1,69 @@
+//! Chooses the shards of a new topic, and checks the settings of a spread one. Pure.
+
+use logmill_model::internal::{PlacedName, shards_for};
+use logmill_model::{ShardId, TopicName, TopicPolicy};
+use logmill_state::views::catalog::Catalog;
+
+use crate::Error;
+
+/// The shards of a new topic, according to the first shard's catalog.
+pub(super) fn choose(
+    catalog: &Catalog,
+    shard_count: u16,
+    like: Option<&TopicName>,
+    partitions: u32,
+    policy: &TopicPolicy,
+) -> Result<Vec<ShardId>, Error> {
+    if let Some(like) = like {
+        return match (catalog.topic(like), catalog.place(&PlacedName::Topic(like.clone()))) {
+            (Some(topic), _) if topic.layout.is_some() => Ok(topic.shards().to_vec()),
+            (Some(_), _) => Ok(vec![ShardId::FIRST]),
+            (None, Some(place)) => Ok(vec![place.shard]),
+            (None, None) => Err(Error::InvalidParameter(format!(
+                "cannot create a topic like {like}, which does not exist"
+            ))),
+        };
+    }
+    let shards = shards_for(partitions, shard_count);
+    if shards.len() > 1 && policy.dedupe_window_ms.is_none() {
+        return Ok(shards);
+    }
+    // Spread topics load their shards evenly, so only the others count.
+    let own = catalog.topics().filter(|(_, topic)| topic.layout.is_none());
+    let own = own.map(|(_, topic)| (ShardId::FIRST, topic.partitions));
+    let all: Vec<_> =
+        own.chain(catalog.places().values().map(|place| (place.shard, place.partitions))).collect();
+    let load = |shard: &ShardId| -> u64 {
+        all.iter().filter(|(at, _)| at == shard).map(|(_, partitions)| u64::from(*partitions)).sum()
+    };
+    Ok(vec![(0..shard_count).map(ShardId).min_by_key(load).unwrap_or_default()])
+}
+
+/// Checks that all shards of a topic get equally many partitions.
+pub(super) fn check_partitions(
+    name: &TopicName,
+    shards: &[ShardId],
+    partitions: u32,
+) -> Result<(), Error> {
+    let count = shards.len().max(1);
+    if (partitions as usize).is_multiple_of(count) {
+        return Ok(());
+    }
+    Err(Error::InvalidParameter(format!(
+        "topic {name} is spread over {count} shards, so its partition count must be a multiple of {count}, got {partitions}"
+    )))
+}
+
+/// Rejects a dedupe window on a spread topic: a duplicate could reach another shard than its original.
+pub(super) fn check_policy(
+    name: &TopicName,
+    shards: &[ShardId],
+    policy: &TopicPolicy,
+) -> Result<(), Error> {
+    if shards.len() <= 1 || policy.dedupe_window_ms.is_none() {
+        return Ok(());
+    }
+    Err(Error::InvalidParameter(format!(
+        "topic {name} is spread over shards, which cannot detect each other's duplicates; a topic that is created with `logmill topic create --dedupe-window` stays in one shard"
+    )))
+}

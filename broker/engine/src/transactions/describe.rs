@@ -1,0 +1,98 @@
+//! Describes transactions and producers, for the status, the metrics and Kafka's administration tools.
+
+use logmill_model::{ProducerIdentity, Timestamp, TopicName, TransactionalId};
+use logmill_state::views::producers::ActiveProducer;
+use logmill_wire::OpenTransaction;
+
+use super::Transactions;
+use crate::Error;
+
+impl Transactions {
+    /// The oldest open transactions that have records in this shard, oldest first.
+    #[must_use]
+    pub fn oldest_open(&self) -> Vec<OpenTransaction> {
+        let now = self.db.now();
+        let catalog = self.db.views.catalog();
+        let transactions = self.db.views.transactions();
+        let mut all = Vec::new();
+        for (producer, record) in &transactions.participants.by_producer {
+            // A topic may have been deleted.
+            let mut ranges =
+                transactions.participants.ranges(*producer).filter_map(|(partition, first)| {
+                    Some((catalog.topic_name(partition.topic)?, partition.index, first))
+                });
+            let Some((topic, partition, first_offset)) = ranges.next() else { continue };
+            let coordinated = transactions.by_id.get(&record.id);
+            all.push(OpenTransaction {
+                id: Some(record.id.clone()),
+                producer: *producer,
+                topic: topic.clone(),
+                partition,
+                first_offset,
+                partitions: 1 + ranges.count() as u64,
+                age_ms: coordinated
+                    .map_or(record.started_ts, |whole| whole.started_ts)
+                    .ms_until(now),
+                timeout_ms: coordinated.map(|whole| whole.timeout_ms),
+            });
+        }
+        OpenTransaction::keep_oldest(&mut all);
+        all
+    }
+
+    /// The time by which transactions age.
+    #[must_use]
+    pub fn now(&self) -> Timestamp {
+        self.db.now()
+    }
+
+    /// The number of aborted ranges in memory.
+    #[must_use]
+    pub fn aborted_ranges(&self) -> usize {
+        self.db.views.transactions().index.aborted_count()
+    }
+
+    /// The memory of the transactional IDs, in bytes.
+    #[must_use]
+    pub fn id_bytes(&self) -> usize {
+        self.db.views.transactions().bytes
+    }
+
+    /// The registered transactional IDs. Only the first shard has any.
+    ///
+    /// # Errors
+    /// [`Error::Quarantined`].
+    pub fn ids(&self) -> Result<Vec<TransactionalId>, Error> {
+        self.require_state()?;
+        Ok(self.db.views.transactions().by_id.keys().cloned().collect())
+    }
+
+    /// The producers that have written to a partition and are still known, by ID.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::OtherShard`], [`Error::Quarantined`].
+    pub fn producers(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+    ) -> Result<Vec<ActiveProducer>, Error> {
+        self.require_state()?;
+        let partition = self.db.partition(topic, partition)?;
+        let mut all = self.db.sequencer.producers_of(partition, self.db.now())?;
+        let transactions = self.db.views.transactions();
+        for (id, record) in &transactions.participants.by_producer {
+            let Some(first) = transactions.participants.open.get(&(*id, partition)) else {
+                continue;
+            };
+            // Copies have no sequence, and the table of producers may have evicted this one.
+            let producer = ProducerIdentity { id: *id, epoch: record.epoch };
+            let active = all.entry(*id).or_insert(ActiveProducer {
+                producer,
+                last: None,
+                transaction_start: None,
+            });
+            active.transaction_start = Some(*first);
+        }
+        Ok(all.into_values().collect())
+    }
+}

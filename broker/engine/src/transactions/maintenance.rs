@@ -1,0 +1,187 @@
+//! Background work: sends results to other shards, aborts expired transactions, and deletes obsolete records.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use logmill_model::limits::{PRODUCER_IDLE_MS, TRANSACTION_TIMEOUT_MS_MAX};
+use logmill_model::{
+    AbortedRange, CommitClass, Offset, PartitionId, ProducerIdentity, ShardId, TransactionalId,
+};
+use logmill_state::database::peers::{PeerRequest, TransactionRef, TransactionRequest};
+use logmill_state::internal::TransactionState::{Complete, Empty, Ongoing, Prepare};
+use logmill_state::internal::{
+    ParticipantRecord, TransactionRecord, TransactionResult, TransactionsRecord,
+};
+use logmill_state::{Commit, response};
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::{Transactions, replace, transitions};
+use crate::Error;
+
+/// How often timeouts are checked, and how long a failed step waits.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often obsolete records are deleted, and how many in one commit.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+const CLEANUP_RECORDS_MAX: usize = 10_000;
+/// Maximum transactions that are aborted or completed at once.
+const STEPS_MAX: usize = 1024;
+
+impl Transactions {
+    /// Runs until the engine stops.
+    pub(crate) async fn maintain(self, stop: CancellationToken) {
+        if self.require_state().is_err() {
+            return;
+        }
+        let clean = async {
+            loop {
+                sleep(CLEANUP_INTERVAL).await;
+                if let Err(error) = self.clean().await {
+                    tracing::warn!(%error, "failed to clean up transactions; will retry");
+                }
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(self.coordinate(), clean) }).await;
+    }
+
+    /// Takes each transaction that needs no request of its producer one step further. A shard that does not
+    /// respond delays only its own transactions.
+    async fn coordinate(&self) {
+        let mut changes = self.db.views.watch(PartitionId::TRANSACTIONS);
+        let mut checks = interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut running = BTreeSet::new();
+        let mut steps = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                _ = checks.tick() => {}
+                Some(id) = steps.next() => drop(running.remove(&id)),
+            }
+            let now = self.db.now();
+            for (id, record) in self.db.views.transactions().active() {
+                let is_due =
+                    record.state != Ongoing || transitions::is_expired(record, self.cluster, now);
+                if is_due && running.len() < STEPS_MAX && running.insert(id.clone()) {
+                    steps.push(self.step(id.clone(), record.clone()));
+                }
+            }
+        }
+    }
+
+    async fn step(&self, id: TransactionalId, record: TransactionRecord) -> TransactionalId {
+        let stepped = match record.state {
+            Prepare(result) => self.complete(&id, &record, result).await,
+            _ => self.abort(&id, &record, None, "expired").await,
+        };
+        if let Some(error) = stepped.err().filter(|error| !error.is_conflict()) {
+            tracing::warn!(transactional_id = %id, %error, "failed to complete a transaction; will retry");
+            sleep(CHECK_INTERVAL).await;
+        }
+        id
+    }
+
+    /// Sends the result to the other shards, and records that they have it.
+    async fn complete(
+        &self,
+        id: &TransactionalId,
+        before: &TransactionRecord,
+        result: TransactionResult,
+    ) -> Result<(), Error> {
+        let request = TransactionRequest::End(transitions::reference(id, before), result);
+        // A backup of the first shard may be served alone.
+        let shards = before.shards.iter().filter(|_| self.db.directory.cluster.is_some());
+        let ends: Vec<_> = shards.map(|shard| self.call(*shard, request.clone())).collect();
+        // A failure must not cancel the other requests, whose shards have readers that wait.
+        join_all(ends).await.into_iter().collect::<Result<(), Error>>()?;
+        let record = TransactionRecord {
+            state: Complete(result),
+            shards: BTreeSet::new(),
+            ..before.clone()
+        };
+        let commit =
+            Commit { class: CommitClass::Housekeeping, ..self.change(id, Some(before), record)? };
+        self.db.commit(commit).await.map(drop)
+    }
+
+    async fn clean(&self) -> Result<(), Error> {
+        self.commit(|| {
+            let mut commit = Commit { class: CommitClass::Housekeeping, ..Commit::default() };
+            replace(&mut commit, &self.obsolete())?;
+            Ok((commit, ()))
+        })
+        .await?;
+        for transaction in self.overdue() {
+            let is_pending = match self.db.require_first_shard() {
+                Ok(()) => self.is_pending(&transaction),
+                Err(_) => {
+                    let request = Box::new(TransactionRequest::IsPending(transaction.clone()));
+                    self.db
+                        .peers
+                        .call(
+                            ShardId::FIRST,
+                            PeerRequest::Transaction(request),
+                            response!(Uses(is)),
+                        )
+                        .await?
+                }
+            };
+            if !is_pending {
+                tracing::warn!(transactional_id = %transaction.id, "aborting a transaction that its coordinator has lost");
+                self.clone()
+                    .serve(TransactionRequest::End(transaction, TransactionResult::Abort))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The transactions that have been open in this shard for longer than any timeout.
+    fn overdue(&self) -> Vec<TransactionRef> {
+        let now = self.db.now();
+        let transactions = self.db.views.transactions();
+        let mut overdue = Vec::new();
+        for (producer, record) in &transactions.participants.by_producer {
+            let ParticipantRecord { id, epoch, number, result, started_ts, .. } = record;
+            if result.is_none() && started_ts.ms_until(now) > TRANSACTION_TIMEOUT_MS_MAX {
+                let producer = ProducerIdentity { id: *producer, epoch: *epoch };
+                overdue.push(TransactionRef { id: id.clone(), producer, number: *number });
+            }
+        }
+        overdue
+    }
+
+    /// Tombstones for idle producers, and for aborted ranges without records, each with its current revision.
+    fn obsolete(&self) -> Vec<(u64, TransactionsRecord)> {
+        let idle_since = self.db.clock.confirmed_now().minus_ms(PRODUCER_IDLE_MS);
+        let mut obsolete = Vec::new();
+        let index = {
+            let transactions = self.db.views.transactions();
+            for (id, record) in &transactions.by_id {
+                if matches!(record.state, Empty | Complete(_)) && record.started_ts < idle_since {
+                    obsolete
+                        .push((record.revision, TransactionsRecord::Transaction(id.clone(), None)));
+                }
+            }
+            for (producer, record) in &transactions.participants.by_producer {
+                if record.result.is_some() && record.started_ts < idle_since {
+                    obsolete
+                        .push((record.revision, TransactionsRecord::Participant(*producer, None)));
+                }
+            }
+            transactions.index.clone()
+        };
+        // A deleted partition reads as empty.
+        let is_removed = |(range, marker): &(AbortedRange, Offset)| {
+            let offsets = self.db.log.ends(range.partition);
+            offsets.is_empty() || *marker <= offsets.start
+        };
+        let removed = index.aborted().filter(is_removed).take(CLEANUP_RECORDS_MAX);
+        obsolete.extend(removed.map(|(range, _)| (0, TransactionsRecord::Aborted(range, None))));
+        obsolete.truncate(CLEANUP_RECORDS_MAX);
+        obsolete
+    }
+}

@@ -1,0 +1,260 @@
+//! The state machines of the coordinator and of a participant. Pure.
+//!
+//! They follow Kafka's `TransactionCoordinator` before version 2 of its protocol (KIP-98, KIP-360).
+
+use std::collections::BTreeSet;
+
+use logmill_model::limits::KAFKA_EPOCHS;
+use logmill_model::{ClusterId, PartitionId, ProducerIdentity, Timestamp, TransactionalId};
+use logmill_state::TransactionError;
+use logmill_state::database::peers::TransactionRef;
+use logmill_state::internal::TransactionResult::Abort;
+use logmill_state::internal::TransactionState::{Complete, Empty, Ongoing, Prepare};
+use logmill_state::internal::{ParticipantRecord, TransactionRecord, TransactionResult};
+
+/// The highest epoch that a client gets. Kafka's epochs have 15 bits, and fencing needs one more.
+const EPOCH_MAX: u32 = KAFKA_EPOCHS + 32_766;
+
+/// The record of a new transactional ID.
+pub(super) fn new_id(
+    producer: u64,
+    timeout_ms: u64,
+    cluster: ClusterId,
+    now: Timestamp,
+) -> TransactionRecord {
+    TransactionRecord {
+        revision: 0,
+        producer: ProducerIdentity { id: producer, epoch: KAFKA_EPOCHS },
+        previous: None,
+        timeout_ms,
+        number: 0,
+        state: Empty,
+        started_ts: now,
+        cluster,
+        partitions: Default::default(),
+        shards: Default::default(),
+        groups: Default::default(),
+    }
+}
+
+/// The next step of a registration.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Registration {
+    /// The request is a repetition, and the record has its result.
+    Done,
+    /// The open transaction must be aborted first.
+    Fence,
+    /// The producer gets this epoch.
+    Epoch(u32),
+    /// The epochs are exhausted.
+    NewProducer,
+}
+
+/// Decides about a registration. A producer that recovers from an error passes its `own` identity.
+pub(super) fn register(
+    record: &TransactionRecord,
+    own: Option<ProducerIdentity>,
+) -> Result<Registration, TransactionError> {
+    let is_repeated = own.is_some() && own == record.previous;
+    match record.state {
+        _ if own.is_some_and(|own| own != record.producer) && !is_repeated => {
+            Err(TransactionError::Fenced)
+        }
+        Prepare(_) => Err(TransactionError::Concurrent),
+        Ongoing => Ok(Registration::Fence),
+        Empty if is_repeated => Ok(Registration::Done),
+        _ if record.producer.epoch >= EPOCH_MAX => Ok(Registration::NewProducer),
+        Empty | Complete(_) => Ok(Registration::Epoch(record.producer.epoch + 1)),
+    }
+}
+
+/// Checks that a producer holds the transactional ID.
+pub(super) fn check_holder(
+    record: &TransactionRecord,
+    producer: ProducerIdentity,
+) -> Result<(), TransactionError> {
+    match record.producer {
+        holder if holder.id != producer.id => Err(TransactionError::UnknownProducer),
+        holder if holder.epoch != producer.epoch => Err(TransactionError::Fenced),
+        _ => Ok(()),
+    }
+}
+
+/// Begins a transaction unless one is open.
+pub(super) fn begin(
+    record: &mut TransactionRecord,
+    cluster: ClusterId,
+    now: Timestamp,
+) -> Result<(), TransactionError> {
+    match record.state {
+        Ongoing => {}
+        Prepare(_) => return Err(TransactionError::Concurrent),
+        Empty | Complete(_) => {
+            record.state = Ongoing;
+            record.number += 1;
+            record.started_ts = now;
+            record.cluster = cluster;
+            record.previous = None;
+            record.partitions.clear();
+        }
+    }
+    Ok(())
+}
+
+/// Decides the open transaction. Repeating a decision changes nothing.
+pub(super) fn decide(
+    record: &mut TransactionRecord,
+    result: TransactionResult,
+) -> Result<(), TransactionError> {
+    match record.state {
+        Ongoing => {
+            record.state =
+                if record.shards.is_empty() { Complete(result) } else { Prepare(result) };
+            record.groups.clear();
+            Ok(())
+        }
+        Prepare(decided) | Complete(decided) if decided == result => Ok(()),
+        Empty | Prepare(_) | Complete(_) => Err(TransactionError::NotOpen),
+    }
+}
+
+/// Aborts the open transaction against the will of its producer. Only `successor` may register with its
+/// old identity.
+pub(super) fn fence(
+    record: &mut TransactionRecord,
+    successor: Option<ProducerIdentity>,
+) -> Result<(), TransactionError> {
+    record.producer.epoch += 1;
+    record.previous = successor;
+    decide(record, Abort)
+}
+
+/// Whether the transaction has timed out, or was restored from a backup. The shards of a backup are copied
+/// at different times, so some of its records may be missing.
+pub(super) fn is_expired(record: &TransactionRecord, cluster: ClusterId, now: Timestamp) -> bool {
+    record.state == Ongoing
+        && (record.started_ts.ms_until(now) > record.timeout_ms || record.cluster != cluster)
+}
+
+pub(super) fn reference(id: &TransactionalId, record: &TransactionRecord) -> TransactionRef {
+    TransactionRef { id: id.clone(), producer: record.producer, number: record.number }
+}
+
+/// A shard's record once these partitions have joined a transaction.
+pub(super) fn join(
+    before: Option<&ParticipantRecord>,
+    transaction: &TransactionRef,
+    partitions: BTreeSet<PartitionId>,
+    now: Timestamp,
+) -> Result<ParticipantRecord, TransactionError> {
+    match before {
+        Some(before) if before.number == transaction.number && before.result.is_none() => {
+            Ok(ParticipantRecord { partitions: &before.partitions | &partitions, ..before.clone() })
+        }
+        // The request was overtaken by the end of its transaction.
+        Some(before) if before.number >= transaction.number => Err(TransactionError::NotRegistered),
+        Some(before) if before.result.is_none() => Err(TransactionError::Concurrent),
+        _ => Ok(ParticipantRecord { partitions, ..participant(transaction, None, now) }),
+    }
+}
+
+/// A shard's record once a transaction has ended; None if that is known already.
+pub(super) fn leave(
+    before: Option<&ParticipantRecord>,
+    transaction: &TransactionRef,
+    result: TransactionResult,
+    now: Timestamp,
+) -> Option<ParticipantRecord> {
+    match before {
+        Some(before) if before.number > transaction.number => None,
+        Some(before) if before.number == transaction.number && before.result.is_some() => None,
+        // Only lost records can leave an earlier transaction open, and its result is unknown.
+        Some(before) if before.number < transaction.number && before.result.is_none() => {
+            Some(participant(transaction, Some(Abort), now))
+        }
+        _ => Some(participant(transaction, Some(result), now)),
+    }
+}
+
+fn participant(
+    transaction: &TransactionRef,
+    result: Option<TransactionResult>,
+    now: Timestamp,
+) -> ParticipantRecord {
+    ParticipantRecord {
+        revision: 0,
+        id: transaction.id.clone(),
+        epoch: transaction.producer.epoch,
+        number: transaction.number,
+        result,
+        started_ts: now,
+        partitions: BTreeSet::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{ShardId, TopicId};
+    use logmill_state::internal::TransactionResult::Commit;
+
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId([1; 16]);
+    const NOW: Timestamp = Timestamp(1000);
+
+    fn open() -> TransactionRecord {
+        let mut record = new_id(7, 100, CLUSTER, NOW);
+        begin(&mut record, CLUSTER, NOW).unwrap();
+        record
+    }
+
+    #[test]
+    fn a_decision_can_be_repeated_but_not_changed() {
+        let mut record = open();
+        record.shards.insert(ShardId(1));
+        for _ in 0..2 {
+            decide(&mut record, Commit).unwrap();
+            assert_eq!(record.state, Prepare(Commit));
+        }
+        assert_eq!(decide(&mut record, Abort), Err(TransactionError::NotOpen));
+        assert_eq!(begin(&mut record, CLUSTER, NOW), Err(TransactionError::Concurrent));
+        assert_eq!(register(&record, None), Err(TransactionError::Concurrent));
+    }
+
+    #[test]
+    fn a_fenced_producer_cannot_take_its_id_back() {
+        let mut record = open();
+        let old = record.producer;
+        assert_eq!(register(&record, None), Ok(Registration::Fence));
+        fence(&mut record, None).unwrap();
+        assert_eq!(record.state, Complete(Abort));
+        assert_eq!(check_holder(&record, old), Err(TransactionError::Fenced));
+        assert_eq!(register(&record, Some(old)), Err(TransactionError::Fenced));
+        assert_eq!(register(&record, None), Ok(Registration::Epoch(old.epoch + 2)));
+        record.producer.epoch = EPOCH_MAX;
+        assert_eq!(register(&record, None), Ok(Registration::NewProducer));
+    }
+
+    #[test]
+    fn a_transaction_expires_after_its_timeout_or_in_another_cluster() {
+        let record = open();
+        assert!(!is_expired(&record, CLUSTER, NOW.plus_ms(100)));
+        assert!(is_expired(&record, CLUSTER, NOW.plus_ms(101)));
+        assert!(is_expired(&record, ClusterId([2; 16]), NOW));
+    }
+
+    #[test]
+    fn delayed_requests_do_not_reopen_a_transaction_or_end_the_next() {
+        let first = reference(&"t".parse().unwrap(), &open());
+        let second = TransactionRef { number: 2, ..first.clone() };
+        let partitions = || BTreeSet::from([PartitionId::new(TopicId(16), 0)]);
+        let ended = leave(None, &first, Abort, NOW).unwrap();
+        assert_eq!(
+            join(Some(&ended), &first, partitions(), NOW),
+            Err(TransactionError::NotRegistered)
+        );
+        let next = join(Some(&ended), &second, partitions(), NOW).unwrap();
+        assert_eq!(leave(Some(&next), &first, Abort, NOW), None);
+        assert_eq!(leave(Some(&next), &second, Commit, NOW).unwrap().result, Some(Commit));
+    }
+}

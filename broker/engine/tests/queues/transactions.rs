@@ -1,0 +1,124 @@
+//! Queues, subscriptions and traces on a partition with transactions.
+
+use std::time::Duration;
+
+use logmill_engine::{CommittedOffset, Error, Produce, ScanQuota, Subscribe, TransactionResult};
+use logmill_model::{
+    Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, StartPosition, TopicPolicy,
+    TransactionalId,
+};
+use logmill_wire::{Disposition, SettleOutcome, TopicPartition};
+use tokio::time::timeout;
+
+use super::sweep::described;
+use super::{Bench, settings};
+use crate::harness::topic;
+
+/// Opens a transaction with two records.
+async fn begin(bench: &Bench, id: &str) -> (TransactionalId, ProducerIdentity) {
+    let id: TransactionalId = id.parse().unwrap();
+    let transactions = bench.engine.transactions();
+    let producer = transactions.register(&id, 60_000, None).await.unwrap();
+    let partitions = [TopicPartition { topic: topic(), partition: 0 }];
+    transactions.add_partitions(&id, producer, &partitions).await.unwrap();
+    let batch = RecordBatch::from_records(&[Record::default(), Record::default()]).unwrap();
+    let stamp = ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
+    let produce =
+        Produce { producer: Some(stamp), transaction: Some(id.clone()), ..Produce::new(0, batch) };
+    bench.engine.topics().produce_all(&topic(), vec![produce]).await.unwrap().await.unwrap();
+    (id, producer)
+}
+
+async fn rejected_trace(bench: &Bench, offset: u64) -> String {
+    let (topic, quota) = (topic(), ScanQuota::unlimited());
+    let traced = bench.engine.traces().trace(&topic, 0, Offset(offset), |_| true, &quota).await;
+    let Err(Error::InvalidParameter(why)) = traced else { unreachable!() };
+    why
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_passes_markers_and_aborted_records_without_a_worker() {
+    let bench = Bench::new(settings()).await;
+    let transactions = bench.engine.transactions();
+    let (id, producer) = begin(&bench, "a").await;
+    assert_eq!(bench.receive(10).await, []);
+    transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
+    let leased = bench.receive(2).await;
+    assert_eq!(leased.iter().map(|leased| leased.1).collect::<Vec<_>>(), [0, 1]);
+    for (lease, ..) in leased {
+        assert_eq!(bench.answer(lease, Disposition::Ack).await, SettleOutcome::Done);
+    }
+    let (id, producer) = begin(&bench, "b").await;
+    transactions.end(&id, producer, TransactionResult::Abort).await.unwrap();
+    let counts = described(&bench, |queue| queue.lanes[0].lag == 0).await.counts;
+    assert_eq!((counts.done, counts.lost, counts.expired), (2, 0, 0));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscriptions_and_traces_have_no_uncommitted_records() {
+    let bench = Bench::new(settings()).await;
+    let (id, producer) = begin(&bench, "a").await;
+    bench.produce(&["behind"]).await;
+    let subscribe = |offset| {
+        let from = StartPosition::Offset(Offset(offset));
+        bench.engine.topics().subscribe(Subscribe {
+            topic: topic(),
+            partition: 0,
+            from,
+            filter: None,
+        })
+    };
+    let mut subscription = subscribe(0).await.unwrap();
+    assert_eq!(subscription.end(), Offset(0));
+    assert_eq!(subscribe(2).await.unwrap().end(), Offset(2), "never before the position");
+    assert!(rejected_trace(&bench, 2).await.contains("open transaction"));
+    bench.engine.transactions().end(&id, producer, TransactionResult::Abort).await.unwrap();
+    let mut records = Vec::new();
+    for _ in 0..3 {
+        let chunk = timeout(Duration::from_secs(60), subscription.next(1)).await.unwrap().unwrap();
+        records.extend(chunk.batches.iter().map(|stored| stored.envelope.records));
+        if chunk.next == Offset(4) {
+            break;
+        }
+    }
+    assert_eq!(records, [0, 1, 0]);
+    assert!(rejected_trace(&bench, 1).await.contains("aborted"));
+    assert!(rejected_trace(&bench, 3).await.contains("marks the end"));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_transaction_can_use_the_id_of_its_producer() {
+    let bench = Bench::new(settings()).await;
+    let (_, ProducerIdentity { id, epoch }) = begin(&bench, "a").await;
+    let batch = RecordBatch::from_records([&Record::default()]).unwrap();
+    let producer = Some(ProducerStamp { id, epoch: epoch + 1, first_sequence: 0 });
+    let forged = vec![Produce { producer, ..Produce::new(0, batch) }];
+    assert!(bench.engine.topics().produce_all(&topic(), forged).await.is_err());
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pending_offset_is_not_committed_for_a_later_topic_of_the_same_name() {
+    let bench = Bench::new(settings()).await;
+    let (topics, transactions) = (bench.engine.topics(), bench.engine.transactions());
+    let (source, group) = ("source".parse().unwrap(), "g".parse().unwrap());
+    topics.create(&source, 1, TopicPolicy::default()).await.unwrap();
+    let (id, producer) = begin(&bench, "a").await;
+    let partition = TopicPartition { topic: source.clone(), partition: 0 };
+    let offset = CommittedOffset {
+        partition,
+        offset: Some(Offset(5)),
+        metadata: String::new(),
+        leader_epoch: None,
+    };
+    transactions.add_group(&id, producer, &group).await.unwrap();
+    transactions.add_offsets(&id, producer, (&group, "", -1), vec![offset]).await.unwrap();
+    assert_eq!(transactions.sources_of(&id), std::slice::from_ref(&source));
+    topics.delete(&source, None).await.unwrap();
+    topics.create(&source, 1, TopicPolicy::default()).await.unwrap();
+    transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
+    assert_eq!(bench.engine.groups().committed_offsets(&group, None).await.unwrap(), []);
+    bench.engine.shutdown().await.unwrap();
+}
