@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use axum::http::header::{AUTHORIZATION, HeaderMap};
+use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderName};
 use logmill_model::TopicName;
 use logmill_service::{Caller, ErrorCode, Fault, Peer, Resource, Route, Shard};
 use logmill_wire::Protocol;
 
 use super::connections::Connection;
 use super::{Exposure, Failure, Started};
+
+pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// The sender of a request, before authentication.
 #[derive(Clone)]

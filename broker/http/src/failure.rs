@@ -35,6 +35,11 @@ impl Failure {
         self.status
     }
 
+    /// Returns the fault, for a protocol that has its own statuses.
+    pub(crate) fn into_fault(self) -> Fault {
+        *self.fault
+    }
+
     /// Converts the failure for a console page.
     pub(crate) fn into_error_response(self) -> ErrorResponse {
         metrics::fault(self.fault.code);
@@ -139,6 +144,7 @@ pub fn status_for(code: ErrorCode) -> StatusCode {
         | E::ReservedHeader
         | E::Fenced
         | E::UnknownProducer
+        | E::TransactionState
         | E::SequenceGap
         | E::NotMember => StatusCode::BAD_REQUEST,
     }

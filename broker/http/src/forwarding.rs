@@ -41,6 +41,7 @@ pub(super) async fn route(
     next: Next,
 ) -> Response {
     let resource = resource(request.uri().path())
+        .map(|resource| with_partition(resource, request.uri().query()))
         .or_else(|| console::session_broker(endpoint.started(), request.headers()))
         .unwrap_or(Resource::Any);
     let response = match visitor.locate(&resource).await {
@@ -62,6 +63,16 @@ fn resource(path: &str) -> Option<Resource> {
             name.parse().ok().map(Resource::Deployment)
         }
         _ => None,
+    }
+}
+
+/// Narrows a topic to the partition in the query, if any. The handler rejects an invalid one.
+fn with_partition(resource: Resource, query: Option<&str>) -> Resource {
+    let mut parameters = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+    let partition = parameters.find(|(name, _)| name == "partition");
+    match (resource, partition.and_then(|(_, value)| value.parse::<u32>().ok())) {
+        (Resource::Topic(topic), Some(partition)) => Resource::Partition(topic, partition),
+        (resource, _) => resource,
     }
 }
 

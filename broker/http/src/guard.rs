@@ -7,16 +7,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::header::{HOST, HeaderMap, HeaderName, ORIGIN};
+use axum::http::header::{HOST, HeaderMap, ORIGIN};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use logmill_wire::{ErrorCode, Fault};
 
-use super::client::Visitor;
+use super::client::{FORWARDED_HOST, Visitor};
 use super::connections::Connection;
-use super::{Endpoint, Failure, Started};
-
-pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+use super::{Endpoint, Failure, Started, sqs};
 
 /// How the endpoint is exposed to other machines.
 #[derive(Debug, Clone, Copy)]
@@ -40,12 +38,14 @@ pub(super) async fn check(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let Some(started) = endpoint.started.get() else {
-        let text = "the log is being recovered; try again";
-        return Failure::from(Fault::new(ErrorCode::NotOwner, text)).into_response();
+    let checked = if let Some(started) = endpoint.started.get() {
+        visitor(started, &request)
+    } else {
+        Err(Fault::new(ErrorCode::NotOwner, "the log is being recovered; try again").into())
     };
-    let visitor = match visitor(started, &request) {
+    let visitor = match checked {
         Ok(visitor) => visitor,
+        Err(failure) if sqs::is_addressed(&request) => return sqs::error_response(&failure.into()),
         Err(failure) => return failure.into_response(),
     };
     request.extensions_mut().insert(visitor);
@@ -120,6 +120,8 @@ fn is_same_origin(origin: &str, host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::HeaderName;
+
     use super::*;
 
     const DIRECT: Exposure = Exposure { is_behind_proxy: false, has_certificate: false };

@@ -10,15 +10,14 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
 use bytes::Bytes;
-use logmill_service::{Fault, Resource, Route, Tunnel, random_token};
-use logmill_sqs::{Api, Client, Error, Signature};
+use logmill_service::{Resource, Route, Tunnel, random_token};
+use logmill_sqs::{Api, Client, Error, Kind, Signature};
 use logmill_wire::Protocol;
 
 use super::body::{charged, receive, receive_signed};
-use super::client::Visitor;
+use super::client::{FORWARDED_HOST, Visitor};
 use super::forwarding::forward;
-use super::guard::FORWARDED_HOST;
-use crate::limits;
+use crate::{Failure, limits};
 
 const PATH: &str = "/sqs";
 const JSON: &str = "application/x-amz-json-1.0";
@@ -34,7 +33,9 @@ const REGION: &str = "us-east-1";
 pub(super) fn routes() -> Router {
     let root = post(serve).fallback(|| async { super::no_such_path() });
     let paths = [PATH, "/sqs/", "/sqs/{*queue}"];
-    let routes = paths.into_iter().fold(Router::new(), |all, path| all.route(path, post(serve)));
+    let methods = post(serve).fallback(|| async { reject_method() });
+    let routes =
+        paths.into_iter().fold(Router::new(), |all, path| all.route(path, methods.clone()));
     routes.route("/", root).with_state(Arc::new(Api::default()))
 }
 
@@ -49,12 +50,27 @@ async fn serve(
     };
     let operation = operation.to_owned();
     let result = handle(&api, &visitor.speaking(Protocol::Sqs), &operation, request).await;
-    let mut response = match result {
-        Ok(Handled::Here(body)) => (StatusCode::OK, body).into_response(),
-        Ok(Handled::Forwarded(response)) => return response,
-        Err(SqsFailure::Error(error)) => error_response(&error),
-        Err(SqsFailure::Response(response)) => return *response,
-    };
+    match result {
+        Ok(Handled::Here(body)) => with_headers((StatusCode::OK, body).into_response()),
+        Ok(Handled::Forwarded(response)) => response,
+        Err(error) => error_response(&error),
+    }
+}
+
+/// Whether the sender of a request expects errors in the format of SQS.
+pub(super) fn is_addressed(request: &Request) -> bool {
+    let path = request.uri().path();
+    path.strip_prefix(PATH).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        || (path == "/" && request.headers().contains_key(TARGET))
+}
+
+fn reject_method() -> Response {
+    let error = Error::new(Kind::Unsupported, "the SQS API accepts only POST requests");
+    (StatusCode::METHOD_NOT_ALLOWED, error_response(&error)).into_response()
+}
+
+/// Adds the headers of all JSON responses.
+fn with_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
     if let Ok(id) = random_token().map(|token| token[..32].to_owned())
@@ -74,37 +90,14 @@ enum Handled {
 }
 
 impl Handled {
-    async fn forward(
-        visitor: &Visitor,
-        tunnel: Tunnel,
-        request: Request,
-    ) -> Result<Self, SqsFailure> {
+    async fn forward(visitor: &Visitor, tunnel: Tunnel, request: Request) -> Result<Self, Error> {
         Ok(Self::Forwarded(forward(visitor, tunnel, request).await?))
     }
 }
 
-/// A failed SQS request.
-enum SqsFailure {
-    Error(Error),
-    /// A generic HTTP error, as on other paths.
-    Response(Box<Response>),
-}
-
-impl From<Error> for SqsFailure {
-    fn from(error: Error) -> Self {
-        Self::Error(error)
-    }
-}
-
-impl From<Fault> for SqsFailure {
-    fn from(error: Fault) -> Self {
-        Self::Error(error.into())
-    }
-}
-
-impl From<super::Failure> for SqsFailure {
-    fn from(failure: super::Failure) -> Self {
-        Self::Response(Box::new(failure.into_response()))
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        failure.into_fault().into()
     }
 }
 
@@ -113,7 +106,7 @@ async fn handle(
     visitor: &Visitor,
     operation: &str,
     request: Request,
-) -> Result<Handled, SqsFailure> {
+) -> Result<Handled, Error> {
     // Only a broker with a shard has the tokens, so another one must not read the body.
     let shard = match visitor.locate(&Resource::Any).await? {
         Route::Local(shard) => shard,
@@ -127,9 +120,7 @@ async fn handle(
         Some(signature) => {
             // Before the body, so that only clients with a key can send a large one.
             let key = visitor.peer.access_key(&shard, &signature.access_key)?;
-            let verify = |body: &[u8]| {
-                key.verify(|secret| signature.check(secret, &head, body).map_err(SqsFailure::from))
-            };
+            let verify = |body: &[u8]| key.verify(|secret| signature.check(secret, &head, body));
             receive_signed(body, max, visitor, verify).await?
         }
         None => (
@@ -164,13 +155,13 @@ fn endpoint_url(client: &Visitor, headers: &HeaderMap) -> String {
     format!("{}://{host}{PATH}", if is_tls { "https" } else { "http" })
 }
 
-fn error_response(error: &Error) -> Response {
+pub(super) fn error_response(error: &Error) -> Response {
     let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::BAD_REQUEST);
     let mut response = (status, error.to_json()).into_response();
     if let Ok(code) = HeaderValue::from_str(&error.query_error()) {
         response.headers_mut().insert(QUERY_ERROR, code);
     }
-    response
+    with_headers(response)
 }
 
 /// SDKs before November 2023 send forms and expect XML.

@@ -17,6 +17,7 @@ use figment::value::{Dict, Value};
 use logmill_engine::StateBudget;
 use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
+use logmill_model::limits::{PARTITIONS_MAX, SHARDS_MAX};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
@@ -73,11 +74,18 @@ pub struct Config {
     /// shorter interval lowers the latency of commits, but the store bills more requests. With 0,
     /// each write starts when the previous one ends. If unset, it is 100, or 0 for a `file://` store.
     pub store_write_interval_ms: Option<u64>,
+    /// The number of shards that a new cluster in `store` spreads its topics over, from 1 to 64. It
+    /// cannot be changed later. If unset, a new cluster has 1, and an existing one keeps its
+    /// number.
+    pub shards: Option<u16>,
     /// A backup, or a stopped broker's data directory, that seeds `store` if it has no log yet.
     pub restore_from: Option<PathBuf>,
     /// Whether deploys and Kafka clients create missing topics. If false, a deploy with a missing
     /// source, output or dead-letter topic is rejected.
     pub create_topics: bool,
+    /// The partition count of a topic that a client creates by using it, or that a Kafka client
+    /// creates without a count. Use the same value for all brokers of a cluster.
+    pub default_partitions: u32,
     /// The file with the certificate chain (PEM, leaf first). Requires `tls_key`. If unset, a
     /// broker on loopback creates a self-signed certificate. SIGHUP reloads the file.
     pub tls_cert: Option<PathBuf>,
@@ -175,8 +183,10 @@ impl Config {
             egress_proxy: None,
             store: None,
             store_write_interval_ms: None,
+            shards: None,
             restore_from: None,
             create_topics: true,
+            default_partitions: 1,
             tls_cert: None,
             tls_key: None,
             token_file: None,
@@ -228,6 +238,13 @@ impl Config {
         Err(Error::Config(text.to_owned()))
     }
 
+    fn check_default_partitions(&self) -> Result<(), Error> {
+        if (1..=PARTITIONS_MAX).contains(&self.default_partitions) {
+            return Ok(());
+        }
+        Err(Error::Config(format!("default_partitions must be from 1 to {PARTITIONS_MAX}")))
+    }
+
     fn check_store(&self) -> Result<(), Error> {
         let text = match (&self.store, self.store_write_interval_ms) {
             (Some(_), _) if self.advertise.is_none() && self.listen.ip().is_unspecified() => {
@@ -235,6 +252,12 @@ impl Config {
             }
             (None, Some(_)) => "store_write_interval_ms applies only to a cluster; also set store",
             (_, Some(1001..)) => "store_write_interval_ms is too large; set it to 1000 or less",
+            (None, _) if self.shards.is_some() => {
+                "shards applies only to a cluster; also set store"
+            }
+            _ if self.shards.is_some_and(|shards| !(1..=SHARDS_MAX).contains(&shards)) => {
+                return Err(Error::Config(format!("shards must be from 1 to {SHARDS_MAX}")));
+            }
             _ => return Ok(()),
         };
         Err(Error::Config(text.to_owned()))
@@ -344,6 +367,7 @@ impl Settings {
             return Err(Error::Config(text.to_owned()));
         }
         config.check_otlp()?;
+        config.check_default_partitions()?;
         config.proxy()?;
         config.check_store()?;
         let kafka = config.kafka.address().filter(|address| !address.ip().is_loopback());

@@ -69,7 +69,7 @@ pub fn create_data_directory(path: &Path) -> Result<(), Error> {
 
 /// Starts a server: binds its addresses, opens the engine (which locks the data directory and
 /// recovers), then the QUIC endpoint. When this returns, clients can connect. The settings'
-/// `create_topics` overrides that of the options.
+/// `create_topics` and `default_partitions` override those of the options.
 ///
 /// # Errors
 /// If startup fails. Nothing is left running, and if the engine did not open, the data directory is
@@ -183,7 +183,8 @@ impl Bound {
         let create_topics = settings.create_topics;
         let tracer =
             settings.otlp.as_deref().map(|url| Arc::new(SpanExporter::new(url)) as Arc<dyn Tracer>);
-        Options { create_topics, secrets_key, http_client, tracer, ..options }
+        let default_partitions = settings.default_partitions;
+        Options { create_topics, default_partitions, secrets_key, http_client, tracer, ..options }
     }
 
     /// Starts accepting clients.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use logmill_engine::{Error, Principal, Token};
 use logmill_model::{Right, Rights, Secret, TokenName, TopicName, WebhookScheme};
 use logmill_wire::{ErrorCode, Fault, Protocol};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use subtle::{Choice, ConstantTimeEq as _};
 use tokio::time::{Instant, sleep};
@@ -64,8 +65,17 @@ pub struct Peer {
 pub(crate) enum Credential {
     Operator(TokenHash),
     Token(Token),
-    /// Valid for one request.
-    Signature(Token),
+    /// Valid for one request to this topic.
+    Signature(Token, TopicName),
+}
+
+/// A [`Credential`] as one broker presents it to another.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Proof {
+    /// The hash with which the receiver finds the token; None for anonymous access.
+    Token(Option<TokenHash>),
+    /// The sender has verified a webhook signature for this topic.
+    Signature(TopicName),
 }
 
 /// An AWS access key that a request names. It proves nothing until the signature is verified.
@@ -101,8 +111,8 @@ impl Peer {
         self.authenticate_hash(shard, name, (!token.is_empty()).then(|| hash_token(token))).await
     }
 
-    /// Like [`authenticate`](Self::authenticate), with the token's hash. That is no secret, so only
-    /// another broker may present it.
+    /// Like [`authenticate`](Self::authenticate), with the token's hash. That is no secret, so it
+    /// must come from another broker, or from a verified SCRAM proof.
     pub(crate) async fn authenticate_hash(
         &self,
         shard: &Arc<Shard>,
@@ -183,9 +193,14 @@ impl Peer {
                 return Err(Fault::new(ErrorCode::Internal, text));
             }
         };
+        Ok((self.webhook_caller(shard, topic)?, verified))
+    }
+
+    /// The caller of a webhook delivery whose signature this or another broker has verified.
+    pub(crate) fn webhook_caller(&self, shard: &Arc<Shard>, topic: &TopicName) -> Result<Caller> {
         let rights = Rights::new([Right::Produce], topic.as_str().parse()?);
         let token = Token::transient("webhook".parse()?, rights);
-        Ok((Caller::new(self, shard, Credential::Signature(token)), verified))
+        Ok(Caller::new(self, shard, Credential::Signature(token, topic.clone())))
     }
 
     /// Authorizes producing over HTTP with neither a token nor a signature. A topic with a webhook secret
@@ -234,22 +249,15 @@ impl Credential {
     pub(crate) fn principal(&self) -> Principal {
         match self {
             Self::Operator(_) => Principal::Operator,
-            Self::Token(token) | Self::Signature(token) => Principal::Token(token.clone()),
+            Self::Token(token) | Self::Signature(token, _) => Principal::Token(token.clone()),
         }
     }
 
-    /// The hash with which another broker finds the token; None for anonymous access.
-    ///
-    /// # Errors
-    /// Not owner, for a signature: only its topic's shard can verify that.
-    pub(crate) fn token_hash(&self) -> Result<Option<TokenHash>> {
+    pub(crate) fn proof(&self) -> Proof {
         match self {
-            Self::Operator(hash) => Ok(Some(*hash)),
-            Self::Token(token) => Ok(token.hash()),
-            Self::Signature(_) => Err(Fault::new(
-                ErrorCode::NotOwner,
-                "the topic has moved to another shard; try again",
-            )),
+            Self::Operator(hash) => Proof::Token(Some(*hash)),
+            Self::Token(token) => Proof::Token(token.hash()),
+            Self::Signature(_, topic) => Proof::Signature(topic.clone()),
         }
     }
 
@@ -262,7 +270,7 @@ impl Credential {
                 Err(self.invalidated(home))
             }
             // A connection outlives the broker that issued its operator token.
-            Self::Operator(_) | Self::Token(_) | Self::Signature(_) => Ok(()),
+            Self::Operator(_) | Self::Token(_) | Self::Signature(..) => Ok(()),
         }
     }
 
@@ -273,7 +281,7 @@ impl Credential {
                 while service.accepts(hash) && reloads.changed().await.is_ok() {}
             }
             Self::Token(token) => home.engine.tokens().token_invalidated(token).await,
-            Self::Signature(_) => std::future::pending().await,
+            Self::Signature(..) => std::future::pending().await,
         }
         self.invalidated(home)
     }

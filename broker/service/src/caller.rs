@@ -4,13 +4,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use logmill_engine::{Engine, Error, MissingGrants, Principal};
-use logmill_model::Right;
+use logmill_model::{Right, ShardId, TopicName};
 use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::audit::Audit;
-use crate::authentication::{Credential, Peer, TokenHash};
+use crate::authentication::{Credential, Peer, Proof};
 use crate::forwarding::calls::{Call, Reply, mismatch};
 use crate::permission::Permission;
 use crate::quota::Throttle;
@@ -30,6 +30,9 @@ pub trait Handler: Operation {
     /// Whether its response has records or is derived from a scan of them, so that it waits for the
     /// token's quota like other reads.
     const RETURNS_RECORDS: bool = false;
+    /// Whether it changes only this shard's part of a spread deployment. The other shards do not replicate
+    /// that, so it succeeds even if they lag, and its coordinator continues with them or undoes it.
+    const CHANGES_PART: bool = false;
 
     /// The resource that it uses, and the right that it needs there.
     fn permission(&self) -> Permission<'_>;
@@ -81,6 +84,8 @@ pub struct Caller {
     identity: Arc<Identity>,
     pinned: Option<Arc<Shard>>,
     is_read_only: bool,
+    /// Whether its operations cover only the local part of a spread topic or deployment.
+    is_part: bool,
 }
 
 struct Identity {
@@ -102,7 +107,7 @@ impl Caller {
             principal,
             throttle,
         };
-        Self { identity: Arc::new(identity), pinned: None, is_read_only: false }
+        Self { identity: Arc::new(identity), pinned: None, is_read_only: false, is_part: false }
     }
 
     /// Denies producing and administrative changes, whatever the token allows.
@@ -126,12 +131,21 @@ impl Caller {
         &self.identity.principal
     }
 
-    pub(crate) fn token_hash(&self) -> Result<Option<TokenHash>> {
-        self.identity.credential.token_hash()
+    pub(crate) fn proof(&self) -> Proof {
+        self.identity.credential.proof()
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
         self.is_read_only
+    }
+
+    #[must_use]
+    pub(crate) fn for_part(self) -> Self {
+        Self { is_part: true, ..self }
+    }
+
+    pub(crate) fn is_part(&self) -> bool {
+        self.is_part
     }
 
     pub(crate) fn is_pinned(&self) -> bool {
@@ -158,6 +172,9 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden, other shard, not owner, unknown, or those of the operation.
     pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
+        if let Some(spread) = self.spread(&operation) {
+            return O::from_response(spread.await?).ok_or_else(mismatch);
+        }
         // This waits before an audited operation starts, since a disconnect does not cancel that.
         if let Some((throttle, bytes)) = self.throttle().zip(operation.stored_bytes()) {
             let ready = self.route(|_| true).ready_to_write().await;
@@ -280,6 +297,23 @@ impl Context {
         &self.caller.peer().service
     }
 
+    /// The shard of a partition, if this shard has its topic and another one has the partition.
+    pub(crate) fn remote_shard(&self, topic: &TopicName, partition: u32) -> Option<ShardId> {
+        let record = self.engine().topics().record(topic).ok()?;
+        record.remote_shard(partition).filter(|_| partition < record.partitions)
+    }
+
+    /// The caller on the shard of a partition, if it reaches that; or else on this one, whose errors name it.
+    pub(crate) fn for_partition(&self, topic: &TopicName, partition: u32) -> Self {
+        let id = if self.caller.is_pinned() { None } else { self.remote_shard(topic, partition) };
+        let shard = id.and_then(|id| self.service().shard(id));
+        let shard = shard.filter(|shard| shard.engine.topics().id(topic).is_ok());
+        Self {
+            caller: self.caller.clone(),
+            shard: shard.unwrap_or_else(|| Arc::clone(&self.shard)),
+        }
+    }
+
     /// Whether a response may show a resource.
     pub(crate) fn allows(&self, permission: Permission<'_>) -> bool {
         permission.check(self.principal(), self.engine()).is_ok()
@@ -392,6 +426,7 @@ impl Context {
             return Box::pin(std::future::ready(Err(fault)));
         }
         let resource = permission.to_string();
+        let subject = permission.subject().filter(|_| self.service().is_clustered());
         let is_audited = operation.effect() == Effect::Admin;
         let is_throttled =
             !is_audited && matches!(permission, Permission::Topic(Right::Produce, _));
@@ -405,7 +440,15 @@ impl Context {
                 self.ready_to_write().await?;
             }
             let effect = operation.effect();
-            let result = operation.run(&self).await;
+            let subject = subject.filter(|_| effect == Effect::Admin);
+            let before = self.spread_over(subject.as_ref());
+            let mut result = operation.run(&self).await;
+            if result.is_ok() && subject.is_some() {
+                let replicated = Box::pin(self.wait_for_replicas(subject, before)).await;
+                if !O::CHANGES_PART {
+                    result = replicated.and(result);
+                }
+            }
             let result = match effect {
                 _ if O::SCOPE == Scope::Broker => Ok(result?),
                 Effect::Read | Effect::Idempotent => self.confirmed(result).await,

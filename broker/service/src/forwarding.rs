@@ -11,6 +11,7 @@
 pub(crate) mod calls;
 mod console;
 mod messages;
+mod peers;
 mod placement;
 
 use std::net::SocketAddr;
@@ -182,6 +183,11 @@ impl Service {
     ) -> Result<Reached> {
         let start = Instant::now();
         let deadline = start + limits::OWNER_WAIT;
+        let count = |result| {
+            if !matches!(purpose, Purpose::Peer) {
+                metrics::forwarded(protocol, result);
+            }
+        };
         loop {
             let shard = self.shard_for(resource);
             if let Some(local) = self.shard(shard) {
@@ -199,7 +205,7 @@ impl Service {
             let header = Header { shard, protocol, purpose: purpose.clone() };
             let fault = match self.offer(&header, deadline).await {
                 Ok(reached) => {
-                    metrics::forwarded(protocol, "ok");
+                    count("ok");
                     return Ok(reached);
                 }
                 Err(Declined::Fault(fault)) => fault,
@@ -215,7 +221,7 @@ impl Service {
                 }
             };
             if !fault.retryable || Instant::now() + RETRY_DELAY >= deadline {
-                metrics::forwarded(protocol, fault.code.name());
+                count(fault.code.name());
                 return Err(fault);
             }
             sleep(RETRY_DELAY).await;
@@ -286,6 +292,11 @@ impl Service {
                     Ok(())
                 }
                 Ok(Accepted::Call(caller)) => calls::serve(&caller, stream).await,
+                Ok(Accepted::Peer(shard)) => {
+                    // Its sender repeats it, so it need not delay a shutdown.
+                    drop(in_flight);
+                    peers::serve(&shard, stream).await
+                }
                 Err(_) => Ok(()),
             }
         };
@@ -306,6 +317,7 @@ impl Service {
             Purpose::Call(client) => {
                 Ok(Accepted::Call(client.authenticate(self, protocol, shard).await?))
             }
+            Purpose::Peer => Ok(Accepted::Peer(shard)),
             Purpose::Tunnel(origin) => {
                 let listener = self.forwarding.listener(protocol).ok_or_else(|| {
                     let text =
@@ -339,10 +351,11 @@ enum Declined {
 enum Accepted {
     Tunnel(mpsc::OwnedPermit<Tunnel>, Origin),
     Call(crate::Caller),
+    Peer(Arc<Shard>),
 }
 
 /// The shard that an error names as the owner of a resource.
-fn redirect(fault: &Fault) -> Option<ShardId> {
+pub(crate) fn redirect(fault: &Fault) -> Option<ShardId> {
     let shard = fault.index.filter(|_| fault.code == ErrorCode::OtherShard)?;
     u16::try_from(shard).ok().map(ShardId)
 }

@@ -17,6 +17,7 @@ mod broker;
 pub(crate) mod dead_letters;
 pub(crate) mod deployments;
 pub(crate) mod groups;
+pub(crate) mod lanes;
 pub(crate) mod queues;
 mod rebuilds;
 mod replays;

@@ -5,4 +5,6 @@ pub(crate) mod metadata;
 pub(crate) mod queue;
 pub(crate) mod reader;
 pub(crate) mod scan;
+pub(crate) mod times;
+pub(crate) mod transaction;
 pub(crate) mod writer;

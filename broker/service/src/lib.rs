@@ -22,8 +22,11 @@ pub mod metrics;
 mod permission;
 mod quota;
 mod redaction;
+mod scram;
 mod service;
 mod shard;
+mod spread;
+mod time_index;
 
 pub use authentication::{AccessKey, Peer, TokenHash, hash_token, random_token};
 pub use caller::{Caller, Cost, Handler};
@@ -33,17 +36,21 @@ pub use forwarding::{
 pub use handles::group::{Group, GroupError};
 pub use handles::metadata::TopicPlacement;
 pub use handles::queue::{Queue, QueueStats};
-pub use handles::reader::{Subscription, TopicReader};
+pub use handles::reader::{FetchFormat, Subscription, TopicReader};
 pub use handles::scan::Scan;
-pub use handles::writer::{Batches, Published, TopicWriter};
+pub use handles::times::{TimeLookup, TimeTarget};
+pub use handles::transaction::Transaction;
+pub use handles::writer::{Batches, Published, Stored, TopicWriter};
 pub use logmill_engine::{
-    Ack, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, EssentialTasks, Join, Joined,
-    LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueuedRecord, SecretsKey,
-    Unavailable, clock, spawn_logged,
+    Ack, ActiveProducer, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, EssentialTasks,
+    Isolation, Join, Joined, LinkCredential, MemberError, PartitionChunk, Polled, Produce,
+    QueuedRecord, SecretsKey, TransactionRecord, TransactionResult, TransactionState, Unavailable,
+    clock, spawn_logged,
 };
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};
 pub use permission::Permission;
+pub use scram::{ScramExchange, ScramHash};
 pub use service::{NotReady, Service};
 pub use shard::{Phase, Shard};
 

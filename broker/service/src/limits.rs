@@ -8,6 +8,8 @@ use logmill_model::limits::{BATCH_BYTES_MAX, MODULE_BYTES_MAX};
 pub const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a request waits for a shard's owner that this broker can reach.
 pub const OWNER_WAIT: Duration = Duration::from_secs(10);
+/// How long a request whose records span shards waits until they are forwarded.
+pub const FORWARDED_WAIT: Duration = Duration::from_secs(10);
 /// How long a page of the console waits for a shard's owner before it omits the shard.
 pub const LISTING_WAIT: Duration = Duration::from_secs(2);
 /// How long a shard waits for a token that another one may have created.

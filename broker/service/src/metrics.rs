@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use logmill_engine::{Engine, Lag};
+use logmill_engine::{Engine, Lag, Transactions};
 use logmill_model::{DeploymentName, ResourceKind, Right, ShardId, TopicName};
 use logmill_wire::{ErrorCode, Protocol, StreamKind};
 use metrics::{
@@ -23,14 +23,15 @@ use crate::caller::Caller;
 use crate::limits;
 use crate::service::Service;
 use catalog::{
-    ACK_SECONDS, ACKED_FRAMES, CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES,
-    CLEANER_JOBS, CLEANER_RECLAIMED, CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED,
-    CONNECTIONS_TOTAL, CORRUPTIONS, DEAD_BROKERS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL,
-    DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED,
+    ABORTED_RANGES, ACK_SECONDS, ACKED_FRAMES, CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED,
+    CLEANER_FILES, CLEANER_JOBS, CLEANER_RECLAIMED, CLEANER_SEGMENTS, CONNECTIONS,
+    CONNECTIONS_REFUSED, CONNECTIONS_TOTAL, CORRUPTIONS, DEAD_BROKERS, DELAYED_DELIVERED,
+    DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES,
+    ENTRY_BYTES, FAULTS, FORWARDED, FORWARDED_RECORDS, FORWARDING_FAILURES, FORWARDING_LAG,
     GROUP_LAG, JOURNAL_BYTES, Kind, LAG_RECORDS, LAG_SECONDS, LIVE_BROKERS, Metric,
     OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES,
     RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, SYNCS,
-    TASK_PANICS, TIMER_LAG, UNOWNED_SHARDS, WATERMARK_LAG,
+    TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, UNOWNED_SHARDS, WATERMARK_LAG,
 };
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
@@ -69,6 +70,7 @@ fn install() -> Registry {
         DUPLICATE_BATCHES,
         DUPLICATE_RECORDS,
         DELAYED_DELIVERED,
+        FORWARDED_RECORDS,
         TASK_PANICS,
     ] {
         counter!(name).increment(0);
@@ -90,9 +92,13 @@ fn describe() {
 pub fn poll_lags(service: &Service) {
     let engines = service.engines();
     static KNOWN: Mutex<BTreeSet<DeploymentName>> = Mutex::new(BTreeSet::new());
-    let lags =
+    let parts =
         engines.iter().flat_map(|engine| Handle::current().block_on(engine.deployments().lags()));
-    let lags: Vec<_> = lags.collect();
+    let mut lags = BTreeMap::<DeploymentName, Lag>::new();
+    for part in parts {
+        lags.entry(part.name.clone()).and_modify(|lag| lag.merge(&part)).or_insert(part);
+    }
+    let lags: Vec<_> = lags.into_values().collect();
     let mut known = KNOWN.lock();
     // The registry keeps old values, so reset those of deleted deployments.
     for name in std::mem::take(&mut *known) {
@@ -150,14 +156,14 @@ pub fn ready(is_ready: bool) {
 
 /// Returns each local topic with the sum of its end offsets, from which the console derives its rate.
 pub fn topic_ends(service: &Service) -> Vec<(TopicName, u64)> {
-    let mut ends = Vec::new();
+    let mut ends = BTreeMap::<TopicName, u64>::new();
     for engine in service.engines() {
         for topic in engine.topics().list() {
             let end: u64 = topic.partitions.iter().map(|partition| partition.end.0).sum();
-            ends.push((topic.name, end));
+            *ends.entry(topic.name).or_default() += end;
         }
     }
-    ends
+    ends.into_iter().collect()
 }
 
 /// Copies the logs' own counters, for all engines together, before the metrics are read.
@@ -167,6 +173,18 @@ pub fn poll(service: &Service) {
     gauge!(DEAD_BROKERS).set(health.dead.len() as f64);
     gauge!(UNOWNED_SHARDS).set(health.unowned.len() as f64);
     let engines = service.engines();
+    let queues: Vec<_> = engines.iter().flat_map(|engine| engine.shards().queues()).collect();
+    gauge!(FORWARDING_LAG).set(queues.iter().map(|queue| queue.lag).sum::<u64>() as f64);
+    gauge!(FORWARDING_FAILURES)
+        .set(queues.iter().filter(|queue| queue.reason.is_some()).count() as f64);
+    let transactions = || engines.iter().map(Engine::transactions);
+    let ages =
+        transactions().filter_map(|shard| shard.oldest_open().first().map(|open| open.age_ms));
+    gauge!(TRANSACTION_AGE).set(ages.max().unwrap_or(0) as f64 / 1000.0);
+    gauge!(ABORTED_RANGES)
+        .set(transactions().map(Transactions::aborted_ranges).max().unwrap_or(0) as f64);
+    gauge!(TRANSACTIONAL_ID_BYTES)
+        .set(transactions().map(Transactions::id_bytes).sum::<usize>() as f64);
     let stats: Vec<_> = engines.iter().map(Engine::log_stats).collect();
     let cleaners: Vec<_> = engines.iter().map(|engine| *engine.watch_cleaner().borrow()).collect();
     counter!(SYNCS).absolute(stats.iter().map(|log| log.syncs).sum());

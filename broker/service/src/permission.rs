@@ -1,13 +1,14 @@
 //! Decides which rights an operation needs. The engine additionally authorizes the settings that a deploy,
 //! rollback or replay resolves to, since those depend on stored versions.
 
+use logmill_model::internal::PlacedName;
 use std::fmt;
 
 use logmill_engine::{Engine, Error, MissingGrants, Principal};
 use logmill_model::Right::{self, Admin, Consume, Deploy, Produce, ReadState};
 use logmill_model::{
     CronName, DeploymentName, GroupName, ProducerName, ResourceKind, ScheduleId, TokenName,
-    TopicName,
+    TopicName, TransactionalId,
 };
 use logmill_wire::ReplayId;
 
@@ -30,6 +31,8 @@ pub enum Permission<'a> {
     Describe(&'a TopicName),
     /// Registering a producer name, which fences its current holder.
     Producer(&'a ProducerName),
+    /// Using a transactional ID, which needs the same rights.
+    Transaction(&'a TransactionalId),
     /// Managing a deployment.
     Deployment(&'a DeploymentName),
     /// The same, including its dead-letter topic.
@@ -57,6 +60,31 @@ pub enum Permission<'a> {
 }
 
 impl Permission<'_> {
+    /// The topic or deployment that the operation is about.
+    pub(crate) fn subject(&self) -> Option<PlacedName> {
+        match *self {
+            Self::Topic(_, name) | Self::Describe(name) => Some(PlacedName::Topic(name.clone())),
+            Self::Deployment(name)
+            | Self::DeadLetters(name)
+            | Self::History(name)
+            | Self::State(name)
+            | Self::Queue(_, name)
+            | Self::LocalQueue(_, name) => Some(PlacedName::Deployment(name.clone())),
+            Self::Authenticated
+            | Self::AnyTopic(_)
+            | Self::Monitor
+            | Self::Administrator
+            | Self::Token(_)
+            | Self::Producer(_)
+            | Self::Transaction(_)
+            | Self::Member(..)
+            | Self::Group(_)
+            | Self::Replay(_)
+            | Self::Schedule(..)
+            | Self::Cron(_) => None,
+        }
+    }
+
     /// A denial names only resources that the request itself names, or that the principal may see.
     pub(crate) fn check(&self, principal: &Principal, engine: &Engine) -> Result<(), Error> {
         self.check_grants(principal, engine, &mut MissingGrants::default())
@@ -99,6 +127,12 @@ impl Permission<'_> {
             Self::Producer(name) => {
                 named(Produce, ResourceKind::Producer, name.as_str())?;
                 topics(Produce, &engine.topics().topics_of_producer(name)?)
+            }
+            Self::Transaction(id) => {
+                named(Produce, ResourceKind::Producer, id.as_str())?;
+                topics(Produce, &engine.transactions().topics_of(id))?;
+                let sources = engine.transactions().sources_of(id);
+                principal.require(Consume, &sources).map_err(|_| foreign(Consume))
             }
             Self::Deployment(name) => {
                 deployment(Deploy, name)?;
@@ -190,6 +224,7 @@ impl fmt::Display for Permission<'_> {
             Self::Token(name) => write!(f, "token {name}"),
             Self::Topic(_, name) | Self::Describe(name) => write!(f, "topic {name}"),
             Self::Producer(name) => write!(f, "producer {name}"),
+            Self::Transaction(id) => write!(f, "producer {id} (a transactional ID)"),
             Self::Deployment(name)
             | Self::DeadLetters(name)
             | Self::History(name)

@@ -65,10 +65,11 @@ impl Context {
             }
             // These name only what the request names, or what it was authorized for.
             Error::NoStore
+            | Error::TopicInUseRemotely(_)
             | Error::NoCluster
             | Error::OtherShard { .. }
             | Error::NameTaken { .. }
-            | Error::ShardTimeout(_)
+            | Error::ShardTimeout(_) | Error::ShardUnavailable { .. } | Error::NotReplicated(_)
             | Error::MoveRejected { .. }
             | Error::ShardNumber { .. }
             | Error::NoFirstShard

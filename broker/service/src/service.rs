@@ -145,6 +145,16 @@ impl Service {
         self.cluster.is_some()
     }
 
+    /// Whether this broker is part of a cluster that spreads topics over shards.
+    pub fn is_spreading(&self) -> bool {
+        self.shard_count() > 1
+    }
+
+    /// The number of shards over which new topics are placed.
+    pub fn shard_count(&self) -> u16 {
+        self.cluster.as_ref().map_or(1, |cluster| cluster.shard_count())
+    }
+
     /// Whether the process accepts no new clients.
     pub(crate) fn is_ending(&self) -> bool {
         *self.phase.borrow() >= Phase::Stopping
@@ -191,7 +201,10 @@ impl Service {
     }
 
     /// Starts serving a shard, or stops for `None`.
-    pub fn set_shard(&self, shard: ShardId, broker: Option<Arc<Shard>>) {
+    pub fn set_shard(self: &Arc<Self>, shard: ShardId, broker: Option<Arc<Shard>>) {
+        if let Some(broker) = broker.as_ref().filter(|_| self.is_clustered()) {
+            broker.engine.shards().connect(self.shard_links());
+        }
         self.shards.send_modify(|shards| match broker {
             Some(broker) => drop(shards.insert(shard, broker)),
             None => drop(shards.remove(&shard)),

@@ -5,6 +5,8 @@ use logmill_model::{Epoch, ShardId, Timestamp};
 use logmill_wire::Fault;
 use tokio::sync::watch;
 
+use crate::time_index::TimeIndexes;
+
 /// The stage of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
@@ -19,13 +21,14 @@ pub enum Phase {
 /// A shard that this broker serves.
 pub struct Shard {
     pub(crate) engine: Engine,
+    pub(crate) time_indexes: TimeIndexes,
     phase: watch::Receiver<Phase>,
 }
 
 impl Shard {
     /// Serves an engine until `phase` advances.
     pub fn new(engine: Engine, phase: watch::Receiver<Phase>) -> Self {
-        Self { engine, phase }
+        Self { engine, time_indexes: TimeIndexes::default(), phase }
     }
 
     /// The shard's ID.

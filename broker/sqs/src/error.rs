@@ -158,6 +158,7 @@ impl From<Fault> for Error {
             | E::DeploymentRejected
             | E::Fenced
             | E::UnknownProducer
+            | E::TransactionState
             | E::SequenceGap
             | E::Duplicate
             | E::NotMember

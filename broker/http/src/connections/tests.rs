@@ -26,6 +26,9 @@ async fn only_monitors_are_served_before_the_log_is_open() {
     assert!(unready.starts_with("HTTP/1.1 503"), "{unready}");
     assert!(unready.ends_with("not ready: the log is being recovered\n"), "{unready}");
     assert!(get(server.address, "/metrics").await.starts_with("HTTP/1.1 200"));
+    let sqs = get(server.address, "/sqs").await;
+    assert!(sqs.starts_with("HTTP/1.1 503"), "{sqs}");
+    assert!(sqs.contains(r#""__type":"com.amazonaws.sqs#ServiceUnavailable""#), "{sqs}");
     assert!(get(server.address, "/nothing").await.starts_with("HTTP/1.1 404"));
     server.close().await;
 }

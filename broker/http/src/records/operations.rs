@@ -23,12 +23,15 @@ use crate::openapi::schemas::{
 };
 use crate::signature;
 
+const WARNING_TEXT: &str =
+    "Present if a name in `header` differs from a control header only in case.";
+
 const UNKNOWN_TOPIC: Cause = (ErrorCode::UnknownTopic, "The topic does not exist.");
 const UNKNOWN_PARTITION: Cause = (ErrorCode::UnknownPartition, "The partition does not exist.");
 const TOPIC_REPLACED: Cause =
     (ErrorCode::TopicReplaced, "The topic was deleted and created again during the request.");
 
-const PRODUCE_ERRORS: [Cause; 11] = [
+const PRODUCE_ERRORS: [Cause; 12] = [
     UNKNOWN_TOPIC,
     UNKNOWN_PARTITION,
     TOPIC_REPLACED,
@@ -38,6 +41,7 @@ const PRODUCE_ERRORS: [Cause; 11] = [
     (ErrorCode::BatchTooLarge, "The records for one partition are too large."),
     (ErrorCode::RouterRejected, "A router of the topic rejected the records."),
     (ErrorCode::RouterNotReady, "A router of the topic cannot run yet."),
+    (ErrorCode::Unavailable, "A list spans shards, and one of them accepts no records now."),
     (ErrorCode::DiskFull, "The broker's disk is full."),
     (ErrorCode::TopicFull, "The topic is at its size limit, and rejects new records."),
 ];
@@ -68,7 +72,8 @@ pub(super) fn produce() -> OperationBuilder {
         .parameters(Some(produce_query()))
         .parameters(Some(produce_headers()))
         .request_body(Some(produce_body()))
-        .response("200", produce_response());
+        .response("200", produce_response())
+        .response("202", forwarding_response());
     let webhooks = signature::request_headers().into_keys().map(requires);
     webhooks.fold(guarded(operation, &PRODUCE_ERRORS), OperationBuilder::security)
 }
@@ -172,11 +177,19 @@ fn produce_response() -> ResponseBuilder {
         .item(reference::<Produced<'_>>())
         .item(named(SCHEDULED));
     let example = json!({"topic": "orders", "partition": 0, "offset": 7, "duplicate": false});
-    let warning = "Present if a name in `header` differs from a control header only in case.";
     response(text)
         .content(JSON, content(result, Some(example)))
         .content(TEXT, content(string(), None))
-        .header(WARNING, response_header(string(), warning))
+        .header(WARNING, response_header(string(), WARNING_TEXT))
+}
+
+fn forwarding_response() -> ResponseBuilder {
+    let text = "The list spans the shards of a cluster. All records are durable, but some cannot \
+                be read yet. They will arrive, so do not send them again.";
+    let example = json!({"topic": "orders", "records": 2, "duplicates": 0});
+    response(text)
+        .content(JSON, content(reference::<Produced<'_>>(), Some(example)))
+        .header(WARNING, response_header(string(), WARNING_TEXT))
 }
 
 pub(super) fn read() -> OperationBuilder {

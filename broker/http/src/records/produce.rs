@@ -1,13 +1,14 @@
 //! `POST /topics/T/records`: appends the records in one commit and responds once they are durable.
 
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::http::header::HeaderValue;
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use logmill_model::{DeliverAt, Header, Offset, Record, Right, Timestamp};
-use logmill_service::{Batches, Permission, Published, ops};
+use logmill_service::{Batches, Permission, Published, Stored, ops};
 use logmill_wire::{Fault, ScheduleRequest};
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -90,17 +91,25 @@ pub(super) async fn produce(
     let bytes = batches.iter().map(|batch| batch.bytes().len()).sum();
     memory.shrink(bytes);
     memory.grow(bytes, 0).await;
-    let published = writer.publish(batches).await?;
-    let topic = topic.as_str();
+    Ok(ack(respond(topic.as_str(), writer.store(batches).await?, is_list)))
+}
+
+fn respond(topic: &str, stored: Stored, is_list: bool) -> Response {
+    let published = match stored {
+        Stored::At(published) => published,
+        Stored::Forwarded { records, has_arrived } => {
+            let status = if has_arrived { StatusCode::OK } else { StatusCode::ACCEPTED };
+            return (status, Json(Produced { topic, records, duplicates: 0 })).into_response();
+        }
+    };
     let duplicates = published.iter().filter(|record| record.append_ts.is_none()).count();
-    let response = match published[..] {
+    match published[..] {
         [Published { partition, offset, .. }] if !is_list => {
             Json(ProducedRecord { topic, partition, offset, duplicate: duplicates > 0 })
                 .into_response()
         }
         _ => Json(Produced { topic, records: published.len(), duplicates }).into_response(),
-    };
-    Ok(ack(response))
+    }
 }
 
 /// The response for a single record.

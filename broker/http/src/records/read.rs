@@ -84,6 +84,7 @@ pub(super) async fn read(
             return Err(Failure::bad(text));
         }
     };
+    let reader = reader.for_partition(partition);
     let from = reader.offset(partition, params.from).await?;
     let deadline = Instant::now() + params.wait;
     let mut scan = Scan::new(from, params.records_max);

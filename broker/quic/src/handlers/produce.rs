@@ -60,7 +60,8 @@ async fn open(
     let open = ProduceOpen::from_bytes(bytes)?;
     let topic = client.caller.writer(&open.topic)?;
     let partitions = topic.partitions(open.partition).await?;
-    Ok((open, topic, ProduceOpened { partitions }))
+    let shards = client.caller.spread_shards(&open.topic);
+    Ok((open, topic, ProduceOpened { partitions, shards }))
 }
 
 /// Reads batches until the client ends the stream. Fails if the stream cannot continue.
@@ -202,7 +203,7 @@ async fn check(
             }
         };
         let batch = topic.validate(batch, crc).await?;
-        batches.push(Produce { partition, batch, producer, expected_end });
+        batches.push(Produce { producer, expected_end, ..Produce::new(partition, batch) });
     }
     Ok(batches)
 }

@@ -133,6 +133,9 @@ fn a_bad_setting_is_reported_with_its_source() {
             &["create_topics", "LOGMILL_CREATE_TOPICS"],
         ),
         ("data = \"d\"\nconnections_max = 0", &[], &["connections_max"]),
+        ("data = \"d\"\nshards = 2", &[], &["shards", "only to a cluster"]),
+        ("data = \"d\"\nstore = \"s3://b\"\nshards = 0", &[], &["from 1 to 64"]),
+        ("data = \"d\"\nstore = \"s3://b\"", &[("LOGMILL_SHARDS", "65")], &["from 1 to 64"]),
         ("data = \"d\"\nstore_write_interval_ms = 0", &[], &["only to a cluster"]),
         (
             "data = \"d\"\nstore = \"s3://b\"\nstore_write_interval_ms = 1001",

@@ -29,7 +29,11 @@ async fn topics_are_created_listed_described_and_deleted() {
         client.call(Request::TopicDescribe(ops::TopicDescribe { topic: topic("a") })).await;
     assert_eq!(described, Ok(Response::Topic(created)));
     let deleted = client
-        .call(Request::TopicDelete(ops::TopicDelete { topic: topic("a"), owner: None }))
+        .call(Request::TopicDelete(ops::TopicDelete {
+            topic: topic("a"),
+            owner: None,
+            created_ts: None,
+        }))
         .await;
     assert_eq!(deleted, Ok(Response::Done));
     match client.call(Request::Status(ops::Status)).await {
@@ -48,6 +52,8 @@ fn create(name: &str, partitions: u32) -> Request {
         policy: TopicPolicy::default(),
         shard: None,
         owner: None,
+        like: None,
+        kafka_settings: Default::default(),
     })
 }
 
@@ -59,6 +65,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         accepts_moved_keys: false,
         confirmed: true,
         owner: None,
+        kafka_settings: Default::default(),
     })
 }
 
@@ -93,7 +100,14 @@ async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
         (altered("b", unlimited), 11),
         (altered("a", zero), 2),
         (Request::TopicDescribe(ops::TopicDescribe { topic: topic("b") }), 11),
-        (Request::TopicDelete(ops::TopicDelete { topic: topic("b"), owner: None }), 11),
+        (
+            Request::TopicDelete(ops::TopicDelete {
+                topic: topic("b"),
+                owner: None,
+                created_ts: None,
+            }),
+            11,
+        ),
         (Request::ModuleDescribe(ops::ModuleDescribe { name: name() }), 30),
         (Request::ModulePause(ops::ModulePause { name: name() }), 30),
         (

@@ -43,8 +43,15 @@ impl Fixture {
 
         let operator = peer.authenticate(&shard, None, "secret").await.unwrap();
         let policy = TopicPolicy::default();
-        let create =
-            ops::TopicCreate { topic: topic(), partitions: 1, policy, shard: None, owner: None };
+        let create = ops::TopicCreate {
+            topic: topic(),
+            partitions: 1,
+            policy,
+            shard: None,
+            owner: None,
+            like: None,
+            kafka_settings: Default::default(),
+        };
         operator.call(create).await.unwrap();
         let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
         let queue = DeployRequest::queue("q".parse().unwrap(), None, patch);
@@ -118,6 +125,8 @@ async fn a_former_owner_does_not_invite_the_retry_of_a_change_that_it_may_have_c
             policy,
             shard: None,
             owner: None,
+            like: None,
+            kafka_settings: Default::default(),
         })
     };
     assert_eq!(create("new".parse().unwrap()).await.unwrap_err().code, ErrorCode::Unknown);

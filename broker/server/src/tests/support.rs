@@ -205,6 +205,8 @@ impl Client {
             policy,
             shard: None,
             owner: None,
+            like: None,
+            kafka_settings: Default::default(),
         });
         match self.call(request).await {
             Ok(Response::Topic(topic)) => topic,

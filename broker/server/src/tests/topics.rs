@@ -24,6 +24,7 @@ fn altered(change: PolicyChange) -> Request {
         accepts_moved_keys: false,
         confirmed: true,
         owner: None,
+        kafka_settings: Default::default(),
     })
 }
 

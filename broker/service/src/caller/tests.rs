@@ -128,7 +128,14 @@ async fn traces_and_decisions_count_against_the_read_quota() {
 
     let tenant = fixture.tenant("decisions", NonZeroU64::new(1)).await;
     let from = StartPosition::Earliest;
-    let list = ops::TraceOf(DecisionQuery { name, version: None, reason: None, from, next: None });
+    let list = ops::TraceOf(DecisionQuery {
+        name,
+        version: None,
+        reason: None,
+        from,
+        next: None,
+        shard: None,
+    });
     assert_eq!(tenant.call(list.clone()).await.unwrap().decisions.len(), 1);
     assert!(tenant.throttle().unwrap().consume.blocked_until().is_some());
     assert!(timeout(WAIT, tenant.call(list)).await.is_err());

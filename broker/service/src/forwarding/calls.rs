@@ -1,6 +1,7 @@
 //! Runs one operation on a shard of any broker, for a client that has authenticated with this one.
 //!
 //! The owner gets the hash of the client's token, not its rights, and looks it up in its own copy of the tokens.
+//! For a webhook delivery, it gets the topic whose signature the sender has verified.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use logmill_model::limits::RECORD_BYTES_MAX;
+use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{
     DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, Search, SearchPage, ShardId,
     StartPosition, TopicName,
@@ -22,8 +23,10 @@ use tokio::time::timeout;
 
 use super::messages::{self, Purpose, SentFault, embedded};
 use super::{LinkStream, Reached, Resource, redirect, unknown_outcome};
-use crate::authentication::TokenHash;
+use crate::authentication::Proof;
 use crate::caller::Caller;
+use crate::handlers::lanes::{LaneCall, LaneReply};
+use crate::handles::writer::{Published, SentBatches};
 use crate::memory::MemoryPermit;
 use crate::service::Service;
 use crate::shard::Shard;
@@ -37,9 +40,10 @@ const UNCHARGED_BYTES_MAX: usize = 64 * 1024;
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Client {
     address: SocketAddr,
-    /// None for anonymous access.
-    token: Option<TokenHash>,
+    proof: Proof,
     is_read_only: bool,
+    /// Whether the call is for this shard's part of a spread resource.
+    is_part: bool,
 }
 
 impl Client {
@@ -50,7 +54,12 @@ impl Client {
         shard: Arc<Shard>,
     ) -> Result<Caller> {
         let peer = service.peer(protocol, self.address);
-        let caller = peer.authenticate_hash(&shard, None, self.token).await?.pinned(shard);
+        let caller = match self.proof {
+            Proof::Token(hash) => peer.authenticate_hash(&shard, None, hash).await?,
+            Proof::Signature(topic) => peer.webhook_caller(&shard, &topic)?,
+        };
+        let caller = caller.pinned(shard);
+        let caller = if self.is_part { caller.for_part() } else { caller };
         Ok(if self.is_read_only { caller.read_only() } else { caller })
     }
 }
@@ -61,9 +70,12 @@ pub(crate) enum Call {
     Control(#[serde(with = "embedded")] Request),
     /// Lists the queues on which the caller has any right.
     Queues,
+    Lanes(Box<LaneCall>),
     Read(Box<Read>),
     Search(Box<(TopicName, Search)>),
     Produce(Box<(TopicName, Record)>),
+    /// Appends batches in one commit. The sender has charged the quota.
+    Publish(Box<(TopicName, SentBatches)>),
     /// Replaces the value of a dead letter.
     Edit(Box<(DeadLetterEdit, Bytes)>),
     /// Returns the metrics of the shard's owner, with the chart of this deployment.
@@ -81,13 +93,17 @@ pub(crate) struct Read {
 
 /// The result of the [`Call`] of the same name.
 #[derive(Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "most replies are control responses")]
 pub(crate) enum Reply {
     Control(#[serde(with = "embedded")] Response),
     Queues(Vec<(DeploymentName, DeploymentSpec)>),
+    Lanes(Box<LaneReply>),
     Read(Box<ReadRecords>),
     Search(Box<SearchPage>),
     /// The record's partition and offset.
     Produce(u32, Offset),
+    /// In the order of the batches.
+    Publish(Vec<Published>),
     Edit(Offset),
     /// The ID of the broker that replies, and its metrics.
     History(Box<(Option<u32>, Bytes)>),
@@ -98,7 +114,7 @@ struct Outcome(Result<Reply, SentFault>);
 
 impl Message for Call {
     const NAME: &'static str = "forwarded call";
-    const BYTES_MAX: usize = 2 * RECORD_BYTES_MAX;
+    const BYTES_MAX: usize = COMMIT_BYTES_MAX + RECORD_BYTES_MAX;
 }
 
 impl Message for Outcome {
@@ -118,9 +134,15 @@ impl Caller {
         Ok(match call {
             Call::Control(request) => Reply::Control(self.dispatch(request).await?),
             Call::Queues => Reply::Queues(self.local_queues()),
+            Call::Lanes(call) => Reply::Lanes(Box::new(Box::pin(call.run(self)).await?)),
             Call::Read(read) => Box::pin(self.read_here(&read)).await?,
             Call::Search(search) => Box::pin(self.search_here(&search.0, &search.1)).await?,
             Call::Produce(produce) => Box::pin(self.produce_here(&produce.0, &produce.1)).await?,
+            Call::Publish(sent) => {
+                let (topic, batches) = *sent;
+                let writer = self.writer(&topic)?;
+                Reply::Publish(Box::pin(writer.publish_here(batches)).await?)
+            }
             Call::Edit(edit) => Box::pin(self.edit_here(edit.0, edit.1)).await?,
             Call::History(chart) => self.history_here(chart.as_deref())?,
         })
@@ -137,12 +159,12 @@ impl Caller {
     }
 
     /// Runs a call on a shard, whichever broker owns it.
-    async fn call_shard(&self, shard: ShardId, call: &Call) -> Result<Reply> {
+    pub(crate) async fn call_shard(&self, shard: ShardId, call: &Call) -> Result<Reply> {
         self.call_shard_within(shard, call, Duration::MAX).await
     }
 
     /// Like [`call_shard`](Self::call_shard), but gives up unless the owner accepts the call within `wait`.
-    pub(super) async fn call_shard_within(
+    pub(crate) async fn call_shard_within(
         &self,
         shard: ShardId,
         call: &Call,
@@ -151,8 +173,9 @@ impl Caller {
         let peer = self.peer();
         let client = Client {
             address: peer.address,
-            token: self.token_hash()?,
+            proof: self.proof(),
             is_read_only: self.is_read_only(),
+            is_part: self.is_part(),
         };
         // An error here is known to have had no effect.
         let encoded = call.to_bytes()?;

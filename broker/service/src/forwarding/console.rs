@@ -84,6 +84,9 @@ impl Caller {
     }
 
     pub(super) async fn search_here(&self, topic: &TopicName, search: &Search) -> Result<Reply> {
+        if let Some(searching) = self.search_parts(topic, search) {
+            return Ok(Reply::Search(Box::new(searching.await?)));
+        }
         let reader = self.reader(topic)?;
         Ok(Reply::Search(Box::new(reader.search(search).await?)))
     }

@@ -26,6 +26,8 @@ pub(super) struct Header {
 pub(super) enum Purpose {
     Tunnel(Origin),
     Call(Client),
+    /// A request of another shard.
+    Peer,
 }
 
 /// The response to a [`Header`]. After an error, the request is not sent.

@@ -1,7 +1,7 @@
 //! Decides which shard serves a request.
 
 use logmill_engine::{BrokerView, Contents, Error};
-use logmill_model::internal::PlacedName;
+use logmill_model::internal::{PlacedName, TopicRecord, shard_of_partition};
 use logmill_model::{DeploymentName, ShardId, TopicName};
 
 use crate::service::Service;
@@ -13,6 +13,8 @@ pub enum Resource {
     Any,
     /// The shard of a topic. Missing topics belong to the first shard, which creates them.
     Topic(TopicName),
+    /// The shard of one partition of a topic.
+    Partition(TopicName, u32),
     /// The shard of a deployment. Missing ones belong to the first shard.
     Deployment(DeploymentName),
     /// This shard.
@@ -28,6 +30,10 @@ impl Service {
         let local = self.local_shards();
         let (name, unknown) = match resource {
             Resource::Shard(shard) => return *shard,
+            Resource::Partition(topic, partition) => {
+                let spread = self.spread_shard(topic, *partition);
+                return spread.unwrap_or_else(|| self.shard_for(&Resource::Topic(topic.clone())));
+            }
             Resource::Topic(topic) => {
                 if let Some(shard) = self.shard_of(topic) {
                     return shard.id();
@@ -62,6 +68,20 @@ impl Service {
         }
         let is_local = |id| local.iter().any(|shard| shard.id() == id);
         published_shard(&name, &self.contents(), is_local)
+    }
+
+    /// The shard of a partition, if its topic is known to be spread.
+    fn spread_shard(&self, topic: &TopicName, partition: u32) -> Option<ShardId> {
+        let shard_in = |record: &TopicRecord| {
+            let shards = record.shards();
+            (!shards.is_empty()).then(|| shard_of_partition(shards, partition))
+        };
+        if let Some(local) = self.shard_of(topic).or_else(|| self.shard(ShardId::FIRST)) {
+            let record = local.engine.topics().record(topic).ok()?;
+            return shard_in(&record);
+        }
+        let contents = self.contents();
+        shard_in(contents.get(&ShardId::FIRST)?.topics.get(topic)?)
     }
 }
 

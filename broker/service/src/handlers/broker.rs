@@ -10,6 +10,7 @@ use super::{Result, list, parameters};
 use crate::authentication::{UNAUTHENTICATED, hash_token, random_token};
 use crate::caller::{Context, Cost, Handler, Scope};
 use crate::permission::Permission;
+use crate::scram::scram_verifiers;
 
 /// The lengths of AWS's access key IDs and secrets, which some programs check.
 const ACCESS_KEY_CHARS: usize = 20;
@@ -34,6 +35,9 @@ impl Handler for ops::Status {
             for corruption in &mut status.corrupt {
                 "a file of the log".clone_into(&mut corruption.file);
             }
+        }
+        for open in &mut status.open_transactions {
+            open.id = open.id.take().filter(|id| cx.allows(Permission::Transaction(id)));
         }
         Ok(status)
     }
@@ -87,7 +91,11 @@ impl Handler for ops::Backup {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().backups().create(self.to.into()).await
+        let backups = cx.engine().backups();
+        match self.all_shards {
+            true => backups.create_for_cluster(self.to.into()).await,
+            false => backups.create(self.to.into()).await,
+        }
     }
 }
 
@@ -131,6 +139,7 @@ impl Handler for ops::TokenCreate {
             || random_token().map_err(|_| Error::Panicked("no random numbers are available"));
         let token = if name == TokenName::anonymous() { String::new() } else { random()? };
         let hash = (!token.is_empty()).then(|| hash_token(&token));
+        let scram = hash.is_some().then(|| Box::new(scram_verifiers(name.as_str(), &token)));
         let key = aws.then_some((
             random()?[..ACCESS_KEY_CHARS].to_uppercase(),
             random()?[..SECRET_KEY_CHARS].to_owned(),
@@ -138,7 +147,16 @@ impl Handler for ops::TokenCreate {
         let access_key = key
             .clone()
             .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
-        let new = NewToken { name: name.clone(), hash, rights, ttl_ms, access_key, replace, owner };
+        let new = NewToken {
+            name: name.clone(),
+            hash,
+            scram,
+            rights,
+            ttl_ms,
+            access_key,
+            replace,
+            owner,
+        };
         cx.engine().tokens().create(new).await?;
         let (access_key, secret_key) = key.unzip();
         Ok(ops::CreatedToken { name, token, access_key, secret_key })

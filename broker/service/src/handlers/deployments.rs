@@ -65,7 +65,7 @@ impl Handler for ops::ModuleDeploy {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().deploy(cx.principal(), *self.0).await
+        with_all_lanes(cx, cx.engine().deployments().deploy(cx.principal(), *self.0).await?).await
     }
 }
 
@@ -202,7 +202,8 @@ impl Handler for ops::ModuleRollback {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let deployed =
             cx.engine().deployments().rollback(cx.principal(), &self.name, self.to, self.confirmed);
-        deployed.await.map_err(|error| redact_topic(cx, &self.name, error))
+        with_all_lanes(cx, deployed.await.map_err(|error| redact_topic(cx, &self.name, error))?)
+            .await
     }
 }
 
@@ -223,6 +224,8 @@ impl Handler for ops::ModuleLimits {
 }
 
 impl Handler for ops::ModuleReset {
+    const CHANGES_PART: bool = true;
+
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.0.name)
     }
@@ -380,4 +383,17 @@ fn header_parameters(headers: &[WebhookHeader]) -> Value {
         (!names.is_empty()).then_some(names)
     };
     json!({"headers": names(true), "removed_headers": names(false)})
+}
+
+/// Adds the lanes that a spread deployment has in the other shards, once those have applied the change.
+async fn with_all_lanes(
+    cx: &Context,
+    mut deployed: logmill_wire::Deployed,
+) -> Result<logmill_wire::Deployed> {
+    let name = logmill_model::internal::PlacedName::Deployment(deployed.name.clone());
+    cx.wait_for_replicas(Some(name), Vec::new()).await?;
+    if let Err(error) = cx.engine().deployments().add_replica_starts(&mut deployed).await {
+        tracing::warn!(%error, deployment = %deployed.name, "the response to a deploy lacks the lanes of a shard");
+    }
+    Ok(deployed)
 }

@@ -1,7 +1,9 @@
 //! Consumer groups.
 
+use std::collections::BTreeSet;
+
 use logmill_engine::{CommittedOffset, Committer, Error};
-use logmill_model::GroupName;
+use logmill_model::{GroupName, TopicName};
 use logmill_wire::{TopicPartition, ops};
 use serde_json::json;
 
@@ -36,6 +38,7 @@ impl Handler for ops::GroupCommit {
             partition,
             offset: Some(offset),
             metadata: String::new(),
+            leader_epoch: None,
         };
         let offsets = self.offsets.into_iter().map(committed).collect();
         cx.engine()
@@ -116,11 +119,11 @@ impl Handler for ops::GroupDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().groups().delete(&self.group, None).await
+        cx.engine().groups().delete(&self.group).await
     }
 }
 
-/// Deletes committed offsets of a group without members.
+/// Deletes committed offsets, except in the topics that members subscribe to. Returns those topics.
 #[derive(Debug, Clone)]
 pub struct GroupDeleteOffsets {
     /// The group.
@@ -128,7 +131,7 @@ pub struct GroupDeleteOffsets {
     /// The partitions whose offsets are deleted.
     pub partitions: Vec<TopicPartition>,
 }
-operation!("group.delete_offsets" GroupDeleteOffsets -> (), Admin);
+operation!("group.delete_offsets" GroupDeleteOffsets -> BTreeSet<TopicName>, Admin);
 
 impl Handler for GroupDeleteOffsets {
     const SCOPE: Scope = Scope::FirstShard;
@@ -145,6 +148,6 @@ impl Handler for GroupDeleteOffsets {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().groups().delete(&self.group, Some(&self.partitions)).await
+        cx.engine().groups().delete_offsets(&self.group, self.partitions).await
     }
 }

@@ -12,21 +12,15 @@ use logmill_wire::{
 use serde_json::json;
 
 use super::{Result, list, parameters, report_all};
-use crate::caller::{Context, Cost, Handler};
+use crate::caller::{Caller, Context, Cost, Handler};
 use crate::permission::Permission;
 
 /// Settles leases and leases new records, within the caller's quota.
 pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
     if poll.answers.is_empty() {
         cx.caller.ready_to_read().await;
-    } else if cx
-        .caller
-        .throttle()
-        .is_some_and(|throttle| throttle.consume.blocked_until().is_some())
-    {
-        // Delaying the acknowledgments would let their leases expire.
-        poll.max = 0;
     }
+    skip_leasing_over_quota(&cx.caller, &mut poll);
     let peer = cx.caller.peer();
     poll.worker.get_or_insert_with(|| format!("{}://{}", peer.protocol, peer.address));
     let format = |reason: &WaitReason| cx.format_wait_reason(reason);
@@ -37,27 +31,46 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
     Ok(polled)
 }
 
+/// Makes a poll with answers lease nothing while the caller's quota is used up. Delaying the
+/// acknowledgments would let their leases expire.
+pub(crate) fn skip_leasing_over_quota(caller: &Caller, poll: &mut QueuePoll) {
+    if !poll.answers.is_empty()
+        && caller.throttle().is_some_and(|throttle| throttle.consume.blocked_until().is_some())
+    {
+        poll.max = 0;
+    }
+}
+
+/// Waits until leased records would fit into the memory for responses. It holds none of that.
+pub(crate) async fn wait_for_response_memory(caller: &Caller) {
+    caller.peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
+}
+
 impl Handler for ops::QueuePoll {
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Consume, &self.0.queue)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Polled { outcomes, topic, partition, until, records } = poll(cx, *self.0).await?;
-        let mut batch = BatchBuilder::default();
-        let mut leases = Vec::with_capacity(records.len());
-        for (id, QueuedRecord { record, attempt, offset, append_ts, .. }) in records {
-            batch.push(&record)?;
-            leases.push(LeaseDescription { id, attempt, offset, append_ts });
-        }
-        let records = (!leases.is_empty()).then(|| {
-            let batch = batch.seal();
-            let crc = batch.crc();
-            let batch = batch.bytes().clone();
-            LeasedRecords { topic, partition, until_ts: until, leases, batch, crc }
-        });
-        Ok(QueueReply { outcomes, records })
+        to_reply(poll(cx, *self.0).await?)
     }
+}
+
+pub(crate) fn to_reply(polled: Polled) -> Result<QueueReply> {
+    let Polled { outcomes, topic, partition, until, records } = polled;
+    let mut batch = BatchBuilder::default();
+    let mut leases = Vec::with_capacity(records.len());
+    for (id, QueuedRecord { record, attempt, offset, append_ts, .. }) in records {
+        batch.push(&record)?;
+        leases.push(LeaseDescription { id, attempt, offset, append_ts });
+    }
+    let records = (!leases.is_empty()).then(|| {
+        let batch = batch.seal();
+        let crc = batch.crc();
+        let batch = batch.bytes().clone();
+        LeasedRecords { topic, partition, until_ts: until, leases, batch, crc }
+    });
+    Ok(QueueReply { outcomes, records })
 }
 
 impl Handler for ops::QueueLs {
@@ -119,6 +132,8 @@ impl Handler for ops::QueuePending {
 }
 
 impl Handler for ops::QueueRelease {
+    const CHANGES_PART: bool = true;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Deploy, &self.queue)
     }
@@ -138,6 +153,8 @@ impl Handler for ops::QueueRelease {
 }
 
 impl Handler for ops::QueueSeek {
+    const CHANGES_PART: bool = true;
+
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.queue)
     }
@@ -169,7 +186,8 @@ pub(crate) fn may_have_other_readers(
     groups.names().iter().any(|group| groups.topics_of(group).contains(topic))
 }
 
-/// Skips all records of a queue, including leased ones, and cancels the delayed ones.
+/// Skips all records that a queue has in one shard, including leased ones, and cancels the delayed ones.
+/// [`Caller::purge_queue`](crate::Caller::purge_queue) covers all shards.
 #[derive(Debug, Clone)]
 pub struct QueuePurge {
     /// The queue.
@@ -178,6 +196,8 @@ pub struct QueuePurge {
 operation!("queue.purge" QueuePurge -> (), Admin);
 
 impl Handler for QueuePurge {
+    const CHANGES_PART: bool = true;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Admin, &self.name)
     }

@@ -7,6 +7,8 @@ use crate::caller::{Context, Handler};
 use crate::permission::Permission;
 
 impl Handler for ops::RebuildStart {
+    const CHANGES_PART: bool = true;
+
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
     }
@@ -33,6 +35,8 @@ impl Handler for ops::RebuildShow {
 }
 
 impl Handler for ops::RebuildConfirm {
+    const CHANGES_PART: bool = true;
+
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
     }
@@ -53,6 +57,8 @@ impl Handler for ops::RebuildConfirm {
 }
 
 impl Handler for ops::RebuildCancel {
+    const CHANGES_PART: bool = true;
+
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
     }

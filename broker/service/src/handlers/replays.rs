@@ -1,5 +1,6 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
+use logmill_engine::Error;
 use logmill_model::{HttpOutput, Right, TopicName};
 use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
 use serde_json::json;
@@ -60,6 +61,8 @@ impl Handler for ops::TraceOf {
 }
 
 impl Handler for ops::ReplayStart {
+    const CHANGES_PART: bool = true;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
     }
@@ -76,6 +79,9 @@ impl Handler for ops::ReplayStart {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        if self.0.part_of.is_some() && !cx.caller.is_part() {
+            return Err(Error::ReplayRejected("only a broker may set `part_of`".to_owned()));
+        }
         let is_versioned = self.0.version.is_some() || self.0.compare != ReplayBaseline::Recorded;
         let versioned = is_versioned.then(|| self.0.name.clone());
         cx.engine().replays().create(cx.principal(), self.0).await.map_err(

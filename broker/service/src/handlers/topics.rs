@@ -1,13 +1,23 @@
 //! Topics and producers.
 
 use logmill_engine::Error;
-use logmill_model::{DeploymentName, Envelope, Offset, RecordBatch, Right, TopicName};
+use logmill_model::{DeploymentName, Envelope, Offset, RecordBatch, Right, ShardId, TopicName};
 use logmill_wire::{TopicPartition, ops};
 use serde_json::json;
 
 use super::{Result, list, parameters};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
+
+/// Only an administrator adds a shard, because it cannot be removed, costs store requests and has its own quotas.
+fn authorize_shard(cx: &Context, shard: Option<ShardId>) -> Result<()> {
+    match shard.filter(|shard| cx.engine().shards().would_add(*shard)) {
+        Some(shard) if !cx.principal().is_administrator() => Err(cx
+            .principal()
+            .denial(Right::Admin, &format!("the cluster, which has no shard {shard} yet"))),
+        _ => Ok(()),
+    }
+}
 
 impl Handler for ops::TopicCreate {
     fn permission(&self) -> Permission<'_> {
@@ -16,14 +26,29 @@ impl Handler for ops::TopicCreate {
 
     fn detail(&self) -> String {
         parameters([
-            json!({"partitions": self.partitions, "shard": self.shard, "owner": self.owner}),
+            json!({"partitions": self.partitions, "shard": self.shard, "like": self.like, "owner": self.owner}),
             json!(self.policy),
+            json!(self.kafka_settings),
         ])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { topic, partitions, policy, shard, owner } = self;
-        cx.engine().topics().create_in(shard, &topic, partitions, policy, owner).await
+        let Self { topic, partitions, policy, kafka_settings: kafka, shard, like, owner } = self;
+        let topics = cx.engine().topics();
+        authorize_shard(cx, shard)?;
+        if let Some(like) = &like {
+            Permission::Describe(like).check(cx.principal(), cx.engine())?;
+        }
+        match (shard, like) {
+            (Some(_), Some(_)) => Err(Error::InvalidParameter(
+                "a topic gets either a shard or those of another topic; specify only one"
+                    .to_owned(),
+            )),
+            (None, like) if like.is_some() || cx.service().is_spreading() => {
+                topics.create_placed(like.as_ref(), &topic, partitions, policy, &kafka, owner).await
+            }
+            _ => topics.create_in(shard, &topic, partitions, policy, &kafka, owner).await,
+        }
     }
 }
 
@@ -37,6 +62,7 @@ impl Handler for ops::TopicAlter {
         parameters([
             json!({"partitions": self.partitions, "confirmed": confirmed}),
             json!(self.change),
+            json!(self.kafka_settings),
         ])
     }
 
@@ -54,6 +80,7 @@ impl Handler for ops::TopicAlter {
             *consequence = format!("{consequence}, and {remapping}");
         }
         checked?;
+        topics.record(&self.topic)?.kafka_settings.changed(&self.kafka_settings)?;
         if let Some(partitions) = self.partitions {
             topics
                 .add_partitions(
@@ -65,7 +92,13 @@ impl Handler for ops::TopicAlter {
                 )
                 .await?;
         }
-        topics.alter(&self.topic, &self.change, self.owner.as_ref()).await
+        let altered = topics
+            .configure(&self.topic, &self.change, &self.kafka_settings, self.owner.as_ref())
+            .await?;
+        if self.partitions.is_some() {
+            Box::pin(topics.announce_partitions(&self.topic)).await?;
+        }
+        Ok(altered)
     }
 }
 
@@ -93,6 +126,7 @@ impl Handler for ops::TopicPlan {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let visible = |name: &DeploymentName| !cx.hides(name);
+        authorize_shard(cx, self.shard)?;
         cx.engine().topics().plan(&self, visible).await
     }
 }
@@ -107,6 +141,7 @@ impl Handler for ops::TopicMove {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        authorize_shard(cx, Some(self.shard))?;
         cx.engine().topics().transfer(&self.topic, self.shard, self.step).await
     }
 }
@@ -117,7 +152,10 @@ impl Handler for ops::TopicDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topics().delete(&self.topic, self.owner.as_ref()).await
+        cx.engine()
+            .topics()
+            .delete_created_at(&self.topic, self.owner.as_ref(), self.created_ts)
+            .await
     }
 }
 

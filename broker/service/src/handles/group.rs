@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use logmill_engine::{ClassicGroup, CommittedOffset, Committer, Error, Join, Joined, MemberError};
-use logmill_model::{GroupName, Right, TopicName};
-use logmill_wire::{Fault, GroupState};
+use logmill_model::{GroupName, ProducerIdentity, Right, TopicName};
+use logmill_wire::{Fault, GroupState, TopicPartition};
 
 use crate::Result;
 use crate::caller::{Caller, Context};
+use crate::handles::transaction::Transaction;
 use crate::permission::Permission;
 
 /// A group, for one request.
@@ -68,7 +69,7 @@ impl Caller {
         cx.confirmed(Ok(names.into_iter().map(describe).collect())).await
     }
 
-    fn coordinator(&self) -> Result<Context> {
+    pub(super) fn coordinator(&self) -> Result<Context> {
         let cx = self.route(|_| true);
         cx.engine().require_first_shard()?;
         Ok(cx)
@@ -150,6 +151,51 @@ impl Group {
                 .await
         };
         self.confirmed(commit.await).await
+    }
+
+    /// Adds offsets to a producer's transaction, which commits them with its records.
+    pub async fn commit_in(
+        &self,
+        transaction: &Transaction,
+        producer: ProducerIdentity,
+        (member, generation): (&str, i32),
+        offsets: Vec<CommittedOffset>,
+    ) -> Result<(), GroupError> {
+        let commit = async {
+            self.cx
+                .principal()
+                .require(Right::Consume, offsets.iter().map(|offset| &offset.partition.topic))?;
+            let transactions = self.cx.engine().transactions();
+            transactions
+                .add_offsets(&transaction.id, producer, (&self.name, member, generation), offsets)
+                .await
+        };
+        self.confirmed(commit.await).await
+    }
+
+    /// Adds the group to a producer's transaction.
+    ///
+    /// # Errors
+    /// Those of a [`Transaction`].
+    pub async fn add_to(
+        &self,
+        transaction: &Transaction,
+        producer: ProducerIdentity,
+    ) -> Result<()> {
+        let transactions = self.cx.engine().transactions();
+        self.cx.confirmed(transactions.add_group(&transaction.id, producer, &self.name).await).await
+    }
+
+    /// The partitions whose offsets an open transaction may change, in the topics that the caller may consume.
+    /// Call it before [`offsets`](Self::offsets), which confirms that the result is not stale.
+    ///
+    /// # Errors
+    /// Corrupt.
+    pub async fn pending_offsets(&self) -> Result<Vec<TopicPartition>> {
+        let pending = self.cx.engine().transactions().pending_offsets(&self.name).await;
+        let mut pending = pending.map_err(|error| self.cx.fault(error))?;
+        pending.retain(|partition| self.cx.principal().allows(Right::Consume, &partition.topic));
+        Ok(pending)
     }
 
     /// The committed offsets in the topics that the caller may consume.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use logmill_engine::Error;
 use logmill_model::internal::TopicRecord;
-use logmill_model::{Right, ShardId, Timestamp, TopicName, TopicPolicy};
+use logmill_model::{KafkaSettings, Right, ShardId, Timestamp, TopicName, TopicPolicy};
 use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
 
@@ -19,8 +19,12 @@ use crate::{Result, metrics};
 pub struct TopicPlacement {
     /// Unique among all topics.
     pub id: u64,
-    /// The shard that has it.
-    pub shard: ShardId,
+    /// When it was created.
+    pub created_ts: Timestamp,
+    /// The shard that has it, unless it is spread.
+    shard: ShardId,
+    /// The number of shards that it is spread over, which are those from 0 on.
+    spread_over: usize,
     /// Its partition count.
     pub partitions: u32,
     /// Its policy.
@@ -33,11 +37,22 @@ impl TopicPlacement {
     fn new(shard: ShardId, topic: &TopicRecord) -> Self {
         Self {
             id: topic.identity(),
+            created_ts: topic.created_ts,
             shard,
+            spread_over: topic.shards().len(),
             partitions: topic.partitions,
             policy: topic.policy,
             queue_deleted_ts: topic.queue_deleted_ts,
         }
+    }
+
+    /// The shard that has a partition.
+    #[must_use]
+    pub fn shard_of(&self, partition: u32) -> ShardId {
+        if self.spread_over < 2 {
+            return self.shard;
+        }
+        u16::try_from(partition as usize % self.spread_over).map_or(self.shard, ShardId)
     }
 }
 
@@ -74,6 +89,22 @@ impl Caller {
         self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
             self.place(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
         })
+    }
+
+    /// Looks up the settings of a topic.
+    ///
+    /// # Errors
+    /// As [`topic`](Self::topic).
+    pub fn topic_settings(&self, topic: &TopicName) -> Result<(TopicPolicy, KafkaSettings)> {
+        self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
+            self.read_topic(topic, |_, record| (record.policy, record.kafka_settings.clone()))
+                .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
+        })
+    }
+
+    /// The partition count of a topic that is created without one.
+    pub fn default_partitions(&self) -> u32 {
+        self.home().engine.options().default_partitions
     }
 
     /// Looks up a topic, and waits until `deadline` for one that is new in another shard. With `create`, a
@@ -117,14 +148,17 @@ impl Caller {
     }
 
     fn place(&self, topic: &TopicName) -> Option<TopicPlacement> {
-        let local = |cx: Context| {
-            Some(TopicPlacement::new(cx.shard.id(), &*cx.engine().topics().record(topic).ok()?))
-        };
+        self.read_topic(topic, TopicPlacement::new)
+    }
+
+    fn read_topic<T>(&self, topic: &TopicName, read: fn(ShardId, &TopicRecord) -> T) -> Option<T> {
+        let local =
+            |cx: Context| Some(read(cx.shard.id(), &*cx.engine().topics().record(topic).ok()?));
         self.contexts().find_map(local).or_else(|| {
             let contents = self.peer().service.contents();
             let mut remote =
                 contents.iter().filter(|(id, _)| self.peer().service.shard(**id).is_none());
-            remote.find_map(|(id, shard)| Some(TopicPlacement::new(*id, shard.topics.get(topic)?)))
+            remote.find_map(|(id, shard)| Some(read(*id, shard.topics.get(topic)?)))
         })
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use logmill_engine::{Error, Polled};
+use logmill_model::internal::PlacedName;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName,
 };
@@ -12,8 +13,11 @@ use logmill_wire::{
 
 use crate::caller::{Caller, Context};
 use crate::forwarding::calls::{Call, Reply, mismatch};
-use crate::handlers::queues::{QueueRedrive, may_have_other_readers, poll};
+use crate::handlers::queues::{
+    QueuePurge, QueueRedrive, may_have_other_readers, poll, wait_for_response_memory,
+};
 use crate::permission::Permission;
+use crate::spread::{Parts, run_to_end};
 use crate::{Result, metrics};
 
 /// A queue.
@@ -31,7 +35,7 @@ pub struct Queue {
 }
 
 /// The size of a queue.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default, serde::Serialize, serde::Deserialize)]
 pub struct QueueStats {
     /// Records that are waiting for a worker.
     pub available: u64,
@@ -55,6 +59,17 @@ impl Caller {
             cx.engine().queues().settings(&name).map_err(|error| open_fault(&cx, error))
         })?;
         Ok(Queue { cx, name, settings, worker: None, key_runs: false })
+    }
+
+    /// Runs a [`QueuePurge`] in each shard of a queue.
+    ///
+    /// # Errors
+    /// Forbidden, unknown deployment; bad request if other readers would lose delayed records.
+    pub async fn purge_queue(&self, name: DeploymentName) -> Result<()> {
+        match self.parts(&PlacedName::Deployment(name.clone())) {
+            Some(parts) => run_to_end(Box::pin(async move { parts.purge(name).await })).await,
+            None => self.call(QueuePurge { name }).await,
+        }
     }
 
     /// The queues of all shards on which it has any right, with their settings.
@@ -114,7 +129,7 @@ impl Queue {
     pub async fn receive(&self, max: u32, wait_ms: u64, lease_ms: Option<u64>) -> Result<Polled> {
         let cx = self.consumer()?;
         // Leases nothing while the response would not fit. A long poll holds no memory.
-        cx.caller.peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
+        wait_for_response_memory(&cx.caller).await;
         let request = QueuePoll {
             max,
             wait_ms,
@@ -123,6 +138,9 @@ impl Queue {
             key_runs: self.key_runs,
             ..QueuePoll::new(self.name.clone())
         };
+        if let Some(parts) = self.parts() {
+            return cx.interruptible(Box::pin(parts.poll(request))).await?;
+        }
         cx.confirmed(cx.interruptible(Box::pin(poll(&cx, request))).await?).await
     }
 
@@ -133,6 +151,9 @@ impl Queue {
     pub async fn settle(&self, answers: Vec<(LeaseId, Disposition)>) -> Result<Vec<SettleOutcome>> {
         let cx = self.consumer()?;
         let request = QueuePoll { max: 0, answers, ..QueuePoll::new(self.name.clone()) };
+        if let Some(parts) = self.parts() {
+            return Ok(Box::pin(parts.poll(request)).await?.outcomes);
+        }
         Ok(cx.confirmed(poll(&cx, request).await).await?.outcomes)
     }
 
@@ -154,16 +175,18 @@ impl Queue {
                 self.name
             )));
         }
-        self.cx
-            .caller
-            .call(QueueRedrive(logmill_wire::ops::DlqRedrive {
-                name,
-                partition,
-                offsets,
-                dry_run: false,
-                force: false,
-            }))
-            .await
+        let parts = self.cx.caller.parts(&PlacedName::Deployment(name.clone()));
+        let redrive = logmill_wire::ops::DlqRedrive {
+            name,
+            partition,
+            offsets,
+            dry_run: false,
+            force: false,
+        };
+        match parts {
+            Some(parts) => Box::pin(parts.redrive_for_queue(redrive)).await,
+            None => self.cx.caller.call(QueueRedrive(redrive)).await,
+        }
     }
 
     /// Counts its records.
@@ -171,6 +194,14 @@ impl Queue {
     /// # Errors
     /// Unknown deployment.
     pub async fn stats(&self) -> Result<QueueStats> {
+        match self.parts() {
+            Some(parts) => Box::pin(parts.queue_stats(&self.name)).await,
+            None => self.local_stats().await,
+        }
+    }
+
+    /// Counts its records in this shard.
+    pub(crate) async fn local_stats(&self) -> Result<QueueStats> {
         let engine = self.cx.engine();
         let lanes = self.cx.confirmed(engine.deployments().describe(&self.name)).await?.lanes;
         let leased = lanes.iter().map(|lane| lane.in_flight).sum();
@@ -190,9 +221,12 @@ impl Queue {
         })
     }
 
-    /// Whether it issued a lease, which may have expired.
+    /// Whether it issued a lease, which may have expired. Only the shard of a lease can tell, so one of
+    /// another shard passes. If it is forged, settling it changes nothing.
     pub fn has_issued(&self, lease: &LeaseId) -> bool {
-        self.cx.engine().queues().has_issued(&self.name, lease)
+        let shard = self.parts().map(|parts| parts.shard_of(lease.lane.source.index));
+        shard.is_some_and(|shard| shard != self.cx.shard.id())
+            || self.cx.engine().queues().has_issued(&self.name, lease)
     }
 
     /// The ID of a topic in its shard, for deriving message IDs; 0 if it no longer exists.
@@ -220,6 +254,10 @@ impl Queue {
     /// The time up to which message IDs were derived from positions alone.
     pub fn upgrade_time(&self) -> Option<Timestamp> {
         self.cx.engine().upgrade_time()
+    }
+
+    fn parts(&self) -> Option<Parts> {
+        self.cx.caller.parts(&PlacedName::Deployment(self.name.clone()))
     }
 
     fn consumer(&self) -> Result<Context> {

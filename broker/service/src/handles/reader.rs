@@ -1,8 +1,10 @@
 //! Reads records.
 
-use logmill_engine::{Chunk, PartitionChunk, ScanQuota, Subscribe};
+use logmill_engine::{ActiveProducer, Chunk, Isolation, PartitionChunk, ScanQuota, Subscribe};
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Offset, RecordFilter, Right, Search, SearchPage, StartPosition, TopicName};
+use logmill_model::{
+    KafkaCodec, Offset, RecordFilter, Right, Search, SearchPage, StartPosition, TopicName,
+};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::sync::watch;
 
@@ -12,8 +14,17 @@ use crate::{Result, metrics};
 
 /// Reads one topic. Report the records that reach the client with [`Caller::record_sent`].
 pub struct TopicReader {
-    cx: Context,
-    topic: TopicName,
+    pub(super) cx: Context,
+    pub(super) topic: TopicName,
+}
+
+/// How a topic's records are presented to Kafka consumers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct FetchFormat {
+    /// Whether the timestamp of a record is its append time.
+    pub uses_append_time: bool,
+    /// The codec of batches. None: `producer`.
+    pub compression: Option<KafkaCodec>,
 }
 
 impl Caller {
@@ -61,6 +72,12 @@ impl TopicReader {
         &self.cx.caller
     }
 
+    /// Moves to the local shard of a partition, so that a [wait](Self::wait) ends when that shard stops.
+    #[must_use]
+    pub fn for_partition(self, partition: u32) -> Self {
+        Self { cx: self.cx.for_partition(&self.topic, partition), topic: self.topic }
+    }
+
     /// The topic's partition count. Creates the topic if the broker does that on demand.
     ///
     /// # Errors
@@ -69,17 +86,61 @@ impl TopicReader {
         self.cx.confirmed(self.cx.engine().topics().partition_count(&self.topic).await).await
     }
 
+    /// How the topic's records are presented to Kafka consumers.
+    ///
+    /// # Errors
+    /// Unknown topic, other shard.
+    pub fn fetch_format(&self) -> Result<FetchFormat> {
+        let topic = self.cx.engine().topics().record(&self.topic);
+        let topic = topic.map_err(|error| self.cx.fault(error))?;
+        Ok(FetchFormat {
+            uses_append_time: topic.uses_append_time(),
+            compression: topic.kafka_compression(),
+        })
+    }
+
     /// The offset of a position.
     ///
     /// # Errors
     /// Unknown topic or partition, other shard, offset out of range.
     pub async fn offset(&self, partition: u32, position: StartPosition) -> Result<Offset> {
-        self.cx
-            .confirmed(self.cx.engine().topics().offset_of(&self.topic, partition, position).await)
-            .await
+        let cx = self.cx.for_partition(&self.topic, partition);
+        cx.confirmed(cx.engine().topics().offset_of(&self.topic, partition, position).await).await
     }
 
-    /// Reads about `bytes_max` bytes of batches, without waiting for new ones.
+    /// The offset up to which a partition can be read now. It may be stale.
+    ///
+    /// # Errors
+    /// Unknown topic or partition, other shard.
+    pub fn end(&self, partition: u32, isolation: Isolation) -> Result<Offset> {
+        let cx = self.cx.for_partition(&self.topic, partition);
+        cx.engine()
+            .topics()
+            .readable_end(&self.topic, partition, isolation)
+            .map_err(|error| cx.fault(error))
+    }
+
+    /// Like [`end`](Self::end), but never stale.
+    ///
+    /// # Errors
+    /// As [`end`](Self::end).
+    pub async fn confirmed_end(&self, partition: u32, isolation: Isolation) -> Result<Offset> {
+        let cx = self.cx.for_partition(&self.topic, partition);
+        cx.confirmed(cx.engine().topics().readable_end(&self.topic, partition, isolation)).await
+    }
+
+    /// The producers that have written to a partition and are still known.
+    ///
+    /// # Errors
+    /// As [`end`](Self::end).
+    pub async fn producers(&self, partition: u32) -> Result<Vec<ActiveProducer>> {
+        // Each call locks the sequencer, and a request may make many.
+        tokio::task::yield_now().await;
+        let cx = self.cx.for_partition(&self.topic, partition);
+        cx.confirmed(cx.engine().transactions().producers(&self.topic, partition)).await
+    }
+
+    /// Reads about `bytes_max` bytes of committed batches, without waiting for new ones.
     ///
     /// # Errors
     /// As [`offset`](Self::offset); corrupt; unauthenticated.
@@ -89,12 +150,30 @@ impl TopicReader {
         from: Offset,
         bytes_max: usize,
     ) -> Result<PartitionChunk> {
-        let chunk =
-            self.cx.engine().topics().read_partition(&self.topic, partition, from, bytes_max).await;
-        self.cx.verify()?;
+        self.read_isolated(partition, from, bytes_max, Isolation::Committed).await
+    }
+
+    /// Like [`read`](Self::read), with a choice of isolation.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_isolated(
+        &self,
+        partition: u32,
+        from: Offset,
+        bytes_max: usize,
+        isolation: Isolation,
+    ) -> Result<PartitionChunk> {
+        let cx = self.cx.for_partition(&self.topic, partition);
+        let chunk = cx
+            .engine()
+            .topics()
+            .read_partition(&self.topic, partition, from, bytes_max, isolation)
+            .await;
+        cx.verify()?;
         // The name may have become that of a timers topic since the reader was opened.
-        self.cx.engine().topics().authorize_read(self.cx.principal(), [&self.topic])?;
-        self.cx.confirmed(chunk).await
+        cx.engine().topics().authorize_read(cx.principal(), [&self.topic])?;
+        cx.confirmed(chunk).await
     }
 
     /// Returns the next page of a search. All scanned bytes count against the token's quota, and a page
@@ -120,11 +199,8 @@ impl TopicReader {
     /// # Errors
     /// Unknown topic or partition, other shard.
     pub fn watch_end(&self, partition: u32) -> Result<watch::Receiver<Offset>> {
-        self.cx
-            .engine()
-            .topics()
-            .watch_end(&self.topic, partition)
-            .map_err(|error| self.cx.fault(error))
+        let cx = self.cx.for_partition(&self.topic, partition);
+        cx.engine().topics().watch_end(&self.topic, partition).map_err(|error| cx.fault(error))
     }
 
     /// Awaits a long poll.
@@ -154,7 +230,7 @@ impl TopicReader {
             return Err(fault);
         }
         self.partitions().await?;
-        let Self { cx, topic } = self;
+        let Self { cx, topic } = self.for_partition(partition);
         let topic_id = cx.engine().topics().id(&topic)?;
         if resumes.is_some_and(|id| id != topic_id) {
             let text = format!(

@@ -15,7 +15,7 @@ pub struct Scan {
     pub next: Offset,
     /// The first existing offset.
     pub start: Offset,
-    /// The durable end.
+    /// The durable end, or the first offset of the oldest open transaction.
     pub end: Offset,
     pub records: usize,
     pub records_max: usize,
@@ -52,7 +52,7 @@ impl Scan {
             let bytes = left.min(few.max(CHUNK_BYTES_MIN));
             memory.grow(self.bytes + bytes, 0).await;
             let chunk = reader.read(partition, self.next, bytes).await?;
-            (self.start, self.end) = (chunk.start, chunk.end);
+            (self.start, self.end) = (chunk.start, chunk.stable_end);
             if chunk.batches.is_empty() {
                 return Ok(());
             }

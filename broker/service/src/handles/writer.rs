@@ -1,19 +1,34 @@
 //! Produces records.
+//!
+//! No commit spans shards. Records for one other shard are sent to its owner. Records for several shards are
+//! committed here, through the forwarding queues, so that all of them are stored or none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use logmill_engine::{Ack, Error, Produce};
+use futures_util::future::join_all;
+use logmill_engine::{Ack, Error, Isolation, Produce};
+use logmill_model::internal::TopicRecord;
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, Offset, Record, RecordBatch, Right, Timestamp, TopicName, partition_of_key,
+    BatchBuilder, Offset, Record, RecordBatch, Right, ShardId, Timestamp, TopicName,
+    partition_of_key,
 };
+use logmill_wire::{ErrorCode, Fault};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use crate::caller::{Caller, Context};
+use crate::forwarding::calls::{Call, Reply, mismatch};
 use crate::permission::Permission;
-use crate::{Result, metrics};
+use crate::{Result, limits, metrics};
+
+/// The partition, bytes and checksum of each batch for another shard.
+pub(crate) type SentBatches = Vec<(u32, Bytes, u32)>;
 
 /// Produces to one topic.
 #[derive(Clone)]
@@ -23,6 +38,7 @@ pub struct TopicWriter {
 }
 
 /// Validated records, in one batch per partition.
+#[derive(Default)]
 pub struct Batches {
     batches: Vec<Produce>,
     /// The index of each record in the input, in the order of the batches.
@@ -30,7 +46,7 @@ pub struct Batches {
 }
 
 /// The position of a durable record.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Published {
     /// Its partition.
     pub partition: u32,
@@ -38,6 +54,20 @@ pub struct Published {
     pub offset: Offset,
     /// When it was appended; None for a duplicate, which has the position of the original.
     pub append_ts: Option<Timestamp>,
+}
+
+/// The outcome for durable records.
+#[derive(Debug, Clone)]
+pub enum Stored {
+    /// They are in one shard, at these positions, in the order of the input.
+    At(Vec<Published>),
+    /// They span shards, so their offsets are not known. None of them is a duplicate.
+    Forwarded {
+        /// Their number.
+        records: usize,
+        /// Whether all are in their partitions. The others will arrive, and must not be sent again.
+        has_arrived: bool,
+    },
 }
 
 impl Caller {
@@ -93,6 +123,11 @@ impl TopicWriter {
         }
     }
 
+    /// The topic's definition, if a local shard has it.
+    pub fn record(&self) -> Option<Arc<TopicRecord>> {
+        self.cx.engine().topics().record(&self.topic).ok()
+    }
+
     /// Validates a batch in the native format.
     ///
     /// # Errors
@@ -101,7 +136,7 @@ impl TopicWriter {
         self.cx.service().validator.check(batch, crc).await
     }
 
-    /// Appends validated batches in one commit. When this returns, their order is fixed; the future
+    /// Appends validated batches for one local shard in one commit. When this returns, their order is fixed; the future
     /// resolves when they are durable.
     ///
     /// # Errors
@@ -111,12 +146,10 @@ impl TopicWriter {
         &self,
         batches: Vec<Produce>,
     ) -> Result<impl Future<Output = Result<Vec<Ack>>> + Send + use<>> {
-        let Self { cx, topic } = self.clone();
-        cx.ready_to_write().await?;
-        let received = Instant::now();
-        for Produce { batch, .. } in &batches {
-            cx.caller.record_received(batch.record_count(), batch.bytes().len());
-        }
+        let topic = self.topic.clone();
+        let partition = batches.first().map_or(0, |first| first.partition);
+        let cx = self.cx.for_partition(&topic, partition);
+        let received = self.admit(&batches).await?;
         let durable = cx
             .engine()
             .topics()
@@ -132,37 +165,159 @@ impl TopicWriter {
         })
     }
 
-    /// Appends records in one commit, and returns their positions in the order of the input.
+    /// Waits for the token's quota, and charges it. Returns when the batches count as received.
+    async fn admit(&self, batches: &[Produce]) -> Result<Instant> {
+        self.cx.ready_to_write().await?;
+        for Produce { batch, .. } in batches {
+            self.cx.caller.record_received(batch.record_count(), batch.bytes().len());
+        }
+        Ok(Instant::now())
+    }
+
+    /// Appends records for one shard in one commit, and returns their positions in the order of the input.
     ///
     /// # Errors
-    /// As [`append`](Self::append).
+    /// As [`append`](Self::append); bad request if the records span shards; not owner or unknown if another
+    /// shard does not respond.
     pub async fn publish(&self, Batches { batches, indexes }: Batches) -> Result<Vec<Published>> {
-        let sizes: Vec<_> = batches
-            .iter()
-            .map(|produce| (produce.partition, produce.batch.record_count()))
-            .collect();
-        let acks = self.append(batches).await?.await?;
-        let mut published = vec![Published::default(); indexes.len()];
+        Ok(in_input_order(indexes, self.commit(batches).await?).1)
+    }
+
+    /// Appends all records or none, in any shards.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish); topic full or unavailable while forwarding to one of the shards fails.
+    pub async fn store(&self, batches: Batches) -> Result<Stored> {
+        let shards = self.shards_of(&batches.batches);
+        if shards.len() <= 1 {
+            return self.publish(batches).await.map(Stored::At);
+        }
+        let Batches { batches, indexes } = batches;
+        let received = self.admit(&batches).await?;
+        self.check_forwarding(&shards)?;
+        let count = batches.len();
+        let has_arrived = Box::pin(self.commit_across(batches)).await?;
+        metrics::acked(self.cx.caller.peer().protocol, count, received.elapsed());
+        Ok(Stored::Forwarded { records: indexes.len(), has_arrived })
+    }
+
+    /// Appends records in one commit per shard. For each commit, returns the ascending indexes of its records
+    /// in the input, and their positions or its error.
+    pub async fn publish_by_shard(
+        &self,
+        Batches { batches, indexes }: Batches,
+    ) -> Vec<(Vec<usize>, Result<Vec<Published>>)> {
         let mut indexes = indexes.into_iter();
-        for (ack, (partition, records)) in acks.iter().zip(sizes) {
-            let duplicates: BTreeMap<_, _> =
-                ack.duplicates.iter().map(|duplicate| (duplicate.index, duplicate)).collect();
-            let mut offset = ack.base_offset;
-            for (in_batch, index) in (0..records).zip(&mut indexes) {
-                if let Some(original) = duplicates.get(&in_batch) {
-                    published[index] = Published {
-                        partition: original.partition,
-                        offset: original.offset,
-                        append_ts: None,
-                    };
-                } else {
-                    published[index] =
-                        Published { partition, offset, append_ts: Some(ack.append_ts) };
-                    offset = offset.next();
-                }
+        let mut parts = BTreeMap::<ShardId, Batches>::new();
+        for produce in batches {
+            let part = parts.entry(self.shard_of(produce.partition)).or_default();
+            part.indexes.extend(indexes.by_ref().take(produce.batch.record_count() as usize));
+            part.batches.push(produce);
+        }
+        let commits: Vec<_> = parts.into_values().map(|part| self.commit_part(part)).collect();
+        join_all(commits).await
+    }
+
+    async fn commit_part(&self, part: Batches) -> (Vec<usize>, Result<Vec<Published>>) {
+        let Batches { batches, mut indexes } = part;
+        match self.commit(batches).await {
+            Ok(published) => {
+                let (indexes, published) = in_input_order(indexes, published);
+                (indexes, Ok(published))
+            }
+            Err(fault) => {
+                indexes.sort_unstable();
+                (indexes, Err(fault))
             }
         }
+    }
+
+    fn shard_of(&self, partition: u32) -> ShardId {
+        self.cx.remote_shard(&self.topic, partition).unwrap_or_else(|| self.cx.shard.id())
+    }
+
+    fn shards_of(&self, batches: &[Produce]) -> BTreeSet<ShardId> {
+        batches.iter().map(|produce| self.shard_of(produce.partition)).collect()
+    }
+
+    /// Returns the positions of the records in the order of the batches.
+    async fn commit(&self, batches: Vec<Produce>) -> Result<Vec<Published>> {
+        let shards = self.shards_of(&batches);
+        if shards.len() > 1 {
+            return Err(Fault::bad_request("the records span shards; send them separately"));
+        }
+        let received = self.admit(&batches).await?;
+        let count = batches.len();
+        let published = match shards.first().copied() {
+            Some(shard) if shard != self.cx.shard.id() => {
+                let sent = batches.into_iter().map(|Produce { partition, batch, .. }| {
+                    (partition, batch.bytes().clone(), batch.crc())
+                });
+                let call = Call::Publish(Box::new((self.topic.clone(), sent.collect())));
+                let Reply::Publish(published) = self.call(shard, call).await? else {
+                    return Err(mismatch());
+                };
+                published
+            }
+            _ => self.commit_here(batches).await?,
+        };
+        metrics::acked(self.cx.caller.peer().protocol, count, received.elapsed());
         Ok(published)
+    }
+
+    /// Boxed, because a call may publish.
+    fn call(
+        &self,
+        shard: ShardId,
+        call: Call,
+    ) -> Pin<Box<dyn Future<Output = Result<Reply>> + Send>> {
+        let caller = self.cx.caller.clone();
+        Box::pin(async move { caller.call_shard(shard, &call).await })
+    }
+
+    /// Appends the batches that another shard has admitted.
+    pub(crate) async fn publish_here(&self, sent: SentBatches) -> Result<Vec<Published>> {
+        let mut batches = Vec::new();
+        for (partition, bytes, crc) in sent {
+            batches.push(Produce::new(partition, RecordBatch::check(bytes, crc)?));
+        }
+        self.commit_here(batches).await
+    }
+
+    async fn commit_here(&self, batches: Vec<Produce>) -> Result<Vec<Published>> {
+        let Self { cx, topic } = self;
+        let sizes = sizes_of(&batches);
+        let durable = cx.engine().topics().produce_all(topic, batches).await;
+        let acks = durable.map_err(|error| cx.fault(error))?.await;
+        let acks = acks.map_err(|error| cx.fault(cx.engine().redirect_if_moved(topic, error)))?;
+        Ok(positions(&acks, &sizes))
+    }
+
+    /// Fails while one of these shards accepts no records of the topic, which would only pile up here.
+    fn check_forwarding(&self, shards: &BTreeSet<ShardId>) -> Result<()> {
+        let Self { cx, topic } = self;
+        let failed = cx.engine().shards().forwarding_failure(topic, shards);
+        let Some((shard, code, reason)) = failed else { return Ok(()) };
+        Err(forwarding_fault(topic, shard, code, &reason, cx.principal().is_administrator()))
+    }
+
+    /// Commits batches through the forwarding queues. Returns whether their shards have received them in time.
+    async fn commit_across(&self, batches: Vec<Produce>) -> Result<bool> {
+        let Self { cx, topic } = self;
+        let sizes = sizes_of(&batches);
+        let durable = cx.engine().topics().produce_across(topic, batches).await;
+        let acks = durable.map_err(|error| cx.fault(error))?.await;
+        let acks = acks.map_err(|error| cx.fault(error))?;
+        // A spread topic has no dedupe window, so all records were appended.
+        let mut ends = Vec::new();
+        for (ack, &(partition, records)) in acks.iter().zip(&sizes) {
+            if cx.remote_shard(topic, partition).is_some() {
+                ends.push((partition, Offset(ack.base_offset.0 + u64::from(records))));
+            }
+        }
+        let forwarded = cx.engine().shards().wait_until_forwarded(topic, &ends);
+        let waited = timeout(limits::FORWARDED_WAIT, cx.shard.unless_stopping(forwarded)).await;
+        Ok(matches!(waited, Ok(Ok(()))))
     }
 
     /// When a published record or its original was appended; None if retention has removed it.
@@ -177,13 +332,69 @@ impl TopicWriter {
             .cx
             .engine()
             .topics()
-            .read_partition(&self.topic, record.partition, record.offset, 1)
+            .read_partition(&self.topic, record.partition, record.offset, 1, Isolation::Committed)
             .await
         {
             Err(Error::OffsetOutOfRange { .. }) => Ok(None),
             chunk => Ok(chunk?.batches.first().map(|stored| stored.envelope.append_ts)),
         }
     }
+}
+
+/// The fault for records that a shard does not accept. The reason is the text of that shard's fault, which may
+/// name the topics and deployments of other tenants.
+fn forwarding_fault(
+    topic: &TopicName,
+    shard: ShardId,
+    code: ErrorCode,
+    reason: &str,
+    shows_reason: bool,
+) -> Fault {
+    let (code, summary) = if code == ErrorCode::TopicFull {
+        (ErrorCode::TopicFull, "a topic is full; ask an administrator to raise its limit")
+    } else {
+        (ErrorCode::Unavailable, "try again later, or ask an administrator")
+    };
+    let detail = if shows_reason { reason } else { summary };
+    let text = format!(
+        "no record was stored, because shard {shard} accepts no records of topic {topic}: {detail}"
+    );
+    Fault::new(code, text)
+}
+
+/// The partition and record count of each batch.
+fn sizes_of(batches: &[Produce]) -> Vec<(u32, u32)> {
+    batches.iter().map(|produce| (produce.partition, produce.batch.record_count())).collect()
+}
+
+/// The positions of the records of acknowledged batches.
+fn positions(acks: &[Ack], sizes: &[(u32, u32)]) -> Vec<Published> {
+    let mut published = Vec::new();
+    for (ack, &(partition, records)) in acks.iter().zip(sizes) {
+        let duplicates: BTreeMap<_, _> =
+            ack.duplicates.iter().map(|duplicate| (duplicate.index, duplicate)).collect();
+        let mut offset = ack.base_offset;
+        for in_batch in 0..records {
+            if let Some(original) = duplicates.get(&in_batch) {
+                published.push(Published {
+                    partition: original.partition,
+                    offset: original.offset,
+                    append_ts: None,
+                });
+            } else {
+                published.push(Published { partition, offset, append_ts: Some(ack.append_ts) });
+                offset = offset.next();
+            }
+        }
+    }
+    published
+}
+
+/// Sorts items by their indexes.
+fn in_input_order<T>(indexes: Vec<usize>, items: Vec<T>) -> (Vec<usize>, Vec<T>) {
+    let mut pairs: Vec<_> = indexes.into_iter().zip(items).collect();
+    pairs.sort_by_key(|(index, _)| *index);
+    pairs.into_iter().unzip()
 }
 
 impl Batches {
@@ -216,5 +427,25 @@ impl Batches {
     /// The batches.
     pub fn iter(&self) -> impl Iterator<Item = &RecordBatch> {
         self.batches.iter().map(|produce| &produce.batch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_administrator_learns_why_forwarding_fails() {
+        let topic: TopicName = "t".parse().unwrap();
+        for (reason, cause, code) in [
+            ("topic full: partition 0 of hidden", ErrorCode::TopicFull, ErrorCode::TopicFull),
+            ("binding hidden is paused", ErrorCode::RouterNotReady, ErrorCode::Unavailable),
+            ("hidden has failed: topic full", ErrorCode::RouterNotReady, ErrorCode::Unavailable),
+        ] {
+            for shows_reason in [false, true] {
+                let fault = forwarding_fault(&topic, ShardId(1), cause, reason, shows_reason);
+                assert_eq!((fault.code, fault.text.contains("hidden")), (code, shows_reason));
+            }
+        }
     }
 }

@@ -71,6 +71,8 @@ const DROP_REASON: Label = Label {
 };
 const GROUP: Label = Label::new("group", "The name of a consumer group.");
 const OPERATION: Label = Label::new("op", "The name of an operation, such as `topic.create`.");
+const TRANSACTION_OUTCOME: Label =
+    Label::new("outcome", "`committed`, `aborted`, `fenced` or `expired`.");
 const OUTCOME: Label = Label::new(
     "outcome",
     "`done`, `dropped`, `duplicates`, `retried`, `dead_lettered`, `lost` or `expired`.",
@@ -156,6 +158,14 @@ catalog! {
             "Bytes of batches sent to subscribers and queue workers.";
         DUPLICATE_BATCHES = "logmill_duplicate_batches_total", Counter, "batches", [],
             "Batches that a producer resent, and that were stored once.";
+        TRANSACTIONS = "logmill_transactions_total", Counter, "transactions", [TRANSACTION_OUTCOME],
+            "Kafka transactions that have ended.";
+        TRANSACTION_AGE = "logmill_oldest_transaction_age_seconds", Gauge, "seconds", [],
+            "How long the oldest Kafka transaction that blocks readers has been open.";
+        ABORTED_RANGES = "logmill_aborted_transaction_ranges", Gauge, "ranges", [],
+            "Ranges of aborted records, in the shard that has the most. At 1 million, it rejects new transactions.";
+        TRANSACTIONAL_ID_BYTES = "logmill_transactional_id_bytes", Gauge, "bytes", [],
+            "Memory of Kafka's transactional IDs. At 32 MiB, new IDs are rejected.";
         DUPLICATE_RECORDS = "logmill_duplicate_records_total", Counter, "records", [],
             "Records that the dedupe window of a topic dropped.";
         SKIPPED_COPIES = "logmill_skipped_copies_total", Counter, "records", [SKIP_REASON],
@@ -220,6 +230,12 @@ catalog! {
             "Brokers whose heartbeats stopped without a clean shutdown, for about an hour.";
         UNOWNED_SHARDS = "logmill_cluster_unowned_shards", Gauge, "shards", [],
             "Shards that no live broker owns.";
+        FORWARDED_RECORDS = "logmill_forwarded_records_total", Counter, "records", [],
+            "Records that this broker's shards have forwarded to other shards.";
+        FORWARDING_LAG = "logmill_forwarding_lag_records", Gauge, "records", [],
+            "Records in the forwarding queues of this broker's shards.";
+        FORWARDING_FAILURES = "logmill_forwarding_failing_queues", Gauge, "queues", [],
+            "Forwarding queues whose last request has failed. Those of one topic between two shards count as one.";
     }
     "Storage" {
         SYNCS = "logmill_journal_syncs_total", Counter, "syncs", [],

@@ -431,7 +431,7 @@ async fn send(writer: &TopicWriter, polled: &Polled, moved: &AtomicU64) -> Resul
     };
     let records: Vec<_> =
         polled.records.iter().map(|(_, queued)| original(&queued.record)).collect();
-    writer.publish(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
+    writer.store(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
     moved.fetch_add(records.len() as u64, Ordering::Relaxed);
     Ok(())
 }

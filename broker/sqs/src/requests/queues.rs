@@ -83,8 +83,17 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     deploy_request(client, &name, &attributes, true)?;
     let caller = &client.caller;
     let policy = attributes.policy(&name);
-    let create =
-        ops::TopicCreate { topic: topic.clone(), partitions: 1, policy, shard: None, owner: None };
+    // A queue and its dead-letter queue must be in the same shard.
+    let shard = caller.peer().service.is_spreading().then_some(logmill_model::ShardId::FIRST);
+    let create = ops::TopicCreate {
+        topic: topic.clone(),
+        partitions: 1,
+        policy,
+        shard,
+        owner: None,
+        like: None,
+        kafka_settings: Default::default(),
+    };
     let created = caller.call(create).await;
     let is_created = created.is_ok();
     let mut from = None;
@@ -114,7 +123,9 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     request.patch.from = from;
     if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
         // Otherwise a later queue of this name would not own the topic.
-        if is_created && let Err(fault) = caller.call(ops::TopicDelete { topic, owner: None }).await
+        if is_created
+            && let Err(fault) =
+                caller.call(ops::TopicDelete { topic, owner: None, created_ts: None }).await
         {
             tracing::warn!(%name, error = fault.text, "failed to delete the topic of a rejected queue");
         }
@@ -259,6 +270,7 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
             accepts_moved_keys: false,
             confirmed: true,
             owner: None,
+            kafka_settings: Default::default(),
         };
         client.caller.call(alter).await?;
     }
@@ -294,7 +306,7 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
         if handle.shares(&topic) {
             continue;
         }
-        match caller.call(ops::TopicDelete { topic, owner: None }).await {
+        match caller.call(ops::TopicDelete { topic, owner: None, created_ts: None }).await {
             Ok(()) | Err(Fault { code: ErrorCode::TopicInUse | ErrorCode::UnknownTopic, .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -305,7 +317,7 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
 /// Skips all messages, including those in flight.
 pub(crate) async fn purge(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
-    Ok(client.caller.call(ops::QueuePurge { name: queue.name }).await?)
+    Ok(client.caller.purge_queue(queue.name).await?)
 }
 
 pub(crate) fn url(client: &Client, request: Named) -> Result<Address, Error> {

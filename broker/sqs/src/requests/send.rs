@@ -1,4 +1,4 @@
-//! `SendMessage` and `SendMessageBatch`. All messages of a batch are one commit.
+//! `SendMessage` and `SendMessageBatch`. A batch is one commit in each shard of its messages.
 
 use logmill_model::{Record, Right};
 use logmill_service::{Batches, Queue as Handle};
@@ -21,7 +21,7 @@ pub(crate) async fn one(client: &Client, message: NewMessage) -> Result<Sent, Er
     }
     let mut sent = produce(client, &handle, &queue, vec![new]).await?;
     sent.pop()
-        .ok_or_else(|| Error::new(Kind::Internal, "no result for the message; retry the request"))
+        .ok_or_else(|| Error::new(Kind::Internal, "no result for the message; retry the request"))?
 }
 
 pub(crate) async fn batch(
@@ -51,7 +51,14 @@ pub(crate) async fn batch(
     let ids: Vec<String> = messages.iter().map(|(_, sent)| sent.id.clone()).collect();
     if !messages.is_empty() {
         match produce(client, &handle, &queue, messages).await {
-            Ok(sent) => results.successful.extend(sent),
+            Ok(outcomes) => {
+                for (id, outcome) in ids.into_iter().zip(outcomes) {
+                    match outcome {
+                        Ok(sent) => results.successful.push(sent),
+                        Err(error) => results.add(id, Err(error)),
+                    }
+                }
+            }
             Err(error) => ids.into_iter().for_each(|id| results.add(id, Err(error.clone()))),
         }
     }
@@ -81,24 +88,37 @@ fn delay_seconds(queue: &Queue, message: &NewMessage) -> Result<u64, Error> {
     }
 }
 
-/// Appends messages in one commit, and completes their responses.
+/// Appends messages in one commit per shard, and returns the outcome of each.
 async fn produce(
     client: &Client,
     handle: &Handle,
     queue: &Queue,
     messages: Vec<(Record, Sent)>,
-) -> Result<Vec<Sent>, Error> {
+) -> Result<Vec<Result<Sent, Error>>, Error> {
     let topic = queue.topic()?;
     let writer = client.caller.writer(topic)?;
-    let (records, mut responses): (Vec<_>, Vec<_>) = messages.into_iter().unzip();
-    let published =
-        writer.publish(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
+    let (records, mut responses): (Vec<_>, Vec<Result<Sent, Error>>) =
+        messages.into_iter().map(|(record, sent)| (record, Ok(sent))).unzip();
+    let batches = Batches::new(&records, None, writer.partitions(None).await?)?;
+    let commits = writer.publish_by_shard(batches).await;
     let topic_id = handle.topic_id(topic.as_str());
     let ids = MessageIds { upgrade_ts: handle.upgrade_time() };
-    for (sent, record) in responses.iter_mut().zip(published) {
-        sent.message_id =
-            ids.id(topic_id, record.partition, record.offset, writer.append_time(record).await?);
-        sent.sequence_number = queue.is_fifo().then(|| sequence_number(record.offset));
+    for (indexes, outcome) in commits {
+        let outcome = outcome.map_err(Error::from);
+        for (at, index) in indexes.into_iter().enumerate() {
+            let record = match &outcome {
+                Ok(published) => published[at],
+                Err(error) => {
+                    responses[index] = Err(error.clone());
+                    continue;
+                }
+            };
+            let time = writer.append_time(record).await?;
+            if let Ok(sent) = &mut responses[index] {
+                sent.message_id = ids.id(topic_id, record.partition, record.offset, time);
+                sent.sequence_number = queue.is_fifo().then(|| sequence_number(record.offset));
+            }
+        }
     }
     Ok(responses)
 }

@@ -1,0 +1,109 @@
+//! Carries the requests between shards, within this broker or over a link.
+
+use std::io;
+use std::sync::{Arc, Weak};
+
+use logmill_engine::{BrokerView, PeerRequest, PeerResponse, ShardLinks, TaskFuture};
+use logmill_model::ShardId;
+use logmill_wire::{ErrorCode, Fault, Message};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
+
+use super::messages::{self, Purpose, SentFault};
+use super::placement::remote_owner;
+use super::{LinkStream, Reached, Resource};
+use crate::{Result, Service, Shard, limits};
+use logmill_wire::Protocol;
+
+#[derive(Serialize, Deserialize)]
+struct SentRequest(PeerRequest);
+
+#[derive(Serialize, Deserialize)]
+struct SentResponse(std::result::Result<PeerResponse, SentFault>);
+
+impl Message for SentRequest {
+    const NAME: &'static str = "request of a shard";
+    const BYTES_MAX: usize = logmill_model::limits::COMMIT_BYTES_MAX;
+}
+
+impl Message for SentResponse {
+    const NAME: &'static str = "response to a shard";
+    const BYTES_MAX: usize = limits::RESPONSE_BYTES_MAX;
+}
+
+/// Weak, because the service owns the engines that hold it.
+struct ServiceLinks(Weak<Service>);
+
+impl ShardLinks for ServiceLinks {
+    fn call(&self, shard: ShardId, request: PeerRequest) -> TaskFuture<'_, Result<PeerResponse>> {
+        Box::pin(async move {
+            self.0.upgrade().ok_or_else(Fault::shutting_down)?.call_peer(shard, request).await
+        })
+    }
+}
+
+impl Service {
+    pub(crate) fn shard_links(self: &Arc<Self>) -> Arc<dyn ShardLinks> {
+        Arc::new(ServiceLinks(Arc::downgrade(self)))
+    }
+
+    async fn call_peer(&self, shard: ShardId, request: PeerRequest) -> Result<PeerResponse> {
+        let mut stream =
+            match self.reach(&Resource::Shard(shard), Protocol::Quic, Purpose::Peer).await? {
+                Reached::Local(shard) => return run(&shard, request).await,
+                Reached::Remote(stream, _) => stream,
+            };
+        let exchange = async {
+            messages::write(&mut stream, &SentRequest(request)).await?;
+            messages::read(&mut stream).await
+        };
+        let failed = |cause: &dyn std::fmt::Display| {
+            Fault::new(ErrorCode::Unavailable, format!("the link to its owner has failed: {cause}"))
+        };
+        tokio::select! {
+            response = exchange => {
+                let SentResponse(response) = response.map_err(|error: io::Error| failed(&error))?;
+                response.map_err(Fault::from)
+            }
+            () = self.owner_changes(shard) => Err(failed(&"the shard has another owner")),
+        }
+    }
+
+    /// Waits until a shard has another remote owner than now. A link to a dead one fails much later.
+    async fn owner_changes(&self, shard: ShardId) {
+        if let Some(cluster) = &self.cluster {
+            let owner = |brokers: &Vec<BrokerView>| {
+                remote_owner(shard, brokers).map(|owner| owner.address.clone())
+            };
+            let mut brokers = cluster.brokers();
+            let first = owner(&brokers.borrow_and_update());
+            if brokers.wait_for(|now| owner(now) != first).await.is_ok() {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+async fn run(shard: &Shard, request: PeerRequest) -> Result<PeerResponse> {
+    let engine = &shard.engine;
+    let response = shard.unless_stopping(Box::pin(engine.shards().serve(request))).await?;
+    Ok(engine.confirm().await.and(response)?)
+}
+
+/// Reads a request, runs it and responds. Cancels it if the sender closes the stream first.
+pub(super) async fn serve(shard: &Shard, mut stream: Box<dyn LinkStream>) -> io::Result<()> {
+    let SentRequest(request) =
+        timeout(limits::FRAME_DEADLINE, messages::read(&mut stream)).await??;
+    let response = tokio::select! {
+        response = run(shard, request) => response,
+        _ = stream.read_u8() => return Ok(()),
+    };
+    let respond = async {
+        messages::write(&mut stream, &SentResponse(response.map_err(Into::into))).await?;
+        // The sender closes the stream once it has the response.
+        stream.read(&mut [0]).await.map(drop)
+    };
+    timeout(limits::REPLY_DEADLINE, respond).await?
+}

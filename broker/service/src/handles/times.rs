@@ -1,0 +1,147 @@
+//! Finds records by their timestamps, which need not be in order.
+
+use logmill_engine::PartitionChunk;
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{Offset, RecordBatch, StartPosition, Timestamp};
+use logmill_wire::{ErrorCode, Fault};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout_at};
+
+use super::reader::TopicReader;
+use crate::Result;
+
+/// The size of each read.
+const READ_BYTES: usize = 1024 * 1024;
+/// A step of a scan ends after this many uncompressed bytes.
+const STEP_BYTES: usize = 4 * 1024 * 1024;
+
+/// The record that a lookup finds.
+#[derive(Debug, Clone, Copy)]
+pub enum TimeTarget {
+    /// The first one with this timestamp or a later one.
+    AtLeast(Timestamp),
+    /// The first one with the highest timestamp.
+    Highest,
+}
+
+/// A request for the offset of a timestamp.
+#[derive(Debug, Clone, Copy)]
+pub struct TimeLookup {
+    /// The partition.
+    pub partition: u32,
+    /// The record to find.
+    pub target: TimeTarget,
+    /// Whether the timestamp of a record is its append time instead of its create time.
+    pub uses_append_time: bool,
+    /// When to stop scanning.
+    pub until: Instant,
+}
+
+/// The result of a step of a scan.
+struct Scanned {
+    /// The offset after the scanned records.
+    next: Offset,
+    highest: Option<Timestamp>,
+    found: Option<(Offset, Timestamp)>,
+    bytes: usize,
+}
+
+impl TopicReader {
+    /// The offset and timestamp of a record. Scans only what the partition's index cannot exclude. All
+    /// scanned bytes count against the token's quota.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read). Unavailable if the time is up; another call continues the scan.
+    pub async fn find_time(&self, lookup: TimeLookup) -> Result<Option<(Offset, Timestamp)>> {
+        let TimeLookup { partition, target, uses_append_time, until } = lookup;
+        let mut start = self.offset(partition, StartPosition::Earliest).await?;
+        let mut end = self.offset(partition, StartPosition::Latest).await?;
+        let skipped = match target {
+            // The log has an index of append times.
+            TimeTarget::AtLeast(time) if uses_append_time => {
+                self.offset(partition, StartPosition::Time(time)).await?
+            }
+            _ => start,
+        };
+        let cx = self.cx.for_partition(&self.topic, partition);
+        let id = cx.engine().topics().id(&self.topic).map_err(|error| cx.fault(error))?;
+        let index = cx.shard.time_indexes.get((id, partition, uses_append_time));
+        let caller = self.caller();
+        loop {
+            let next = {
+                let mut index = index.lock();
+                index.set(Offset(0)..start, None);
+                let range = start.max(skipped)..end;
+                let time = match target {
+                    TimeTarget::AtLeast(time) => Some(time),
+                    TimeTarget::Highest => index.highest(range.clone()),
+                };
+                time.and_then(|time| Some((index.first(range, time)?, time)))
+            };
+            let Some((from, time)) = next else { return Ok(None) };
+            let is_ready = self.wait(timeout_at(until, caller.ready_to_read())).await?.is_ok();
+            if !is_ready || Instant::now() >= until {
+                let text = "the timestamps of the partition are still being indexed; try again";
+                return Err(Fault::new(ErrorCode::Unavailable, text));
+            }
+            // A batch as it is stored, and decompressed.
+            let mut memory = caller.peer().responses.permit();
+            memory.grow(2 * BATCH_BYTES_MAX, 0).await;
+            let chunk = match self.read(partition, from, READ_BYTES).await {
+                Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => {
+                    start = self.offset(partition, StartPosition::Earliest).await?;
+                    end = end.min(self.offset(partition, StartPosition::Latest).await?);
+                    continue;
+                }
+                chunk => chunk?,
+            };
+            let scanned = spawn_blocking(move || {
+                let _memory = memory;
+                scan(&chunk, from, end, time, uses_append_time)
+            });
+            let scanned = scanned.await.map_err(|_| Fault::shutting_down())??;
+            if let Some(throttle) = caller.throttle() {
+                throttle.consume.charge(scanned.bytes);
+            }
+            index.lock().set(from..scanned.next, scanned.highest);
+            if scanned.found.is_some() {
+                return Ok(scanned.found);
+            }
+            if scanned.next <= from {
+                // Nothing is readable from here on.
+                end = from;
+            }
+        }
+    }
+}
+
+/// Scans the records in `from..end` for the first with at least this timestamp.
+fn scan(
+    chunk: &PartitionChunk,
+    from: Offset,
+    end: Offset,
+    time: Timestamp,
+    uses_append_time: bool,
+) -> Result<Scanned> {
+    let mut scanned = Scanned { next: from, highest: None, found: None, bytes: 0 };
+    for stored in &chunk.batches {
+        let records = stored.batch.decompressed(BATCH_BYTES_MAX);
+        let records = records.map_err(|error| Fault::new(ErrorCode::Corrupt, error.to_string()))?;
+        for record in &records {
+            let offset = RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);
+            let own = if uses_append_time { stored.envelope.append_ts } else { record.create_ts };
+            if (from..end).contains(&offset) {
+                scanned.highest = scanned.highest.max(Some(own));
+                if own >= time && scanned.found.is_none() {
+                    scanned.found = Some((offset, own));
+                }
+            }
+        }
+        scanned.next = stored.envelope.end_offset().min(end);
+        scanned.bytes += records.bytes().len();
+        if scanned.found.is_some() || scanned.next == end || scanned.bytes >= STEP_BYTES {
+            break;
+        }
+    }
+    Ok(scanned)
+}

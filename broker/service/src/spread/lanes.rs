@@ -1,0 +1,249 @@
+//! The state, cursors and log of a spread deployment.
+
+use std::time::Duration;
+
+use futures_util::future::{select_all, try_join_all};
+use logmill_engine::Error;
+use logmill_model::ShardId;
+use logmill_wire::limits::{LOG_LINES_MAX, STATE_ENTRIES_MAX};
+use logmill_wire::{
+    ErrorCode, Fault, ModuleLogLine, MovedLane, ResetRequest, StateEntry, StatePage, StateQuery,
+    StateRequest, ops,
+};
+
+use super::Parts;
+use crate::Result;
+use crate::forwarding::calls::{Call, Reply, mismatch};
+use crate::handlers::lanes::{LaneCall, LaneReply};
+
+/// A page of state with this many bytes gets no values of a further shard.
+const PAGE_BYTES: usize = 1 << 20;
+
+impl Parts {
+    /// Runs a call on a shard whose owner accepts it within `wait`.
+    pub(super) async fn call_lanes(
+        &self,
+        shard: ShardId,
+        call: LaneCall,
+        wait: Duration,
+    ) -> Result<LaneReply> {
+        let call = Call::Lanes(Box::new(call));
+        match Box::pin(self.caller.call_shard_within(shard, &call, wait)).await? {
+            Reply::Lanes(reply) => Ok(*reply),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Reads the shards in order. A position is `SHARD.POSITION`, where the second part is that shard's own,
+    /// or empty at its start.
+    pub(super) async fn read_state(&self, mut request: StateRequest) -> Result<StatePage> {
+        if let Some(partition) = request.partition {
+            return self.one(self.shard_of(partition), ops::StateRead(Box::new(request))).await;
+        }
+        let position = request.after.take();
+        let parts = position.as_deref().and_then(|text| text.split_once('.'));
+        let parts = parts.and_then(|(shard, own)| Some((shard.parse::<usize>().ok()?, own)));
+        let (first, mut after) = match parts.filter(|(shard, _)| *shard < self.shards.len()) {
+            Some((shard, own)) => (shard, (!own.is_empty()).then(|| own.to_owned())),
+            // The shard rejects an invalid position.
+            None => (0, position.as_ref().map(|_| String::new())),
+        };
+        let max = request.max.unwrap_or(u32::MAX).min(STATE_ENTRIES_MAX) as usize;
+        let mut values = Vec::new();
+        let mut bytes = 0;
+        for (at, shard) in self.shards.iter().enumerate().skip(first) {
+            let room = max.saturating_sub(values.len());
+            if at > first && (room == 0 || bytes >= PAGE_BYTES) {
+                return Ok(StatePage { values, next: Some(format!("{at}.")) });
+            }
+            let part = StateRequest {
+                after: after.take(),
+                max: u32::try_from(room).ok(),
+                ..request.clone()
+            };
+            let page = self.one(*shard, ops::StateRead(Box::new(part))).await?;
+            bytes +=
+                page.values.iter().map(|found| found.key.len() + found.value.len()).sum::<usize>();
+            values.extend(page.values);
+            if let Some(own) = page.next {
+                return Ok(StatePage { values, next: Some(format!("{at}.{own}")) });
+            }
+        }
+        Ok(StatePage { values, next: None })
+    }
+
+    /// Reads the shards in order, from that of the lane in `after`.
+    pub(super) async fn module_state(&self, mut query: StateQuery) -> Result<Vec<StateEntry>> {
+        if let Some(partition) = query.partition {
+            return self.one(self.shard_of(partition), ops::ModuleState(query)).await;
+        }
+        let first = self.shard_of(query.after.as_ref().map_or(0, |after| after.partition));
+        query.max = query.max.min(STATE_ENTRIES_MAX);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for shard in &self.shards[usize::from(first.0)..] {
+            // Only an empty page is the end of a shard.
+            loop {
+                let page = self.one(*shard, ops::ModuleState(query.clone())).await?;
+                query.after = page.last().map(|entry| entry.place.clone());
+                query.max = query.max.saturating_sub(u32::try_from(page.len()).unwrap_or(u32::MAX));
+                bytes += page
+                    .iter()
+                    .map(|entry| entry.place.key.len() + entry.value.len())
+                    .sum::<usize>();
+                entries.extend(page);
+                if query.max == 0 || bytes >= PAGE_BYTES {
+                    return Ok(entries);
+                }
+                if query.after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(entries)
+    }
+
+    pub(super) async fn reset(&self, reset: ops::ModuleReset) -> Result<Vec<MovedLane>> {
+        if let Some(partition) = reset.0.partition {
+            return self.one(self.shard_of(partition), reset).await;
+        }
+        self.check_all(&Call::Lanes(Box::new(LaneCall::CheckReset(reset.0.clone())))).await?;
+        self.all(reset).await.map(merge_moves)
+    }
+
+    pub(super) async fn seek(&self, seek: ops::QueueSeek) -> Result<Vec<MovedLane>> {
+        if let Some(partition) = seek.partition {
+            return self.one(self.shard_of(partition), seek).await;
+        }
+        let reset = ResetRequest {
+            name: seek.queue.clone(),
+            to: seek.to,
+            topic: seek.topic.clone(),
+            partition: None,
+            forget_claims: false,
+            forget_state: false,
+            confirmed: true,
+        };
+        self.check_all(&Call::Lanes(Box::new(LaneCall::CheckReset(reset)))).await?;
+        if !seek.confirmed {
+            self.check_all(&Call::Control(seek.clone().into())).await?;
+        }
+        self.all(seek).await.map(merge_moves)
+    }
+
+    /// Runs a call that changes nothing on all shards, and joins the confirmations that they require.
+    pub(super) async fn check_all(&self, call: &Call) -> Result<()> {
+        let mut effects = Vec::new();
+        for shard in &self.shards {
+            match Box::pin(self.caller.call_shard(*shard, call)).await {
+                Ok(_) => {}
+                Err(fault) if fault.code == ErrorCode::ConfirmationRequired => {
+                    effects.push((*shard, ErrorCode::consequence(&fault.text).to_owned()));
+                }
+                Err(fault) => return Err(fault),
+            }
+        }
+        if effects.is_empty() { Ok(()) } else { Err(confirmation(&effects)) }
+    }
+
+    /// Returns only lines below a sequence that no shard will use again, so one number is a position in the
+    /// logs of all shards.
+    pub(super) async fn logs(&self, request: ops::ModuleLogs) -> Result<Vec<ModuleLogLine>> {
+        let lines = self.merged_log(&request).await?;
+        if !lines.is_empty() || request.wait_ms == 0 || request.max == 0 {
+            return Ok(lines);
+        }
+        let first = ops::ModuleLogs { max: 1, ..request.clone() };
+        let mut waits = Vec::new();
+        for shard in &self.shards {
+            waits.push(Box::pin(self.one(*shard, first.clone())));
+        }
+        let woken = select_all(waits).await.0?;
+        if woken.is_empty() { Ok(woken) } else { self.merged_log(&request).await }
+    }
+
+    async fn merged_log(&self, request: &ops::ModuleLogs) -> Result<Vec<ModuleLogLine>> {
+        // Without a common floor, a quiet shard would hold back the lines of the others.
+        let ends = self.log_parts(&ops::ModuleLogs { max: 0, ..request.clone() }, 0).await?;
+        let floor = ends.iter().map(|part| part.1).max().unwrap_or(0);
+        let parts = self.log_parts(request, floor).await?;
+        Ok(merge_logs(parts, request.max.min(LOG_LINES_MAX) as usize))
+    }
+
+    async fn log_parts(&self, request: &ops::ModuleLogs, floor: u64) -> Result<Vec<LogPart>> {
+        let replies = self.call_all_lanes(&LaneCall::Log(request.clone(), floor)).await?;
+        let part = |reply| match reply {
+            LaneReply::Log(lines, end) => Ok((lines, end)),
+            _ => Err(mismatch()),
+        };
+        replies.into_iter().map(part).collect()
+    }
+
+    pub(super) async fn call_all_lanes(&self, call: &LaneCall) -> Result<Vec<LaneReply>> {
+        let mut calls = Vec::new();
+        for shard in &self.shards {
+            calls.push(self.call_lanes(*shard, call.clone(), Duration::MAX));
+        }
+        try_join_all(calls).await
+    }
+}
+
+/// Lines of one shard, and a sequence that none of its later lines is below.
+type LogPart = (Vec<ModuleLogLine>, u64);
+
+/// Lines with equal sequences stay in one page, even if they alone exceed `max`.
+fn merge_logs(parts: Vec<LogPart>, max: usize) -> Vec<ModuleLogLine> {
+    let end = parts.iter().map(|part| part.1).min().unwrap_or(0);
+    let mut lines: Vec<_> = parts.into_iter().flat_map(|part| part.0).collect();
+    lines.sort_by_key(|line| line.sequence);
+    let cut = lines.get(max).map_or(end, |line| line.sequence.max(lines[0].sequence + 1));
+    lines.retain(|line| line.sequence < cut.min(end));
+    lines
+}
+
+fn merge_moves(parts: Vec<Vec<MovedLane>>) -> Vec<MovedLane> {
+    let mut moved: Vec<_> = parts.into_iter().flatten().collect();
+    moved.sort_by(|a, b| (a.topic.as_str(), a.partition).cmp(&(b.topic.as_str(), b.partition)));
+    moved
+}
+
+/// Names the effects in the first shards only, since the text of a fault is limited.
+fn confirmation(effects: &[(ShardId, String)]) -> Fault {
+    const SHOWN: usize = 2;
+    let shown = effects.iter().take(SHOWN);
+    let mut all: Vec<_> =
+        shown.map(|(shard, effect)| format!("{effect} in shard {shard}")).collect();
+    if effects.len() > SHOWN {
+        all.push(format!("do likewise in further shards ({})", effects.len() - SHOWN));
+    }
+    Error::ConfirmationRequired { consequence: all.join(", and "), flag: "--yes" }.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{LogLevel, Timestamp};
+
+    use super::*;
+
+    fn part(sequences: &[u64], end: u64) -> LogPart {
+        let line = |sequence: &u64| ModuleLogLine {
+            sequence: *sequence,
+            ts: Timestamp(0),
+            level: LogLevel::Info,
+            topic: None,
+            partition: None,
+            offset: None,
+            attempt: None,
+            text: String::new(),
+        };
+        (sequences.iter().map(line).collect(), end)
+    }
+
+    #[test]
+    fn a_page_of_the_log_ends_where_no_shard_has_an_earlier_line() {
+        for (max, expected) in [(9, &[1, 1, 2, 2][..]), (3, &[1, 1][..]), (1, &[1, 1][..])] {
+            let lines = merge_logs(vec![part(&[1, 2], 3), part(&[1, 2, 3], 4)], max);
+            assert_eq!(lines.iter().map(|line| line.sequence).collect::<Vec<_>>(), expected);
+        }
+    }
+}
