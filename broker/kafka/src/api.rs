@@ -5,6 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::api_names::name;
 use crate::codec::{Field, Malformed, Reader, Writer};
 use crate::error::{NONE, UNSUPPORTED_VERSION};
+use crate::limits::KAFKA_CONFIGS_BYTES;
 use crate::messages::{ApiVersion, ApiVersionsResponse};
 use crate::requests;
 use crate::session::{Frame, ResponseFuture, Session};
@@ -18,8 +19,6 @@ const SASL_AUTHENTICATE: i16 = 36;
 
 /// The memory charged per array element of a request, including its part of the response.
 const ELEMENT_BYTES: usize = 512;
-/// The same for DescribeConfigs, whose response lists all settings of each element.
-const CONFIG_ELEMENT_BYTES: usize = 3584;
 /// Longer client IDs are truncated, because they become part of member IDs.
 const CLIENT_ID_BYTES_MAX: usize = 255;
 
@@ -38,7 +37,7 @@ pub enum Rejected {
         version: i16,
     },
     /// A request with this API key arrived before authentication.
-    #[error("{} before authentication; use SASL PLAIN with the name and secret of a token", name(*.0))]
+    #[error("{} before authentication; use SASL PLAIN or SCRAM with the name and secret of a token", name(*.0))]
     Unauthenticated(i16),
 }
 
@@ -86,7 +85,7 @@ macro_rules! apis {
 apis! {
     1 fetch 4..=12, flexible 12;
     2 list_offsets 1..=7, flexible 6;
-    3 metadata 0..=11, flexible 9;
+    3 metadata 0..=12, flexible 9;
     8 offset_commit 0..=8, flexible 8;
     9 offset_fetch 0..=7, flexible 6;
     10 find_coordinator 0..=3, flexible 3;
@@ -95,20 +94,33 @@ apis! {
     13 leave_group 0..=4, flexible 4;
     14 sync_group 0..=5, flexible 4;
     15 describe_groups 0..=5, flexible 5;
-    16 list_groups 0..=4, flexible 3;
+    16 list_groups 0..=5, flexible 3;
     17 sasl_handshake 0..=1, flexible 99;
-    19 create_topics 0..=4, flexible 5;
-    20 delete_topics 1..=5, flexible 4;
+    19 create_topics 0..=7, flexible 5;
+    20 delete_topics 1..=6, flexible 4;
     21 delete_records 0..=2, flexible 2;
     22 init_producer_id 0..=4, flexible 2;
+    24 add_partitions_to_txn 0..=3, flexible 3;
+    25 add_offsets_to_txn 0..=3, flexible 3;
+    26 end_txn 0..=3, flexible 3;
+    28 txn_offset_commit 0..=3, flexible 3;
+    29 describe_acls 1..=3, flexible 2;
+    30 create_acls 1..=3, flexible 2;
+    31 delete_acls 1..=3, flexible 2;
     32 describe_configs 0..=4, flexible 4;
     33 alter_configs 0..=2, flexible 2;
+    35 describe_log_dirs 0..=4, flexible 2;
     36 sasl_authenticate 0..=2, flexible 2;
-    37 create_partitions 0..=2, flexible 2;
+    37 create_partitions 0..=3, flexible 2;
     42 delete_groups 0..=2, flexible 2;
     44 incremental_alter_configs 0..=1, flexible 1;
     47 offset_delete 0..=0, flexible 99;
     60 describe_cluster 0..=0, flexible 0;
+    61 describe_producers 0..=0, flexible 0;
+    65 describe_transactions 0..=0, flexible 0;
+    66 list_transactions 0..=1, flexible 0;
+    68 consumer_group_heartbeat 0..=1, flexible 0;
+    69 consumer_group_describe 0..=1, flexible 0;
 }
 
 /// Produce is not in the table because its response is deferred.
@@ -167,7 +179,7 @@ async fn decode<T: Field>(
     let mut counter = reader.clone();
     T::read(&mut counter)?;
     let element_bytes =
-        if header.key == DESCRIBE_CONFIGS { CONFIG_ELEMENT_BYTES } else { ELEMENT_BYTES };
+        if header.key == DESCRIBE_CONFIGS { KAFKA_CONFIGS_BYTES } else { ELEMENT_BYTES };
     session.request_bytes = counter.elements * element_bytes;
     session.release_response().await;
     T::read(&mut reader)

@@ -28,10 +28,13 @@ const REBALANCE_IN_PROGRESS: i16 = 27;
 pub(crate) const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 pub(crate) const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 pub(crate) const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
+pub(crate) const INVALID_TIMESTAMP: i16 = 32;
 pub(crate) const UNSUPPORTED_SASL_MECHANISM: i16 = 33;
 pub(crate) const UNSUPPORTED_VERSION: i16 = 35;
 pub(crate) const TOPIC_ALREADY_EXISTS: i16 = 36;
 pub(crate) const INVALID_PARTITIONS: i16 = 37;
+pub(crate) const INVALID_REPLICATION_FACTOR: i16 = 38;
+pub(crate) const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
 pub(crate) const INVALID_CONFIG: i16 = 40;
 pub(crate) const INVALID_REQUEST: i16 = 42;
 pub(crate) const UNSUPPORTED_FOR_MESSAGE_FORMAT: i16 = 43;
@@ -39,7 +42,12 @@ const POLICY_VIOLATION: i16 = 44;
 const OUT_OF_ORDER_SEQUENCE: i16 = 45;
 const DUPLICATE_SEQUENCE: i16 = 46;
 const INVALID_PRODUCER_EPOCH: i16 = 47;
+const INVALID_TXN_STATE: i16 = 48;
+pub(crate) const INVALID_PRODUCER_ID_MAPPING: i16 = 49;
+pub(crate) const INVALID_TRANSACTION_TIMEOUT: i16 = 50;
+const CONCURRENT_TRANSACTIONS: i16 = 51;
 pub(crate) const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
+pub(crate) const OPERATION_NOT_ATTEMPTED: i16 = 55;
 const STORAGE_ERROR: i16 = 56;
 pub(crate) const SASL_AUTHENTICATION_FAILED: i16 = 58;
 const UNKNOWN_PRODUCER_ID: i16 = 59;
@@ -48,7 +56,12 @@ const GROUP_ID_NOT_FOUND: i16 = 69;
 const MEMBER_ID_REQUIRED: i16 = 79;
 const GROUP_MAX_SIZE_REACHED: i16 = 81;
 pub(crate) const FENCED_INSTANCE_ID: i16 = 82;
+pub(crate) const GROUP_SUBSCRIBED_TO_TOPIC: i16 = 86;
 pub(crate) const INVALID_RECORD: i16 = 87;
+pub(crate) const UNSTABLE_OFFSET_COMMIT: i16 = 88;
+const PRODUCER_FENCED: i16 = 90;
+pub(crate) const UNKNOWN_TOPIC_ID: i16 = 100;
+pub(crate) const TRANSACTIONAL_ID_NOT_FOUND: i16 = 105;
 
 /// Counts a fault, and maps it to the Kafka error code for a topic request.
 pub(crate) fn code(fault: Fault) -> i16 {
@@ -77,6 +90,7 @@ pub fn topic_error_code(code: ErrorCode) -> i16 {
         E::SequenceGap => OUT_OF_ORDER_SEQUENCE,
         E::Duplicate => DUPLICATE_SEQUENCE,
         E::Fenced => INVALID_PRODUCER_EPOCH,
+        E::TransactionState => INVALID_TXN_STATE,
         E::UnknownProducer => UNKNOWN_PRODUCER_ID,
         E::UnsupportedVersion => UNSUPPORTED_VERSION,
         // Clients retry these. After a token change, the client reconnects and reauthenticates.
@@ -121,7 +135,29 @@ pub(crate) fn group_code(fault: Fault) -> i16 {
         TOPIC_AUTHORIZATION_FAILED => GROUP_AUTHORIZATION_FAILED,
         NOT_LEADER_OR_FOLLOWER => NOT_COORDINATOR,
         STORAGE_ERROR | REQUEST_TIMED_OUT => COORDINATOR_NOT_AVAILABLE,
+        UNKNOWN_PRODUCER_ID => INVALID_PRODUCER_ID_MAPPING,
         code => code,
+    }
+}
+
+/// Maps a fault to the Kafka error code for a transaction coordinator request. Older versions of these
+/// requests lack `PRODUCER_FENCED`.
+pub(crate) fn transaction_code(fault: Fault, has_fenced: bool) -> i16 {
+    match fault.code {
+        // The previous transaction, a moving topic or another shard is not ready. Clients retry soon.
+        ErrorCode::Overloaded | ErrorCode::NotOwner | ErrorCode::Unavailable => {
+            CONCURRENT_TRANSACTIONS
+        }
+        ErrorCode::QuotaExceeded => {
+            // These responses have no room for a message.
+            tracing::warn!(error = %fault.text, "rejected a transaction");
+            code(fault)
+        }
+        _ => match group_code(fault) {
+            GROUP_AUTHORIZATION_FAILED => TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+            INVALID_PRODUCER_EPOCH if has_fenced => PRODUCER_FENCED,
+            code => code,
+        },
     }
 }
 

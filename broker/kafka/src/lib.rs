@@ -5,6 +5,7 @@
 //! | supported APIs and versions | `api.rs` |
 //! | message encoding | `codec.rs`, `messages.rs` |
 //! | record batch conversion | `records.rs` |
+//! | the order in which a fetch serves partitions | `backlog.rs` |
 //! | request handlers | `requests/`, one file per area |
 //!
 //! Only `listener.rs` uses sockets: a [`Session`] maps request bytes to response bytes.
@@ -13,6 +14,7 @@
 
 mod api;
 mod api_names;
+mod backlog;
 mod codec;
 mod error;
 mod limits;

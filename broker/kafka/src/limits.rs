@@ -14,3 +14,5 @@ pub(crate) const KAFKA_REQUEST_BYTES_MAX: usize = PRODUCE_CLIENT_BYTES_MAX;
 pub(crate) const KAFKA_REQUESTS_MAX: usize = 64;
 /// Idle timeout of Kafka clients, which reconnect on demand.
 pub(crate) const KAFKA_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The memory charged for a list of all settings of a topic in a response.
+pub(crate) const KAFKA_CONFIGS_BYTES: usize = 8192;

@@ -19,8 +19,8 @@ messages! {
     }
     Node { id: i32, host: String, port: i32, rack [1..]: Option<String>, }
     TopicMetadata {
-        error: i16, name: String, id [10..]: u128, is_internal [1..]: bool, partitions: Vec<PartitionMetadata>,
-        operations [8..]: i32,
+        error: i16, name: Option<String>, id [10..]: u128, is_internal [1..]: bool,
+        partitions: Vec<PartitionMetadata>, operations [8..]: i32,
     }
     PartitionMetadata {
         error: i16, partition: i32, leader: i32, leader_epoch [7..]: i32, replicas: Vec<i32>, in_sync: Vec<i32>,
@@ -131,9 +131,9 @@ messages! {
     DescribedMember {
         id: String, instance [4..]: Option<String>, client: String, host: String, metadata: Bytes, assignment: Bytes,
     }
-    ListGroupsRequest { states [4..]: Vec<String>, }
+    ListGroupsRequest { states [4..]: Vec<String>, kinds [5..]: Vec<String>, }
     ListGroupsResponse { throttle_ms [1..]: i32, error: i16, groups: Vec<ListedGroup>, }
-    ListedGroup { group: String, protocol_type: String, state [4..]: String, }
+    ListedGroup { group: String, protocol_type: String, state [4..]: String, kind [5..]: String, }
     DeleteGroupsRequest { groups: Vec<String>, }
     DeleteGroupsResponse { throttle_ms: i32, groups: Vec<GroupResult>, }
     GroupResult { group: String, error: i16, }
@@ -142,6 +142,38 @@ messages! {
         transaction: Option<String>, timeout_ms: i32, producer [3..]: i64, epoch [3..]: i16,
     }
     InitProducerIdResponse { throttle_ms: i32, error: i16, producer: i64, epoch: i16, }
+
+    AddPartitionsToTxnRequest { transaction: String, producer: i64, epoch: i16, topics: Vec<TopicPartitions>, }
+    AddPartitionsToTxnResponse { throttle_ms: i32, topics: Vec<TopicResult>, }
+    AddOffsetsToTxnRequest { transaction: String, producer: i64, epoch: i16, group: String, }
+    EndTxnRequest { transaction: String, producer: i64, epoch: i16, commits: bool, }
+    TransactionResponse { throttle_ms: i32, error: i16, }
+    TxnOffsetCommitRequest {
+        transaction: String, group: String, producer: i64, epoch: i16, generation [3..]: i32, member [3..]: String,
+        instance [3..]: Option<String>, topics: Vec<TxnOffsetCommitTopic>,
+    }
+    TxnOffsetCommitTopic { name: String, partitions: Vec<TxnOffsetCommitPartition>, }
+    TxnOffsetCommitPartition { partition: i32, offset: i64, leader_epoch [2..]: i32, metadata: Option<String>, }
+    TxnOffsetCommitResponse { throttle_ms: i32, topics: Vec<TopicResult>, }
+
+    DescribeProducersRequest { topics: Vec<TopicPartitions>, }
+    DescribeProducersResponse { throttle_ms: i32, topics: Vec<TopicProducers>, }
+    TopicProducers { name: String, partitions: Vec<PartitionProducers>, }
+    PartitionProducers { partition: i32, error: i16, text: Option<String>, producers: Vec<ProducerState>, }
+    ProducerState {
+        id: i64, epoch: i32, last_sequence: i32, last_time: i64, coordinator_epoch: i32, transaction_start: i64,
+    }
+    DescribeTransactionsRequest { ids: Vec<String>, }
+    DescribeTransactionsResponse { throttle_ms: i32, transactions: Vec<DescribedTransaction>, }
+    DescribedTransaction {
+        error: i16, id: String, state: String, timeout_ms: i32, start_time: i64, producer: i64, epoch: i16,
+        topics: Vec<TopicPartitions>,
+    }
+    ListTransactionsRequest { states: Vec<String>, producers: Vec<i64>, older_than_ms [1..]: i64, }
+    ListTransactionsResponse {
+        throttle_ms: i32, error: i16, unknown_states: Vec<String>, transactions: Vec<ListedTransaction>,
+    }
+    ListedTransaction { id: String, producer: i64, state: String, }
 
     SaslHandshakeRequest { mechanism: String, }
     SaslHandshakeResponse { error: i16, mechanisms: Vec<String>, }
@@ -156,12 +188,17 @@ messages! {
     }
     PartitionAssignment { partition: i32, brokers: Vec<i32>, }
     ConfigValue { name: String, value: Option<String>, }
-    CreateTopicsResponse { throttle_ms [2..]: i32, topics: Vec<NamedResult>, }
-    NamedResult { name: String, error: i16, text [1..]: Option<String>, }
+    CreateTopicsResponse { throttle_ms [2..]: i32, topics: Vec<CreatedTopic>, }
+    CreatedTopic {
+        name: String, id [7..]: u128, error: i16, text [1..]: Option<String>, partitions [5..]: i32,
+        replicas [5..]: i16, configs [5..]: Option<Vec<CreatedConfig>>,
+    }
+    CreatedConfig { name: String, value: Option<String>, is_read_only: bool, source: i8, is_sensitive: bool, }
 
-    DeleteTopicsRequest { topics: Vec<String>, timeout_ms: i32, }
+    DeleteTopicsRequest { topics [6..]: Vec<DeleteTopic>, names [..=5]: Vec<String>, timeout_ms: i32, }
+    DeleteTopic { name: Option<String>, id: u128, }
     DeleteTopicsResponse { throttle_ms [1..]: i32, topics: Vec<DeletedTopic>, }
-    DeletedTopic { name: String, error: i16, text [5..]: Option<String>, }
+    DeletedTopic { name: Option<String>, id [6..]: u128, error: i16, text [5..]: Option<String>, }
 
     DeleteRecordsRequest { topics: Vec<DeleteRecordsTopic>, timeout_ms: i32, }
     DeleteRecordsTopic { name: String, partitions: Vec<DeleteRecordsPartition>, }
@@ -196,6 +233,48 @@ messages! {
     IncrementalAlterConfigsRequest { resources: Vec<IncrementalResource>, is_dry_run: bool, }
     IncrementalResource { kind: i8, name: String, configs: Vec<ConfigOperation>, }
     ConfigOperation { name: String, operation: i8, value: Option<String>, }
+
+    DescribeLogDirsRequest { topics: Option<Vec<TopicPartitions>>, }
+    DescribeLogDirsResponse { throttle_ms: i32, error [3..]: i16, dirs: Vec<LogDir>, }
+    LogDir {
+        error: i16, path: String, topics: Vec<LogDirTopic>, total_bytes [4..]: i64, usable_bytes [4..]: i64,
+    }
+    LogDirTopic { name: String, partitions: Vec<LogDirPartition>, }
+    LogDirPartition { partition: i32, bytes: i64, lag: i64, is_future: bool, }
+
+    /// The request of DescribeAcls, and an element of CreateAcls and DeleteAcls.
+    AclFilter {
+        resource: i8, name: Option<String>, pattern_type: i8, principal: Option<String>, host: Option<String>,
+        operation: i8, permission: i8,
+    }
+    DescribeAclsResponse { throttle_ms: i32, error: i16, text: Option<String>, resources: Vec<AclResource>, }
+    AclResource { resource: i8, name: String, pattern_type: i8, acls: Vec<Acl>, }
+    Acl { principal: String, host: String, operation: i8, permission: i8, }
+    AlterAclsRequest { acls: Vec<AclFilter>, }
+    CreateAclsResponse { throttle_ms: i32, results: Vec<CreatedAcl>, }
+    CreatedAcl { error: i16, text: Option<String>, }
+    DeleteAclsResponse { throttle_ms: i32, results: Vec<DeletedAcls>, }
+    /// `deleted` is always empty, so its elements have no schema here.
+    DeletedAcls { error: i16, text: Option<String>, deleted: Vec<i8>, }
+
+    ConsumerGroupHeartbeatRequest {
+        group: String, member: String, epoch: i32, instance: Option<String>, rack: Option<String>, rebalance_ms: i32,
+        topics: Option<Vec<String>>, regex [1..]: Option<String>, assignor: Option<String>,
+        owned: Option<Vec<OwnedPartitions>>,
+    }
+    OwnedPartitions { topic: u128, partitions: Vec<i32>, }
+    /// `assignment` is always null, which takes one byte.
+    ConsumerGroupHeartbeatResponse {
+        throttle_ms: i32, error: i16, text: Option<String>, member: Option<String>, epoch: i32, interval_ms: i32,
+        assignment: i8,
+    }
+    ConsumerGroupDescribeRequest { groups: Vec<String>, operations: bool, }
+    ConsumerGroupDescribeResponse { throttle_ms: i32, groups: Vec<ConsumerGroup>, }
+    /// `members` is always empty, so its elements have no schema here.
+    ConsumerGroup {
+        error: i16, text: Option<String>, group: String, state: String, epoch: i32, assignment_epoch: i32,
+        assignor: String, members: Vec<i8>, operations: i32,
+    }
 
     DescribeClusterRequest { operations: bool, }
     DescribeClusterResponse {

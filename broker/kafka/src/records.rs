@@ -7,7 +7,7 @@
 //! | 12 | 4 | leader epoch |
 //! | 16 | 1 | version, 2 |
 //! | 17 | 4 | CRC-32C of all that follows |
-//! | 21 | 2 | attributes: compression in the lowest 3 bits, 0x10 transactional, 0x20 control |
+//! | 21 | 2 | attributes: compression in the lowest 3 bits, 0x08 append time, 0x10 transactional, 0x20 control |
 //! | 23 | 4 | last offset delta |
 //! | 27 | 16 | first and last timestamp |
 //! | 43 | 14 | producer: id, epoch, first sequence |
@@ -20,19 +20,21 @@ mod compression;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use logmill_model::limits::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, COMMIT_BYTES_MAX, HEADERS_MAX, RECORD_BYTES_MAX,
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, COMMIT_BYTES_MAX, HEADERS_MAX, KAFKA_EPOCHS,
+    RECORD_BYTES_MAX,
 };
 use logmill_model::{
-    BatchBuilder, Compression, Envelope, Error, Header, HeaderRole, Idempotency, PlainBatch,
-    ProducerStamp, Record, RecordBatch, Timestamp,
+    BatchBuilder, Envelope, Error, Header, HeaderRole, Idempotency, KafkaCodec, PlainBatch,
+    ProducerStamp, Record, RecordBatch, Timestamp, TransactionRole,
 };
 
-use compression::decompress;
+use compression::{compress, decompress};
 
 const HEADER_BYTES: usize = 61;
 /// The start of the bytes that the checksum covers.
 const CHECKED_FROM: usize = 21;
 const COMPRESSION: i16 = 7;
+const HAS_APPEND_TIME: i16 = 0x08;
 const IS_CONTROL: i16 = 0x20;
 const IS_TRANSACTIONAL: i16 = 0x10;
 /// The log is never truncated, so one epoch suffices. With −1, franz-go orders every record before
@@ -59,6 +61,7 @@ const TRUNCATED: BadBatch = BadBatch::Corrupt("unexpected end of input");
 pub(crate) struct Produced {
     pub(crate) batches: Vec<RecordBatch>,
     pub(crate) producer: Option<ProducerStamp>,
+    pub(crate) is_transactional: bool,
 }
 
 /// Whether the batch's attributes specify a compression codec.
@@ -81,8 +84,8 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
         return Err(BadBatch::Corrupt("checksum mismatch"));
     }
     let attributes = head.get_i16();
-    if attributes & (IS_CONTROL | IS_TRANSACTIONAL) != 0 {
-        return Err(BadBatch::Unsupported("transactions are not supported"));
+    if attributes & IS_CONTROL != 0 {
+        return Err(Error::Batch { what: "clients cannot write control batches" }.into());
     }
     head.advance(4);
     let base_time = head.get_i64();
@@ -124,18 +127,12 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
         return Err(BadBatch::Corrupt("more records than its header declares"));
     }
     batches.push(batch.seal());
-    let compression = match attributes & COMPRESSION {
-        0 => None,
-        compression::ZSTD => Some(Compression::Zstd),
-        _ => Some(Compression::Lz4),
-    };
+    let codec = compression::codec(attributes & COMPRESSION);
     for batch in &mut batches {
         batch.decompressed(BATCH_BYTES_MAX)?.check_produced(RECORD_BYTES_MAX)?;
-        if let Some(compression) = compression {
-            *batch = batch.compress(compression);
-        }
+        *batch = batch.compress_as(codec);
     }
-    Ok(Produced { batches, producer })
+    Ok(Produced { batches, producer, is_transactional: attributes & IS_TRANSACTIONAL != 0 })
 }
 
 /// The records of a batch.
@@ -201,26 +198,99 @@ impl Records {
     }
 }
 
-/// Translates a stored batch for consumers, uncompressed.
-pub(crate) fn write_batch(to: &mut BytesMut, envelope: &Envelope, records: &PlainBatch) {
-    let start = to.len();
-    to.reserve(HEADER_BYTES + records.bytes().len());
-    to.put_i64(signed(envelope.base_offset.0));
-    to.put_bytes(0, 4);
-    to.put_i32(LEADER_EPOCH);
-    to.put_i8(2);
-    to.put_bytes(0, 4);
-    to.put_i16(0);
-    to.put_u32(envelope.last_delta);
+/// How a batch is written for a consumer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Encoding {
+    pub(crate) codec: KafkaCodec,
+    /// Whether the timestamp of each record is the batch's append time.
+    pub(crate) uses_append_time: bool,
+}
+
+/// Translates a stored batch for consumers.
+///
+/// A marker becomes a control batch. So does a transactional batch without records, such as an aborted one:
+/// librdkafka takes a response that has only empty batches for a record that is too large.
+pub(crate) fn write_batch(
+    to: &mut BytesMut,
+    envelope: &Envelope,
+    records: &PlainBatch,
+    encoding: Encoding,
+) {
+    let Some(role) = envelope.transaction else { return write(to, envelope, records, encoding, 0) };
+    if records.record_count() > 0 {
+        return write(to, envelope, records, encoding, IS_TRANSACTIONAL);
+    }
+    // The key has a version and the type. The value has a version and the coordinator's epoch.
+    let key =
+        Bytes::from_static(if role == TransactionRole::Commit { &[0, 0, 0, 1] } else { &[0; 4] });
+    let value = Some(Bytes::from_static(&[0; 6]));
+    let marker =
+        Record { key: Some(key), value, headers: Vec::new(), create_ts: envelope.append_ts };
+    let marker = RecordBatch::from_records([&marker]).ok().and_then(|batch| batch.plain());
+    let envelope = Envelope { base_offset: envelope.last_offset(), last_delta: 0, ..*envelope };
+    let encoding = Encoding { codec: KafkaCodec::Uncompressed, ..encoding };
+    write(
+        to,
+        &envelope,
+        &marker.expect("a small record fits a batch"),
+        encoding,
+        IS_TRANSACTIONAL | IS_CONTROL,
+    );
+}
+
+fn write(
+    to: &mut BytesMut,
+    envelope: &Envelope,
+    records: &PlainBatch,
+    encoding: Encoding,
+    flags: i16,
+) {
     let times = || records.iter().map(|record| record.create_ts.0);
     let first = times().next().unwrap_or_default();
-    let last = times().max().unwrap_or_default();
-    to.put_i64(signed(first));
-    to.put_i64(signed(last));
-    to.put_i64(-1);
-    to.put_i16(-1);
-    to.put_i32(-1);
-    to.put_u32(records.record_count());
+    let (mut attributes, last) = match encoding.uses_append_time {
+        // Consumers then ignore the times of the records.
+        true => (HAS_APPEND_TIME, envelope.append_ts.0),
+        false => (0, times().max().unwrap_or_default()),
+    };
+    let start = to.len();
+    let body = start + HEADER_BYTES;
+    to.reserve(HEADER_BYTES + records.bytes().len());
+    to.put_bytes(0, HEADER_BYTES);
+    write_records(to, records, first);
+    if records.record_count() > 0
+        && let Some((method, compressed)) = compress(encoding.codec, &to[body..])
+    {
+        attributes |= method;
+        to.truncate(body);
+        to.put_slice(&compressed);
+    }
+    let length = u32::try_from(to.len() - start - 12).unwrap_or(u32::MAX);
+    let mut head = &mut to[start..body];
+    head.put_i64(signed(envelope.base_offset.0));
+    head.put_u32(length);
+    head.put_i32(LEADER_EPOCH);
+    head.put_i8(2);
+    head.put_u32(0);
+    head.put_i16(attributes | flags);
+    head.put_u32(envelope.last_delta);
+    head.put_i64(signed(first));
+    head.put_i64(signed(last));
+    let producer = envelope.producer.filter(|_| envelope.transaction.is_some());
+    head.put_i64(producer.map_or(-1, |stamp| signed(stamp.id)));
+    head.put_i16(producer.map_or(-1, |stamp| client_epoch(stamp.epoch)));
+    head.put_i32(-1);
+    head.put_u32(records.record_count());
+    let crc = crc32c::crc32c(&to[start + CHECKED_FROM..]);
+    to[start + 17..start + CHECKED_FROM].copy_from_slice(&crc.to_be_bytes());
+}
+
+/// An epoch as clients know it.
+pub(crate) fn client_epoch(epoch: u32) -> i16 {
+    i16::try_from(epoch.saturating_sub(KAFKA_EPOCHS)).unwrap_or(i16::MAX)
+}
+
+/// Writes records with times relative to `first`.
+fn write_records(to: &mut BytesMut, records: &PlainBatch, first: u64) {
     for record in records {
         let mut head = [0; 24];
         let mut head = Varints { bytes: &mut head, length: 0 };
@@ -257,10 +327,6 @@ pub(crate) fn write_batch(to: &mut BytesMut, envelope: &Envelope, records: &Plai
             }
         }
     }
-    let length = u32::try_from(to.len() - start - 12).unwrap_or(u32::MAX);
-    to[start + 8..start + 12].copy_from_slice(&length.to_be_bytes());
-    let crc = crc32c::crc32c(&to[start + CHECKED_FROM..]);
-    to[start + 17..start + CHECKED_FROM].copy_from_slice(&crc.to_be_bytes());
 }
 
 fn signed(number: u64) -> i64 {

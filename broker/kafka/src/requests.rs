@@ -1,29 +1,44 @@
 //! Request handlers, one file per area. All receive the API version, because some semantics depend
 //! on it.
 
+mod acls;
 mod cluster;
 mod configs;
+mod consumer_protocol;
 mod fetch;
 mod groups;
+mod log_dirs;
 mod offsets;
 mod produce;
+mod producers;
 mod sasl;
 mod topics;
+mod transactions;
 
+pub(crate) use acls::{create_acls, delete_acls, describe_acls};
 pub(crate) use cluster::{describe_cluster, find_coordinator, metadata};
 pub(crate) use configs::{alter_configs, describe_configs, incremental_alter_configs};
+pub(crate) use consumer_protocol::{consumer_group_describe, consumer_group_heartbeat};
 pub(crate) use fetch::{fetch, list_offsets};
 pub(crate) use groups::{
     delete_groups, describe_groups, heartbeat, join_group, leave_group, list_groups, sync_group,
 };
-pub(crate) use offsets::{offset_commit, offset_delete, offset_fetch};
-pub(crate) use produce::{init_producer_id, produce};
+pub(crate) use log_dirs::describe_log_dirs;
+pub(crate) use offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit};
+pub(crate) use produce::produce;
+pub(crate) use producers::{describe_producers, describe_transactions, list_transactions};
 pub(crate) use sasl::{raw_credentials, sasl_authenticate, sasl_handshake};
 pub(crate) use topics::{create_partitions, create_topics, delete_records, delete_topics};
+pub(crate) use transactions::{
+    add_offsets_to_txn, add_partitions_to_txn, end_txn, init_producer_id,
+};
+
+use crate::error::NONE;
+use crate::messages::TopicResult;
 
 /// The leader epoch in responses: Logmill has none.
 const NO_EPOCH: i32 = -1;
-/// The authorized operations in responses: not computed.
+/// The authorized operations in responses, unless the client requests them.
 const NO_OPERATIONS: i32 = i32::MIN;
 
 /// Converts a partition index. A negative one is later reported as an unknown partition.
@@ -33,4 +48,13 @@ fn index(partition: i32) -> u32 {
 
 fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+/// Gives the error of a request to those of its partitions that have none of their own.
+fn complete(topics: &mut [TopicResult], result: Result<(), i16>) {
+    if let Err(error) = result {
+        let all = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+        all.filter(|partition| partition.error == NONE)
+            .for_each(|partition| partition.error = error);
+    }
 }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::ShardId;
-use logmill_service::{BrokerView, Caller, MemoryPermit, Peer, Shard};
+use logmill_service::{BrokerView, Caller, MemoryPermit, Peer, ScramExchange, ScramHash, Shard};
 use tokio::sync::watch;
 
 use crate::api::{self, Rejected};
+use crate::backlog::Backlog;
 use crate::listener::split_host;
 
 /// The broker ID of a standalone broker.
@@ -61,6 +62,12 @@ pub struct Session {
     pub(crate) reserved: Option<MemoryPermit>,
     /// Whether the next frame holds raw credentials, as after SaslHandshake v0.
     pub(crate) expects_raw_credentials: bool,
+    /// The partitions in which the client is behind.
+    pub(crate) backlog: Backlog,
+    /// The SCRAM mechanism that the client has selected; None for PLAIN.
+    pub(crate) scram: Option<ScramHash>,
+    /// Set between the client's two SCRAM messages.
+    pub(crate) scram_exchange: Option<Box<ScramExchange>>,
 }
 
 impl Session {
@@ -76,6 +83,9 @@ impl Session {
             request_bytes: 0,
             reserved: None,
             expects_raw_credentials: false,
+            backlog: Backlog::default(),
+            scram: None,
+            scram_exchange: None,
         }
     }
 

@@ -1,19 +1,56 @@
-//! Decompresses the records of batches, up to a limit.
+//! Compresses the records of batches, and decompresses them up to a limit.
 
-use std::io::Read;
+use std::io::{Read, Write as _};
 
 use bytes::Bytes;
+use logmill_model::{Compression, KafkaCodec};
+use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
 use super::BadBatch;
 
 const GZIP: i16 = 1;
 const SNAPPY: i16 = 2;
 const LZ4: i16 = 3;
-pub(super) const ZSTD: i16 = 4;
+const ZSTD: i16 = 4;
 
 /// Java clients prefix Snappy blocks with this magic and two 4-byte versions. Each block starts
 /// with its length.
 const SNAPPY_STREAM: &[u8] = b"\x82SNAPPY\0";
+
+/// The codec in a batch's attributes.
+pub(super) fn codec(method: i16) -> KafkaCodec {
+    match method {
+        GZIP => KafkaCodec::Gzip,
+        SNAPPY => KafkaCodec::Snappy,
+        LZ4 => KafkaCodec::Lz4,
+        ZSTD => KafkaCodec::Zstd,
+        _ => KafkaCodec::Uncompressed,
+    }
+}
+
+/// Compresses at the default level of producers. Returns the bits for the batch's attributes and the
+/// bytes, or None if the records stay uncompressed.
+pub(super) fn compress(codec: KafkaCodec, bytes: &[u8]) -> Option<(i16, Vec<u8>)> {
+    match codec {
+        KafkaCodec::Uncompressed => None,
+        KafkaCodec::Gzip => {
+            let level = flate2::Compression::default();
+            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), level);
+            encoder.write_all(bytes).ok()?;
+            Some((GZIP, encoder.finish().ok()?))
+        }
+        // One block without Java's framing, as librdkafka writes it.
+        KafkaCodec::Snappy => Some((SNAPPY, snap::raw::Encoder::new().compress_vec(bytes).ok()?)),
+        KafkaCodec::Lz4 => {
+            // Java's client allocates a whole block for each batch.
+            let frame = FrameInfo::new().block_size(BlockSize::Max64KB);
+            let mut encoder = FrameEncoder::with_frame_info(frame, Vec::new());
+            encoder.write_all(bytes).ok()?;
+            Some((LZ4, encoder.finish().ok()?))
+        }
+        KafkaCodec::Zstd => Some((ZSTD, Compression::Zstd.compress(bytes)?)),
+    }
+}
 
 /// Decompresses with the codec from the batch's attributes.
 pub(super) fn decompress(method: i16, bytes: Bytes, bytes_max: usize) -> Result<Bytes, BadBatch> {
@@ -70,8 +107,6 @@ fn snappy_block(block: &[u8], bytes_max: usize, into: &mut Vec<u8>) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
 
     const JAVA_SNAPPY: i16 = -SNAPPY;
@@ -91,7 +126,7 @@ mod tests {
                 [SNAPPY_STREAM, &[0, 0, 0, 1, 0, 0, 0, 1], &length, &block].concat().into()
             }
             LZ4 => {
-                let mut encoder = lz4_flex::frame::FrameEncoder::new(Vec::new());
+                let mut encoder = FrameEncoder::new(Vec::new());
                 encoder.write_all(bytes).unwrap();
                 encoder.finish().unwrap().into()
             }

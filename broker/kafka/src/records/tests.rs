@@ -1,6 +1,6 @@
 //! Record batch tests: round trips, corruption and golden bytes.
 
-use logmill_model::{Csn, Offset};
+use logmill_model::{Compression, Csn, Offset};
 use proptest::prelude::*;
 
 use super::*;
@@ -18,12 +18,17 @@ fn envelope(batch: &RecordBatch) -> Envelope {
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     }
 }
 
 fn written(batch: &RecordBatch) -> Bytes {
+    encoded(batch, Encoding { codec: KafkaCodec::Uncompressed, uses_append_time: false })
+}
+
+fn encoded(batch: &RecordBatch, encoding: Encoding) -> Bytes {
     let mut bytes = BytesMut::new();
-    write_batch(&mut bytes, &envelope(batch), &batch.plain().unwrap());
+    write_batch(&mut bytes, &envelope(batch), &batch.plain().unwrap(), encoding);
     bytes.freeze()
 }
 
@@ -48,7 +53,7 @@ proptest! {
     fn batch_round_trips(records in records()) {
         let batch = RecordBatch::from_records(&records).unwrap();
         let read = read_batch(&written(&batch), Timestamp(1)).unwrap();
-        prop_assert_eq!(read, Produced { batches: vec![batch], producer: None });
+        prop_assert_eq!(read, Produced { batches: vec![batch], producer: None, is_transactional: false });
     }
 
     #[test]
@@ -74,6 +79,29 @@ proptest! {
         bytes[17..21].copy_from_slice(&crc.to_be_bytes());
         let _ = read_batch(&bytes.into(), Timestamp(1));
     }
+}
+
+#[test]
+fn every_codec_round_trips() {
+    let value = Some("again ".repeat(50).into());
+    let record = Record { value, create_ts: Timestamp(1), ..Record::default() };
+    let batch = RecordBatch::from_records(&vec![record; 500]).unwrap();
+    let empty = RecordBatch::from_records(&[]).unwrap();
+    for codec in [KafkaCodec::Gzip, KafkaCodec::Snappy, KafkaCodec::Lz4, KafkaCodec::Zstd] {
+        let encoding = Encoding { codec, uses_append_time: false };
+        let read = read_batch(&encoded(&batch, encoding), Timestamp(1)).unwrap().batches.remove(0);
+        assert_eq!(read.codec(), codec);
+        assert_eq!(read.decompressed(BATCH_BYTES_MAX).ok(), batch.plain());
+        assert_eq!(encoded(&empty, encoding), written(&empty));
+    }
+}
+
+#[test]
+fn the_append_time_is_the_last_timestamp() {
+    let batch = RecordBatch::from_records(&[Record::default()]).unwrap();
+    let encoding = Encoding { codec: KafkaCodec::Uncompressed, uses_append_time: true };
+    let bytes = encoded(&batch, encoding);
+    assert_eq!((bytes.slice(21..).get_i16(), bytes.slice(35..).get_i64()), (HAS_APPEND_TIME, 9));
 }
 
 #[test]

@@ -1,21 +1,22 @@
 //! Broker and topic metadata.
 
-use std::collections::BTreeSet;
+use logmill_model::TransactionalId;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logmill_model::{Right, ShardId, TopicName};
-use logmill_service::{Permission, TopicPlacement};
+use logmill_service::{Caller, Permission, TopicPlacement};
 use tokio::time::Instant;
 
-use super::{NO_EPOCH, NO_OPERATIONS};
+use super::{NO_EPOCH, NO_OPERATIONS, acls};
 use crate::error::{
-    self, CLUSTER_AUTHORIZATION_FAILED, COORDINATOR_NOT_AVAILABLE, INVALID_TOPIC,
-    LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED,
+    self, COORDINATOR_NOT_AVAILABLE, INVALID_REQUEST, INVALID_TOPIC, LEADER_NOT_AVAILABLE, NONE,
+    TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_ID,
 };
 use crate::messages::{
     ClusterNode, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest,
-    FindCoordinatorResponse, MetadataRequest, MetadataResponse, Node, PartitionMetadata,
-    TopicMetadata,
+    FindCoordinatorResponse, MetadataRequest, MetadataRequestTopic, MetadataResponse, Node,
+    PartitionMetadata, TopicMetadata,
 };
 use crate::session::{self, Session};
 
@@ -24,43 +25,67 @@ const PROPAGATION_WAIT: Duration = Duration::from_millis(1500);
 /// The memory for the metadata of a partition before it is encoded.
 const PARTITION_BYTES: usize = 160;
 
+/// The first version of Metadata that looks up topics by ID.
+const LOOKUP_BY_ID: i16 = 12;
+
+/// A topic of a Metadata response.
+struct Lookup {
+    /// None if the ID is unknown.
+    name: Option<String>,
+    /// Zero if the name is unknown.
+    id: u128,
+    place: Result<TopicPlacement, i16>,
+}
+
+impl Lookup {
+    fn found((name, place): (TopicName, TopicPlacement)) -> Self {
+        Self { name: Some(name.to_string()), id: topic_id(&place), place: Ok(place) }
+    }
+}
+
+/// Returns a topic's UUID, which is the same in all shards and differs from that of a deleted namesake.
+pub(super) fn topic_id(place: &TopicPlacement) -> u128 {
+    u128::from(place.id) << 64 | u128::from(place.id)
+}
+
+/// The topics that a client may describe. Others count as unknown, so that IDs reveal nothing.
+pub(super) fn topics_by_id(caller: &Caller) -> BTreeMap<u128, (TopicName, TopicPlacement)> {
+    caller.topics().into_iter().map(|topic| (topic_id(&topic.1), topic)).collect()
+}
+
 pub(crate) async fn metadata(
     session: &mut Session,
     version: i16,
     request: MetadataRequest,
 ) -> MetadataResponse {
-    let places = match request.topics.filter(|names| version > 0 || !names.is_empty()) {
+    let lookups = match request.topics.filter(|names| version > 0 || !names.is_empty()) {
         None if !session.is_authenticated() => {
             session.peer.authentication_failed(&session.home);
             Vec::new()
         }
-        None => {
-            let visible = session.caller().topics().into_iter();
-            visible.map(|(name, place)| (name.to_string(), Ok(place))).collect()
-        }
-        Some(names) => {
-            let mut places = Vec::new();
-            // Deduplicate the names.
-            let names: BTreeSet<String> =
-                names.into_iter().filter_map(|topic| topic.name).collect();
-            let until = Instant::now() + PROPAGATION_WAIT;
-            for name in names {
-                // Before version 4, missing topics are always created.
-                let place = locate(session, &name, version < 4 || request.creates, until).await;
-                places.push((name, place));
-            }
-            places
-        }
+        None => session.caller().topics().into_iter().map(Lookup::found).collect(),
+        // Before version 4, missing topics are always created.
+        Some(topics) => look_up(session, version, topics, version < 4 || request.creates).await,
     };
-    let found = places.iter().flat_map(|(_, place)| place);
+    let found = lookups.iter().flat_map(|lookup| &lookup.place);
     let partitions: usize = found.map(|place| place.partitions as usize).sum();
     session.reserve(partitions * PARTITION_BYTES).await;
     let nodes = session.nodes();
-    let describe = |(name, place)| match place {
-        Ok(place) => topic_metadata(&nodes, name, place),
-        Err(error) => TopicMetadata { error, name, ..TopicMetadata::default() },
+    let caller = session.is_authenticated().then(|| session.caller());
+    let describe = |Lookup { name, id, place }: Lookup| {
+        let (error, partitions) = match place {
+            Ok(place) => (NONE, partition_metadata(&nodes, &place)),
+            Err(error) => (error, Vec::new()),
+        };
+        let operations = match (&caller, &name) {
+            (Some(caller), Some(name)) if request.topic_operations && error == NONE => {
+                acls::topic_operations(caller.principal(), name)
+            }
+            _ => NO_OPERATIONS,
+        };
+        TopicMetadata { error, name, id, is_internal: false, partitions, operations }
     };
-    let topics = places.into_iter().map(describe).collect();
+    let topics = lookups.into_iter().map(describe).collect();
     let node = |node: session::Node| Node {
         id: node.id,
         host: node.host,
@@ -71,10 +96,58 @@ pub(crate) async fn metadata(
         throttle_ms: 0,
         controller: owner(&nodes, ShardId::FIRST),
         brokers: nodes.into_iter().map(node).collect(),
-        cluster: session.is_authenticated().then(|| session.caller().cluster_id()),
+        cluster: caller.as_ref().map(Caller::cluster_id),
         topics,
-        operations: NO_OPERATIONS,
+        operations: cluster_operations(session, request.cluster_operations),
     }
+}
+
+fn cluster_operations(session: &Session, is_requested: bool) -> i32 {
+    if is_requested && session.is_authenticated() {
+        acls::cluster_operations(session.caller().principal())
+    } else {
+        NO_OPERATIONS
+    }
+}
+
+/// Looks up each requested name and ID once.
+async fn look_up(
+    session: &Session,
+    version: i16,
+    topics: Vec<MetadataRequestTopic>,
+    creates: bool,
+) -> Vec<Lookup> {
+    let mut names = BTreeSet::new();
+    let mut ids = BTreeSet::new();
+    for MetadataRequestTopic { id, name } in topics {
+        match name {
+            Some(name) if id == 0 || version < LOOKUP_BY_ID => names.insert(name),
+            _ => ids.insert(id),
+        };
+    }
+    let mut lookups = Vec::new();
+    let until = Instant::now() + PROPAGATION_WAIT;
+    for name in names {
+        let place = locate(session, &name, creates, until).await;
+        lookups.push(Lookup { name: Some(name), id: place.as_ref().map_or(0, topic_id), place });
+    }
+    if ids.is_empty() {
+        return lookups;
+    }
+    let (mut known, error) = if version < LOOKUP_BY_ID {
+        (BTreeMap::new(), INVALID_REQUEST)
+    } else if session.is_authenticated() {
+        (topics_by_id(&session.caller()), UNKNOWN_TOPIC_ID)
+    } else {
+        session.peer.authentication_failed(&session.home);
+        (BTreeMap::new(), TOPIC_AUTHORIZATION_FAILED)
+    };
+    lookups.extend(ids.into_iter().map(|id| match known.remove(&id) {
+        Some(topic) => Lookup::found(topic),
+        // Earlier versions have no null names.
+        None => Lookup { name: (version < LOOKUP_BY_ID).then(String::new), id, place: Err(error) },
+    }));
+    lookups
 }
 
 /// Returns a topic's placement, or the error code.
@@ -98,31 +171,21 @@ fn owner(nodes: &[session::Node], shard: ShardId) -> i32 {
     nodes.iter().find(|node| node.shards.contains(&shard)).map_or(-1, |node| node.id)
 }
 
-/// Describes a topic, with its shard's owner as the leader.
-fn topic_metadata(
-    nodes: &[session::Node],
-    name: String,
-    TopicPlacement { partitions, shard, id, .. }: TopicPlacement,
-) -> TopicMetadata {
-    let leader = owner(nodes, shard);
-    let error = if leader < 0 { LEADER_NOT_AVAILABLE } else { NONE };
-    let partition = |number: u32| PartitionMetadata {
-        error,
-        partition: number.cast_signed(),
-        leader,
-        leader_epoch: NO_EPOCH,
-        replicas: vec![leader],
-        in_sync: vec![leader],
-        offline: Vec::new(),
+/// Describes a topic's partitions, with the owner of each one's shard as its leader.
+fn partition_metadata(nodes: &[session::Node], place: &TopicPlacement) -> Vec<PartitionMetadata> {
+    let partition = |number: u32| {
+        let leader = owner(nodes, place.shard_of(number));
+        PartitionMetadata {
+            error: if leader < 0 { LEADER_NOT_AVAILABLE } else { NONE },
+            partition: number.cast_signed(),
+            leader,
+            leader_epoch: NO_EPOCH,
+            replicas: vec![leader],
+            in_sync: vec![leader],
+            offline: Vec::new(),
+        }
     };
-    TopicMetadata {
-        error: NONE,
-        name,
-        id: u128::from(id) << 64 | u128::from(id),
-        is_internal: false,
-        partitions: (0..partitions).map(partition).collect(),
-        operations: NO_OPERATIONS,
-    }
+    (0..place.partitions).map(partition).collect()
 }
 
 pub(crate) async fn find_coordinator(
@@ -131,6 +194,7 @@ pub(crate) async fn find_coordinator(
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     const GROUP: i8 = 0;
+    const TRANSACTION: i8 = 1;
     let reject = |error, text: &str| FindCoordinatorResponse {
         error,
         text: Some(text.to_owned()),
@@ -138,21 +202,31 @@ pub(crate) async fn find_coordinator(
         port: -1,
         ..FindCoordinatorResponse::default()
     };
-    if request.kind != GROUP {
-        // Only authorization errors stop clients from retrying. With this one, they show the
-        // message.
-        let text = "Logmill does not support transactions; use an idempotent producer";
-        return reject(CLUSTER_AUTHORIZATION_FAILED, text);
-    }
-    let permission = Permission::AnyTopic(Right::Consume);
-    if let Err(fault) = session.caller().authorize("group.join", &permission) {
-        return reject(error::group_code(fault.clone()), &fault.text);
+    let caller = session.caller();
+    let authorized = match (request.kind, request.key.parse::<TransactionalId>()) {
+        (GROUP, _) => caller.authorize("group.join", &Permission::AnyTopic(Right::Consume)),
+        (TRANSACTION, Ok(id)) => {
+            caller.authorize("transaction.register", &Permission::Transaction(&id))
+        }
+        (TRANSACTION, Err(invalid)) => return reject(INVALID_REQUEST, &invalid.to_string()),
+        (kind, _) => {
+            return reject(INVALID_REQUEST, &format!("unknown coordinator type {kind}"));
+        }
+    };
+    if let Err(fault) = authorized {
+        let text = fault.text.clone();
+        let error = if request.kind == GROUP {
+            error::group_code(fault)
+        } else {
+            error::transaction_code(fault, false)
+        };
+        return reject(error, &text);
     }
     let mut nodes = session.nodes().into_iter();
     let Some(session::Node { id, host, port, .. }) =
         nodes.find(|node| node.shards.contains(&ShardId::FIRST))
     else {
-        return reject(COORDINATOR_NOT_AVAILABLE, "no broker is currently the group coordinator");
+        return reject(COORDINATOR_NOT_AVAILABLE, "no broker is currently the coordinator");
     };
     let port = port.into();
     FindCoordinatorResponse { error: NONE, id, host, port, ..FindCoordinatorResponse::default() }
@@ -161,7 +235,7 @@ pub(crate) async fn find_coordinator(
 pub(crate) async fn describe_cluster(
     session: &mut Session,
     _: i16,
-    _: DescribeClusterRequest,
+    request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
     let nodes = session.nodes();
     let node = |node: session::Node| ClusterNode {
@@ -174,7 +248,7 @@ pub(crate) async fn describe_cluster(
         cluster: session.caller().cluster_id(),
         controller: owner(&nodes, ShardId::FIRST),
         brokers: nodes.into_iter().map(node).collect(),
-        operations: NO_OPERATIONS,
+        operations: cluster_operations(session, request.operations),
         ..DescribeClusterResponse::default()
     }
 }

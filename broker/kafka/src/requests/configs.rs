@@ -5,11 +5,11 @@
 //! | `cleanup.policy` | `compact` |
 //! | `retention.ms`, `retention.bytes`; −1 is unlimited | the same, if `cleanup.policy` includes `delete` |
 //!
-//! Kafka's other topic settings are the same for all topics: see [`fixed`].
+//! Kafka's other topic settings are stored under their names: see [`KafkaSettings`].
 
-mod fixed;
-
-use logmill_model::{KafkaCleanup, Right, TopicName, TopicPolicy};
+use logmill_model::{
+    KafkaChange, KafkaCleanup, KafkaSettings, PolicyChange, Right, TopicName, TopicPolicy,
+};
 use logmill_service::{Permission, ops};
 
 use super::topics::parse_topic;
@@ -23,8 +23,9 @@ use crate::session::Session;
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-/// Config sources: set on the topic, or the default.
+/// Config sources: set on the topic, set on the broker, or the default.
 const FROM_TOPIC: i8 = 1;
+const FROM_BROKER: i8 = 4;
 const FROM_DEFAULT: i8 = 5;
 /// Config types.
 const TEXT: i8 = 2;
@@ -81,7 +82,10 @@ impl Cleanup {
     }
 }
 
-fn to_configs(policy: &TopicPolicy) -> Vec<(&'static str, String, bool)> {
+/// The name, value and source of a config.
+type Config = (&'static str, String, i8);
+
+pub(super) fn to_configs(policy: &TopicPolicy, settings: &KafkaSettings) -> Vec<Config> {
     let unlimited =
         |limit: Option<u64>| limit.map_or_else(|| "-1".to_owned(), |value| value.to_string());
     let Cleanup { compacts, deletes, time_ms, bytes } = policy.into();
@@ -90,18 +94,35 @@ fn to_configs(policy: &TopicPolicy) -> Vec<(&'static str, String, bool)> {
         (true, false) => "compact",
         (false, _) => "delete",
     };
-    let mut configs = vec![
+    let of_policy = [
         ("cleanup.policy", cleanup.to_owned(), compacts),
         ("retention.ms", unlimited(time_ms), time_ms.is_some()),
         ("retention.bytes", unlimited(bytes), bytes.is_some()),
     ];
-    configs.extend(fixed::effective().map(|(name, value)| (name, value.to_owned(), false)));
+    let others = settings.effective().map(|(name, value, is_set)| (name, value.to_owned(), is_set));
+    let source = |is_set: bool| if is_set { FROM_TOPIC } else { FROM_DEFAULT };
+    let all = of_policy.into_iter().chain(others);
+    all.map(|(name, value, is_set)| (name, value, source(is_set))).collect()
+}
+
+/// The defaults of new topics.
+fn broker_configs(session: &Session) -> Vec<Config> {
+    let mut configs = to_configs(&TopicPolicy::default(), &KafkaSettings::default());
+    let partitions = session.caller().default_partitions();
+    let source = if partitions == 1 { FROM_DEFAULT } else { FROM_BROKER };
+    configs.push(("num.partitions", partitions.to_string(), source));
     configs
 }
 
+pub(super) fn invalid_config(error: logmill_model::Error) -> ApiError {
+    (INVALID_CONFIG, Some(error.to_string()))
+}
+
 /// Applies config changes, each a name, an operation and a value, to a policy. Setting `None` resets a value.
+/// Those that are not part of the policy are added to `others`, unchecked.
 pub(super) fn apply_configs<'a>(
     policy: TopicPolicy,
+    others: &mut KafkaChange,
     configs: impl IntoIterator<Item = (&'a str, i8, Option<&'a str>)>,
 ) -> Result<TopicPolicy, ApiError> {
     let mut cleanup = Cleanup::from(&policy);
@@ -148,10 +169,12 @@ pub(super) fn apply_configs<'a>(
             }
             "retention.ms" => cleanup.time_ms = limit()?,
             "retention.bytes" => cleanup.bytes = limit()?,
-            _ => fixed::check(name, value)?,
+            _ => {
+                others.insert(name.to_owned(), value.map(str::to_owned));
+            }
         }
     }
-    cleanup.apply(policy).check().map_err(|error| (INVALID_CONFIG, Some(error.to_string())))
+    cleanup.apply(policy).check().map_err(invalid_config)
 }
 
 pub(crate) async fn describe_configs(
@@ -164,30 +187,34 @@ pub(crate) async fn describe_configs(
     DescribeConfigsResponse { throttle_ms: 0, resources }
 }
 
-fn policy(session: &Session, topic: &TopicName) -> Result<TopicPolicy, ApiError> {
-    Ok(session.caller().topic(topic).map_err(reject(INVALID_REQUEST))?.policy)
+fn settings(
+    session: &Session,
+    topic: &TopicName,
+) -> Result<(TopicPolicy, KafkaSettings), ApiError> {
+    session.caller().topic_settings(topic).map_err(reject(INVALID_REQUEST))
 }
 
 fn describe(session: &Session, resource: ConfigResource) -> DescribedResource {
     let ConfigResource { kind, name, keys } = resource;
-    let policy = match kind {
-        TOPIC => parse_topic(&name).and_then(|topic| policy(session, &topic)),
-        // The defaults of new topics.
-        BROKER => Ok(TopicPolicy::default()),
+    let found = match kind {
+        TOPIC => parse_topic(&name)
+            .and_then(|topic| settings(session, &topic))
+            .map(|(policy, others)| to_configs(&policy, &others)),
+        BROKER => Ok(broker_configs(session)),
         _ => Err((INVALID_REQUEST, None)),
     };
-    let (error, text, policy) = match policy {
-        Ok(policy) => (NONE, None, Some(policy)),
-        Err((error, text)) => (error, text, None),
+    let (error, text, all) = match found {
+        Ok(all) => (NONE, None, all),
+        Err((error, text)) => (error, text, Vec::new()),
     };
-    let all = policy.iter().flat_map(to_configs);
     let wanted = all
+        .into_iter()
         .filter(|(name, ..)| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| key == name)));
-    let configs = wanted.map(|(name, value, is_set)| DescribedConfig {
+    let configs = wanted.map(|(name, value, source)| DescribedConfig {
         name: name.to_owned(),
         value: Some(value),
-        is_default: !is_set,
-        source: if is_set { FROM_TOPIC } else { FROM_DEFAULT },
+        is_default: source == FROM_DEFAULT,
+        source,
         kind: TEXT,
         ..DescribedConfig::default()
     });
@@ -246,25 +273,74 @@ async fn alter(
     caller
         .authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))
         .map_err(reject(INVALID_CONFIG))?;
-    let before = policy(session, &topic)?;
-    let base = match resets {
-        true => Cleanup::from(&TopicPolicy::default()).apply(before),
-        false => before,
+    let (before, others) = settings(session, &topic)?;
+    let (base, mut kafka_settings) = match resets {
+        true => (Cleanup::from(&TopicPolicy::default()).apply(before), KafkaSettings::reset()),
+        false => (before, KafkaChange::new()),
     };
+    let is_named = |wanted: &str| resets || configs.iter().any(|(name, ..)| name == wanted);
     let configs =
         configs.iter().map(|(name, operation, value)| (&name[..], *operation, value.as_deref()));
-    let policy = apply_configs(base, configs)?;
+    let policy = apply_configs(base, &mut kafka_settings, configs)?;
+    let change = policy_change(before, policy, is_named);
+    others.changed(&kafka_settings).map_err(invalid_config)?;
     if is_dry_run {
         return Ok(());
     }
     // The protocol has no way to confirm.
     let alter = ops::TopicAlter {
         topic,
-        change: policy.as_change(),
+        change,
+        kafka_settings,
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
         owner: None,
     };
     caller.call(alter).await.map(drop).map_err(reject(INVALID_CONFIG))
+}
+
+/// Returns only what a request names or affects, because `before` may be outdated.
+fn policy_change(
+    before: TopicPolicy,
+    after: TopicPolicy,
+    is_named: impl Fn(&str) -> bool,
+) -> PolicyChange {
+    let all = after.as_change();
+    let sets_cleanup = is_named("cleanup.policy");
+    // This activates or deactivates both limits.
+    let sets_limits = Cleanup::from(&before).deletes != Cleanup::from(&after).deletes;
+    let sets_time = sets_limits || is_named("retention.ms");
+    let sets_bytes = sets_limits || is_named("retention.bytes");
+    PolicyChange {
+        retention_time_ms: all.retention_time_ms.filter(|_| sets_time),
+        retention_bytes: all.retention_bytes.filter(|_| sets_bytes),
+        compact: all.compact.filter(|_| sets_cleanup),
+        kafka_cleanup: all.kafka_cleanup.filter(|_| sets_time || sets_bytes || sets_cleanup),
+        ..PolicyChange::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_from_an_outdated_policy_keeps_concurrent_changes() {
+        let outdated = TopicPolicy { retention_time_ms: Some(5), ..TopicPolicy::default() };
+        let current = TopicPolicy {
+            retention_time_ms: Some(6),
+            retention_bytes: Some(7),
+            ttl_ms: Some(8),
+            ..outdated
+        };
+        let set = |name: &str, value: &str| {
+            let configs = [(name, SET, Some(value))];
+            let after = apply_configs(outdated, &mut KafkaChange::new(), configs).unwrap();
+            current.changed(&policy_change(outdated, after, |wanted| wanted == name)).unwrap()
+        };
+        assert_eq!(set("flush.ms", "1"), current);
+        assert_eq!(set("retention.ms", "5"), TopicPolicy { retention_time_ms: Some(5), ..current });
+        assert_eq!(set("cleanup.policy", "compact").retention_time_ms, None);
+    }
 }

@@ -7,23 +7,38 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Offset, StartPosition, Timestamp};
-use logmill_service::{Caller, PartitionChunk, TopicReader};
-use tokio::sync::watch;
+use logmill_model::{KafkaCodec, Offset, RecordBatch, StartPosition, Timestamp};
+use logmill_service::{
+    Caller, Fault, Isolation, PartitionChunk, TimeLookup, TimeTarget, TopicReader,
+};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{NO_EPOCH, index, signed};
+use crate::backlog::Key;
 use crate::error::{self, NONE, OFFSET_OUT_OF_RANGE, UNSUPPORTED_FOR_MESSAGE_FORMAT};
 use crate::messages::{
-    FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchedPartition, FetchedTopic,
+    FetchPartition, FetchRequest, FetchResponse, FetchedPartition, FetchedTopic,
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
     ListedPartition, ListedTopic,
 };
-use crate::records;
+use crate::records::{self, Encoding};
 use crate::session::Session;
 
 /// The maximum size of a response, unless a single batch is larger.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The maximum size of a response's records before compression, which bounds the work for it.
+const TRANSLATED_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Uncompressed records of up to this size are translated on the connection's task, since that takes
+/// microseconds.
+const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// Limits concurrent translation of other records.
+static TRANSLATIONS: Semaphore = Semaphore::const_new(4);
+/// The first version of Fetch whose clients can read Zstandard.
+const ZSTD_VERSION: i16 = 10;
+/// The maximum time that a request scans for timestamps. The client's retry continues the scan.
+const LOOKUP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The maximum time to wait for new records.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -32,94 +47,196 @@ const GATHER_WAIT: Duration = Duration::from_millis(20);
 
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-/// The record with the highest timestamp, which is the last because append times are monotonic.
-const NEWEST: i64 = -3;
+/// The record with the highest timestamp.
+const MAX_TIMESTAMP: i64 = -3;
 
-pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) -> FetchResponse {
-    let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
-    let until = Instant::now() + wait.min(WAIT_MAX);
-    let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
-    let bytes_min = usize::try_from(request.min_bytes).unwrap_or(0).min(bytes_max);
-    let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
-    let bytes_wanted: usize =
-        partitions.map(|partition| usize::try_from(partition.max_bytes).unwrap_or(0)).sum();
+/// How the batches of a topic are written for a client.
+#[derive(Clone, Copy)]
+struct Format {
+    /// None: the codec of each batch's producer.
+    codec: Option<KafkaCodec>,
+    uses_append_time: bool,
+    version: i16,
+    isolation: Isolation,
+}
+
+impl Format {
+    fn encoding(self, batch: &RecordBatch) -> Encoding {
+        let codec = match self.codec.unwrap_or_else(|| batch.codec()) {
+            KafkaCodec::Zstd if self.version < ZSTD_VERSION => KafkaCodec::Gzip,
+            codec => codec,
+        };
+        Encoding { codec, uses_append_time: self.uses_append_time }
+    }
+
+    /// The work of translating a batch, in bytes of an uncompressed one.
+    fn cost(self, batch: &RecordBatch) -> usize {
+        let bytes = batch.records_bytes();
+        match (batch.codec(), self.encoding(batch).codec) {
+            (KafkaCodec::Uncompressed, KafkaCodec::Uncompressed) => bytes + 64,
+            (_, KafkaCodec::Gzip) => bytes + INLINE_BYTES_MAX,
+            _ => 8 * (bytes + 1024),
+        }
+    }
+}
+
+/// A topic that is open for a fetch, or its error code.
+type Source = Result<(TopicReader, Format), i16>;
+
+/// A partition of a request.
+struct Wanted<'a> {
+    /// Its position in the request.
+    position: usize,
+    key: Key,
+    source: &'a Source,
+    partition: &'a FetchPartition,
+}
+
+impl Wanted<'_> {
+    fn has_records(&self) -> bool {
+        let Ok((reader, format)) = self.source else { return false };
+        let end = reader.end(index(self.partition.partition), format.isolation);
+        end.is_ok_and(|end| signed(end.0) > self.partition.offset)
+    }
+}
+
+/// What a response holds, and what it has room for.
+#[derive(Clone, Copy, Default)]
+struct Tally {
+    /// Whether the token's quota allows reading.
+    is_ready: bool,
+    /// The remaining bytes, as sent.
+    left: usize,
+    /// The bytes of batches, as sent.
+    sent: usize,
+    /// The bytes of records, uncompressed.
+    translated: usize,
+    /// The bytes that count toward `min_bytes`. As in Kafka, a partition with more records than fit
+    /// counts with its limit.
+    available: usize,
+    records: usize,
+}
+
+/// The response for a partition, and whether records remain after those in it.
+type Served = (FetchedPartition, bool);
+
+pub(crate) async fn fetch(
+    session: &mut Session,
+    version: i16,
+    request: FetchRequest,
+) -> FetchResponse {
+    let bytes_max = size(request.max_bytes).min(RESPONSE_BYTES_MAX);
+    let bytes_min = size(request.min_bytes).min(bytes_max);
     let caller = session.caller();
-    let readers: Vec<_> = request.topics.iter().map(|topic| reader(&caller, &topic.name)).collect();
+    let sources: Vec<Source> = request
+        .topics
+        .iter()
+        .map(|topic| source(&caller, &topic.name, version, isolation(request.isolation)))
+        .collect();
+    let mut wanted = Vec::new();
+    for (topic, source) in request.topics.iter().zip(&sources) {
+        for partition in &topic.partitions {
+            let key = session.backlog.key(&topic.name, partition.partition);
+            wanted.push(Wanted { position: wanted.len(), key, source, partition });
+        }
+    }
+    wanted.sort_by_cached_key(|one| session.backlog.served_at(one.key));
+    let bytes_wanted: usize = wanted.iter().map(|one| size(one.partition.max_bytes)).sum();
+    let now = Instant::now();
+    let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX);
+    let shorter = session.backlog.wait_max(wanted.iter().map(|one| one.key), now);
+    let until = now + shorter.filter(|_| bytes_min <= 1).map_or(wait, |shorter| shorter.min(wait));
     // A throttled fetch returns no records, so that the client does not time out.
-    let is_ready =
-        timeout_at(until.max(Instant::now() + GATHER_WAIT), caller.ready_to_read()).await.is_ok();
+    let is_ready = timeout_at(now + wait.max(GATHER_WAIT), caller.ready_to_read()).await.is_ok();
     let bytes_max = if is_ready { bytes_max } else { 0 };
-    loop {
+    let (served, tally) = loop {
         // Subscribe before reading, so that no record is missed.
-        let mut ends = watch_ends(&readers, &request);
-        let mut topics = Vec::new();
-        let mut left = bytes_max;
-        let mut is_failed = false;
-        let mut has_records = false;
-        let mut records = 0;
-        let mut bytes_read = 0;
-        if ends.iter().any(|(from, end)| signed(end.borrow().0) > *from) {
+        let mut ends = watch_ends(&wanted);
+        if wanted.iter().any(Wanted::has_records) {
             session.reserve(bytes_max.min(bytes_wanted)).await;
         }
-        for (FetchTopic { name, partitions }, found) in request.topics.iter().zip(&readers) {
-            let mut fetched = Vec::new();
-            for partition in partitions {
-                let response = match &found {
-                    Ok(reader) => {
-                        read(reader, partition, left, is_ready && !has_records, &mut records).await
-                    }
-                    Err(error) => partition_error(partition, *error),
-                };
-                let bytes = response.records.as_ref().map_or(0, Bytes::len);
-                (left, has_records) = (left.saturating_sub(bytes), has_records || bytes > 0);
-                bytes_read += bytes;
-                is_failed |= response.error != NONE;
-                fetched.push(response);
-            }
-            topics.push(FetchedTopic { name: name.clone(), partitions: fetched });
+        let mut tally = Tally { is_ready, left: bytes_max, ..Tally::default() };
+        let mut served = Vec::new();
+        for one in &wanted {
+            let result = read(one.source, one.partition, &mut tally).await;
+            served
+                .push(result.unwrap_or_else(|code| (partition_error(one.partition, code), false)));
         }
-        match has_records {
-            true => session.reserve(bytes_max - left).await,
-            false => session.release_response().await,
+        match tally.sent {
+            0 => session.release_response().await,
+            sent => session.reserve(sent).await,
         }
-        let has_enough = bytes_max - left >= bytes_min || is_failed || !is_ready;
-        if has_enough || ends.is_empty() || timeout_at(until, any_changed(&mut ends)).await.is_err()
+        let is_failed = served.iter().any(|(response, _)| response.error != NONE);
+        let is_done = tally.available >= bytes_min || is_failed || !is_ready || ends.is_empty();
+        if is_done
+            || Instant::now() >= until
+            || timeout_at(until, any_changed(&mut ends)).await.is_err()
         {
-            caller.record_sent(records, bytes_read);
-            return FetchResponse { topics, ..FetchResponse::default() };
+            break (served, tally);
         }
         if bytes_min > 1 {
             // More records may follow, and reading them one at a time is slow.
             sleep_until(until.min(Instant::now() + GATHER_WAIT)).await;
         }
+    };
+    caller.record_sent(tally.records, tally.sent);
+    let mut responses = Vec::new();
+    let now = Instant::now();
+    for (one, (response, has_more)) in wanted.iter().zip(served) {
+        if response.records.as_ref().is_some_and(|records| !records.is_empty()) {
+            session.backlog.record(one.key, has_more, now);
+        }
+        responses.push((one.position, response));
     }
+    responses.sort_unstable_by_key(|(position, _)| *position);
+    let mut responses = responses.into_iter().map(|(_, response)| response);
+    let topics = request.topics.iter().map(|topic| FetchedTopic {
+        name: topic.name.clone(),
+        partitions: responses.by_ref().take(topic.partitions.len()).collect(),
+    });
+    FetchResponse { topics: topics.collect(), ..FetchResponse::default() }
+}
+
+/// Converts a byte limit. A negative one allows nothing.
+fn size(bytes: i32) -> usize {
+    usize::try_from(bytes).unwrap_or(0)
+}
+
+fn isolation(level: i8) -> Isolation {
+    if level == 0 { Isolation::Uncommitted } else { Isolation::Committed }
+}
+
+fn source(caller: &Caller, name: &str, version: i16, isolation: Isolation) -> Source {
+    let reader = reader(caller, name)?;
+    let topic = reader.fetch_format().map_err(error::read_code)?;
+    let format = Format {
+        codec: topic.compression,
+        uses_append_time: topic.uses_append_time,
+        version,
+        isolation,
+    };
+    Ok((reader, format))
 }
 
 fn reader(caller: &Caller, name: &str) -> Result<TopicReader, i16> {
     caller.reader(&name.parse().map_err(|_| error::INVALID_TOPIC)?).map_err(error::read_code)
 }
 
-/// The requested offset and the end of each partition.
-fn watch_ends(
-    readers: &[Result<TopicReader, i16>],
-    request: &FetchRequest,
-) -> Vec<(i64, watch::Receiver<Offset>)> {
-    let mut ends = Vec::new();
-    for (topic, reader) in request.topics.iter().zip(readers) {
-        let Ok(reader) = reader else { continue };
-        for FetchPartition { partition, offset, .. } in &topic.partitions {
-            ends.extend(reader.watch_end(index(*partition)).map(|end| (*offset, end)));
-        }
-    }
-    ends
+/// Watches each partition for appends.
+fn watch_ends(wanted: &[Wanted<'_>]) -> Vec<watch::Receiver<Offset>> {
+    let ends = wanted.iter().filter_map(|Wanted { source, partition, .. }| {
+        let (reader, _) = source.as_ref().ok()?;
+        reader.watch_end(index(partition.partition)).ok()
+    });
+    ends.collect()
 }
 
 /// Waits until a partition has new records, or was deleted.
-async fn any_changed(ends: &mut [(i64, watch::Receiver<Offset>)]) {
+async fn any_changed(ends: &mut [watch::Receiver<Offset>]) {
     type Change<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
     let changed =
         |end| -> Change<'_> { Box::pin(async move { drop(watch::Receiver::changed(end).await) }) };
-    let mut changes: Vec<Change<'_>> = ends.iter_mut().map(|(_, end)| changed(end)).collect();
+    let mut changes: Vec<Change<'_>> = ends.iter_mut().map(changed).collect();
     poll_fn(|context| {
         let mut polled = changes.iter_mut().map(|change| change.as_mut().poll(context));
         if polled.any(|poll| poll.is_ready()) { Poll::Ready(()) } else { Poll::Pending }
@@ -127,50 +244,94 @@ async fn any_changed(ends: &mut [(i64, watch::Receiver<Offset>)]) {
     .await;
 }
 
+/// Reads as much of a partition as the response has room for.
 async fn read(
-    reader: &TopicReader,
+    source: &Source,
     partition: &FetchPartition,
-    left: usize,
-    is_first: bool,
-    count: &mut usize,
-) -> FetchedPartition {
-    let Ok(offset) = u64::try_from(partition.offset) else {
-        return partition_error(partition, OFFSET_OUT_OF_RANGE);
-    };
-    let wanted = usize::try_from(partition.max_bytes).unwrap_or(0);
+    tally: &mut Tally,
+) -> Result<Served, i16> {
+    let (reader, format) = source.as_ref().map_err(|code| *code)?;
+    let (format, before) = (*format, *tally);
+    let offset = Offset(u64::try_from(partition.offset).map_err(|_| OFFSET_OUT_OF_RANGE)?);
+    let limit = size(partition.max_bytes).min(before.left);
     // The first batch is sent regardless of size, so that consumers always make progress.
-    let bytes_max = if is_first { wanted.min(left).max(1) } else { wanted.min(left) };
-    let index = index(partition.partition);
-    let offset = Offset(offset);
-    match reader.read(index, offset, bytes_max).await {
-        Ok(PartitionChunk { batches, start, end }) => {
-            let mut bytes = BytesMut::new();
-            for stored in &batches {
-                let size = stored.batch.records_bytes();
-                if bytes.len() + size > bytes_max && !(is_first && bytes.is_empty()) {
-                    break;
-                }
-                match stored.batch.decompressed(BATCH_BYTES_MAX) {
-                    Ok(plain) => records::write_batch(&mut bytes, &stored.envelope, &plain),
-                    // Serve the batches before the corrupt one.
-                    Err(_) if !bytes.is_empty() => break,
-                    Err(_) => return partition_error(partition, error::CORRUPT_MESSAGE),
-                }
-                *count += stored.batch.record_count() as usize;
-            }
-            FetchedPartition {
-                partition: partition.partition,
-                error: NONE,
-                end: signed(end.0),
-                stable_end: signed(end.0),
-                start: signed(start.0),
-                aborted: None,
-                preferred_replica: -1,
-                records: Some(bytes.freeze()),
-            }
+    let bytes_max = if before.is_ready && before.sent == 0 { limit.max(1) } else { limit };
+    let chunk =
+        reader.read_isolated(index(partition.partition), offset, bytes_max, format.isolation).await;
+    let chunk = chunk.map_err(error::read_code)?;
+    let PartitionChunk { start, end, stable_end, .. } = chunk;
+    let cost: usize = chunk.batches.iter().map(|stored| format.cost(&stored.batch)).sum();
+    let (bytes, has_more, after) = if cost <= INLINE_BYTES_MAX {
+        translate(&chunk, format, limit, before)?
+    } else {
+        let permit = TRANSLATIONS.acquire().await;
+        let translated = spawn_blocking(move || {
+            let _permit = permit;
+            translate(&chunk, format, limit, before)
+        });
+        translated.await.map_err(|_| error::read_code(Fault::shutting_down()))??
+    };
+    *tally = after;
+    let response = FetchedPartition {
+        partition: partition.partition,
+        error: NONE,
+        end: signed(end.0),
+        stable_end: signed(stable_end.0),
+        start: signed(start.0),
+        // The broker has already removed their records.
+        aborted: (format.isolation == Isolation::Committed).then(Vec::new),
+        preferred_replica: -1,
+        records: Some(bytes),
+    };
+    Ok((response, has_more))
+}
+
+/// Writes the batches that fit into `limit` bytes. Returns them, whether records remain after them, and
+/// the new tally.
+fn translate(
+    chunk: &PartitionChunk,
+    format: Format,
+    limit: usize,
+    mut tally: Tally,
+) -> Result<(Bytes, bool, Tally), i16> {
+    let mut bytes = BytesMut::new();
+    let mut has_more = false;
+    let mut is_full = false;
+    let end = if format.isolation == Isolation::Committed { chunk.stable_end } else { chunk.end };
+    for stored in &chunk.batches {
+        let plain = match stored.batch.decompressed(BATCH_BYTES_MAX) {
+            Ok(plain) => plain,
+            // Serve the batches before the corrupt one.
+            Err(_) if !bytes.is_empty() => break,
+            Err(_) => return Err(error::CORRUPT_MESSAGE),
+        };
+        let length = bytes.len();
+        records::write_batch(&mut bytes, &stored.envelope, &plain, format.encoding(&stored.batch));
+        tally.translated += plain.bytes().len();
+        is_full = bytes.len() >= tally.left || tally.translated >= TRANSLATED_BYTES_MAX;
+        if bytes.len() > limit && tally.sent + length > 0 {
+            bytes.truncate(length);
+            has_more = true;
+            break;
         }
-        Err(error) => partition_error(partition, error::read_code(error)),
+        tally.records += plain.record_count() as usize;
+        has_more = stored.envelope.end_offset() < end;
+        if is_full {
+            break;
+        }
     }
+    tally.sent += bytes.len();
+    tally.available += match (is_full, has_more) {
+        (true, _) => RESPONSE_BYTES_MAX,
+        (false, true) => limit.max(bytes.len()),
+        (false, false) => bytes.len(),
+    };
+    // The remaining partitions of a full response are not read.
+    tally.left = if is_full { 0 } else { tally.left - bytes.len() };
+    // The buffer has also held uncompressed records, but only its length is charged as memory.
+    let is_sparse = bytes.capacity() > 2 * bytes.len();
+    let bytes = if is_sparse { Bytes::copy_from_slice(&bytes) } else { bytes.freeze() };
+    Ok((bytes, has_more, tally))
 }
 
 fn partition_error(partition: &FetchPartition, error: i16) -> FetchedPartition {
@@ -191,18 +352,20 @@ pub(crate) async fn list_offsets(
     _: i16,
     request: ListOffsetsRequest,
 ) -> ListOffsetsResponse {
+    let until = Instant::now() + LOOKUP_TIME_MAX;
     let mut topics = Vec::new();
     for ListOffsetsTopic { name, partitions } in request.topics {
         let found = reader(&session.caller(), &name);
         let mut listed = Vec::new();
         for ListOffsetsPartition { partition, time, .. } in partitions {
             let offset = match &found {
-                Ok(reader) => find_offset(reader, partition, time).await,
+                Ok(reader) => {
+                    find_offset(reader, partition, time, isolation(request.isolation), until).await
+                }
                 Err(error) => Err(*error),
             };
-            let (error, offset) = offset.map_or_else(|error| (error, -1), |offset| (NONE, offset));
-            // Echo the requested time, because the record itself is not read.
-            let time = if offset < 0 || time < 0 { -1 } else { time };
+            let (error, (offset, time)) =
+                offset.map_or_else(|error| (error, (-1, -1)), |found| (NONE, found));
             listed.push(ListedPartition { partition, error, time, offset, leader_epoch: NO_EPOCH });
         }
         topics.push(ListedTopic { name, partitions: listed });
@@ -210,26 +373,31 @@ pub(crate) async fn list_offsets(
     ListOffsetsResponse { throttle_ms: 0, topics }
 }
 
-/// The offset of the first record appended at this time or later; −1 if there is none yet.
-async fn find_offset(reader: &TopicReader, partition: i32, time: i64) -> Result<i64, i16> {
-    let position = match time {
-        LATEST | NEWEST => StartPosition::Latest,
-        EARLIEST => StartPosition::Earliest,
-        time => match u64::try_from(time) {
-            Ok(time) => StartPosition::Time(Timestamp(time)),
-            Err(_) => return Err(UNSUPPORTED_FOR_MESSAGE_FORMAT),
-        },
-    };
-    let offset = reader.offset(index(partition), position).await;
-    let offset = offset.map_err(error::read_code)?;
-    if time == NEWEST {
-        return Ok(signed(offset.0) - 1);
-    }
-    if time >= 0 {
-        let end = reader.offset(index(partition), StartPosition::Latest).await;
-        if offset == end.map_err(error::read_code)? {
-            return Ok(-1);
+/// The offset for a time, and the timestamp of its record; −1 for each that does not exist.
+async fn find_offset(
+    reader: &TopicReader,
+    partition: i32,
+    time: i64,
+    isolation: Isolation,
+    until: Instant,
+) -> Result<(i64, i64), i16> {
+    let partition = index(partition);
+    let target = match time {
+        LATEST | EARLIEST => {
+            let offset = match time {
+                LATEST => reader.confirmed_end(partition, isolation).await,
+                _ => reader.offset(partition, StartPosition::Earliest).await,
+            };
+            let offset = offset.map_err(error::read_code)?;
+            return Ok((signed(offset.0), -1));
         }
-    }
-    Ok(signed(offset.0))
+        MAX_TIMESTAMP => TimeTarget::Highest,
+        time => TimeTarget::AtLeast(Timestamp(
+            u64::try_from(time).map_err(|_| UNSUPPORTED_FOR_MESSAGE_FORMAT)?,
+        )),
+    };
+    let uses_append_time = reader.fetch_format().map_err(error::read_code)?.uses_append_time;
+    let lookup = TimeLookup { partition, target, uses_append_time, until };
+    let found = reader.find_time(lookup).await.map_err(error::read_code)?;
+    Ok(found.map_or((-1, -1), |(offset, time)| (signed(offset.0), signed(time.0))))
 }

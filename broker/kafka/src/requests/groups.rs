@@ -9,6 +9,7 @@ use logmill_wire::GroupState;
 use tokio::task::yield_now;
 
 use super::NO_OPERATIONS;
+use super::acls::GROUP_OPERATIONS;
 use crate::error::{self, INVALID_GROUP_ID, NONE};
 use crate::messages::{
     Assignment, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
@@ -60,6 +61,7 @@ pub(crate) async fn join_group(
         member: request.member.clone(),
         instance: request.instance,
         client: session.client.clone(),
+        host: session.peer.address.ip().to_canonical(),
         protocol_type: request.protocol_type,
         protocols: request
             .protocols
@@ -180,6 +182,7 @@ pub(crate) async fn list_groups(
             group: name.to_string(),
             protocol_type: group.protocol_type,
             state: state(group.state),
+            kind: "classic".to_owned(),
         }),
         Err(fault) => {
             return ListGroupsResponse {
@@ -188,8 +191,13 @@ pub(crate) async fn list_groups(
             };
         }
     };
+    let passes = |filter: &[String], value: &str| {
+        filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
+    };
     let groups = groups
-        .filter(|group| request.states.is_empty() || request.states.contains(&group.state))
+        .filter(|group| {
+            passes(&request.states, &group.state) && passes(&request.kinds, &group.kind)
+        })
         .collect();
     ListGroupsResponse { throttle_ms: 0, error: NONE, groups }
 }
@@ -205,13 +213,15 @@ pub(crate) async fn describe_groups(
     let mut seen = HashSet::new();
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
         let found =
-            async { caller.describe_group(&parse_group(name)?).await.map_err(error::group_code) };
+            async { caller.describe_group(&parse_group(name)?).await.map_err(error::group_code) }
+                .await;
+        let is_reported = request.operations && found.is_ok();
         let base = DescribedGroup {
             group: name.clone(),
-            operations: NO_OPERATIONS,
+            operations: if is_reported { GROUP_OPERATIONS } else { NO_OPERATIONS },
             ..DescribedGroup::default()
         };
-        groups.push(match found.await {
+        groups.push(match found {
             Ok(Some(group)) => describe(base, group),
             Ok(None) => DescribedGroup { state: "Dead".to_owned(), ..base },
             Err(error) => DescribedGroup { error, ..base },
@@ -226,7 +236,7 @@ fn describe(base: DescribedGroup, group: ClassicGroup) -> DescribedGroup {
         id: member.id,
         instance: member.instance,
         client: member.client,
-        host: String::new(),
+        host: format!("/{}", member.host),
         metadata: member.metadata,
         assignment: member.assignment,
     });

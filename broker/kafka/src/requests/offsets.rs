@@ -3,16 +3,19 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{Offset, TopicName};
-use logmill_service::{CommittedOffset, ops};
+use logmill_service::{CommittedOffset, Group, ops};
 use logmill_wire::TopicPartition;
 
 use super::groups::{member_error, open_group, parse_group};
-use super::{NO_EPOCH, index, signed};
+use super::transactions::open_as;
+use super::{NO_EPOCH, complete, index, signed};
 use crate::error::{self, NONE, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION};
 use crate::messages::{
-    OffsetCommitPartition, OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest,
-    OffsetDeleteResponse, OffsetDeleteTopic, OffsetFetchRequest, OffsetFetchResponse,
-    OffsetFetchedPartition, OffsetFetchedTopic, PartitionResult, TopicPartitions, TopicResult,
+    OffsetCommitPartition, OffsetCommitRequest, OffsetCommitResponse, OffsetCommitTopic,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteTopic, OffsetFetchRequest,
+    OffsetFetchResponse, OffsetFetchedPartition, OffsetFetchedTopic, PartitionResult,
+    TopicPartitions, TopicResult, TxnOffsetCommitPartition, TxnOffsetCommitRequest,
+    TxnOffsetCommitResponse, TxnOffsetCommitTopic,
 };
 use crate::session::Session;
 
@@ -22,13 +25,70 @@ const METADATA_BYTES_MAX: usize = 4096;
 pub(crate) async fn offset_commit(
     session: &mut Session,
     version: i16,
-    request: OffsetCommitRequest,
+    mut request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
+    if version < 6 {
+        let partitions = request.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+        partitions.for_each(|partition| partition.leader_epoch = NO_EPOCH);
+    }
     let group = open_group(session, "group.commit", &request.group);
+    let (offsets, mut topics) =
+        check_offsets(group.as_ref().map_err(|error| *error), request.topics);
+    let committed = match group {
+        Ok(group) => {
+            // Version 0 has no membership.
+            let generation = if version == 0 { -1 } else { request.generation };
+            let committed = group.commit(&request.member, generation, offsets).await;
+            let instance = request.instance.as_deref();
+            committed.map_err(|error| member_error(&group, instance, error))
+        }
+        Err(error) => Err(error),
+    };
+    complete(&mut topics, committed);
+    OffsetCommitResponse { throttle_ms: 0, topics }
+}
+
+pub(crate) async fn txn_offset_commit(
+    session: &mut Session,
+    version: i16,
+    request: TxnOffsetCommitRequest,
+) -> TxnOffsetCommitResponse {
+    let opened = open_as(
+        session,
+        "transaction.add",
+        &request.transaction,
+        (request.producer, request.epoch),
+    )
+    .and_then(|opened| Ok((opened, open_group(session, "group.commit", &request.group)?)));
+    let convert = |TxnOffsetCommitPartition { partition, offset, leader_epoch, metadata }| {
+        let leader_epoch = if version < 2 { NO_EPOCH } else { leader_epoch };
+        OffsetCommitPartition { partition, offset, leader_epoch, commit_ts: -1, metadata }
+    };
+    let requested = request.topics.into_iter().map(|TxnOffsetCommitTopic { name, partitions }| {
+        OffsetCommitTopic { name, partitions: partitions.into_iter().map(convert).collect() }
+    });
+    let group = opened.as_ref().map(|(_, group)| group).map_err(|error| *error);
+    let (offsets, mut topics) = check_offsets(group, requested.collect());
+    if let Ok(((transaction, producer), group)) = opened {
+        // Earlier versions have no membership.
+        let generation = if version < 3 { -1 } else { request.generation };
+        let committed =
+            group.commit_in(&transaction, producer, (&request.member, generation), offsets).await;
+        let instance = request.instance.as_deref();
+        complete(&mut topics, committed.map_err(|error| member_error(&group, instance, error)));
+    }
+    TxnOffsetCommitResponse { throttle_ms: 0, topics }
+}
+
+/// Returns the valid offsets of a request, and the result of each so far.
+fn check_offsets(
+    group: Result<&Group, i16>,
+    requested: Vec<OffsetCommitTopic>,
+) -> (Vec<CommittedOffset>, Vec<TopicResult>) {
     let mut offsets = Vec::new();
     let mut topics = Vec::new();
-    for requested in request.topics {
-        let found = group.as_ref().map_err(|error| *error).and_then(|group| {
+    for requested in requested {
+        let found = group.and_then(|group| {
             let topic = requested.name.parse().map_err(|_| error::INVALID_TOPIC)?;
             Ok((group.partitions(&topic).map_err(error::code)?, topic))
         });
@@ -43,21 +103,7 @@ pub(crate) async fn offset_commit(
         let partitions = requested.partitions.into_iter().map(check).collect();
         topics.push(TopicResult { name: requested.name, partitions });
     }
-    let committed = match group {
-        Ok(group) => {
-            // Version 0 has no membership.
-            let generation = if version == 0 { -1 } else { request.generation };
-            let committed = group.commit(&request.member, generation, offsets).await;
-            let instance = request.instance.as_deref();
-            committed.map_err(|error| member_error(&group, instance, error))
-        }
-        Err(error) => Err(error),
-    };
-    if let Err(error) = committed {
-        let all = topics.iter_mut().flat_map(|topic: &mut TopicResult| &mut topic.partitions);
-        all.filter(|result| result.error == NONE).for_each(|result| result.error = error);
-    }
-    OffsetCommitResponse { throttle_ms: 0, topics }
+    (offsets, topics)
 }
 
 fn validate(
@@ -75,7 +121,13 @@ fn validate(
     }
     // Clients reset an offset with a negative one.
     let offset = u64::try_from(committed.offset).ok().map(Offset);
-    Ok(CommittedOffset { partition: TopicPartition { topic, partition }, offset, metadata })
+    let leader_epoch = u32::try_from(committed.leader_epoch).ok();
+    Ok(CommittedOffset {
+        partition: TopicPartition { topic, partition },
+        offset,
+        metadata,
+        leader_epoch,
+    })
 }
 
 pub(crate) async fn offset_fetch(
@@ -83,10 +135,11 @@ pub(crate) async fn offset_fetch(
     _: i16,
     request: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
-    let (error, mut committed) = match committed(session, &request.group).await {
-        Ok(committed) => (NONE, committed),
-        Err(error) => (error, BTreeMap::new()),
-    };
+    let (error, mut committed) =
+        match committed(session, &request.group, request.requires_stable).await {
+            Ok(committed) => (NONE, committed),
+            Err(error) => (error, BTreeMap::new()),
+        };
     let wanted = request.topics.unwrap_or_else(|| {
         let mut topics = BTreeMap::<String, Vec<i32>>::new();
         for (topic, partition) in committed.keys() {
@@ -99,13 +152,19 @@ pub(crate) async fn offset_fetch(
         let fetched = |partition| {
             let found =
                 topic.as_ref().and_then(|topic| committed.get_mut(&(topic.clone(), partition)));
+            let error =
+                if matches!(found, Some(None)) { error::UNSTABLE_OFFSET_COMMIT } else { error };
+            let found = found.and_then(Option::as_mut);
             OffsetFetchedPartition {
                 partition,
                 offset: found
                     .as_ref()
                     .and_then(|entry| entry.offset)
                     .map_or(-1, |offset| signed(offset.0)),
-                leader_epoch: NO_EPOCH,
+                leader_epoch: found
+                    .as_ref()
+                    .and_then(|entry| entry.leader_epoch)
+                    .map_or(NO_EPOCH, u32::cast_signed),
                 // Moved, so that repeating a partition does not multiply it.
                 metadata: Some(
                     found.map(|offset| std::mem::take(&mut offset.metadata)).unwrap_or_default(),
@@ -119,16 +178,25 @@ pub(crate) async fn offset_fetch(
     OffsetFetchResponse { throttle_ms: 0, topics: topics.collect(), error }
 }
 
-/// Returns a group's committed offsets for the topics that the client may consume.
+/// Returns a group's committed offsets for the topics that the client may consume. If they must be stable,
+/// those that an open transaction may change are None.
 async fn committed(
     session: &Session,
     group: &str,
-) -> Result<BTreeMap<(TopicName, i32), CommittedOffset>, i16> {
-    let offsets = open_group(session, "group.offsets", group)?.offsets().await;
-    let visible = offsets.map_err(error::group_code)?.into_iter();
+    requires_stable: bool,
+) -> Result<BTreeMap<(TopicName, i32), Option<CommittedOffset>>, i16> {
+    let group = open_group(session, "group.offsets", group)?;
+    let pending = match requires_stable {
+        true => group.pending_offsets().await.map_err(error::group_code)?,
+        false => Vec::new(),
+    };
+    let offsets = group.offsets().await.map_err(error::group_code)?.into_iter();
     let key =
         |partition: &TopicPartition| (partition.topic.clone(), partition.partition.cast_signed());
-    Ok(visible.map(|offset| (key(&offset.partition), offset)).collect())
+    let mut all: BTreeMap<_, _> =
+        offsets.map(|offset| (key(&offset.partition), Some(offset))).collect();
+    all.extend(pending.iter().map(|partition| (key(partition), None)));
+    Ok(all)
 }
 
 pub(crate) async fn offset_delete(
@@ -136,24 +204,44 @@ pub(crate) async fn offset_delete(
     _: i16,
     request: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
-    let mut partitions = Vec::new();
-    let mut topics = Vec::new();
-    for OffsetDeleteTopic { name, partitions: wanted } in request.topics {
-        let found = name.parse::<TopicName>().map_err(|_| error::INVALID_TOPIC);
-        let results = wanted.into_iter().map(|partition| {
-            if let Ok(topic) = &found {
-                partitions
-                    .push(TopicPartition { topic: topic.clone(), partition: index(partition) });
-            }
-            PartitionResult { partition, error: found.as_ref().err().copied().unwrap_or(NONE) }
-        });
-        let results = results.collect();
-        topics.push(TopicResult { name, partitions: results });
-    }
-    let deleted = match parse_group(&request.group) {
-        Ok(group) => session.caller().call(ops::GroupDeleteOffsets { group, partitions }).await,
-        Err(error) => return OffsetDeleteResponse { error, throttle_ms: 0, topics },
+    let (error, topics) = match delete_offsets(session, request).await {
+        Ok(topics) => (NONE, topics),
+        Err(error) => (error, Vec::new()),
     };
-    let error = deleted.err().map_or(NONE, error::group_code);
     OffsetDeleteResponse { error, throttle_ms: 0, topics }
+}
+
+async fn delete_offsets(
+    session: &Session,
+    request: OffsetDeleteRequest,
+) -> Result<Vec<TopicResult>, i16> {
+    let mut partitions = Vec::new();
+    for requested in &request.topics {
+        if let Ok(topic) = requested.name.parse::<TopicName>() {
+            partitions.extend(requested.partitions.iter().map(|partition| TopicPartition {
+                topic: topic.clone(),
+                partition: index(*partition),
+            }));
+        }
+    }
+    let delete = ops::GroupDeleteOffsets { group: parse_group(&request.group)?, partitions };
+    let subscribed = session.caller().call(delete).await.map_err(error::group_code)?;
+    let group = open_group(session, "group.delete_offsets", &request.group)?;
+    let report = |OffsetDeleteTopic { name, partitions }| {
+        let topic = name.parse::<TopicName>().map_err(|_| error::INVALID_TOPIC);
+        let found = topic.and_then(|topic| {
+            Ok((group.partitions(&topic).map_err(error::code)?, subscribed.contains(&topic)))
+        });
+        let result = |partition: i32| {
+            let error = match found {
+                Ok((count, _)) if index(partition) >= count => UNKNOWN_TOPIC_OR_PARTITION,
+                Ok((_, true)) => error::GROUP_SUBSCRIBED_TO_TOPIC,
+                Ok((_, false)) => NONE,
+                Err(error) => error,
+            };
+            PartitionResult { partition, error }
+        };
+        TopicResult { name, partitions: partitions.into_iter().map(result).collect() }
+    };
+    Ok(request.topics.into_iter().map(report).collect())
 }

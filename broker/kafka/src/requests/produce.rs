@@ -1,17 +1,20 @@
 //! Produces batches. Each partition of a request is a separate commit.
 
+mod rules;
+
 use bytes::Bytes;
 use logmill_model::limits::KAFKA_EPOCHS;
-use logmill_model::{ProducerStamp, RecordBatch, Timestamp};
-use logmill_service::{Ack, ErrorCode, Fault, Produce, TopicWriter, ops};
+use logmill_model::{ProducerStamp, RecordBatch, Timestamp, TransactionalId};
+use logmill_service::{Ack, Fault, Permission, Produce, TopicWriter};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
+use self::rules::{RECORD_ERRORS_MAX, Rules, Violation};
 use super::{index, signed};
-use crate::error::{self, ApiError, NONE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED};
+use crate::error::{self, ApiError};
 use crate::messages::{
-    InitProducerIdRequest, InitProducerIdResponse, ProducePartition, ProduceRequest,
-    ProduceResponse, ProduceTopic, ProducedPartition, ProducedTopic,
+    ProducePartition, ProduceRequest, ProduceResponse, ProduceTopic, ProducedPartition,
+    ProducedTopic, RecordError,
 };
 use crate::records::{Produced, is_compressed, read_batch};
 use crate::session::Session;
@@ -30,35 +33,46 @@ pub(crate) async fn produce(
     session: &mut Session,
     request: ProduceRequest,
 ) -> impl Future<Output = Option<ProduceResponse>> + Send + use<> {
-    let has_transaction = request.transaction.is_some();
+    let transaction = request.transaction.map(|id| authorize(session, &id)).transpose();
     let mut pending = Vec::new();
+    let mut errors_left = RECORD_ERRORS_MAX;
     for ProduceTopic { name, partitions } in request.topics {
-        let topic = match name.parse() {
-            _ if has_transaction => Err(TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
+        let topic = transaction.as_ref().map_err(|error| *error).and_then(|_| match name.parse() {
             _ if !(-1..=1).contains(&request.acks) => Err(error::INVALID_REQUIRED_ACKS),
             Ok(topic) => session.caller().writer(&topic).map_err(error::code),
             Err(_) => Err(error::INVALID_TOPIC),
-        };
+        });
+        let transaction = transaction.as_ref().ok().and_then(Option::as_ref);
+        let record = topic.as_ref().ok().and_then(TopicWriter::record);
+        let rules = record.as_deref().map(Rules::of).unwrap_or_default();
         let mut appends = Vec::new();
         for ProducePartition { partition, records } in partitions {
+            let mut invalid = Vec::new();
+            let now = session.home.now();
             let appended = match &topic {
-                Ok(writer) => append(writer, session.home.now(), partition, records).await,
+                Ok(writer) => {
+                    append(writer, transaction, rules, now, partition, records, &mut invalid).await
+                }
                 Err(error) => Err((*error, None)),
             };
-            appends.push((partition, appended.map(Box::pin)));
+            invalid.truncate(errors_left);
+            invalid.shrink_to_fit();
+            errors_left -= invalid.len();
+            appends.push((partition, appended.map(Box::pin), invalid));
         }
-        pending.push((name, appends));
+        pending.push((name, rules, appends));
     }
     async move {
         let mut topics = Vec::new();
-        for (name, appends) in pending {
+        for (name, rules, appends) in pending {
             let mut partitions = Vec::new();
-            for (partition, appended) in appends {
+            for (partition, appended, record_errors) in appends {
                 let outcome = match appended {
                     Ok(durable) => durable.await,
                     Err(error) => Err(error),
                 };
-                partitions.push(partition_response(partition, outcome));
+                let response = partition_response(partition, rules, outcome);
+                partitions.push(ProducedPartition { record_errors, ..response });
             }
             topics.push(ProducedTopic { name, partitions });
         }
@@ -66,68 +80,81 @@ pub(crate) async fn produce(
     }
 }
 
-fn partition_response(partition: i32, outcome: Outcome) -> ProducedPartition {
+fn authorize(session: &Session, id: &str) -> Result<TransactionalId, i16> {
+    let id = id.parse().map_err(|_| error::INVALID_REQUEST)?;
+    let authorized = session.caller().authorize("produce", &Permission::Transaction(&id));
+    authorized.map_err(|fault| match error::code(fault) {
+        error::TOPIC_AUTHORIZATION_FAILED => error::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+        code => code,
+    })?;
+    Ok(id)
+}
+
+fn partition_response(partition: i32, rules: Rules, outcome: Outcome) -> ProducedPartition {
     let base = ProducedPartition { partition, append_ts: -1, ..ProducedPartition::default() };
     match outcome {
-        Ok(ack) => ProducedPartition { base_offset: signed(ack.base_offset.0), ..base },
+        Ok(ack) => ProducedPartition {
+            base_offset: signed(ack.base_offset.0),
+            append_ts: if rules.uses_append_time { signed(ack.append_ts.0) } else { -1 },
+            ..base
+        },
         Err((error, text)) => ProducedPartition { error, base_offset: -1, start: -1, text, ..base },
     }
 }
 
+fn translate(records: &Bytes, rules: Rules, now: Timestamp) -> Result<Produced, Violation> {
+    let produced = read_batch(records, now)
+        .map_err(|bad| ((error::batch_code(&bad), Some(bad.to_string())), Vec::new()))?;
+    rules.check(&produced.batches, now)?;
+    Ok(produced)
+}
+
+/// Sets `invalid` to the records that break the topic's rules.
 async fn append(
     writer: &TopicWriter,
+    transaction: Option<&TransactionalId>,
+    rules: Rules,
     now: Timestamp,
     partition: i32,
     records: Option<Bytes>,
+    invalid: &mut Vec<RecordError>,
 ) -> Result<impl Future<Output = Outcome> + Send + use<>, ApiError> {
     let records = records.unwrap_or_default();
+    rules.check_size(records.len())?;
     let failed = error::reject(error::INVALID_RECORD);
     let read = match records.len() <= INLINE_BYTES_MAX && !is_compressed(&records) {
-        true => read_batch(&records, now),
+        true => translate(&records, rules, now),
         false => {
             let _permit = TRANSLATIONS.acquire().await;
-            let read = spawn_blocking(move || read_batch(&records, now)).await;
+            let read = spawn_blocking(move || translate(&records, rules, now)).await;
             read.map_err(|_| failed(Fault::shutting_down()))?
         }
     };
-    let Produced { batches, producer } =
-        read.map_err(|bad| (error::batch_code(&bad), Some(bad.to_string())))?;
+    let Produced { batches, producer, is_transactional } = read.map_err(|(error, records)| {
+        *invalid = records;
+        error
+    })?;
     let producer =
         producer.map(|stamp| ProducerStamp { epoch: stamp.epoch + KAFKA_EPOCHS, ..stamp });
+    let transaction = match is_transactional {
+        true => Some(transaction.ok_or((error::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, None))?),
+        false => None,
+    };
     let mut next = producer;
     let part = |batch: RecordBatch| {
         let producer = next;
         if let Some(next) = &mut next {
             next.first_sequence += u64::from(batch.record_count());
         }
-        Produce { producer, ..Produce::new(index(partition), batch) }
+        Produce {
+            producer,
+            transaction: transaction.cloned(),
+            ..Produce::new(index(partition), batch)
+        }
     };
     let parts: Vec<Produce> = batches.into_iter().map(part).collect();
     let durable = writer.append(parts).await.map_err(&failed)?;
     Ok(
         async move { durable.await.map_err(failed)?.into_iter().next().ok_or((error::UNKNOWN, None)) },
     )
-}
-
-pub(crate) async fn init_producer_id(
-    session: &mut Session,
-    _: i16,
-    request: InitProducerIdRequest,
-) -> InitProducerIdResponse {
-    let reject = |error| InitProducerIdResponse { throttle_ms: 0, error, producer: -1, epoch: -1 };
-    if request.transaction.is_some() {
-        return reject(TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
-    }
-    match session.caller().call(ops::ProducerRegister { name: None }).await {
-        Ok(producer) => InitProducerIdResponse {
-            throttle_ms: 0,
-            error: NONE,
-            producer: signed(producer.id),
-            epoch: 0,
-        },
-        Err(fault) if fault.code == ErrorCode::Forbidden => {
-            reject(error::CLUSTER_AUTHORIZATION_FAILED)
-        }
-        Err(fault) => reject(error::code(fault)),
-    }
 }

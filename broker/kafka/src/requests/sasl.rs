@@ -1,6 +1,7 @@
-//! Authenticates clients with SASL PLAIN (RFC 4616), using a token's name and secret.
+//! Authenticates clients with SASL PLAIN (RFC 4616) or SCRAM, using a token's name and secret.
 
 use bytes::Bytes;
+use logmill_service::ScramHash;
 
 use crate::codec::Malformed;
 use crate::error::{NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM};
@@ -9,17 +10,23 @@ use crate::messages::{
 };
 use crate::session::Session;
 
-const MECHANISM: &str = "PLAIN";
+const MECHANISMS: [(&str, Option<ScramHash>); 3] = [
+    ("PLAIN", None),
+    ("SCRAM-SHA-256", Some(ScramHash::Sha256)),
+    ("SCRAM-SHA-512", Some(ScramHash::Sha512)),
+];
 
 pub(crate) async fn sasl_handshake(
     session: &mut Session,
     version: i16,
     request: SaslHandshakeRequest,
 ) -> SaslHandshakeResponse {
-    let is_known = request.mechanism == MECHANISM;
-    session.expects_raw_credentials = is_known && version == 0;
-    let error = if is_known { NONE } else { UNSUPPORTED_SASL_MECHANISM };
-    SaslHandshakeResponse { error, mechanisms: vec![MECHANISM.to_owned()] }
+    let found = MECHANISMS.into_iter().find(|(name, _)| *name == request.mechanism);
+    session.scram = found.and_then(|(_, hash)| hash);
+    session.scram_exchange = None;
+    session.expects_raw_credentials = found.is_some() && version == 0;
+    let error = if found.is_some() { NONE } else { UNSUPPORTED_SASL_MECHANISM };
+    SaslHandshakeResponse { error, mechanisms: MECHANISMS.map(|(name, _)| name.to_owned()).into() }
 }
 
 pub(crate) async fn sasl_authenticate(
@@ -27,30 +34,55 @@ pub(crate) async fn sasl_authenticate(
     _: i16,
     request: SaslAuthenticateRequest,
 ) -> SaslAuthenticateResponse {
-    if authenticate(session, &request.credentials).await {
-        return SaslAuthenticateResponse::default();
+    let base = SaslAuthenticateResponse::default();
+    match step(session, &request.credentials).await {
+        Ok(reply) => SaslAuthenticateResponse { auth_bytes: reply.into(), ..base },
+        Err(text) => {
+            SaslAuthenticateResponse { error: SASL_AUTHENTICATION_FAILED, text: Some(text), ..base }
+        }
     }
-    let text = "unknown token; use a token's name as the username and its secret as the password";
-    let error = SASL_AUTHENTICATION_FAILED;
-    let text = Some(text.to_owned());
-    SaslAuthenticateResponse { error, text, ..SaslAuthenticateResponse::default() }
 }
 
-/// Handles unframed credentials (SaslHandshake v0). The response is an empty frame.
+/// Handles a message without a request header (SaslHandshake v0). The response has only a length prefix.
 pub(crate) async fn raw_credentials(
     session: &mut Session,
     credentials: &[u8],
 ) -> Result<Bytes, Malformed> {
-    if !authenticate(session, credentials).await {
-        return Err(Malformed("unknown token"));
-    }
-    Ok(Bytes::from_static(&[0; 4]))
+    let reply = step(session, credentials).await.map_err(|_| Malformed("unknown token"))?;
+    session.expects_raw_credentials = session.scram_exchange.is_some();
+    let length = u32::try_from(reply.len()).unwrap_or(u32::MAX).to_be_bytes();
+    Ok([&length[..], reply.as_bytes()].concat().into())
+}
+
+/// Handles a message of the selected mechanism. Returns the reply, or the error message for the client.
+async fn step(session: &mut Session, message: &[u8]) -> Result<String, String> {
+    let message = std::str::from_utf8(message).unwrap_or_default();
+    let Some(hash) = session.scram else {
+        let text =
+            "unknown token; use a token's name as the username and its secret as the password";
+        return plain(session, message).await.then(String::new).ok_or_else(|| text.to_owned());
+    };
+    // A challenge allows one attempt.
+    let Some(exchange) = session.scram_exchange.take() else {
+        let exchange =
+            session.peer.begin_scram(&session.home, hash, message).map_err(|fault| fault.text)?;
+        let challenge = exchange.challenge().to_owned();
+        session.scram_exchange = Some(Box::new(exchange));
+        return Ok(challenge);
+    };
+    let finished = session.peer.finish_scram(&session.home, &exchange, message).await;
+    let (caller, reply) = finished.map_err(|fault| {
+        let name = exchange.name();
+        tracing::info!(name, "a Kafka client has an unknown, revoked or PLAIN-only token");
+        fault.text
+    })?;
+    session.caller.send_replace(Some(caller));
+    Ok(reply)
 }
 
 /// Verifies an optional authorization identity, a name and a secret, separated by NUL bytes.
-async fn authenticate(session: &mut Session, credentials: &[u8]) -> bool {
-    let text = std::str::from_utf8(credentials).unwrap_or_default();
-    let mut parts = text.split('\0').skip(1);
+async fn plain(session: &mut Session, message: &str) -> bool {
+    let mut parts = message.split('\0').skip(1);
     let (Some(name), Some(token)) = (parts.next(), parts.next()) else {
         session.peer.authentication_failed(&session.home);
         return false;

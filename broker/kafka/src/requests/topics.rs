@@ -1,21 +1,31 @@
 //! Creates, extends, trims and deletes topics.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr as _;
+use std::time::Duration;
 
-use logmill_model::{Offset, PolicyChange, Right, ShardId, TopicName, TopicPolicy};
+use logmill_model::limits::PARTITIONS_MAX;
+use logmill_model::{
+    KafkaChange, KafkaSettings, Offset, PolicyChange, Right, ShardId, TopicName, TopicPolicy,
+};
 use logmill_service::{ErrorCode, Permission, ops};
+use tokio::time::Instant;
 
-use super::configs::{SET, apply_configs};
+use super::cluster::{topic_id, topics_by_id};
+use super::configs::{SET, apply_configs, invalid_config, to_configs};
 use super::{index, signed};
 use crate::error::{self, ApiError, INVALID_PARTITIONS, INVALID_REQUEST, NONE, reject};
+use crate::limits::KAFKA_CONFIGS_BYTES;
 use crate::messages::{
-    CreatePartitionsRequest, CreatePartitionsResponse, CreateTopic, CreateTopicsRequest,
-    CreateTopicsResponse, DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest,
-    DeleteTopicsResponse, DeletedTopic, NamedResult, PartitionsResult, TrimmedPartition,
-    TrimmedTopic,
+    CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic, CreateTopic,
+    CreateTopicsRequest, CreateTopicsResponse, CreatedConfig, CreatedTopic, DeleteRecordsRequest,
+    DeleteRecordsResponse, DeleteTopic, DeleteTopicsRequest, DeleteTopicsResponse, DeletedTopic,
+    PartitionsResult, TrimmedPartition, TrimmedTopic,
 };
 use crate::session::Session;
 
+/// How long a request waits for new topics of other brokers to become visible here.
+const VISIBILITY_WAIT: Duration = Duration::from_millis(1500);
 /// The offset that deletes all records of a partition.
 const HIGH_WATERMARK: i64 = -1;
 
@@ -27,30 +37,140 @@ fn result(done: Result<(), ApiError>) -> ApiError {
     done.err().unwrap_or((NONE, None))
 }
 
+fn fail<T>(code: i16, text: impl Into<String>) -> Result<T, ApiError> {
+    Err((code, Some(text.into())))
+}
+
+/// The names that occur more than once.
+fn repeated<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
+    let mut seen = BTreeSet::new();
+    names.filter(|name| !seen.insert(*name)).collect()
+}
+
 pub(crate) async fn create_topics(
     session: &mut Session,
-    _: i16,
+    version: i16,
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
+    let lists_configs = version >= 5;
+    if lists_configs {
+        session.reserve(request.topics.len() * KAFKA_CONFIGS_BYTES).await;
+    }
+    let repeated = repeated(request.topics.iter().map(|topic| topic.name.as_str()));
     let mut topics = Vec::new();
-    for topic in request.topics {
-        let created = create(session, &topic, request.is_dry_run).await;
-        let (error, text) = result(created);
-        topics.push(NamedResult { name: topic.name, error, text });
+    for topic in &request.topics {
+        let created = match repeated.contains(topic.name.as_str()) {
+            true => fail(INVALID_REQUEST, "the request names the topic more than once"),
+            false => create(session, topic, request.is_dry_run).await,
+        };
+        let mut created = created.unwrap_or_else(|(error, text)| CreatedTopic {
+            name: topic.name.clone(),
+            error,
+            text,
+            partitions: -1,
+            replicas: -1,
+            ..CreatedTopic::default()
+        });
+        created.configs = created.configs.filter(|_| lists_configs);
+        topics.push(created);
+    }
+    if version >= 7 && !request.is_dry_run {
+        let until = Instant::now() + VISIBILITY_WAIT;
+        for topic in &mut topics {
+            if topic.error == NONE
+                && let Ok(name) = parse_topic(&topic.name)
+                && let Ok(place) = session.caller().find_topic(&name, false, until).await
+            {
+                topic.id = topic_id(&place);
+            }
+        }
     }
     CreateTopicsResponse { throttle_ms: 0, topics }
 }
 
-/// Any replication factor is accepted.
-async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Result<(), ApiError> {
+/// Validates the replicas of partitions as Kafka does. The cluster still chooses their brokers.
+fn check_replicas<'a>(
+    session: &Session,
+    assignments: impl Iterator<Item = &'a [i32]>,
+) -> Result<(), ApiError> {
+    let known: BTreeSet<i32> = session.nodes().iter().map(|node| node.id).collect();
+    let mut count = None;
+    for brokers in assignments {
+        let distinct: BTreeSet<i32> = brokers.iter().copied().collect();
+        let text = if brokers.is_empty() || distinct.len() < brokers.len() {
+            "the replicas of a partition must be one or more distinct brokers"
+        } else if !distinct.is_subset(&known) {
+            "the assignment names an unknown broker"
+        } else if *count.get_or_insert(brokers.len()) != brokers.len() {
+            "all partitions must have the same number of replicas"
+        } else {
+            continue;
+        };
+        return fail(error::INVALID_REPLICA_ASSIGNMENT, text);
+    }
+    Ok(())
+}
+
+fn check_count(partitions: u32) -> Result<u32, ApiError> {
+    if (1..=PARTITIONS_MAX).contains(&partitions) {
+        return Ok(partitions);
+    }
+    fail(INVALID_PARTITIONS, format!("a topic must have from 1 to {PARTITIONS_MAX} partitions"))
+}
+
+/// The partition count of a new topic. Any positive replication factor is accepted.
+fn partition_count(session: &Session, topic: &CreateTopic) -> Result<u32, ApiError> {
+    if topic.assignments.is_empty() {
+        if topic.replicas == 0 || topic.replicas < -1 {
+            let text = "the replication factor must be positive, or -1 for the default";
+            return fail(error::INVALID_REPLICATION_FACTOR, text);
+        }
+        return check_count(match topic.partitions {
+            -1 => session.caller().default_partitions(),
+            partitions => index(partitions),
+        });
+    }
+    if topic.partitions != -1 || topic.replicas != -1 {
+        let text = "with an assignment, the partition count and the replication factor must be -1";
+        return fail(INVALID_REQUEST, text);
+    }
+    let assigned: BTreeMap<i32, &[i32]> =
+        topic.assignments.iter().map(|each| (each.partition, each.brokers.as_slice())).collect();
+    let count = i32::try_from(topic.assignments.len()).unwrap_or(i32::MAX);
+    if !assigned.keys().copied().eq(0..count) {
+        let text = "the assigned partitions must be consecutive, and start at 0";
+        return fail(error::INVALID_REPLICA_ASSIGNMENT, text);
+    }
+    check_replicas(session, assigned.into_values())?;
+    check_count(index(count))
+}
+
+/// Returns the response without the topic's ID.
+async fn create(
+    session: &Session,
+    topic: &CreateTopic,
+    is_dry_run: bool,
+) -> Result<CreatedTopic, ApiError> {
     let name = parse_topic(&topic.name)?;
     let configs =
         topic.configs.iter().map(|config| (&config.name[..], SET, config.value.as_deref()));
-    let policy = apply_configs(TopicPolicy::default(), configs)?;
-    let partitions = match topic.partitions {
-        // The broker's default, or as many as are assigned.
-        -1 => index(i32::try_from(topic.assignments.len()).unwrap_or(i32::MAX)).max(1),
-        partitions => index(partitions),
+    let mut kafka_settings = KafkaChange::new();
+    let policy = apply_configs(TopicPolicy::default(), &mut kafka_settings, configs)?;
+    let settings = KafkaSettings::default().changed(&kafka_settings).map_err(invalid_config)?;
+    let partitions = partition_count(session, topic)?;
+    let configs =
+        to_configs(&policy, &settings).into_iter().map(|(name, value, source)| CreatedConfig {
+            name: name.to_owned(),
+            value: Some(value),
+            source,
+            ..CreatedConfig::default()
+        });
+    let response = CreatedTopic {
+        name: topic.name.clone(),
+        partitions: partitions.cast_signed(),
+        replicas: 1,
+        configs: Some(configs.collect()),
+        ..CreatedTopic::default()
     };
     let caller = session.caller();
     let exists = (error::TOPIC_ALREADY_EXISTS, Some(format!("topic {name} already exists")));
@@ -58,17 +178,25 @@ async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Res
         caller
             .authorize("topic.create", &Permission::Topic(Right::Admin, &name))
             .map_err(reject(INVALID_REQUEST))?;
-        return if caller.topic(&name).is_ok() { Err(exists) } else { Ok(()) };
+        return if caller.topic(&name).is_ok() { Err(exists) } else { Ok(response) };
     }
-    // Any broker can create a topic, in a shard that it owns.
-    let shard =
-        Some(session.home.id()).filter(|_| session.peer.service.shard(ShardId::FIRST).is_none());
-    match caller
-        .call(ops::TopicCreate { topic: name, partitions, policy, shard, owner: None })
-        .await
-    {
+    // Any broker can create a topic, in a shard that it owns, unless the cluster places topics.
+    let service = &session.peer.service;
+    let is_placed = service.is_spreading() || service.shard(ShardId::FIRST).is_some();
+    let shard = (!is_placed).then(|| session.home.id());
+    let create = ops::TopicCreate {
+        topic: name,
+        partitions,
+        policy,
+        kafka_settings,
+        shard,
+        owner: None,
+        like: None,
+    };
+    match caller.call(create).await {
+        Ok(_) => Ok(response),
         Err(fault) if fault.code == ErrorCode::OtherShard => Err(exists),
-        created => created.map(drop).map_err(reject(INVALID_PARTITIONS)),
+        Err(fault) => Err(reject(INVALID_PARTITIONS)(fault)),
     }
 }
 
@@ -77,20 +205,41 @@ pub(crate) async fn delete_topics(
     _: i16,
     request: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
+    let caller = session.caller();
+    let has_ids = request.topics.iter().any(|topic| topic.id != 0);
+    let known = if has_ids { topics_by_id(&caller) } else { BTreeMap::new() };
+    let mut requested = request.topics;
+    requested.extend(request.names.into_iter().map(|name| DeleteTopic { name: Some(name), id: 0 }));
     let mut topics = Vec::new();
-    for name in request.topics {
-        let deleted = match parse_topic(&name) {
-            Ok(topic) => session
-                .caller()
-                .call(ops::TopicDelete { topic, owner: None })
-                .await
-                .map_err(reject(INVALID_REQUEST)),
+    for DeleteTopic { mut name, id } in requested {
+        let found = match (&name, id) {
+            (Some(name), 0) => parse_topic(name).map(|topic| (topic, None)),
+            // The metadata may be outdated, so the owner checks that the topic was not recreated.
+            (None, 1..) => known
+                .get(&id)
+                .map(|(topic, place)| (topic.clone(), Some(place.created_ts)))
+                .ok_or_else(unknown_id),
+            _ => Err((INVALID_REQUEST, Some("specify either a topic's name or its ID".to_owned()))),
+        };
+        let deleted = match found {
+            Ok((topic, created_ts)) => {
+                name = Some(topic.to_string());
+                let delete = ops::TopicDelete { topic, owner: None, created_ts };
+                caller.call(delete).await.map_err(|fault| match fault.code {
+                    ErrorCode::UnknownTopic if id != 0 => unknown_id(),
+                    _ => reject(INVALID_REQUEST)(fault),
+                })
+            }
             Err(error) => Err(error),
         };
         let (error, text) = result(deleted);
-        topics.push(DeletedTopic { name, error, text });
+        topics.push(DeletedTopic { name, id, error, text });
     }
     DeleteTopicsResponse { throttle_ms: 0, topics }
+}
+
+fn unknown_id() -> ApiError {
+    (error::UNKNOWN_TOPIC_ID, Some("no topic has this ID".to_owned()))
 }
 
 pub(crate) async fn delete_records(
@@ -133,28 +282,58 @@ pub(crate) async fn create_partitions(
     _: i16,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
+    let repeated = repeated(request.topics.iter().map(|topic| topic.name.as_str()));
+    let until = Instant::now() + VISIBILITY_WAIT;
     let mut topics = Vec::new();
-    for requested in request.topics {
-        let added = match parse_topic(&requested.name) {
-            Ok(_) if request.is_dry_run => Err((
-                INVALID_REQUEST,
-                Some("CreatePartitions does not support validate_only".to_owned()),
-            )),
-            Ok(topic) => {
-                let alter = ops::TopicAlter {
-                    topic,
-                    change: PolicyChange::default(),
-                    partitions: Some(index(requested.partitions)),
-                    accepts_moved_keys: false,
-                    confirmed: false,
-                    owner: None,
-                };
-                session.caller().call(alter).await.map(drop).map_err(reject(INVALID_PARTITIONS))
-            }
-            Err(error) => Err(error),
+    for requested in &request.topics {
+        let added = match repeated.contains(requested.name.as_str()) {
+            true => fail(INVALID_REQUEST, "the request names the topic more than once"),
+            false => extend(session, requested, request.is_dry_run, until).await,
         };
         let (error, text) = result(added);
-        topics.push(PartitionsResult { name: requested.name, error, text });
+        topics.push(PartitionsResult { name: requested.name.clone(), error, text });
     }
     CreatePartitionsResponse { throttle_ms: 0, topics }
+}
+
+async fn extend(
+    session: &Session,
+    requested: &CreatePartitionsTopic,
+    is_dry_run: bool,
+    until: Instant,
+) -> Result<(), ApiError> {
+    let topic = parse_topic(&requested.name)?;
+    let caller = session.caller();
+    caller
+        .authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))
+        .map_err(reject(INVALID_REQUEST))?;
+    let place = caller.find_topic(&topic, false, until).await.map_err(reject(INVALID_REQUEST))?;
+    let partitions = check_count(index(requested.partitions))?;
+    if partitions <= place.partitions {
+        let text = format!("topic {topic} already has {} partitions", place.partitions);
+        return fail(INVALID_PARTITIONS, text);
+    }
+    if let Some(assignments) = &requested.assignments {
+        if assignments.len() != (partitions - place.partitions) as usize {
+            let text = "the assignment must have one entry for each new partition";
+            return fail(error::INVALID_REPLICA_ASSIGNMENT, text);
+        }
+        check_replicas(session, assignments.iter().map(|each| each.brokers.as_slice()))?;
+    }
+    if is_dry_run {
+        let policy = place.policy;
+        let plan =
+            ops::TopicPlan { topic, partitions, policy, shard: None, webhook: None, owner: None };
+        return caller.call(plan).await.map(drop).map_err(reject(INVALID_PARTITIONS));
+    }
+    let alter = ops::TopicAlter {
+        topic,
+        change: PolicyChange::default(),
+        kafka_settings: KafkaChange::new(),
+        partitions: Some(partitions),
+        accepts_moved_keys: false,
+        confirmed: false,
+        owner: None,
+    };
+    caller.call(alter).await.map(drop).map_err(reject(INVALID_PARTITIONS))
 }

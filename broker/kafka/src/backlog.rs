@@ -1,0 +1,81 @@
+//! Remembers in which partitions a connection is behind, so that a backlog drains evenly.
+//!
+//! A response holds only a few partitions. Java's client lists them in a fixed order, and relies on
+//! Kafka's fetch sessions to rotate it. So the partition that was served longest ago goes first.
+//!
+//! That client also omits partitions whose records it has buffered, and has one fetch in flight. If that
+//! fetch waited for the remaining, drained partitions, the backlog would wait too. So it ends early.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::BuildHasher as _;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The maximum number of remembered partitions. Beyond it, the rotation starts again.
+const PARTITIONS_MAX: usize = 3500;
+/// The shortest wait of a fetch that omits a backlog.
+const WAIT_MIN: Duration = Duration::from_millis(1);
+
+/// The hash of a partition. A collision affects only order and waiting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Key(u64);
+
+/// When each partition that had more records was last served.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog(HashMap<Key, Instant>);
+
+impl Backlog {
+    pub(crate) fn key(&self, topic: &str, partition: i32) -> Key {
+        Key(self.0.hasher().hash_one((topic, partition)))
+    }
+
+    /// Partitions are served in the order of this value.
+    pub(crate) fn served_at(&self, key: Key) -> Option<Instant> {
+        self.0.get(&key).copied()
+    }
+
+    /// Notes that a response has records of a partition.
+    pub(crate) fn record(&mut self, key: Key, has_more: bool, now: Instant) {
+        self.0.remove(&key);
+        if has_more {
+            if self.0.len() == PARTITIONS_MAX {
+                self.0.clear();
+            }
+            self.0.insert(key, now);
+        }
+    }
+
+    /// How long a fetch of these partitions may wait, if it omits one with a backlog. The limit grows
+    /// while that partition stays omitted, because it may be paused or assigned to another consumer.
+    pub(crate) fn wait_max(
+        &self,
+        requested: impl Iterator<Item = Key>,
+        now: Instant,
+    ) -> Option<Duration> {
+        let requested: HashSet<Key> = requested.filter(|key| self.0.contains_key(key)).collect();
+        let omitted = self.0.iter().filter(|(key, _)| !requested.contains(*key));
+        let served = omitted.map(|(_, served)| *served).max()?;
+        Some((now.saturating_duration_since(served) / 4).max(WAIT_MIN))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_omitted_backlog_shortens_the_wait_and_less_over_time() {
+        let mut backlog = Backlog::default();
+        let (behind, drained) = (backlog.key("t", 0), backlog.key("t", 1));
+        let now = Instant::now();
+        backlog.record(behind, true, now);
+        backlog.record(drained, false, now);
+        assert_eq!(backlog.wait_max([behind].into_iter(), now), None);
+        assert_eq!(backlog.wait_max([drained].into_iter(), now), Some(WAIT_MIN));
+        let later = now + Duration::from_secs(4);
+        assert_eq!(backlog.wait_max([drained].into_iter(), later), Some(Duration::from_secs(1)));
+        backlog.record(behind, false, later);
+        assert_eq!(backlog.wait_max([drained].into_iter(), later), None);
+    }
+}

@@ -1,0 +1,92 @@
+//! What the settings of a topic require of produced batches.
+
+use logmill_model::internal::TopicRecord;
+use logmill_model::limits::{BATCH_BYTES_MAX, COMMIT_BYTES_MAX};
+use logmill_model::{RecordBatch, Timestamp};
+
+use crate::error::{ApiError, INVALID_RECORD, INVALID_TIMESTAMP, MESSAGE_TOO_LARGE};
+use crate::messages::RecordError;
+
+/// The maximum number of invalid records that a response identifies.
+pub(super) const RECORD_ERRORS_MAX: usize = 1024;
+
+/// The rules of a topic. The default is that of a topic without settings.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Rules {
+    pub(super) uses_append_time: bool,
+    bytes_max: Option<usize>,
+    needs_keys: bool,
+    /// How far a timestamp may be behind the broker's clock.
+    before_ms: Option<u64>,
+    /// How far it may be ahead.
+    after_ms: Option<u64>,
+}
+
+/// A rejected batch, and the records that caused that, if any.
+pub(super) type Violation = (ApiError, Vec<RecordError>);
+
+impl Rules {
+    pub(super) fn of(topic: &TopicRecord) -> Self {
+        let uses_append_time = topic.uses_append_time();
+        let limit = |name: &str| {
+            let limit_ms = topic.kafka_settings.get::<u64>(name);
+            limit_ms.filter(|ms| !uses_append_time && *ms < i64::MAX.unsigned_abs())
+        };
+        let difference_ms = limit("message.timestamp.difference.max.ms");
+        Self {
+            uses_append_time,
+            bytes_max: topic.kafka_settings.get("max.message.bytes"),
+            needs_keys: topic.policy.compact,
+            before_ms: limit("message.timestamp.before.max.ms").or(difference_ms),
+            after_ms: limit("message.timestamp.after.max.ms").or(difference_ms),
+        }
+    }
+
+    /// Checks the size of a batch as it was sent.
+    pub(super) fn check_size(self, bytes: usize) -> Result<(), ApiError> {
+        let max = self.bytes_max.unwrap_or(COMMIT_BYTES_MAX);
+        if bytes <= max {
+            return Ok(());
+        }
+        let text = format!("the batch has {bytes} bytes, but max.message.bytes is {max}");
+        Err((MESSAGE_TOO_LARGE, Some(text)))
+    }
+
+    /// Checks the keys and timestamps in the parts of a batch.
+    pub(super) fn check(self, parts: &[RecordBatch], now: Timestamp) -> Result<(), Violation> {
+        if !self.needs_keys && self.before_ms.or(self.after_ms).is_none() {
+            return Ok(());
+        }
+        let earliest = now.0.saturating_sub(self.before_ms.unwrap_or(u64::MAX));
+        let latest = now.0.saturating_add(self.after_ms.unwrap_or(u64::MAX));
+        let mut error = None;
+        let mut invalid = Vec::new();
+        let mut index = -1;
+        for part in parts {
+            let records = part
+                .decompressed(BATCH_BYTES_MAX)
+                .map_err(|error| ((INVALID_RECORD, Some(error.to_string())), Vec::new()))?;
+            for record in records.iter() {
+                index += 1;
+                let (code, text) = if self.needs_keys && record.key.is_none() {
+                    (INVALID_RECORD, "a compacted topic does not accept records without a key")
+                } else if !(earliest..=latest).contains(&record.create_ts.0) {
+                    (INVALID_TIMESTAMP, "the timestamp is outside the range that the topic accepts")
+                } else {
+                    continue;
+                };
+                // As in Kafka, an invalid timestamp takes precedence.
+                if error.is_none() || code == INVALID_TIMESTAMP {
+                    error = Some((code, text));
+                }
+                if invalid.len() < RECORD_ERRORS_MAX {
+                    invalid.push(RecordError { index, text: Some(text.to_owned()) });
+                }
+            }
+        }
+        match error {
+            Some((code, text)) => Err(((code, Some(text.to_owned())), invalid)),
+            None => Ok(()),
+        }
+    }
+}
