@@ -60,14 +60,27 @@ pub(crate) async fn start(
     if let Some(store) = &settings.store {
         let restore_from = settings.restore_from.as_deref();
         let interval = settings.store_write_interval_ms.map(Duration::from_millis);
-        let cluster =
-            Box::pin(cluster::join(store, &data_dir, restore_from, false, interval)).await?;
+        let cluster = Box::pin(cluster::join(
+            store,
+            &data_dir,
+            restore_from,
+            false,
+            interval,
+            settings.shards,
+        ))
+        .await?;
         let options = options(&settings, cluster.store(ShardId::FIRST), missing_topics, hooks);
         return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }
     if data_dir.join(CLUSTER_FILE).exists() {
         bail!(
             "{} belongs to a cluster member; start it with `logmill serve --store URL`, or use another data directory",
+            data_dir.display()
+        );
+    }
+    if logmill_log::backup::ClusterBackup::is_in(&data_dir) {
+        bail!(
+            "{} is the backup of a cluster with several shards; restore it with `logmill serve --store URL --restore-from DIR`",
             data_dir.display()
         );
     }
@@ -106,6 +119,7 @@ fn options(
         log,
         data_dir: settings.data.clone(),
         create_topics: settings.create_topics,
+        default_partitions: settings.default_partitions,
         topics_on_demand: missing_topics == MissingTopics::Create,
         compile_in_subprocess: true,
         shared_code_cache: hooks.shared_code_cache.clone(),

@@ -21,6 +21,7 @@ pub(crate) async fn join(
     _restore_from: Option<&std::path::Path>,
     _is_backup: bool,
     _write_interval: Option<std::time::Duration>,
+    _shard_count: Option<u16>,
 ) -> Result<std::sync::Arc<dyn logmill_log::Cluster>> {
     anyhow::bail!(UNSUPPORTED)
 }

@@ -56,6 +56,12 @@ impl Admin {
         Self { client }
     }
 
+    /// The number of shards over which the broker's cluster places new topics; 1 for a standalone broker.
+    #[must_use]
+    pub fn shard_count(&self) -> u16 {
+        self.client.welcome().shard_count.unwrap_or(1)
+    }
+
     /// Returns the broker's status. In a cluster, topics, deployments and totals cover all shards;
     /// the other fields come from the owner of the first shard.
     pub async fn status(&self) -> Result<BrokerStatus, Error> {
@@ -75,7 +81,16 @@ impl Admin {
     /// [`Error::Rejected`]: bad request if the directory is neither empty nor a backup of this
     /// broker; internal if it cannot be written, or a log file is corrupt.
     pub async fn backup(&self, to: String) -> Result<BackupReport, Error> {
-        self.call(ops::Backup { to }).await
+        self.call(ops::Backup { to, all_shards: false }).await
+    }
+
+    /// Like [`backup`](Self::backup), for all shards of a cluster. The directory is on the machine
+    /// of the first shard's owner. If there is no other shard, the two are the same.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: bad request if the directory is not empty, or a shard is unavailable.
+    pub async fn backup_cluster(&self, to: String) -> Result<BackupReport, Error> {
+        self.call(ops::Backup { to, all_shards: true }).await
     }
 
     /// Uploads a module: a WebAssembly component. Uploading the same bytes again has no effect.

@@ -191,15 +191,20 @@ impl Client {
         let used: BTreeSet<ShardId> = self.inner.others.lock().keys().copied().collect();
         let mut all = vec![self.clone()];
         for shard in used.union(&self.inner.welcome.shards.iter().copied().collect()) {
-            let mut retry = self.retry();
-            all.push(loop {
-                match self.shard(*shard).await {
-                    Err(error) if error.is_connection_error() => retry.wait(error).await?,
-                    connected => break connected?,
-                }
-            });
+            all.push(self.wait_for_shard(*shard).await?);
         }
         Ok(all)
+    }
+
+    /// Like [`shard`](Self::shard), but retries while the shard has no owner.
+    pub(crate) async fn wait_for_shard(&self, shard: ShardId) -> Result<Self, Error> {
+        let mut retry = self.retry();
+        loop {
+            match self.shard(shard).await {
+                Err(error) if error.is_connection_error() => retry.wait(error).await?,
+                connected => return connected,
+            }
+        }
     }
 
     /// Closes the connection, and waits until the broker has been notified. In-flight requests

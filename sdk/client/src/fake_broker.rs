@@ -172,6 +172,7 @@ pub(crate) fn welcome() -> Welcome {
         },
         owner: None,
         shards: Vec::new(),
+        shard_count: None,
         token_name: None,
         brokers: Vec::new(),
     }
@@ -193,7 +194,7 @@ impl Peer {
     pub(crate) async fn producer(&self, partitions: u32) -> Served {
         let mut stream = self.stream().await;
         assert_eq!(stream.kind, StreamKind::Produce);
-        stream.reply(&ProduceOpened { partitions }).await;
+        stream.reply(&ProduceOpened { partitions, shards: Vec::new() }).await;
         if stream.message::<ProduceOpen>().producer.is_none() {
             stream.registers_on = Some((self.connection.clone(), partitions));
         }
@@ -365,6 +366,7 @@ pub(crate) fn data(base_offset: u64, values: &[Bytes]) -> Data {
         rewritten: false,
         compression: Compression::None,
         hops: 0,
+        transaction: None,
     };
     Data { envelope, batch: batch.bytes().clone() }
 }

@@ -6,19 +6,17 @@ mod queue;
 mod sender;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use logmill_model::{
     BatchBuilder, Header, Idempotency, Offset, Record, RecordBatch, Timestamp, TopicName, limits,
 };
-use logmill_wire::ProduceOpen;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::admin::register_producer;
-use crate::retry::Retry;
 use crate::{Client, Error, clock};
 use queue::{Due, Queue, Target};
-use sender::BatchSender;
+use sender::Started;
 
 pub use delivery::{Ack, DeliveryHandle};
 pub use options::ProducerOptions;
@@ -36,6 +34,9 @@ pub use options::ProducerOptions;
 /// Records with a key go to the partition of Kafka's murmur2 rule, and others are distributed by
 /// batch; [`send_to`](Self::send_to) selects a partition. Records with the same key keep their
 /// order.
+///
+/// If the topic is spread over the shards of a cluster, the producer has a stream to each of them.
+/// Records without a key alternate between the shards.
 ///
 /// **Each record is stored exactly once.** The producer registers with the broker and numbers its
 /// batches. After a lost connection it reconnects and resends unacknowledged batches, and the
@@ -60,19 +61,18 @@ pub use options::ProducerOptions;
 /// ```
 #[derive(Debug, Clone)]
 pub struct Producer {
-    shared: Arc<Shared>,
-    _handle: Arc<Handle>,
+    inner: Arc<Inner>,
 }
 
-/// State shared by a topic's producers and the task that sends their batches.
+/// Dropped with the last producer: the streams then end once everything is sent.
 #[derive(Debug)]
-struct Shared {
-    /// Locked only briefly, never across an await.
-    queue: Mutex<Queue>,
-    /// The queue's permits.
+struct Inner {
+    /// One for each shard of the topic; partition `p` uses `shards[p % shards.len()]`.
+    shards: Vec<Arc<Shared>>,
+    /// The permits of all queues.
     room: Arc<Semaphore>,
-    /// Notifies the stream's task of new work.
-    work: Notify,
+    /// Counts the records without a key, to choose their shards.
+    keyless: AtomicU32,
     topic: TopicName,
     partitions: u32,
     buffer_bytes: usize,
@@ -80,16 +80,21 @@ struct Shared {
     batch_bytes_max: usize,
 }
 
-/// Dropped with the last producer: the stream then ends once everything is sent.
+/// State shared by a topic's producers and the task that sends their batches to one shard.
 #[derive(Debug)]
-struct Handle {
-    shared: Arc<Shared>,
+struct Shared {
+    /// Locked only briefly, never across an await.
+    queue: Mutex<Queue>,
+    /// Notifies the stream's task of new work.
+    work: Notify,
 }
 
-impl Drop for Handle {
+impl Drop for Inner {
     fn drop(&mut self) {
-        self.shared.queue().close();
-        self.shared.work.notify_one();
+        for shard in &self.shards {
+            shard.queue().close();
+            shard.work.notify_one();
+        }
     }
 }
 
@@ -109,57 +114,41 @@ impl Producer {
         let at_most = |max: u64, limit: usize| usize::try_from(max).map_or(limit, |n| n.min(limit));
         let batch_bytes_max = at_most(limits.batch_bytes_max, limits::BATCH_BYTES_MAX);
         let options = options.clamped(batch_bytes_max);
-        let mut open = ProduceOpen { topic: topic.clone(), partition: None, producer: None };
-        let mut opening = client.retry();
-        let (stream, partitions) = loop {
-            let client = opening.client().clone();
-            if options.idempotent && options.name.is_some() {
-                // From here on, an earlier client with this name is fenced.
-                let register = |connection| register_producer(connection, options.name.clone());
-                open.producer = Some(client.run(register).await?);
-            }
-            let start = |connection| sender::open(connection, open.clone());
-            let opened = opening.run(Error::is_connection_error, start).await?;
-            // The producer must be registered in the shard of its topic.
-            if open.producer.is_none() || opening.client().is_same(&client) {
-                break opened;
-            }
-        };
-        let sender = BatchSender {
-            open,
-            name: options.name.clone(),
-            idempotent: options.idempotent,
-            retry: Retry::new(opening.client().clone(), options.retry_for),
-        };
-        if !(1..=limits::PARTITIONS_MAX).contains(&partitions) {
-            return Err(Error::Protocol(format!("a topic of {partitions} partitions")));
+        let started = Box::pin(sender::start_all(client, &topic, &options)).await?;
+        // The shards differ for a moment after partitions are added.
+        let partitions = started.iter().map(|shard| shard.partitions).min().unwrap_or(1);
+        let count = u32::try_from(started.len()).unwrap_or(u32::MAX);
+        let room = Arc::new(Semaphore::new(options.buffer_bytes));
+        let mut shards = Vec::new();
+        for (index, Started { sender, stream, .. }) in (0..count).zip(started) {
+            let queue = Queue::new(partitions, &options).for_shard(index, count, Arc::clone(&room));
+            let shard = Arc::new(Shared { queue: Mutex::new(queue), work: Notify::new() });
+            tokio::spawn(sender::drive(Arc::clone(&shard), sender, stream));
+            shards.push(shard);
         }
-        let queue = Queue::new(partitions, &options);
-        let shared = Arc::new(Shared {
-            room: Arc::clone(&queue.room),
-            queue: Mutex::new(queue),
-            work: Notify::new(),
+        let inner = Inner {
+            shards,
+            room,
+            keyless: AtomicU32::new(0),
             topic,
             partitions,
             buffer_bytes: options.buffer_bytes,
             record_bytes_max: at_most(limits.record_bytes_max, limits::RECORD_BYTES_MAX),
             batch_bytes_max,
-        });
-        tokio::spawn(sender::drive(Arc::clone(&shared), sender, stream));
-        let handle = Handle { shared: Arc::clone(&shared) };
-        Ok(Self { shared, _handle: Arc::new(handle) })
+        };
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// The topic.
     #[must_use]
     pub fn topic(&self) -> &TopicName {
-        &self.shared.topic
+        &self.inner.topic
     }
 
     /// The topic's number of partitions.
     #[must_use]
     pub fn partitions(&self) -> u32 {
-        self.shared.partitions
+        self.inner.partitions
     }
 
     /// Sends a record to the partition of its key, or round-robin if it has none. Waits if the
@@ -172,7 +161,7 @@ impl Producer {
     pub async fn send(&self, record: Record) -> Result<DeliveryHandle, Error> {
         let target = match &record.key {
             Some(key) => {
-                Target::Partition(logmill_model::partition_of_key(key, self.shared.partitions))
+                Target::Partition(logmill_model::partition_of_key(key, self.inner.partitions))
             }
             None => Target::RoundRobin,
         };
@@ -222,7 +211,8 @@ impl Producer {
     ///
     /// # Errors
     /// [`Error::NoSuchPartition`], [`Error::Invalid`], [`Error::Options`] if a partition is
-    /// repeated or there are no batches, [`Error::Disconnected`]. No batch was sent.
+    /// repeated, there are no batches, or the partitions are in different shards of a cluster,
+    /// [`Error::Disconnected`]. No batch was sent.
     pub async fn send_all(
         &self,
         batches: Vec<(u32, RecordBatch)>,
@@ -239,14 +229,22 @@ impl Producer {
             let max = logmill_wire::limits::APPEND_BATCHES_MAX;
             return Err(Error::Options(format!("must send 1 to {max} batches at a time")));
         }
+        let first = batches[0].0;
+        let is_elsewhere = |other: &&u32| !Arc::ptr_eq(self.shard(**other), self.shard(first));
+        if let Some(other) = partitions.iter().find(is_elsewhere) {
+            return Err(Error::Options(format!(
+                "partitions {first} and {other} of topic {} are in different shards, which cannot append in one commit; send the batches separately, or use a topic that is in one shard",
+                self.inner.topic
+            )));
+        }
         let bytes = batches.iter().map(|(_, batch)| batch.bytes().len()).sum();
-        let max = self.shared.batch_bytes_max;
+        let max = self.inner.batch_bytes_max;
         if bytes > max {
             return Err(logmill_model::Error::BatchTooLarge { bytes, max }.into());
         }
         // Earlier records report their outcome in their own handles.
         let _ = self.flush().await;
-        self.enqueue(bytes, |queue, permits| queue.push_atomic(batches, permits)).await
+        self.enqueue(first, bytes, |queue, permits| queue.push_atomic(batches, permits)).await
     }
 
     /// Waits until everything sent before is acknowledged or has failed.
@@ -254,7 +252,8 @@ impl Producer {
     /// # Errors
     /// The first failure; the handles have the others.
     pub async fn flush(&self) -> Result<(), Error> {
-        let outstanding = self.shared.queue().outstanding();
+        let outstanding: Vec<_> =
+            self.inner.shards.iter().flat_map(|shard| shard.queue().outstanding()).collect();
         let mut result = Ok(());
         for batch in outstanding {
             let settled = delivery::settled(&batch).await;
@@ -273,7 +272,12 @@ impl Producer {
             record.create_ts = clock::now();
         }
         let bytes = BatchBuilder::encoded_bytes(&record);
-        self.enqueue(bytes, |queue, permits| queue.push(target, &record, permits)).await
+        let partition = match target {
+            Target::Partition(partition) => partition,
+            // This selects only the shard, whose queue chooses among its partitions.
+            Target::RoundRobin => self.inner.keyless.fetch_add(1, Ordering::Relaxed),
+        };
+        self.enqueue(partition, bytes, |queue, permits| queue.push(target, &record, permits)).await
     }
 
     async fn append(
@@ -286,31 +290,40 @@ impl Producer {
         let bytes = batch.bytes().len();
         let push =
             |queue: &mut Queue, permits| queue.push_batch(partition, batch, expected_end, permits);
-        self.enqueue(bytes, push).await
+        self.enqueue(partition, bytes, push).await
     }
 
-    /// Waits until there is room for this many bytes, and pushes them to the queue, which releases
-    /// the permits on response.
+    fn shard(&self, partition: u32) -> &Arc<Shared> {
+        &self.inner.shards[partition as usize % self.inner.shards.len()]
+    }
+
+    /// Waits until there is room for this many bytes, and pushes them to the queue of the
+    /// partition's shard, which releases the permits on response.
     async fn enqueue<T>(
         &self,
+        partition: u32,
         bytes: usize,
         push: impl FnOnce(&mut Queue, u32) -> Result<(T, Due), Error>,
     ) -> Result<T, Error> {
-        let permits = u32::try_from(bytes.min(self.shared.buffer_bytes)).unwrap_or(u32::MAX);
-        // None once the producer has failed: then pushing returns the reason.
-        let room = self.shared.room.acquire_many(permits).await.ok();
-        let (handles, due) = push(&mut self.shared.queue(), permits)?;
+        let permits = u32::try_from(bytes.min(self.inner.buffer_bytes)).unwrap_or(u32::MAX);
+        let room = self.inner.room.acquire_many(permits).await.ok();
+        if room.is_none() {
+            // The producer has failed, in any of its shards.
+            self.inner.shards.iter().try_for_each(|shard| shard.queue().check())?;
+        }
+        let shard = self.shard(partition);
+        let (handles, due) = push(&mut shard.queue(), permits)?;
         if let Some(room) = room {
             room.forget();
         }
         if due == Due::Now {
-            self.shared.work.notify_one();
+            shard.work.notify_one();
         }
         Ok(handles)
     }
 
     fn check_partition(&self, partition: u32) -> Result<(), Error> {
-        let partitions = self.shared.partitions;
+        let partitions = self.inner.partitions;
         if partition < partitions {
             return Ok(());
         }
@@ -320,7 +333,7 @@ impl Producer {
     /// Checks a record for errors that would get its whole batch rejected.
     fn check_record(&self, record: &Record) -> Result<(), Error> {
         let bytes = BatchBuilder::encoded_bytes(record);
-        let max = self.shared.record_bytes_max;
+        let max = self.inner.record_bytes_max;
         if bytes > max {
             return Err(logmill_model::Error::RecordTooLarge { index: 0, bytes, max }.into());
         }

@@ -9,10 +9,11 @@ mod round_robin;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
-use logmill_model::Offset;
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_wire::{SubscribeOpen, SubscribeOpened};
+use logmill_model::{Offset, ShardId};
+use logmill_wire::{ErrorCode, SubscribeOpen, SubscribeOpened};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -28,6 +29,8 @@ pub use record::{ConsumedBatch, ConsumedRecord};
 
 /// Maximum number of batches between the streams and the application; credit limits their size.
 const EVENTS_MAX: usize = 64;
+/// How long to wait for a shard to get an added partition.
+const ADDED_PARTITION_WAIT: Duration = Duration::from_secs(30);
 
 /// Reads one partition of a topic, or all of them.
 ///
@@ -45,8 +48,8 @@ const EVENTS_MAX: usize = 64;
 ///
 /// **After a lost connection, reading resumes where it left off**, without gaps or duplicates: see
 /// [`SubscribeOptions::retry_for`]. If it cannot resume, it fails with the reason, such as
-/// [`ErrorCode::OffsetOutOfRange`](crate::ErrorCode::OffsetOutOfRange) if retention removed the
-/// next record, or [`ErrorCode::TopicReplaced`](crate::ErrorCode::TopicReplaced) if the topic was
+/// [`ErrorCode::OffsetOutOfRange`] if retention removed the
+/// next record, or [`ErrorCode::TopicReplaced`] if the topic was
 /// deleted and created again. A group member continues after removed records: see
 /// [`skipped`](Self::skipped).
 ///
@@ -165,6 +168,13 @@ impl Subscriber {
                 self.records.clear();
             }
             match self.receive().await? {
+                // A group commits past markers and aborted batches, or its lag would never reach zero.
+                Ok(batch) if batch.envelope.records == 0 => {
+                    let after = batch.envelope.end_offset().min(Offset(batch.wanted.end));
+                    if self.begin(batch.partition, after) {
+                        self.finish();
+                    }
+                }
                 Ok(batch) => self.records.extend(batch.records()),
                 Err(error) => return Some(Err(error)),
             }
@@ -172,7 +182,8 @@ impl Subscriber {
     }
 
     /// The next batch, to handle many records at a time. Skips records of the current batch that
-    /// [`next`](Self::next) has not returned.
+    /// [`next`](Self::next) has not returned. A batch may have no records, such as one of an aborted
+    /// transaction.
     ///
     /// # Errors
     /// As [`next`](Self::next).
@@ -190,7 +201,7 @@ impl Subscriber {
     /// Commits the group's offsets for all records returned so far, including the last one.
     ///
     /// # Errors
-    /// [`Error::Rejected`] with [`ErrorCode::NotMember`](crate::ErrorCode::NotMember) if a partition
+    /// [`Error::Rejected`] with [`ErrorCode::NotMember`] if a partition
     /// has been reassigned: its new owner reprocesses the records. [`Error::Options`] without a
     /// group.
     pub async fn commit(&self) -> Result<(), Error> {
@@ -264,16 +275,6 @@ impl Drop for Membership {
     }
 }
 
-/// The offset at which reading would start.
-pub(crate) async fn position(
-    client: &Client,
-    options: &SubscribeOptions,
-    partition: u32,
-) -> Result<Offset, Error> {
-    let (events, _) = mpsc::channel(1);
-    Ok(open_reader(client, options, partition, 0, events).await?.next)
-}
-
 async fn open_reader(
     client: &Client,
     options: &SubscribeOptions,
@@ -289,12 +290,26 @@ async fn open_reader(
         credit,
         topic_id: options.topic_id,
     };
-    let mut retry = Retry::new(client.clone(), options.retry_for);
     let opening = |connection| partition_reader::open(connection, open.clone());
-    let (stream, opened) = match options.topic_id {
-        Some(_) => retry.run(Error::is_retryable, opening).await?,
-        None => client.run(opening).await?,
+    let mut catching_up = Retry::new(client.clone(), ADDED_PARTITION_WAIT);
+    let ((stream, opened), owner) = loop {
+        let (mut retry, is_transient): (_, fn(&Error) -> bool) = match options.topic_id {
+            Some(_) => (Retry::new(client.clone(), options.retry_for), Error::is_retryable),
+            None => (client.retry(), Error::is_connection_error),
+        };
+        let result = Box::pin(retry.run(is_transient, opening)).await;
+        // The first shard reports the added partitions of a spread topic before the others have them.
+        let may_be_behind =
+            options.partition.is_none() && retry.client().shard_id() != ShardId::FIRST;
+        match result {
+            Err(error) if may_be_behind && error.code() == Some(ErrorCode::UnknownPartition) => {
+                catching_up.wait(error).await?;
+            }
+            result => break (result?, retry.client().clone()),
+        }
     };
+    // Resumes in the partition's shard, without depending on the first one.
+    let retry = Retry::new(owner, options.retry_for);
     let SubscribeOpened { start, end, topic_id } = opened;
     let to = match options.until_end {
         true => Some(options.to.map_or(end, |to| to.min(end))),

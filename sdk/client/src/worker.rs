@@ -1,7 +1,7 @@
 //! Queue workers: call a handler for each record, concurrently.
 
 use std::collections::HashMap;
-use std::future::{Future, pending};
+use std::future::{Future, pending, poll_fn};
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
@@ -172,6 +172,11 @@ impl Worker {
         let mut stop = pin!(stop);
         loop {
             let free = self.options.concurrency - jobs.leases.len();
+            if receiving.is_none() && !is_stopping {
+                // A record that is leased to an abandoned poll waits until that lease expires.
+                is_stopping =
+                    poll_fn(|context| stop.as_mut().poll(context).is_ready().into()).await;
+            }
             if receiving.is_none() && free > 0 && !is_stopping {
                 receiving = Some(self.poll(std::mem::take(&mut answers), free));
             } else if settling.is_none() && !answers.is_empty() {
@@ -183,6 +188,8 @@ impl Worker {
             }
             let extension = jobs.next_extension();
             let event = tokio::select! {
+                // Records that have arrived are handled, even if the worker is stopping.
+                biased;
                 handled = jobs.next() => Event::Handled(handled),
                 reply = wait_for_reply(&mut receiving) => Event::Received(reply),
                 reply = wait_for_reply(&mut settling) => Event::Settled(reply),

@@ -6,6 +6,7 @@
 
 mod execute;
 mod order;
+mod placement;
 mod report;
 mod resources;
 mod steps;

@@ -18,8 +18,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The broker writes and verifies the copy, so TO is a directory on the broker's machine. It must
 /// be empty or contain an earlier backup, in which case the backup is incremental. If interrupted,
 /// run it again to resume. To restore, serve a copy of the directory; the broker creates a new
-/// certificate and token there. A cluster's log is always copied in full, to an empty directory on
-/// its owner's machine. If TO is an object store URL, the log seeds a new cluster, which
+/// certificate and token there. A cluster is always copied in full, with all shards, to an empty
+/// directory on the machine that owns shard 0. If TO is an object store URL, the log seeds a new cluster, which
 /// `logmill serve --store URL` starts; run the backup on the broker's machine.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -28,7 +28,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Args {
     /// Target directory, created if missing; or s3://BUCKET/PREFIX, gs:// or az://, as for `logmill serve --store`
     to: PathBuf,
-    /// Shard to back up, if the cluster has several
+    /// Back up only this shard, on the machine of its owner; it must not share topics with others
     #[arg(long, value_name = "S")]
     shard: Option<u16>,
 }
@@ -49,7 +49,7 @@ impl Args {
             );
         }
         std::fs::create_dir(&data)?;
-        Box::pin(cluster::join(&store, &data, Some(&copy), true, None)).await?;
+        Box::pin(cluster::join(&store, &data, Some(&copy), true, None, None)).await?;
         let report = serde_json::json!({"store": store});
         session.output.show(&report, format_args!("uploaded the backup to {store}"))
     }
@@ -60,23 +60,21 @@ impl Args {
             usage(format!("invalid path {}: must be UTF-8; choose another directory", to.display()))
         })?;
         let client = session.client().await?;
-        let shards = &client.welcome().shards;
-        if self.shard.is_none() && !shards.is_empty() {
-            let others = shards.iter().map(|shard| format!(", {shard}")).collect::<String>();
-            return Err(usage(format!(
-                "the cluster has shards 0{others}; back up each to a separate directory with --shard"
-            )));
-        }
+        let is_all = self.shard.is_none();
         let admin = client.shard(ShardId(self.shard.unwrap_or_default())).await?.admin();
+        let backup =
+            async { if is_all { admin.backup_cluster(to).await } else { admin.backup(to).await } };
         let report = tokio::select! {
-            report = admin.backup(to) => report?,
+            report = Box::pin(backup) => report?,
             never = show_progress(&admin) => match never {},
         };
         let BackupReport { csn, files, to, .. } = &report;
         let [size, copied] = [report.bytes, report.copied_bytes].map(format_bytes);
-        let text = format!(
-            "backed up everything up to commit {csn}: {files} files, {size} ({copied} copied), to {to}"
-        );
+        let what = match report.all_shards {
+            true => "all shards".to_owned(),
+            false => format!("everything up to commit {csn}"),
+        };
+        let text = format!("backed up {what}: {files} files, {size} ({copied} copied), to {to}");
         session.output.show(&report, text)
     }
 }

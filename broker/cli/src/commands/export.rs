@@ -122,7 +122,7 @@ impl Export {
         self.declarations.project = Some(name.to_owned());
         let topics = live.topics.iter();
         for topic in topics.filter(|topic| !is_shadow(topic, live) && !is_timers(topic, live)) {
-            self.add_topic(topic);
+            self.add_topic(topic, live.shard_count > 1);
         }
         for deployment in &live.deployments {
             self.add_deployment(deployment)?;
@@ -148,15 +148,20 @@ impl Export {
         Ok(text)
     }
 
-    fn add_topic(&mut self, topic: &TopicDescription) {
+    fn add_topic(&mut self, topic: &TopicDescription, is_spreading: bool) {
         let TopicDescription { name, policy, .. } = topic;
         if policy.kafka_cleanup.is_some() {
             self.omit(&format!("the Kafka cleanup policy of topic {name}"));
         }
+        if !topic.kafka_settings.0.is_empty() {
+            self.omit(&format!("the Kafka configuration of topic {name}"));
+        }
         let webhook_secret = topic.webhook.map(|scheme| {
             (scheme, self.variable(name.as_str(), format!("the webhook secret of topic {name}")))
         });
-        let shard = topic.shard.filter(|shard| *shard != ShardId::FIRST);
+        // The cluster does not record why a topic is in one shard. Without the key, it might be spread.
+        let shard = topic.shard.filter(|_| topic.shards.is_empty());
+        let shard = shard.filter(|shard| is_spreading || *shard != ShardId::FIRST);
         let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
         self.declarations.topics.push(Topic { shard, webhook_secret, ..declared }.into());
     }

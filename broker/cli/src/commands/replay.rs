@@ -135,6 +135,7 @@ impl Args {
             rate: self.rate,
             again: self.again,
             failed: self.failed,
+            part_of: None,
         };
         let admin = session.admin().await?;
         let replay = admin.replay(request).await?.replay;

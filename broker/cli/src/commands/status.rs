@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use crate::commands::module::describe;
 use crate::commands::topic;
+use crate::output::row;
 use crate::quantity::{format_bytes, format_duration};
 use crate::{Output, Result, Session};
 
@@ -46,6 +47,29 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
     }
     output.text("")?;
     topic::list(output, &status.topics)?;
+    if !status.forwarding.is_empty() {
+        output.text("")?;
+        let rows = status
+            .forwarding
+            .iter()
+            .map(|queue| row![queue.topic, queue.from, queue.to, queue.lag]);
+        output.table(&["forwarding to topic", "from shard", "to shard", "lag"], rows)?;
+    }
+    if !status.open_transactions.is_empty() {
+        output.text("")?;
+        let rows = status.open_transactions.iter().map(|open| {
+            let id = open
+                .id
+                .as_ref()
+                .map_or_else(|| format!("producer {}", open.producer), ToString::to_string);
+            let age = format_duration(open.age_ms);
+            row![id, open.topic, open.partition, open.first_offset, open.partitions, age]
+        });
+        output.table(
+            &["open transaction", "topic", "partition", "first offset", "partitions", "age"],
+            rows,
+        )?;
+    }
     if status.deployments.is_empty() {
         return Ok(());
     }

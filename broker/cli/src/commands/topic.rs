@@ -3,8 +3,9 @@
 mod policy;
 mod webhook;
 
+use anyhow::{Context as _, ensure};
 use clap::Subcommand;
-use logmill_client::TopicChange;
+use logmill_client::{Admin, TopicChange};
 use logmill_model::{PolicyChange, ShardId, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, ops};
 
@@ -35,6 +36,9 @@ pub(crate) enum Commands {
         /// Shard of the cluster, 0 to 63; each has its own log and owner
         #[arg(long, value_name = "S")]
         shard: Option<u16>,
+        /// Use the shards of this topic, so that one module can read both
+        #[arg(long, value_name = "TOPIC", conflicts_with = "shard")]
+        like: Option<TopicName>,
     },
     /// Change a topic's retention, or add partitions
     ///
@@ -65,7 +69,7 @@ pub(crate) enum Commands {
     },
     /// Move a topic to another shard of the cluster
     ///
-    /// Use this to colocate a module's topics. Records keep their offsets, and groups keep their
+    /// Use this to colocate a module's sources. Records keep their offsets, and groups keep their
     /// positions. Producers and subscribers continue; producers block for a few seconds during the
     /// final handoff. If interrupted, run it again.
     #[command(after_help = "Example:\n  logmill topic move clicks --shard 1")]
@@ -73,8 +77,11 @@ pub(crate) enum Commands {
         /// The topic
         topic: TopicName,
         /// The new shard, 0 to 63
-        #[arg(long, value_name = "S")]
-        shard: u16,
+        #[arg(long, value_name = "S", required_unless_present = "like")]
+        shard: Option<u16>,
+        /// Move it to the shard of this topic
+        #[arg(long, value_name = "TOPIC", conflicts_with = "shard")]
+        like: Option<TopicName>,
     },
     /// List topics
     #[command(after_help = "Example:\n  logmill topic ls")]
@@ -98,7 +105,7 @@ pub(crate) enum Commands {
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Create { topic, partitions, policy, shard } => {
+            Self::Create { topic, partitions, policy, shard, like } => {
                 let policy = TopicPolicy::default().changed(&policy.change()).map_err(usage)?;
                 let create = ops::TopicCreate {
                     topic,
@@ -106,6 +113,8 @@ impl Commands {
                     policy,
                     shard: shard.map(ShardId),
                     owner: None,
+                    like,
+                    kafka_settings: Default::default(),
                 };
                 let topic = session.admin().await?.call(create).await?;
                 let partitions = counted(topic.partitions.len() as u64, "partition");
@@ -150,8 +159,10 @@ impl Commands {
                 session.output.show(&topic, text)?;
                 show_settings(&mut session.output, &topic)
             }
-            Self::Move { topic, shard } => {
-                let topic = session.admin().await?.move_topic(topic, ShardId(shard)).await?;
+            Self::Move { topic, shard, like } => {
+                let admin = session.admin().await?;
+                let shard = destination(&admin, shard, like).await?;
+                let topic = admin.move_topic(topic, shard).await?;
                 let text = format!("moved topic {} to shard {shard}", topic.name);
                 session.output.show(&topic, text)
             }
@@ -185,6 +196,29 @@ impl Commands {
     }
 }
 
+/// The shard that a topic moves to.
+async fn destination(
+    admin: &Admin,
+    shard: Option<u16>,
+    like: Option<TopicName>,
+) -> Result<ShardId> {
+    let Some(like) = like else { return shard.map(ShardId).context("no shard was given") };
+    let TopicDescription { name, shard, shards, .. } = admin.topic(like).await?;
+    ensure!(
+        shards.is_empty(),
+        "topic {name} is spread over shards, and a topic can move only to one; create one with `logmill topic create NAME --like {name}`, and copy the records to it with a binding"
+    );
+    shard.context("only a cluster has shards to move a topic between")
+}
+
+/// The shard of a topic, or the range of its shards.
+fn format_shards(topic: &TopicDescription) -> Option<String> {
+    match &topic.shards[..] {
+        [first, .., last] => Some(format!("{first} to {last}")),
+        _ => topic.shard.map(|shard| shard.to_string()),
+    }
+}
+
 fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     show_policy(output, &topic.policy)?;
     if let Some(scheme) = topic.webhook {
@@ -195,7 +229,9 @@ fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
 
 fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     let created = format_time(topic.created_ts);
-    let shard = topic.shard.map(|shard| format!(", in shard {shard}")).unwrap_or_default();
+    let is_spread = !topic.shards.is_empty();
+    let noun = if is_spread { "shards" } else { "shard" };
+    let shard = format_shards(topic).map(|at| format!(", in {noun} {at}")).unwrap_or_default();
     output.show(topic, format_args!("{}, created {created}{shard}", topic.name))?;
     show_settings(output, topic)?;
     if let Some(owner) = &topic.owner {
@@ -203,19 +239,26 @@ fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     }
     let rows = topic.partitions.iter().map(|partition| {
         let PartitionDescription { start, end, bytes, .. } = partition;
-        row![partition.partition, start, end, partition.records(), format_bytes(*bytes)]
+        let mut row =
+            row![partition.partition, start, end, partition.records(), format_bytes(*bytes)];
+        let shard = topic.shard_of(partition.partition).filter(|_| is_spread);
+        row.extend(shard.map(|shard| shard.to_string()));
+        row
     });
-    output.table(&["partition", "start", "end", "records", "bytes"], rows)
+    let head = ["partition", "start", "end", "records", "bytes", "shard"];
+    output.table(&head[..5 + usize::from(is_spread)], rows)
 }
 
 /// Prints the topics with their partitions and records.
 pub(crate) fn list(output: &mut Output, topics: &[TopicDescription]) -> Result<()> {
     // Omit the column if all topics are in the first shard.
-    let has_shards = topics.iter().any(|topic| topic.shard.is_some_and(|shard| shard.0 > 0));
+    let has_shards = topics
+        .iter()
+        .any(|topic| !topic.shards.is_empty() || topic.shard.is_some_and(|shard| shard.0 > 0));
     let head = ["topic", "partitions", "records", "shard"];
     output.list(topics, &head[..3 + usize::from(has_shards)], |topic| {
         let mut row = row![topic.name, topic.partitions.len(), topic.records()];
-        row.extend(topic.shard.filter(|_| has_shards).map(|shard| shard.to_string()));
+        row.extend(format_shards(topic).filter(|_| has_shards));
         row
     })
 }

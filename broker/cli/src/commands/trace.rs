@@ -7,7 +7,7 @@ use logmill_model::{
 };
 use logmill_wire::{
     DeadLetterStatus, DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedCopy,
-    TracedDecision, TracedOutput, TracedSource, TracedVerdict, Waiting,
+    TracedDecision, TracedForwarding, TracedOutput, TracedSource, TracedVerdict, Waiting,
 };
 use serde_json::json;
 
@@ -81,7 +81,11 @@ impl Args {
         if let Some(name) = self.of {
             let from = self.from.unwrap_or(StartPosition::Earliest);
             let Self { version, reason, .. } = self;
-            return list(session, DecisionQuery { name, version, reason, from, next: None }).await;
+            return list(
+                session,
+                DecisionQuery { name, version, reason, from, next: None, shard: None },
+            )
+            .await;
         }
         let (topic, partition, offset) = self.position()?;
         let admin = session.admin().await?;
@@ -238,7 +242,17 @@ fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Re
     let outcome = format_attempt(*attempt, *redriven, *verdict, *reason);
     let ts = format_time(*ts);
     output.text(format!("{ts}  {record}{deployment} v{version}{outcome}"))?;
-    for TracedOutput { delayed, http, duplicate, request, topic, partition, offset } in outputs {
+    for traced in outputs {
+        let TracedOutput {
+            delayed,
+            http,
+            duplicate,
+            request,
+            topic,
+            partition,
+            offset,
+            forwarding,
+        } = traced;
         let topic = topic.as_ref().map_or("a deleted topic", |topic| topic.as_str());
         output.text(match (request, offset) {
             (Some(request), _) if *http => format!("    made the HTTP request {request}"),
@@ -248,7 +262,14 @@ fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Re
                 format!("    dropped a duplicate of {topic}/{partition}@{offset}")
             }
             (_, Some(offset)) => format!("    wrote {topic}/{partition}@{offset}"),
-            (_, None) => format!("    wrote to {topic}/{partition}; the record was removed"),
+            (_, None) => {
+                let why = match forwarding {
+                    Some(TracedForwarding::Pending) => "has not reached its shard yet",
+                    Some(TracedForwarding::Unknown) => "could not be located in its shard",
+                    None => "was removed",
+                };
+                format!("    wrote to {topic}/{partition}; the record {why}")
+            }
         })?;
     }
     Ok(())
@@ -291,7 +312,7 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     }
     if !trace.is_whole {
         output.text(
-            "there may be later attempts: only the first decisions after the record were searched",
+            "there may be later attempts: only the first decisions after the record were searched, or a link to another shard could not be followed",
         )?;
     }
     Ok(())

@@ -99,7 +99,7 @@ table! {
         /// The action for an expired record: `"drop"` or `"dead-letter"`. Default: `"drop"`.
         "on_expired" on_expired: OnExpired = OnExpired::default();
         /// The shard of a cluster in which the topic is created, 0 to 63. Only `logmill topic move` moves an
-        /// existing topic. Default: 0.
+        /// existing topic. By default, the cluster places it.
         "shard" shard: Option<ShardId> = None;
         /// Accepts webhooks over HTTP that are signed with a secret, such as `"stripe:env:STRIPE_SECRET"`: the
         /// scheme (`github`, `gitlab`, `shopify`, `slack`, `standard`, `stripe` or `svix`), then `env:VARIABLE` or

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{GroupName, StartPosition};
+use logmill_model::GroupName;
 use logmill_wire::{ErrorCode, GroupDescription, GroupReset, MovedOffset, ops};
 
-use super::call_once;
-use crate::subscriber::position;
-use crate::{Admin, Error, SubscribeOptions};
+use crate::{Admin, Error};
 
 impl Admin {
     /// Lists all groups, by name.
@@ -56,27 +54,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: bad request if the group has members, unknown topic, offset out of range.
     pub async fn reset_group(&self, reset: GroupReset) -> Result<Vec<MovedOffset>, Error> {
-        let mut locate = self.client.retry();
-        let describe =
-            |connection| call_once(connection, ops::TopicDescribe { topic: reset.topic.clone() });
-        let topic = locate.run(Error::is_connection_error, describe).await?;
-        let owner = locate.client();
-        let to = reset.to;
-        if owner.is_same(&self.client) || matches!(to, StartPosition::Offset(_)) {
-            return self.call(ops::GroupReset(reset)).await;
-        }
-        // The shard that stores the groups cannot resolve positions in this topic.
-        let mut moved = Vec::new();
-        for partition in topic.partitions.iter().map(|description| description.partition) {
-            if reset.partition.is_some_and(|only| only != partition) {
-                continue;
-            }
-            let options = SubscribeOptions::new(reset.topic.clone()).from(to);
-            let to = StartPosition::Offset(position(owner, &options, partition).await?);
-            let reset = GroupReset { partition: Some(partition), to, ..reset.clone() };
-            moved.extend(self.call(ops::GroupReset(reset)).await?);
-        }
-        Ok(moved)
+        self.call(ops::GroupReset(reset)).await
     }
 
     /// Deletes a group without members.

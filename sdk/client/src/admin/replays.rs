@@ -49,7 +49,8 @@ impl Admin {
 
     /// Lists the replays that are kept, oldest first.
     pub async fn replays(&self) -> Result<Vec<ReplayDescription>, Error> {
-        self.call_all(ops::ReplayLs).await
+        let merged = self.call_all(ops::ReplayLs).await?;
+        Ok(merged.into_iter().filter_map(ReplayDescription::finish_merge).collect())
     }
 
     /// Describes a replay; with `examples`, also with the differences that were kept.

@@ -41,6 +41,8 @@ fn topic() -> TopicDescription {
         shard: None,
         webhook: None,
         owner: None,
+        shards: Vec::new(),
+        kafka_settings: Default::default(),
     }
 }
 
@@ -86,7 +88,9 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
             partitions: 3,
             policy,
             shard: None,
-            owner: None
+            owner: None,
+            like: None,
+            kafka_settings: Default::default()
         })
     );
 
@@ -106,7 +110,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 partitions: None,
                 accepts_moved_keys: false,
                 confirmed: false,
-                owner: None
+                owner: None,
+                kafka_settings: Default::default()
             })
         )
     );
@@ -146,9 +151,11 @@ fn status() -> BrokerStatus {
         unreadable_access_keys: Vec::new(),
         panics: Vec::new(),
         waiting_replays: Vec::new(),
+        open_transactions: Vec::new(),
         backup: None,
         topics: vec![topic()],
         deployments: Vec::new(),
+        forwarding: Vec::new(),
     }
 }
 
@@ -259,7 +266,14 @@ async fn a_change_is_sent_on_a_new_connection_if_the_old_one_was_lost_before() {
         soon(async { tokio::join!(admin.delete_topic("t".parse().unwrap()), serve) }).await;
     assert_eq!(
         (deleted, request),
-        (Ok(()), Request::TopicDelete(ops::TopicDelete { topic: topic().name, owner: None }))
+        (
+            Ok(()),
+            Request::TopicDelete(ops::TopicDelete {
+                topic: topic().name,
+                owner: None,
+                created_ts: None
+            })
+        )
     );
 }
 

@@ -42,11 +42,20 @@ impl Admin {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        self.call(ops::TopicCreate { topic, partitions, policy, shard: None, owner: None }).await
+        self.call(ops::TopicCreate {
+            topic,
+            partitions,
+            policy,
+            shard: None,
+            owner: None,
+            like: None,
+            kafka_settings: Default::default(),
+        })
+        .await
     }
 
-    /// Creates a topic in the given shard of a cluster. A module reads and writes topics of one
-    /// shard. A missing shard is created, which takes a few seconds.
+    /// Creates a topic with all partitions in the given shard of a cluster. A
+    /// missing shard is created, which takes a few seconds.
     ///
     /// # Errors
     /// As [`create_topic_with`](Self::create_topic_with); bad request without a cluster.
@@ -57,8 +66,16 @@ impl Admin {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        self.call(ops::TopicCreate { topic, partitions, policy, shard: Some(shard), owner: None })
-            .await
+        self.call(ops::TopicCreate {
+            topic,
+            partitions,
+            policy,
+            shard: Some(shard),
+            owner: None,
+            like: None,
+            kafka_settings: Default::default(),
+        })
+        .await
     }
 
     /// Changes a topic's policy, its partition count, or both.
@@ -79,6 +96,7 @@ impl Admin {
             accepts_moved_keys,
             confirmed,
             owner: None,
+            kafka_settings: Default::default(),
         };
         self.call(request).await
     }
@@ -115,6 +133,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown topic, topic in use.
     pub async fn delete_topic(&self, topic: TopicName) -> Result<(), Error> {
-        self.call(ops::TopicDelete { topic, owner: None }).await
+        self.call(ops::TopicDelete { topic, owner: None, created_ts: None }).await
     }
 }

@@ -11,10 +11,10 @@ pub struct ProducerOptions {
     /// Size at which a batch is complete, in bytes; 256 KiB by default. Larger batches cost less
     /// per record and add latency. A single record may be larger.
     pub batch_bytes: usize,
-    /// Maximum number of in-flight batches; 64 by default, and at most 16 per partition if
+    /// Maximum number of in-flight batches per shard; 64 by default, and at most 16 per partition if
     /// [`idempotent`](Self::idempotent). Further records wait in batches.
     pub in_flight: usize,
-    /// Maximum size of pending and in-flight records, in bytes; 16 MiB by default. This is roughly
+    /// Maximum size of pending and in-flight records of all shards, in bytes; 16 MiB by default. This is roughly
     /// the memory that a producer uses. At the limit, sending waits.
     pub buffer_bytes: usize,
     /// Compression of batches; [`Compression::None`] by default. Batches are stored and served

@@ -78,6 +78,8 @@ pub(super) struct Queue {
     sent: BTreeMap<u64, InFlightBatch>,
     last_request: u64,
     next_partition: u32,
+    /// The distance between the partitions of this queue's shard.
+    stride: u32,
     /// No more records will be pushed.
     closed: bool,
     /// Why the producer failed.
@@ -102,13 +104,19 @@ impl Queue {
             sent: BTreeMap::new(),
             last_request: 0,
             next_partition: 0,
+            stride: 1,
             closed: false,
             failed: None,
         }
     }
 
+    /// Makes this the queue of shard `index` of the topic's `count`, which all share `room`.
+    pub(super) fn for_shard(self, index: u32, count: u32, room: Arc<Semaphore>) -> Self {
+        Self { room, next_partition: index, stride: count, ..self }
+    }
+
     /// Returns the failure of the producer, if any.
-    fn check(&self) -> Result<(), Error> {
+    pub(super) fn check(&self) -> Result<(), Error> {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
@@ -190,7 +198,9 @@ impl Queue {
             Ok(partition) if partition < self.partitions => partition,
             _ => {
                 let partition = self.next_partition;
-                self.next_partition = (partition + 1) % self.partitions;
+                let next = partition + self.stride;
+                self.next_partition =
+                    if next < self.partitions { next } else { next % self.stride };
                 partition
             }
         };

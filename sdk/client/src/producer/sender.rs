@@ -4,17 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{Compression, ProducerName};
-use logmill_wire::{Accepts, ErrorCode, Frame, ProduceOpen, ProduceOpened, StreamKind};
+use logmill_model::{Compression, ProducerName, ShardId, TopicName, limits};
+use logmill_wire::{Accepts, ErrorCode, Fault, Frame, ProduceOpen, ProduceOpened, StreamKind};
 use quinn::Connection;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::Shared;
 use super::queue::{Outgoing, StreamFailure};
-use crate::Error;
+use super::{ProducerOptions, Shared};
 use crate::admin::register_producer;
 use crate::retry::Retry;
 use crate::stream::{self, FrameReader, FrameWriter, unexpected};
+use crate::{Client, Error};
 
 /// How long to wait for the broker's reason after it stopped the stream.
 const REASON_WAIT: Duration = Duration::from_secs(2);
@@ -27,12 +28,14 @@ const WRITE_BYTES: usize = 16 << 10;
 
 /// The state that a producer needs to open its streams.
 pub(super) struct BatchSender {
-    pub(super) open: ProduceOpen,
-    pub(super) name: Option<ProducerName>,
+    open: ProduceOpen,
+    name: Option<ProducerName>,
     /// Whether the producer registers and resends unacknowledged batches.
-    pub(super) idempotent: bool,
+    idempotent: bool,
+    /// The shards of the topic, if it is spread.
+    shards: Vec<ShardId>,
     /// Attempts to resume since the last ack.
-    pub(super) retry: Retry,
+    retry: Retry,
 }
 
 /// A stream on a connection.
@@ -42,14 +45,121 @@ pub(super) struct Stream {
     reader: FrameReader,
 }
 
-/// Opens a stream. Also returns the topic's number of partitions.
-pub(super) async fn open(
-    connection: Connection,
-    open: ProduceOpen,
-) -> Result<(Stream, u32), Error> {
+/// Opens a stream.
+async fn open(connection: Connection, open: ProduceOpen) -> Result<(Stream, ProduceOpened), Error> {
     let (writer, mut reader) = stream::open(&connection, StreamKind::Produce, &open).await?;
-    let opened: ProduceOpened = reader.reply(Accepts::ACKS).await?;
-    Ok((Stream { connection, writer, reader }, opened.partitions))
+    let opened = reader.reply(Accepts::ACKS).await?;
+    Ok((Stream { connection, writer, reader }, opened))
+}
+
+/// The first stream to a shard.
+pub(super) struct Started {
+    pub(super) sender: BatchSender,
+    pub(super) stream: Stream,
+    /// The topic's number of partitions, as this shard knows it.
+    pub(super) partitions: u32,
+}
+
+/// Opens a stream to each shard of a topic, in the order of its shards.
+pub(super) async fn start_all(
+    client: &Client,
+    topic: &TopicName,
+    options: &ProducerOptions,
+) -> Result<Vec<Started>, Error> {
+    let first = start(client, topic, options).await?;
+    let shards = first.sender.shards.clone();
+    if shards.is_empty() {
+        return Ok(vec![first]);
+    }
+    let mut starting = JoinSet::new();
+    for shard in shards.iter().copied().filter(|shard| *shard != first.sender.shard()) {
+        starting.spawn(start_in(client.clone(), shard, topic.clone(), options.clone()));
+    }
+    let mut all = vec![first];
+    while let Some(started) = starting.join_next().await {
+        all.push(started.map_err(|error| Error::Options(error.to_string()))??);
+    }
+    if all.len() != shards.len() || all.iter().any(|started| started.sender.shards != shards) {
+        return Err(replaced(topic));
+    }
+    all.sort_by_key(|started| shards.iter().position(|shard| *shard == started.sender.shard()));
+    Ok(all)
+}
+
+/// Opens a stream to one shard of a spread topic, which redirects until it has its part of a new topic.
+async fn start_in(
+    client: Client,
+    shard: ShardId,
+    topic: TopicName,
+    options: ProducerOptions,
+) -> Result<Started, Error> {
+    let client = client.wait_for_shard(shard).await?;
+    let mut retry = client.retry();
+    // After a redirect, registering the name would fence this producer's own stream to the first shard.
+    let mut unnamed = options.clone();
+    unnamed.name = None;
+    loop {
+        let started = start(&client, &topic, &unnamed).await?;
+        if !started.sender.shards.contains(&shard) {
+            return Err(replaced(&topic));
+        }
+        if started.sender.shard() == shard {
+            if options.name.is_none() {
+                return Ok(started);
+            }
+            drop(started);
+            return start(&client, &topic, &options).await;
+        }
+        let text = format!("shard {shard} does not have its partitions of topic {topic} yet");
+        retry.wait(Fault::new(ErrorCode::NotOwner, text).into()).await?;
+    }
+}
+
+/// Opens a stream to the client's shard, or to the one that it redirects to.
+async fn start(
+    client: &Client,
+    topic: &TopicName,
+    options: &ProducerOptions,
+) -> Result<Started, Error> {
+    let mut request = ProduceOpen { topic: topic.clone(), partition: None, producer: None };
+    let mut opening = client.retry();
+    let (stream, ProduceOpened { partitions, shards }) = loop {
+        let client = opening.client().clone();
+        if options.idempotent && options.name.is_some() {
+            // From here on, an earlier client with this name is fenced.
+            let register = |connection| register_producer(connection, options.name.clone());
+            request.producer = Some(client.run(register).await?);
+        }
+        let attempt = |connection| open(connection, request.clone());
+        let opened = opening.run(Error::is_connection_error, attempt).await?;
+        // The producer must be registered in the shard of its stream.
+        if request.producer.is_none() || opening.client().is_same(&client) {
+            break opened;
+        }
+    };
+    if !(1..=limits::PARTITIONS_MAX).contains(&partitions) || shards.len() > partitions as usize {
+        return Err(Error::Protocol(format!("a topic of {partitions} partitions")));
+    }
+    let sender = BatchSender {
+        open: request,
+        name: options.name.clone(),
+        idempotent: options.idempotent,
+        shards,
+        retry: Retry::new(opening.client().clone(), options.retry_for),
+    };
+    Ok(Started { sender, stream, partitions })
+}
+
+impl BatchSender {
+    /// The shard of its last stream.
+    fn shard(&self) -> ShardId {
+        self.retry.client().shard_id()
+    }
+}
+
+fn replaced(topic: &TopicName) -> Error {
+    let text = format!("topic {topic} was deleted and created again; open a new producer");
+    Fault::new(ErrorCode::TopicReplaced, text).into()
 }
 
 /// Runs until all producers are dropped and all batches complete, or until the producer fails.
@@ -129,14 +239,19 @@ async fn resume(
     if must_register {
         shared.queue().renew(&error);
     }
+    let shard = sender.shard();
     let BatchSender { open: opening, name, retry, .. } = sender;
     retry.wait(error).await?;
     if must_register {
         let register = |connection| register_producer(connection, name.clone());
         opening.producer = Some(retry.run(is_transient, register).await?);
     }
-    let (stream, _) =
+    let (stream, opened) =
         retry.run(is_transient, |connection| open(connection, opening.clone())).await?;
+    // A spread topic never changes its shards, and another one never becomes spread.
+    if opened.shards != sender.shards || (!sender.shards.is_empty() && sender.shard() != shard) {
+        return Err(replaced(&sender.open.topic));
+    }
     Ok(stream)
 }
 

@@ -98,17 +98,16 @@ impl RoundRobinReader {
         retry.run(Error::is_retryable, |_| admin.topic(self.options.topic.clone())).await
     }
 
-    /// Reads each partition up to its end in `topic`. Returns whether there were new records.
+    /// Reads each partition up to its end in `topic`. Returns whether any position has moved.
     async fn round(&mut self, topic: &TopicDescription) -> Result<bool, Error> {
         let mut readers = JoinSet::new();
-        let mut has_read = false;
+        let before = self.positions.clone();
         for PartitionDescription { partition, end, .. } in topic.partitions.iter().copied() {
             let position = self.positions.get(partition as usize).copied().flatten();
             let Some(from) = position.filter(|position| *position != StartPosition::Offset(end))
             else {
                 continue;
             };
-            has_read = true;
             if readers.len() >= READERS_MAX {
                 self.join_reader(&mut readers).await?;
             }
@@ -120,7 +119,7 @@ impl RoundRobinReader {
         while !readers.is_empty() {
             self.join_reader(&mut readers).await?;
         }
-        Ok(has_read)
+        Ok(self.positions != before)
     }
 
     /// Makes a relative start position refer to the time when the subscription was opened.
@@ -147,7 +146,7 @@ impl RoundRobinReader {
 /// A partition, and its next position.
 type NextPosition = (u32, Option<StartPosition>);
 
-/// Reads one partition up to `end`.
+/// Reads one partition up to `end`, or up to an open transaction.
 async fn read_partition(
     client: Client,
     events: mpsc::Sender<Event>,
@@ -158,8 +157,9 @@ async fn read_partition(
     let to = options.to;
     let credit = options.credit_per_partition(READERS_MAX);
     let stop = to.map_or(end, |to| to.min(end));
-    let options = SubscribeOptions { until_end: false, ..options.to(stop) };
+    let options = options.to(stop).until_end();
     let mut reader = open_reader(&client, &options, partition, credit, events).await?;
+    let stop = reader.to.unwrap_or(stop);
     let next = reader.read_round().await?;
     // If it stops before the end, it found the first record that is past `to_time`.
     let is_over = next < stop || to.is_some_and(|to| next >= to);

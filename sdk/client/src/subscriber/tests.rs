@@ -145,7 +145,7 @@ async fn credit_is_returned_when_the_application_moves_on() {
     for _ in 0..2 {
         soon(subscriber.next()).await.unwrap().unwrap();
     }
-    let quiet = tokio::time::timeout(std::time::Duration::from_millis(50), stream.reader.next());
+    let quiet = tokio::time::timeout(Duration::from_millis(50), stream.reader.next());
     assert!(quiet.await.is_err(), "the first batch is still in use");
     soon(subscriber.next()).await.unwrap().unwrap();
     assert_eq!(stream.credited().await, frames[0].body_bytes());
@@ -222,7 +222,7 @@ async fn a_stream_that_ends_inside_a_batch_returns_none_of_its_records() {
     let broker = FakeBroker::start();
     for lose_connection in [false, true] {
         let (client, peer) = broker.connect().await;
-        let once = options().retry_for(std::time::Duration::ZERO);
+        let once = options().retry_for(Duration::ZERO);
         let (mut subscriber, mut stream, _) = open(&client, &peer, once, (0, 0)).await;
         let mut bytes = Vec::new();
         Frame::Data(data(0, &values(0..100))).encode(&mut bytes).unwrap();
@@ -273,6 +273,8 @@ async fn describe(peer: &Peer, partitions: u32) {
         shard: None,
         webhook: None,
         owner: None,
+        shards: Vec::new(),
+        kafka_settings: Default::default(),
     };
     stream.reply(&Response::Topic(topic)).await;
     stream.writer.finish();
@@ -338,6 +340,27 @@ async fn more_partitions_than_streams_are_read_round_robin_and_in_order() {
     let (served, read) = tokio::join!(serve, read);
     assert_eq!(served, (0..101).collect::<Vec<_>>());
     assert_eq!(read, vec![vec![0, 1, 2]; 101]);
+}
+
+#[tokio::test]
+async fn a_round_ends_at_an_open_transaction() {
+    let broker = FakeBroker::start();
+    let (client, peer) = broker.connect().await;
+    let serve = async {
+        // The description has the end 3, and the subscriptions have the stable end 1.
+        describe(&peer, 101).await;
+        peer.subscriber(0, 1).await;
+        for _ in 0..101 {
+            let (mut stream, _) = peer.subscriber(0, 1).await;
+            stream.send(&Frame::Data(data(0, &values(0..1)))).await;
+        }
+    };
+    let read = async {
+        let asked = SubscribeOptions::new("t".parse().unwrap()).until_end();
+        offsets(&mut client.subscribe(asked).await.unwrap()).await
+    };
+    let ((), read) = tokio::join!(serve, read);
+    assert_eq!(read, [0; 101]);
 }
 
 #[tokio::test]

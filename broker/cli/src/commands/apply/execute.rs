@@ -6,10 +6,11 @@ use anyhow::{Context as _, bail};
 use logmill_client::Admin;
 use logmill_model::{DeploymentName, Owner};
 use logmill_wire::{
-    CreateWebhook, CronEntry, DeployRequest, Deployed, DeploymentStatus, ErrorCode, Plan, ops,
+    CreateWebhook, CronEntry, DeployRequest, Deployed, DeploymentStatus, ErrorCode, ops,
 };
 use serde_json::{Value, json};
 
+use super::placement::Placement;
 use super::report;
 use super::resources::{Desired, Kind, Request, Resource};
 use super::steps::{Action, Step};
@@ -126,7 +127,7 @@ async fn send(
     let confirmed = plan.confirmation.is_some();
     match &resource.request {
         Request::Topic(topic) => {
-            Box::pin(send_topic(admin, ops::TopicPlan { owner, ..*topic.clone() }, plan)).await?;
+            Box::pin(send_topic(admin, ops::TopicPlan { owner, ..*topic.clone() }, step)).await?;
         }
         Request::Deployment(request) => {
             // The broker removes an unused component after a while, which a prompt may outlast.
@@ -184,14 +185,30 @@ async fn send(
 }
 
 /// Sets the secret last, so that a topic accepts webhooks only once it has its dedupe window.
-async fn send_topic(admin: &Admin, request: ops::TopicPlan, plan: &Plan) -> Result<()> {
+async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> Result<()> {
+    let plan = &step.plan;
     let ops::TopicPlan { topic, partitions, policy, shard, webhook, owner } = request;
     let confirmed = plan.confirmation.is_some();
     let is_secret = plan.changed.iter().map(|change| change.setting == "webhook_secret");
     let is_secret: Vec<_> = is_secret.collect();
     if !plan.exists {
         let (topic, owner) = (topic.clone(), owner.clone());
-        admin.call(ops::TopicCreate { topic, partitions, policy, shard, owner }).await?;
+        let (shard, like) = match step.placement.clone() {
+            Some(Placement::Shard(shard)) => (Some(shard), None),
+            Some(Placement::Like(like)) => (None, Some(like)),
+            None => (shard, None),
+        };
+        admin
+            .call(ops::TopicCreate {
+                topic,
+                partitions,
+                policy,
+                shard,
+                owner,
+                like,
+                kafka_settings: Default::default(),
+            })
+            .await?;
     } else if is_secret.contains(&false) {
         let change = ops::TopicAlter {
             topic: topic.clone(),
@@ -200,6 +217,7 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, plan: &Plan) -> Resu
             partitions: Some(partitions),
             accepts_moved_keys: confirmed,
             confirmed,
+            kafka_settings: Default::default(),
         };
         admin.call(change).await?;
     }
@@ -212,7 +230,9 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, plan: &Plan) -> Resu
 /// The broker checks the owner, since the resource may have been replaced after the plan.
 async fn delete(admin: &Admin, owner: Option<Owner>, kind: Kind, name: &str) -> Result<()> {
     match kind {
-        Kind::Topic => admin.call(ops::TopicDelete { topic: name.parse()?, owner }).await?,
+        Kind::Topic => {
+            admin.call(ops::TopicDelete { topic: name.parse()?, owner, created_ts: None }).await?
+        }
         Kind::Module | Kind::Queue | Kind::Binding | Kind::Webhook => {
             admin.call(ops::ModuleDelete { name: name.parse()?, owner }).await?;
         }

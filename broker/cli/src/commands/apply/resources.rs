@@ -349,6 +349,8 @@ pub(crate) struct Live {
     pub(crate) deployments: Vec<DeploymentDescription>,
     pub(crate) crons: Vec<CronEntry>,
     pub(crate) tokens: Vec<TokenDescription>,
+    /// The number of shards over which new topics are placed.
+    pub(crate) shard_count: u16,
 }
 
 impl Live {
@@ -359,6 +361,7 @@ impl Live {
             deployments: Box::pin(admin.deployments()).await?,
             crons: Box::pin(admin.crons()).await?.into_iter().map(|cron| cron.entry).collect(),
             tokens: admin.tokens().await?,
+            shard_count: admin.shard_count(),
         })
     }
 
@@ -370,7 +373,7 @@ impl Live {
     /// The kind, name and owner of each resource. Users precede what they use, except for filters, and
     /// the client's own token may be among the last.
     pub(super) fn resources(&self) -> impl Iterator<Item = (Kind, &str, Option<&Owner>)> {
-        let Self { topics, deployments, crons, tokens } = self;
+        let Self { topics, deployments, crons, tokens, .. } = self;
         let crons = crons.iter().map(|each| (Kind::Cron, each.name.as_str(), &each.owner));
         let deployments = deployments
             .iter()

@@ -4,13 +4,11 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
-use itertools::Itertools as _;
-use logmill_model::{
-    DeploymentName, DeploymentSpec, Offset, ShardId, StartPosition, Timestamp, TopicName,
-};
+use logmill_model::{DeploymentName, DeploymentSpec, Offset, StartPosition, Timestamp, TopicName};
 use logmill_wire::{DeploymentStatus, Plan, ReplayDescription, TopicDescription};
 
 use super::order;
+use super::placement::{self, Location, Placement, Placements};
 use super::resources::{Desired, Kind, Live, Request, Resource};
 use crate::Result;
 use crate::quantity::{counted, format_time};
@@ -41,8 +39,10 @@ pub(super) struct Step<'a> {
     /// None for a deletion.
     pub(super) resource: Option<&'a Resource>,
     pub(super) plan: Plan,
-    /// The shard of a deployment or cron entry; the first one for other kinds.
-    pub(super) shard: ShardId,
+    /// The shards of a deployment or cron entry; the first one for other kinds.
+    pub(super) location: Location,
+    /// Where a new topic without the key `shard` is created, unless the cluster may choose.
+    pub(super) placement: Option<Placement>,
     /// The state that the deployment is resumed from, if it is.
     pub(super) resume: Option<DeploymentStatus>,
     /// Whether a filter that the file pauses is deployed running, and paused by a later step.
@@ -58,8 +58,17 @@ impl<'a> Step<'a> {
         resource: Option<&'a Resource>,
         plan: Plan,
     ) -> Self {
-        let shard = ShardId::FIRST;
-        Self { kind, name, resource, plan, shard, resume: None, defers_pause: false, replay: None }
+        Self {
+            kind,
+            name,
+            resource,
+            plan,
+            location: Location::FIRST,
+            placement: None,
+            resume: None,
+            defers_pause: false,
+            replay: None,
+        }
     }
 
     pub(super) fn action(&self) -> Action {
@@ -103,6 +112,7 @@ pub(super) fn decide<'a>(
 ) -> Result<Changes<'a>> {
     let mut steps = Vec::new();
     let mut notes = Vec::new();
+    let placements = placement::of_project(desired, live)?;
     let mut shared = BTreeMap::<String, u64>::new();
     for (resource, plan) in desired.resources.iter().zip(plans) {
         let resume = resume(resource, &plan, live, options);
@@ -121,8 +131,16 @@ pub(super) fn decide<'a>(
         }
         check(resource, &plan, desired, live).with_context(|| resource.to_string())?;
         let step = Step::new(resource.kind, resource.name.clone(), Some(resource), plan);
-        steps.push(Step { resume, ..step });
+        let placement = match &resource.request {
+            Request::Topic(request) => placements.get(&request.topic).cloned(),
+            _ => None,
+        };
+        steps.push(Step { placement, resume, ..step });
     }
+    // A topic is created after the one that it is like.
+    steps.sort_by_key(|step| {
+        (step.kind != Kind::Topic, matches!(step.placement, Some(Placement::Like(_))))
+    });
     notes.extend(shared.iter().map(|(owner, count)| {
         let resources = counted(*count, "declared resource");
         format!("{owner} owns {resources}, which this project and environment cannot change")
@@ -140,7 +158,7 @@ pub(super) fn decide<'a>(
     }));
     let deletions = pruned.into_iter().map(|(kind, name)| deletion(kind, name, live)).collect();
     let mut steps = order::sort(steps, deletions, live, &undeclared)?;
-    place(&mut steps, desired, live)?;
+    place(&mut steps, desired, live, &placements)?;
     Ok(Changes { steps, unchanged, undeclared, notes })
 }
 
@@ -210,44 +228,59 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
     Ok(())
 }
 
-/// Sets the shard of each step, and checks that the old and new topics of a deployment will be in one. The
-/// first step that uses a missing topic creates it in its own shard.
-fn place(steps: &mut [Step<'_>], desired: &Desired, live: &Live) -> Result<()> {
-    let mut created = BTreeMap::<&TopicName, ShardId>::new();
+/// Sets the location of each step, and checks that the old and new sources and dead-letter topics of a
+/// deployment will be in the same shards. The first step that uses a missing topic creates it in its own shards.
+fn place(
+    steps: &mut [Step<'_>],
+    desired: &Desired,
+    live: &Live,
+    placements: &Placements,
+) -> Result<()> {
+    let mut created = BTreeMap::<&TopicName, Location>::new();
     for step in steps {
+        let mut settings: Vec<&DeploymentSpec> = Vec::new();
         let mut topics: Vec<&TopicName> = Vec::new();
         if step.kind.is_deployment() {
-            let after = step.resource.and_then(|resource| resource.settings.as_ref());
-            let before = live.deployment(&step.name).map(|found| &found.settings);
-            topics.extend(after.into_iter().chain(before).flat_map(DeploymentSpec::topics));
+            settings.extend(live.deployment(&step.name).map(|found| &found.settings));
+            settings.extend(step.resource.and_then(|resource| resource.settings.as_ref()));
+            topics.extend(settings.iter().copied().flat_map(DeploymentSpec::topics));
         } else if let Some(Request::Cron(entry)) = step.resource.map(|resource| &resource.request) {
             topics.push(&entry.topic);
         } else if step.kind == Kind::Cron {
             topics.extend(live.cron(&step.name).map(|entry| &entry.topic));
         }
-        let find =
-            |topic: &TopicName| shard(topic, desired, live).or_else(|| created.get(topic).copied());
-        let placed = topics.iter().filter_map(|&topic| Some((topic, find(topic)?)));
-        let placed: Vec<_> = placed.unique_by(|(_, shard)| *shard).collect();
-        if let (Some(resource), [(first, first_shard), (second, second_shard), ..]) =
-            (step.resource, placed.as_slice())
+        let find = |topic: &TopicName| {
+            placement::locate(topic, desired, live, placements)
+                .or_else(|| created.get(topic).cloned())
+        };
+        // Only its sources spread a deployment.
+        let mut sources = settings.iter().copied().flat_map(|spec| &spec.on);
+        let (anchor, location) = match sources.find_map(|topic| Some((topic, find(topic)?))) {
+            Some((source, location)) => (Some(source), location),
+            None => topics
+                .iter()
+                .find_map(|&topic| Some((Some(topic), find(topic)?.home())))
+                .unwrap_or((None, Location::FIRST)),
+        };
+        let mut joined = settings.iter().copied().flat_map(placement::joined);
+        let misplaced =
+            joined.find_map(|topic| Some((topic, find(topic).filter(|at| *at != location)?)));
+        if let (Some(resource), Some(anchor), Some((topic, at))) =
+            (step.resource, anchor, misplaced)
         {
             bail!(
-                "{resource}: its topics must be in one shard, but {first} would be in shard {first_shard} and {second} in shard {second_shard}"
+                "{resource}: its sources and its dead-letter topic must be in the same shards, but it would run in {location} because of {anchor}, and {topic} would be in {at}"
             );
         }
-        let home = placed.first().map_or(ShardId::FIRST, |(_, shard)| *shard);
-        created.extend(topics.into_iter().map(|topic| (topic, home)));
-        step.shard = home;
+        for table in settings.iter().copied().flat_map(DeploymentSpec::tables) {
+            created.entry(table).or_insert_with(|| location.home());
+        }
+        for topic in topics {
+            created.entry(topic).or_insert_with(|| location.clone());
+        }
+        step.location = location;
     }
     Ok(())
-}
-
-/// The shard of a topic that exists or is declared.
-fn shard(topic: &TopicName, desired: &Desired, live: &Live) -> Option<ShardId> {
-    let declared = || Some(desired.topic(topic)?.shard);
-    let shard = live.topic(topic.as_str()).map(|found| found.shard).or_else(declared)?;
-    Some(shard.unwrap_or(ShardId::FIRST))
 }
 
 fn deletion<'a>(kind: Kind, name: String, live: &Live) -> Step<'a> {

@@ -230,12 +230,27 @@ async fn follow_decisions(
     events: mpsc::Sender<Event>,
 ) -> Result<()> {
     let from = StartPosition::Time(since);
-    let mut query = DecisionQuery { name, version: None, reason: None, from, next: None };
+    let all = DecisionQuery { name, version: None, reason: None, from, next: None, shard: None };
+    let sources = admin.deployment(all.name.clone()).await?.sources;
+    let shards = match sources.into_iter().next() {
+        Some(source) => admin.topic(source).await?.shards,
+        None => Vec::new(),
+    };
+    // One position cannot return to a shard that it has passed.
+    let mut queries: Vec<_> = shards
+        .into_iter()
+        .map(|shard| DecisionQuery { shard: Some(shard), ..all.clone() })
+        .collect();
+    if queries.is_empty() {
+        queries.push(all);
+    }
     loop {
         tokio::time::sleep(DECISIONS_INTERVAL).await;
-        let page = admin.decisions(query.clone()).await?;
-        query.next = page.next.or(query.next);
-        events.send(Event::Decided(query.name.clone(), page.decisions)).await?;
+        for query in &mut queries {
+            let page = admin.decisions(query.clone()).await?;
+            query.next = page.next.or(query.next);
+            events.send(Event::Decided(query.name.clone(), page.decisions)).await?;
+        }
     }
 }
 

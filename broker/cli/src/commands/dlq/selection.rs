@@ -168,6 +168,8 @@ mod tests {
             shard: None,
             webhook: None,
             owner: None,
+            shards: Vec::new(),
+            kafka_settings: Default::default(),
         }
     }
 

@@ -25,6 +25,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// state, and replaces the state after confirmation. Processing pauses only for that last step,
 /// for a time proportional to the number of keys that differ.
 ///
+/// The replacement is atomic in each shard. If the sources are spread over several shards and it
+/// fails in some, run the command again to replace the rest.
+///
 /// Ctrl-C stops only this command. Run it again to continue with the same rebuild.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill module rebuild balances --dry-run\n  \
@@ -52,8 +55,8 @@ impl Args {
         let output = &mut session.output;
         if cancel {
             let canceled = admin.call(ops::RebuildCancel { name: name.clone() }).await?;
-            return output
-                .show(&summary(&canceled), format_args!("canceled the rebuild of {name}"));
+            let text = format!("canceled the rebuild of {name}{}", reason_suffix(&canceled));
+            return output.show(&summary(&canceled), text);
         }
         let started = admin.call(ops::RebuildStart { name: name.clone(), allow_rejected }).await?;
         let mut rebuild = require_success(wait(&admin, started).await?)?;
@@ -110,7 +113,7 @@ impl Args {
 /// Confirms a rebuild, and waits until its swap is done.
 async fn swap(admin: &Admin, name: &DeploymentName, rebuild: u64) -> Result<RebuildDescription> {
     let swapping = match admin.call(ops::RebuildConfirm { name: name.clone(), rebuild }).await {
-        // The request is not retried, so a rejection means that the swap has not begun.
+        // The request is not retried, so a rejection names the shards in which the swap has begun, if any.
         Err(error) if error.code() == Some(ErrorCode::BadRequest) => return Err(error.into()),
         result => result.with_context(|| unknown_outcome(name))?,
     };
@@ -119,15 +122,22 @@ async fn swap(admin: &Admin, name: &DeploymentName, rebuild: u64) -> Result<Rebu
 
 fn unknown_outcome(name: &DeploymentName) -> String {
     format!(
-        "the outcome of the swap is unknown. It is all-or-nothing: {name} has either its old state or the rebuilt one. \
-        To find out, run `logmill module rebuild {name} --dry-run`, which finds no difference if the state was replaced. Cause"
+        "the outcome of the swap is unknown. It is atomic in each shard: there, {name} has either its old state or the rebuilt one. \
+        To find out, run `logmill module rebuild {name} --dry-run`, which finds no difference if all of the state was replaced. Cause"
     )
+}
+
+/// A canceled rebuild has a reason if it has replaced the state in some shards.
+fn reason_suffix(rebuild: &RebuildDescription) -> String {
+    rebuild.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default()
 }
 
 fn require_success(rebuild: RebuildDescription) -> Result<RebuildDescription> {
     let RebuildDescription { name, state, reason, .. } = &rebuild;
     match state {
-        RebuildState::Canceled => bail!("the rebuild of {name} was canceled"),
+        RebuildState::Canceled => {
+            bail!("the rebuild of {name} was canceled{}", reason_suffix(&rebuild))
+        }
         RebuildState::Failed => {
             bail!("the rebuild of {name} failed: {}", reason.as_deref().unwrap_or_default());
         }
@@ -244,7 +254,8 @@ mod tests {
     fn an_unknown_outcome_says_how_to_find_it_out_and_keeps_its_cause() {
         let error = anyhow!("m has no rebuild").context(unknown_outcome(&"m".parse().unwrap()));
         let text = crate::error::message(&error).unwrap();
-        for part in ["is unknown", "all-or-nothing", "m --dry-run", "Cause: m has no rebuild"] {
+        for part in ["is unknown", "atomic in each shard", "m --dry-run", "Cause: m has no rebuild"]
+        {
             assert!(text.contains(part), "{text}");
         }
     }

@@ -64,6 +64,10 @@ pub(super) struct Flags {
     /// latency and costs more requests [default: 100, or 0 for file://]
     #[arg(long, value_name = "N")]
     store_write_interval_ms: Option<u64>,
+    /// Number of shards that a new cluster in --store spreads its topics over, from 1 to 64; it
+    /// cannot be changed later [default: 1, or that of the existing cluster]
+    #[arg(long, value_name = "N")]
+    shards: Option<u16>,
     /// Backup, or data directory of a stopped broker, to restore into an empty --store
     #[arg(long, value_name = "DIR")]
     restore_from: Option<PathBuf>,
@@ -94,6 +98,9 @@ pub(super) struct Flags {
     /// true]
     #[arg(long, value_name = "true|false")]
     create_topics: Option<bool>,
+    /// Partitions of a topic that a Kafka client creates without a count [default: 1]
+    #[arg(long, value_name = "N")]
+    default_partitions: Option<u32>,
     /// Maximum client connections, at most half of them from one address [default: 1024]
     #[arg(long, value_name = "N")]
     connections_max: Option<u32>,

@@ -127,7 +127,7 @@ async fn records_fail_if_registration_is_rejected_and_later_ones_try_again() {
     let opened = client.producer("t".parse().unwrap());
     let serve = async {
         let mut stream = peer.stream().await;
-        stream.reply(&logmill_wire::ProduceOpened { partitions: 1 }).await;
+        stream.reply(&logmill_wire::ProduceOpened { partitions: 1, shards: Vec::new() }).await;
         stream
     };
     let (producer, _stream) = soon(async { tokio::join!(opened, serve) }).await;
@@ -158,7 +158,7 @@ async fn a_registration_that_a_failover_interrupts_is_repeated() {
         let opened = client.producer("t".parse().unwrap());
         let serve = async |peer: &Peer| {
             let mut stream = peer.stream().await;
-            stream.reply(&logmill_wire::ProduceOpened { partitions: 1 }).await;
+            stream.reply(&logmill_wire::ProduceOpened { partitions: 1, shards: Vec::new() }).await;
             stream
         };
         let (producer, _first) = soon(async { tokio::join!(opened, serve(&peer)) }).await;

@@ -117,7 +117,7 @@ async fn partitions_that_are_read_round_robin_resume() {
         let mut subscriber = client.subscribe(asked).await.unwrap();
         offsets(&mut subscriber).await.len()
     };
-    let ((served, _peer), read) = soon(async { tokio::join!(serve, read) }).await;
+    let ((served, _peer), read) = Box::pin(soon(async { tokio::join!(serve, read) })).await;
     assert!(served.into_iter().eq(0..PARTITIONS));
     assert_eq!(read, 3 * PARTITIONS as usize);
 }

@@ -1,0 +1,273 @@
+//! Places new topics, so that the sources and the dead-letter topic of a deployment are in the same shards,
+//! and predicts the shards of each topic. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use anyhow::bail;
+use logmill_model::internal::{Wiring, shards_for};
+use logmill_model::{DeploymentSpec, ShardId, TopicName};
+
+use super::resources::{Desired, Live, Request};
+use crate::Result;
+
+/// Where a new topic is created.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Placement {
+    Shard(ShardId),
+    /// In the shards of a topic that exists, or that is new and has no placement.
+    Like(TopicName),
+}
+
+/// The new topics whose shards the cluster must not choose.
+pub(super) type Placements = BTreeMap<TopicName, Placement>;
+
+/// The shards that a topic or deployment will be in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Location {
+    Shard(ShardId),
+    /// This many shards, from the first one on.
+    Spread(usize),
+    /// The one shard that the cluster will choose for this new topic.
+    Chosen(TopicName),
+}
+
+impl Location {
+    pub(super) const FIRST: Self = Self::Shard(ShardId::FIRST);
+
+    /// The shard that defines what is here, and checks its limits.
+    pub(super) fn home(&self) -> Self {
+        if matches!(self, Self::Spread(_)) { Self::FIRST } else { self.clone() }
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shard(shard) => write!(f, "shard {shard}"),
+            Self::Spread(count) => write!(f, "shards 0 to {}", count - 1),
+            Self::Chosen(topic) => write!(f, "the shard that the cluster chooses for {topic}"),
+        }
+    }
+}
+
+/// The location of a topic that exists or is declared.
+pub(super) fn locate(
+    topic: &TopicName,
+    desired: &Desired,
+    live: &Live,
+    placements: &Placements,
+) -> Option<Location> {
+    if let Some(found) = live.topic(topic.as_str()) {
+        return Some(match found.shards.len() {
+            0 => Location::Shard(found.shard.unwrap_or(ShardId::FIRST)),
+            count => Location::Spread(count),
+        });
+    }
+    let declared = desired.topic(topic)?;
+    let count = shards_for(declared.partitions, live.shard_count).len();
+    Some(match (placements.get(topic), declared.shard) {
+        (Some(Placement::Like(like)), _) => locate(like, desired, live, placements)?,
+        (Some(&Placement::Shard(shard)), _) | (None, Some(shard)) => Location::Shard(shard),
+        _ if live.shard_count <= 1 => Location::FIRST,
+        _ if count > 1 && declared.policy.dedupe_window_ms.is_none() => Location::Spread(count),
+        _ => Location::Chosen(topic.clone()),
+    })
+}
+
+/// A topic that exists or is declared.
+enum Topic {
+    /// It exists in one shard, or names its shard.
+    Fixed(ShardId),
+    /// It exists in this many shards.
+    Spread(u32),
+    New {
+        partitions: u32,
+        has_dedupe_window: bool,
+    },
+}
+
+/// Topics that must be in the same shards.
+struct Join<'a> {
+    topics: BTreeSet<&'a TopicName>,
+    /// The number of their shards must divide each of these, which 0 does not restrict.
+    multiples: Vec<u32>,
+}
+
+/// The topics that must be in the shards that run a deployment.
+pub(super) fn joined(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
+    settings.inputs().chain(settings.dlq())
+}
+
+pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
+    let mut topics = BTreeMap::new();
+    let mut joins = Vec::new();
+    let all_settings = desired.resources.iter().filter_map(|resource| resource.settings.as_ref());
+    let readers: Vec<_> =
+        all_settings.clone().map(|settings| Wiring::new(settings, Vec::new())).collect();
+    // Such a topic gets the shards of the first deployment that uses it, even as an output.
+    let mut implicit: BTreeSet<_> = all_settings.flat_map(joined).collect();
+    implicit.retain(|topic| desired.topic(topic).is_none() && live.topic(topic.as_str()).is_none());
+    for resource in &desired.resources {
+        if let Request::Topic(request) = &resource.request
+            && live.topic(&resource.name).is_none()
+        {
+            let has_dedupe_window = request.policy.dedupe_window_ms.is_some();
+            let topic = match request.shard {
+                Some(shard) => Topic::Fixed(shard),
+                None => Topic::New { partitions: request.partitions, has_dedupe_window },
+            };
+            topics.insert(&request.topic, topic);
+        }
+        let Some(after) = &resource.settings else { continue };
+        let before = live.deployment(&resource.name).map(|found| &found.settings);
+        let mut multiples = Vec::from_iter(after.stream().map(|stream| stream.lanes));
+        if after.uses_claims() {
+            multiples.push(1);
+        }
+        let writer = Wiring::new(after, Vec::new());
+        let needs_commit = |output: &&TopicName| {
+            // Nothing is forwarded to a shard without the bindings, if all shards have them.
+            let everywhere = Location::Spread(live.shard_count.into());
+            locate(output, desired, live, &Placements::new()) != Some(everywhere)
+                && readers
+                    .iter()
+                    .any(|reader| reader.on.contains(output) && reader.needs_commit_of(&writer))
+        };
+        let all = before
+            .into_iter()
+            .chain([after])
+            .flat_map(joined)
+            .chain(after.outputs().filter(needs_commit));
+        let created = after.managed_topics().filter(|topic| implicit.remove(*topic));
+        joins.push(Join { topics: all.chain(created).collect(), multiples });
+    }
+    for found in &live.topics {
+        let topic = match u32::try_from(found.shards.len())? {
+            0 => found.shard.map(Topic::Fixed),
+            count => Some(Topic::Spread(count)),
+        };
+        topics.extend(topic.map(|topic| (&found.name, topic)));
+    }
+    decide(&topics, joins, live.shard_count > 1)
+}
+
+/// Without `is_spreading`, all topics that the cluster places are in the first shard anyway.
+fn decide(
+    topics: &BTreeMap<&TopicName, Topic>,
+    joins: Vec<Join<'_>>,
+    is_spreading: bool,
+) -> Result<Placements> {
+    let mut placements = Placements::new();
+    for Join { topics: names, mut multiples } in merge(joins) {
+        let mut fixed = None;
+        let mut spread = None;
+        // Each with the most shards that it can get.
+        let mut new = Vec::new();
+        for name in names {
+            match topics.get(name) {
+                Some(Topic::Fixed(shard)) => fixed = fixed.or(Some(Placement::Shard(*shard))),
+                Some(Topic::Spread(count)) => spread = spread.or(Some((*count, name))),
+                Some(Topic::New { partitions, has_dedupe_window }) => {
+                    new.push((if *has_dedupe_window { 1 } else { *partitions }, name));
+                }
+                // Its deployment creates it.
+                None => {}
+            }
+        }
+        new.sort_unstable();
+        multiples.extend(new.iter().map(|(count, _)| *count));
+        let Some(&(count, first)) = new.first() else { continue };
+        if let Some((shards, like)) = spread {
+            if !multiples.iter().all(|other| other.is_multiple_of(shards)) {
+                let name = new.iter().find(|(most, _)| !most.is_multiple_of(shards));
+                let name = name.map_or(first, |(_, name)| *name);
+                bail!(
+                    "topic {name} must be spread over {shards} shards like topic {like}; the partitions and the lanes of their deployments must then be multiples of {shards}, without a dedupe window or idempotency"
+                );
+            }
+            fixed = Some(Placement::Like(like.clone()));
+        }
+        let (placement, followers) = match fixed {
+            Some(placement) => (placement, &new[..]),
+            None if !is_spreading => continue,
+            // Whichever divisor of `count` the cluster chooses then suits all.
+            None if multiples.iter().all(|other| other.is_multiple_of(count)) => {
+                (Placement::Like(first.clone()), &new[1..])
+            }
+            None => (Placement::Shard(ShardId::FIRST), &new[..]),
+        };
+        placements.extend(followers.iter().map(|&(_, name)| (name.clone(), placement.clone())));
+    }
+    Ok(placements)
+}
+
+/// Merges the joins that have a topic in common.
+fn merge(joins: Vec<Join<'_>>) -> Vec<Join<'_>> {
+    let mut merged: Vec<Join<'_>> = Vec::new();
+    for mut join in joins {
+        while let Some(at) = merged.iter().position(|other| !other.topics.is_disjoint(&join.topics))
+        {
+            let other = merged.swap_remove(at);
+            join.topics.extend(other.topics);
+            join.multiples.extend(other.multiples);
+        }
+        merged.push(join);
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use itertools::Itertools as _;
+
+    use super::*;
+
+    /// Topic `pN` is new and has N partitions. Each join has topics and a multiple.
+    fn placed(joins: &[(&str, u32)], is_spreading: bool) -> String {
+        let names = ["p2", "p4", "p6", "p8", "dedupe", "pinned", "spread", "implicit"];
+        let names = names.map(|name| name.parse::<TopicName>().unwrap());
+        let topics = names.iter().filter_map(|name| {
+            let topic = match name.as_str() {
+                "dedupe" => Topic::New { partitions: 8, has_dedupe_window: true },
+                "pinned" => Topic::Fixed(ShardId(3)),
+                "spread" => Topic::Spread(4),
+                new => Topic::New { partitions: new[1..].parse().ok()?, has_dedupe_window: false },
+            };
+            Some((name, topic))
+        });
+        let joins = joins.iter().map(|(text, multiple)| Join {
+            topics: names.iter().filter(|name| text.contains(name.as_str())).collect(),
+            multiples: vec![*multiple],
+        });
+        let Ok(placements) = decide(&topics.collect(), joins.collect(), is_spreading) else {
+            return "rejected".to_owned();
+        };
+        let mut shown = placements.iter().map(|(name, placement)| match placement {
+            Placement::Shard(shard) => format!("{name}:{shard}"),
+            Placement::Like(like) => format!("{name}:{like}"),
+        });
+        shown.join(" ")
+    }
+
+    #[test]
+    fn joined_topics_are_created_in_the_same_shards() {
+        for (joins, expected) in [
+            (&[("p4", 0), ("p8", 0)][..], ""),
+            (&[("p4 p8", 0)], "p8:p4"),
+            (&[("p8 implicit", 0), ("p2 p6", 0), ("p6 implicit", 0)], "p6:p2 p8:p2"),
+            (&[("p4 p6", 0)], "p4:0 p6:0"),
+            (&[("p2 dedupe", 0)], "p2:dedupe"),
+            (&[("p4", 1), ("p4 p8", 0)], "p4:0 p8:0"),
+            (&[("p4", 4)], ""),
+            (&[("p4 pinned", 1)], "p4:3"),
+            (&[("p8 spread", 0)], "p8:spread"),
+            (&[("p6 spread", 0)], "rejected"),
+            (&[("dedupe spread", 0)], "rejected"),
+            (&[("p8 spread", 1)], "rejected"),
+        ] {
+            assert_eq!(placed(joins, true), expected, "{joins:?}");
+        }
+        assert_eq!(placed(&[("p4 p8", 1), ("p2 pinned", 0)], false), "p2:3");
+    }
+}
