@@ -2,6 +2,8 @@
 //! `tests/golden/make.rs` creates them.
 
 mod features;
+mod kafka;
+mod spread;
 mod streams;
 
 use std::path::PathBuf;

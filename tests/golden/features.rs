@@ -15,6 +15,7 @@ use logmill_wire::{CronEntry, DeployRequest, Disposition, ops};
 use serde_json::{Value, json};
 
 use crate::guest;
+use crate::kafka::{add_compressed_batches, add_topic_settings, add_transactions};
 use crate::storage::copy_kept;
 use crate::streams::{SERVE_FLAGS, add_module_with_a_loss, add_rebuilt_module, add_stream_module};
 
@@ -70,6 +71,8 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_topics(&broker).await;
     add_duplicate_output(&broker).await;
     add_kafka(&broker).await;
+    add_topic_settings(&broker).await;
+    add_compressed_batches(&broker).await;
     add_random_numbers(&broker).await;
     let (webhook_secret, pending_request) = add_outgoing_http(&broker, store).await;
     add_reset_webhook(&broker, store).await;
@@ -80,6 +83,8 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     let (receipt_handle, sqs_attributes) = add_sqs_queue(&broker, &credentials).await;
     add_deleted_sqs_queue(&broker, &credentials).await;
     add_dead_letter_chain(&broker, &credentials).await;
+    // Last, so that most of their timeout is left for the test.
+    let open_transactions = add_transactions(&broker, store).await;
     if store == Store::Directory {
         let backup = DataDir::new();
         broker.run(&format!("backup {}", backup.path().display())).await.ok();
@@ -104,6 +109,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
         receipt_handle,
         ended_lease,
         state_token,
+        open_transactions,
         sqs_attributes,
         outputs,
     };
@@ -152,6 +158,8 @@ async fn add_owned_resources(broker: &Broker) {
         policy,
         shard: None,
         owner: owner(),
+        like: None,
+        kafka_settings: Default::default(),
     };
     admin.call(create).await.unwrap();
     let patch = DeploymentPatch { on: Some(vec![topic.clone()]), ..DeploymentPatch::default() };

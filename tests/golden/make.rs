@@ -2,6 +2,8 @@
 #![expect(clippy::unwrap_used, reason = "it fails as a test does, by panicking")]
 
 mod features;
+mod kafka;
+mod spread;
 mod storage;
 mod streams;
 
@@ -20,6 +22,7 @@ async fn main() {
     for store in [Store::Directory, Store::Bucket] {
         features::write(program, store, &to.join(store.name())).await;
     }
+    Box::pin(spread::write(program, &to)).await;
     storage::write(&to).await;
 }
 

@@ -6,17 +6,18 @@ use std::fs::Permissions;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use logmill_client::LeasedRecord;
 use logmill_model::Timestamp;
+use logmill_model::limits::TRANSACTION_TIMEOUT_MS_MAX;
 use logmill_wire::{Disposition, QueuePoll};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use crate::kafka::{Fields, record};
-use crate::{Connector, DataDir, HttpResponse, Setup, http, text};
+use crate::kafka::{Api, Connection, Fields, after_partition, fields, record};
+use crate::{Connector, DataDir, HttpResponse, Setup, http, text, until};
 
 /// The secret that the module `caller` sends, and that signs requests to the topic `hooks`.
 pub const SECRET: &str = "golden-secret";
@@ -85,6 +86,9 @@ pub struct Manifest {
     /// The token `reader`, which may only read the state of `streamer`. From version 8.
     #[serde(default)]
     pub state_token: Option<String>,
+    /// The transactions `resumed` and `abandoned`. From version 12.
+    #[serde(default)]
+    pub open_transactions: Vec<Transaction>,
     /// The response to `GetQueueAttributes`.
     pub sqs_attributes: Value,
     /// Commands, and their JSON output without the fields that a restart changes.
@@ -173,6 +177,27 @@ pub async fn produce_timed(broker: &Connector, key: &str, time_ms: u64, script: 
     broker.logmill(&["produce", "streamed", script, "--key", key, "--header", &header]).await.ok();
 }
 
+/// The keys in the golden data of spread topics. The first three are in shard 0.
+pub const SPREAD_KEYS: [&str; 4] = ["a", "b", "c", "d"];
+
+/// Sends a record for each key through the spread topic `in`. Each has two outputs in the topic `far`.
+pub async fn produce_spread(broker: &Connector) {
+    for key in SPREAD_KEYS {
+        produce(broker, "hops", "k", &[&format!("forward {key} count n; lookup rates rate")]).await;
+    }
+}
+
+/// Waits until one round of outputs of shard 0 is in the forwarding queue of the full topic `far`.
+pub async fn wait_until_queued(broker: &Connector) {
+    let admin = broker.admin().await;
+    until("the outputs of shard 0 are queued", async || {
+        let queues = admin.status().await.ok()?.forwarding;
+        let queue = queues.into_iter().find(|queue| queue.topic.as_str() == "far")?;
+        (queue.lag == 6 && queue.reason.is_some()).then_some(())
+    })
+    .await;
+}
+
 /// Leases the next record of the queue `mailer`, settles it, and returns its value.
 pub async fn settle_next(broker: &Connector, answer: Disposition) -> String {
     let admin = broker.admin().await;
@@ -195,4 +220,82 @@ pub fn hmac_sha256(key: &[u8], message: &str) -> Bytes {
 /// A Kafka record with a header of each role. In golden data since v3.
 pub fn kafka_record() -> Fields {
     record("value", &[("plain", Some("1")), ("ttl", Some("0")), ("null", None)])
+}
+
+/// The Kafka settings of the topic `tuned`: one that takes effect, and one that is only stored.
+pub const TOPIC_SETTINGS: [(&str, &str); 2] =
+    [("max.message.bytes", "200"), ("segment.ms", "1234")];
+
+/// The topics with a compressed Kafka batch, and the codec in its attributes.
+pub const CODECS: [(&str, u8); 2] = [("gzip", 1), ("snappy", 2)];
+
+/// The topic of the offsets in transactions.
+pub const OFFSETS_TOPIC: &str = "orders";
+
+/// A Kafka transaction that writes to the topic `ledger`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Transaction {
+    id: String,
+    producer: i64,
+    epoch: i16,
+}
+
+impl Transaction {
+    /// Begins a transaction with the longest timeout. It has the record `id`, and offset 1 for the group `id`.
+    pub async fn begin(kafka: &mut Connection, id: &str) -> Self {
+        let request = fields().string(id).i32(TRANSACTION_TIMEOUT_MS_MAX.try_into().unwrap());
+        let mut response = kafka.call(Api::InitProducerId, 0, &request).await.slice(4..);
+        assert_eq!(response.get_i16(), 0);
+        let own =
+            Self { id: id.to_owned(), producer: response.get_i64(), epoch: response.get_i16() };
+        let response =
+            kafka.call(Api::AddPartitionsToTxn, 0, &own.request().partition("ledger")).await;
+        assert_eq!(after_partition(response.slice(4..)).get_i16(), 0);
+        own.produce(kafka, 0, id).await;
+        let response = kafka.call(Api::AddOffsetsToTxn, 0, &own.request().string(id)).await;
+        assert_eq!(response.slice(4..).get_i16(), 0);
+        let request = fields().string(id).string(id).i64(own.producer).i16(own.epoch);
+        let request = request.partition(OFFSETS_TOPIC).i64(1).string("golden");
+        let response = kafka.call(Api::TxnOffsetCommit, 0, &request).await;
+        assert_eq!(after_partition(response.slice(4..)).get_i16(), 0);
+        own
+    }
+
+    /// Produces a record with this sequence.
+    pub async fn produce(&self, kafka: &mut Connection, sequence: i32, value: &str) {
+        const TRANSACTIONAL: i16 = 0x10;
+        let body = record(value, &[]).0;
+        produce_batch(kafka, "ledger", TRANSACTIONAL, Some((self, sequence)), &body).await;
+    }
+
+    /// Commits or aborts, and returns the error code.
+    pub async fn end(&self, kafka: &mut Connection, commits: bool) -> i16 {
+        let request = self.request().raw(&[u8::from(commits)]);
+        kafka.call(Api::EndTxn, 0, &request).await.slice(4..).get_i16()
+    }
+
+    fn request(&self) -> Fields {
+        fields().string(&self.id).i64(self.producer).i16(self.epoch)
+    }
+}
+
+/// Produces a Kafka batch of one record to partition 0, optionally with its sequence in a transaction.
+pub async fn produce_batch(
+    kafka: &mut Connection,
+    topic: &str,
+    attributes: i16,
+    transaction: Option<(&Transaction, i32)>,
+    body: &[u8],
+) {
+    let (id, stamp) = match transaction {
+        Some((own, sequence)) => {
+            (fields().string(&own.id), fields().i64(own.producer).i16(own.epoch).i32(sequence))
+        }
+        None => (fields().i16(-1), fields().i64(-1).i16(-1).i32(-1)),
+    };
+    let checked = fields().i16(attributes).i32(0).i64(1).i64(1).raw(&stamp.0).i32(1).raw(body);
+    let crc = crc32c::crc32c(&checked.0).cast_signed();
+    let batch = fields().i64(0).bytes(&fields().i32(0).raw(&[2]).i32(crc).raw(&checked.0).0);
+    let request = id.i16(-1).i32(30_000).partition(topic).bytes(&batch.0);
+    assert_eq!(after_partition(kafka.call(Api::Produce, 3, &request).await).get_i16(), 0);
 }

@@ -20,7 +20,7 @@ use logmill_wire::Disposition;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::{assert_listing, golden, streams};
+use super::{assert_listing, golden, kafka, streams};
 use crate::PROGRAM;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -146,6 +146,9 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         assert_includes(&found, expected, query);
     }
     owners_are_kept(&broker, version).await;
+    if version >= 12 {
+        kafka::clients_continue(&broker, &manifest).await;
+    }
     routing_continues(&broker).await;
     consumers_continue(&broker).await;
     queues_continue(&broker, &manifest).await;
@@ -180,19 +183,7 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         let response = http(&broker, "POST /topics/hooks.gitlab/records", &token, b"{}").await;
         assert_eq!(response.status, 200, "{response:?}");
     }
-    let bearer = format!("Bearer {}", manifest.credentials.token);
-    for (topic, status) in [("sqs.fifo", 200), ("orders", 403)] {
-        let request = format!("GET /topics/{topic}/records");
-        assert_eq!(
-            http(&broker, &request, &[("authorization", &bearer)], b"").await.status,
-            status
-        );
-    }
-    until("the denial is in the audit log", async || {
-        let entries: Vec<Value> = broker.run("audit --principal app -o json").await.ok().json();
-        entries.iter().any(|entry| entry["resource"] == "topic orders").then_some(())
-    })
-    .await;
+    the_token_keeps_its_rights(&broker, &manifest).await;
     assert!(broker.values("jobs").await.is_empty() && receiver.ledger.borrow().is_empty());
     broker.kill().await;
 
@@ -213,6 +204,22 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     if version >= 8 {
         streams::timers_and_retries_become_due(&broker).await;
     }
+    if version >= 12 {
+        kafka::the_abandoned_transaction_is_aborted(&broker, &manifest).await;
+    }
+}
+
+async fn the_token_keeps_its_rights(broker: &Broker, manifest: &Manifest) {
+    let bearer = format!("Bearer {}", manifest.credentials.token);
+    for (topic, status) in [("sqs.fifo", 200), ("orders", 403)] {
+        let request = format!("GET /topics/{topic}/records");
+        assert_eq!(http(broker, &request, &[("authorization", &bearer)], b"").await.status, status);
+    }
+    until("the denial is in the audit log", async || {
+        let entries: Vec<Value> = broker.run("audit --principal app -o json").await.ok().json();
+        entries.iter().any(|entry| entry["resource"] == "topic orders").then_some(())
+    })
+    .await;
 }
 
 /// Compares JSON, allowing for fields that later versions have added.
