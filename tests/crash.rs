@@ -20,6 +20,7 @@ mod crash {
     mod routers;
     mod schedules;
     mod soak;
+    mod spread;
     mod state;
     mod steps;
     mod sweep;

@@ -74,6 +74,7 @@ mod e2e {
     mod scenarios;
     mod schedules;
     mod shards;
+    mod spread;
     mod sqs;
     mod state;
     mod state_queries;

@@ -13,6 +13,7 @@ mod simulation {
     pub(crate) mod model;
     pub(crate) mod operation;
     pub(crate) mod search;
+    pub(crate) mod shards;
     pub(crate) mod shrink;
     pub(crate) mod violation;
 }
@@ -21,13 +22,42 @@ use std::path::PathBuf;
 
 use logmill_tests::{DEADLINE, repository};
 
-use simulation::{broker, driver, feature, generate, model, operation, search, shrink, violation};
+use simulation::{
+    broker, driver, feature, generate, model, operation, search, shards, shrink, violation,
+};
+
+fn simulate(shards: search::Shards) {
+    let report = search::run(shards);
+    eprintln!("{report}");
+    assert!(report.has_passed(), "the simulation failed; see the report above");
+}
 
 #[test]
 fn random_operations_keep_the_guarantees() {
-    let report = search::run();
-    eprintln!("{report}");
-    assert!(report.has_passed(), "the simulation failed; see the report above");
+    simulate(search::Shards::One);
+}
+
+#[test]
+fn several_shards_keep_the_guarantees() {
+    simulate(search::Shards::Several);
+}
+
+#[test]
+fn busy_shards_keep_the_guarantees_through_outages() {
+    let report = shards::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn transactions_are_atomic_on_one_shard() {
+    let report = shards::transactions::run(1).err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn transactions_are_atomic_across_shards() {
+    let report = shards::transactions::run(3).err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
 }
 
 /// Runs the lists in `tests/simulation/regressions`, or only the file `LOGMILL_OPERATIONS`.

@@ -136,7 +136,7 @@ fn clean(
         now: Timestamp(1),
         views_csn: Csn(u64::MAX),
         is_compacted: &|partition| partition == PartitionId::SEGMENTS,
-        state_since: Timestamp(1).into(),
+        rules: Timestamp(1).into(),
     };
     let mut total = Report::default();
     let mut backlog_bytes_max = 0;

@@ -52,6 +52,7 @@ impl Commits {
             rewritten: false,
             compression: batch.compression(),
             hops: 0,
+            transaction: None,
         };
         self.end = envelope.end_offset();
         let partition = PartitionId::new(TopicId(20), 0);

@@ -35,7 +35,9 @@ async fn every_operation_of_every_protocol_is_authorized_audited_and_counted() {
     let fixture = Fixture::start().await;
     let mut table = Table::new(&fixture).await;
     table.run(Protocol::Http, http::rows()).await;
-    table.run(Protocol::Kafka, kafka::rows(&fixture).await).await;
+    let kafka_rows = kafka::rows(&fixture).await.into_iter().chain(kafka::admin_rows());
+    let kafka_rows = kafka_rows.chain(kafka::transaction_rows(&fixture).await);
+    table.run(Protocol::Kafka, kafka_rows.collect()).await;
     table.run(Protocol::Sqs, sqs::rows(&fixture).await).await;
     table.run(Protocol::Console, console::rows(&fixture).await).await;
     table.run(Protocol::Quic, quic::rows(&fixture).await).await;

@@ -703,12 +703,19 @@ async fn a_project_spans_the_shards_of_a_cluster() {
     }
     let broker = &cluster.brokers[&0];
     let text = EVERYTHING.replace("partitions = 2", "shard = 1");
+    let text = text.replace("name = \"jobs\"", "name = \"jobs\"\nshard = 0");
     let project =
         Project::new(&format!("{text}[[queue]]\nname = 'q'\non = ['orders', 'jobs']")).await;
-    project.run(broker, "apply").await.rejected(1, "its topics must be in one shard");
+    project
+        .run(broker, "apply")
+        .await
+        .rejected(1, "its sources and its dead-letter topic must be in the same shards");
     let queue = |on: &str| format!("[[queue]]\nname = '{on}'\non = ['{on}']\ndlq = 'shared'\n");
     project.declare(&format!("{text}{}{}", queue("orders"), queue("jobs")));
-    project.run(broker, "apply").await.rejected(1, "queue jobs: its topics must be in one shard");
+    project.run(broker, "apply").await.rejected(
+        1,
+        "queue jobs: its sources and its dead-letter topic must be in the same shards",
+    );
     assert!(!broker.has_topic("orders").await);
     project.declare(&text);
     project.run(broker, "apply").await.ok();
@@ -730,6 +737,43 @@ async fn a_project_spans_the_shards_of_a_cluster() {
     project.run(&tenant, "apply").await.rejected(1, "queue a.y: this step needs a total of 2");
     project.declare(&format!("{far}{near}{}", queues(&["x"])));
     project.run(&tenant, "apply").await.ok();
+}
+
+#[tokio::test]
+async fn a_project_is_checked_against_spread_topics_and_exported_with_its_pins() {
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 1, 2).await;
+    let broker = &cluster.brokers[&0];
+    let topics = "[[topic]]\nname = 'a.pinned'\npartitions = 4\nshard = 0\n\
+                  [[topic]]\nname = 'a.far'\nshard = 1\n\
+                  [[topic]]\nname = 'a.wide'\npartitions = 4\n";
+    let project = Project::new(topics).await;
+    project.run(broker, "apply").await.ok();
+    let exported = broker.run("export").await.ok();
+    let pins = exported.stdout.lines().filter(|line| line.starts_with("shard = "));
+    assert_eq!(pins.collect::<Vec<_>>(), ["shard = 1", "shard = 0"], "{exported}");
+
+    // The new topic is spread like the one that it shares a queue with.
+    let queue = |name: &str, on: &str| format!("[[queue]]\nname = '{name}'\non = [{on}]\n");
+    let new = "[[topic]]\nname = 'a.new'\npartitions = 2\n";
+    let wide = queue("a.x", "'a.wide', 'a.new'");
+    project.declare(&format!(
+        "{topics}{new}{wide}dlq = 'a.dead'\n{}dlq = 'a.dead'",
+        queue("a.y", "'a.pinned'")
+    ));
+    project.run(broker, "apply").await.rejected(1, "would be in shards 0 to 1");
+    assert!(!broker.has_topic("a.new").await);
+
+    // A spread queue counts against the quota in each shard.
+    let tenant = broker.with_token("tenant", "--allow admin --topic a.* --max-deployments 1").await;
+    until("each shard has the token", async || {
+        (tenant.run("topic ls").await.code == Some(0)).then_some(())
+    })
+    .await;
+    project.declare(&format!("{topics}{new}{wide}{}", queue("a.y", "'a.far'")));
+    project.run(&tenant, "apply").await.rejected(1, "queue a.y: this step needs a total of 2");
+    project.declare(&format!("{topics}{new}{wide}"));
+    project.run(broker, "apply").await.ok();
+    project.assert_applied(broker, "").await;
 }
 
 #[tokio::test]
@@ -807,6 +851,7 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         accepts_moved_keys: true,
         confirmed: true,
         owner: owner(),
+        kafka_settings: Default::default(),
     };
     let webhook =
         ops::TopicWebhook { topic: events(), webhook: None, confirmed: true, owner: owner() };
@@ -820,7 +865,11 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
     ] {
         assert!(error.to_string().contains("belongs to environment default"), "{error}");
     }
-    let delete = |topic: &str| ops::TopicDelete { topic: topic.parse().unwrap(), owner: owner() };
+    let delete = |topic: &str| ops::TopicDelete {
+        topic: topic.parse().unwrap(),
+        owner: owner(),
+        created_ts: None,
+    };
     let queue = ops::ModuleDelete { name: "mails".parse().unwrap(), owner: owner() };
     for error in [
         admin.call(delete("manual")).await.unwrap_err(),

@@ -79,7 +79,7 @@ async fn http_requests_do_not_multiply_memory() {
 async fn an_unsigned_sqs_request_is_authenticated_before_its_body() {
     let broker = Broker::start(PROGRAM).await;
     let headers = [("x-amz-target", "AmazonSQS.SendMessage"), ("content-length", "4000000")];
-    http(&broker, "POST /sqs", &headers, b"").await.rejected(401, "requires a token");
+    http(&broker, "POST /sqs", &headers, b"").await.rejected(403, "requires a token");
 }
 
 #[tokio::test]

@@ -131,10 +131,9 @@ async fn a_thawed_former_owner_serves_no_stale_reads() {
         // The former owner either forwards to the new owner or does not respond.
         let read = within("the old client reads", read_all(&before, "t")).await;
         assert_eq!(read.len(), 11 + round, "the read includes the new owner's records");
-        if round == 0 {
-            assert_ne!(cluster.owner().await, owner);
-        }
     }
+    // The thawed broker lists itself as the owner until its next heartbeat.
+    until("the owner has changed", async || (cluster.owner().await != owner).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,5 +1,12 @@
 //! Unmodified Kafka clients produce, consume and join groups.
 
+pub(crate) mod admin;
+mod fetch;
+mod groups;
+mod producers;
+mod settings;
+mod transactions;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Stdio;

@@ -72,7 +72,7 @@ async fn cleanup_policies_are_appended_and_subtracted() {
 }
 
 #[tokio::test]
-async fn topic_settings_are_rejected_unless_their_promise_is_kept() {
+async fn topic_settings_are_validated_and_reported() {
     const INVALID_CONFIG: i16 = 40;
     let (_broker, mut kafka) = start().await;
     for (name, value, error) in [
@@ -85,20 +85,21 @@ async fn topic_settings_are_rejected_unless_their_promise_is_kept() {
         ("preallocate", "yes", "must be true or false"),
         ("leader.replication.throttled.replicas", "0:1, 1:2", ""),
         ("message.timestamp.type", "CreateTime", ""),
-        ("message.timestamp.type", "LogAppendTime", "omit it, or use CreateTime"),
-        ("message.timestamp.before.max.ms", "1000", "is not supported"),
+        ("message.timestamp.type", "LogAppendTime", ""),
+        ("message.timestamp.before.max.ms", "1000", ""),
         ("compression.type", "producer", ""),
-        ("compression.type", "zstd", "is not supported"),
+        ("compression.type", "zstd", ""),
         ("compression.type", "brotli", "must be uncompressed or"),
         ("max.message.bytes", "1048588", ""),
-        ("message.timestamp.after.max.ms", "3600000", "is not supported"),
-        ("max.message.bytes", "1000012", "is not supported"),
-        ("max.message.bytes", "1000", "is not supported"),
-        ("max.message.bytes", "10485760", "is not supported"),
+        ("message.timestamp.after.max.ms", "3600000", ""),
+        ("max.message.bytes", "1000012", ""),
+        ("max.message.bytes", "1000", ""),
+        ("max.message.bytes", "10485760", ""),
         ("delete.retention.ms", "100", ""),
-        ("delete.retention.ms", "86400001", "is not supported"),
-        ("min.compaction.lag.ms", "1", "is not supported"),
-        ("max.compaction.lag.ms", "86400000", "is not supported"),
+        ("delete.retention.ms", "86400001", ""),
+        ("min.compaction.lag.ms", "1", ""),
+        ("max.compaction.lag.ms", "86400000", ""),
+        ("min.compaction.lag.ms", "86400001", "must not exceed max.compaction.lag.ms"),
     ] {
         let topic = fields().i32(1).raw(&[2]).string("t");
         let set = topic.i32(1).string(name).raw(&[0]).string(value).raw(&[0]);
@@ -110,7 +111,7 @@ async fn topic_settings_are_rejected_unless_their_promise_is_kept() {
     }
     let all = fields().i32(1).raw(&[2]).string("t").i32(-1);
     let described = kafka.call(Api::DescribeConfigs, 0, &all).await;
-    for (name, value) in [("max.message.bytes", "1048576"), ("delete.retention.ms", "86400000")] {
+    for (name, value) in [("max.message.bytes", "10485760"), ("delete.retention.ms", "86400001")] {
         let entry = fields().string(name).string(value).0;
         assert!(described.windows(entry.len()).any(|bytes| bytes == entry), "{name}");
     }

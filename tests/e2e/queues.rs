@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::{Child, Command};
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_client::{Disposition, WorkerOptions};
-use logmill_tests::{Broker, pause, record, sqs, until};
+use logmill_tests::{Broker, pause, record, sqs, until, within};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -122,6 +123,28 @@ async fn a_command_that_cannot_be_run_costs_no_attempt() {
     broker.run("queue work mails -- no-such-program").await.rejected(1, "no-such-program");
     let next: Value = broker.json("queue receive mails --wait 10s").await;
     assert_eq!(next["lease"]["attempt"], 1);
+}
+
+#[tokio::test]
+async fn a_worker_that_was_told_to_stop_leases_no_more_records() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create mails --on jobs --max-attempts 1").await.ok();
+    produce(&broker, 1).await;
+    let client = broker.client().await;
+    // Each worker gets the record only if the one before has left it without a lease.
+    for _ in 0..20 {
+        let stop = Arc::new(tokio::sync::Notify::new());
+        let handle = |job: logmill_client::LeasedRecord| {
+            assert_eq!(job.attempt, 1);
+            let stop = Arc::clone(&stop);
+            async move {
+                stop.notify_one();
+                Disposition::Release
+            }
+        };
+        let worker = client.worker(WorkerOptions::new("mails".parse().unwrap()));
+        within("the worker stops", worker.run(handle, stop.notified())).await.unwrap();
+    }
 }
 
 /// Starts `logmill queue work`, which appends each value to a file.

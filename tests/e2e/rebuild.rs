@@ -5,6 +5,7 @@ use logmill_tests::{Broker, CountFrom, KillAt, Setup, Step, guest, until};
 use logmill_wire::{RebuildDescription, RebuildState, ops};
 use serde_json::{Value, json};
 
+use super::retention::starts_at;
 use crate::PROGRAM;
 
 const FIRST: &str = "--on in --out out --from earliest --max-attempts 2 --backoff fixed:5ms";
@@ -303,10 +304,7 @@ async fn a_record_that_retention_has_removed_aborts_a_rebuild() {
     let broker = start(Setup::default()).await;
     produce(&broker, "0", &["0 count a"]).await;
     broker.run("topic alter in --retention-time 1s --yes").await.ok();
-    until("retention removes the record", async || {
-        broker.values("in").await.is_empty().then_some(())
-    })
-    .await;
+    starts_at(&broker, "in", 1).await;
     assert_aborts(&broker, "history is incomplete").await;
 }
 

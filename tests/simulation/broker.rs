@@ -1,9 +1,11 @@
-//! The broker under test: an engine and its service layer, with a mock clock, a faulty disk and a fake
+//! The broker under test: an engine for each shard and one service layer, with a mock clock, a faulty disk and a fake
 //! HTTP receiver.
 
 pub(crate) mod clock;
 mod disk;
+pub(crate) mod network;
 pub(crate) mod receiver;
+pub(crate) mod shard;
 pub(crate) mod snapshot;
 mod stream;
 
@@ -12,27 +14,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Engine, Options, SecretsKey, StateBudget};
+use logmill_engine::{Options, SecretsKey, StateBudget};
 use logmill_log::faulty::FaultyStorage;
-use logmill_model::{Record, ShardId, TopicName};
-use logmill_service::{
-    Batches, Caller, Fault, Handler, Phase, Published, Service, Shard, hash_token,
-};
+use logmill_model::{ModuleDigest, Record, ShardId, TopicName};
+use logmill_service::{Batches, Caller, Fault, Handler, Service, Stored, hash_token, ops};
 use logmill_wire::Protocol;
 use tempfile::TempDir;
-use tokio::sync::watch;
 
-use crate::violation::{Checked, Violation};
+use crate::violation::Checked;
 use clock::MockClock;
 use disk::Disk;
+use network::Network;
 use receiver::Receiver;
+use shard::ShardRun;
 
 const TOKEN: &str = "operator";
 /// The memory for module state on a machine that spills, and its changes between checkpoints.
 const SPILL_MEMORY_BYTES: u64 = 4 << 10;
 const SPILL_CHECKPOINT_BYTES: u64 = 1 << 10;
 
-/// Everything that outlives a broker process.
+/// Everything that outlives the run of a shard. The machines of a cluster share the clock and the receiver.
 pub(crate) struct Machine {
     pub(crate) clock: MockClock,
     pub(crate) receiver: Receiver,
@@ -54,6 +55,45 @@ impl Machine {
         }
     }
 
+    pub(crate) fn for_another_shard(&self) -> Self {
+        Self { clock: self.clock.clone(), receiver: self.receiver.clone(), ..Self::new() }
+    }
+
+    fn options(&self, disk: &Disk) -> Options {
+        let mut options = Options {
+            create_topics: false,
+            clock: Clock::new(Box::new(self.clock.clone())),
+            retention_interval: clock::TICK,
+            secrets_key: Some(Arc::new(SecretsKey::new(&[7; SecretsKey::BYTES]))),
+            http_client: Some(Arc::new(self.receiver.clone())),
+            ..Options::new(Arc::new(disk.clone()), self.data_dir.path().to_owned())
+        };
+        if self.spills {
+            options.state_budget = StateBudget::new(SPILL_MEMORY_BYTES, SPILL_CHECKPOINT_BYTES);
+        }
+        options
+    }
+
+    /// Takes the disk away from a run, and then awaits its shutdown.
+    async fn kill(&self, disk: &Disk, power_cut: Option<u64>, shutdown: impl Future) {
+        disk.detach();
+        match power_cut {
+            Some(seed) => self.storage.power_cut(seed),
+            None => self.storage.restart(),
+        }
+        // The shutdown only ends the threads. It fails without a disk, and its timeouts need not pass.
+        let hurry = async {
+            loop {
+                logmill_tests::pause(Duration::from_millis(2)).await;
+                clock::skip(clock::TICK).await;
+            }
+        };
+        tokio::select! {
+            _ = shutdown => {}
+            () = hurry => {}
+        }
+    }
+
     pub(crate) fn delete_state_cache(&self) {
         let cache = self.data_dir.path().join("cache/state");
         if cache.exists() {
@@ -69,79 +109,105 @@ impl Machine {
     }
 }
 
-/// One run of the broker.
+/// The runs of all shards, and a client that reaches all of them.
 pub(crate) struct Broker {
     pub(crate) caller: Caller,
-    engine: Engine,
-    disk: Disk,
-    phase: watch::Sender<Phase>,
+    shards: Vec<ShardRun>,
+    /// None if it is standalone.
+    network: Option<Arc<Network>>,
+}
+
+/// Creates a service for these shards. Their engines keep the links of the network.
+async fn serve(shards: &[ShardRun], network: Option<&Network>) -> Checked<Caller> {
+    let (phases, cluster) = (shards[0].phase.subscribe(), network.map(Network::cluster));
+    let service = Arc::new(Service::new(16, 64 << 20, phases, cluster));
+    for run in shards {
+        service.set_shard(run.served.id(), Some(Arc::clone(&run.served)));
+    }
+    service.set_operator_tokens(vec![hash_token(TOKEN)]);
+    let peer = service.peer(Protocol::Quic, ([127, 0, 0, 1], 1).into());
+    Ok(peer.authenticate(&shards[0].served, None, TOKEN).await?)
 }
 
 impl Broker {
-    pub(crate) async fn start(machine: &Machine) -> Checked<Self> {
-        let data_dir = machine.data_dir.path();
-        let disk = Disk::new(machine.storage.clone(), data_dir);
-        let mut options = Options {
-            create_topics: false,
-            clock: Clock::new(Box::new(machine.clock.clone())),
-            retention_interval: clock::TICK,
-            secrets_key: Some(Arc::new(SecretsKey::new(&[7; SecretsKey::BYTES]))),
-            http_client: Some(Arc::new(machine.receiver.clone())),
-            ..Options::new(Arc::new(disk.clone()), data_dir.to_owned())
-        };
-        if machine.spills {
-            options.state_budget = StateBudget::new(SPILL_MEMORY_BYTES, SPILL_CHECKPOINT_BYTES);
+    /// Starts a shard on each machine.
+    pub(crate) async fn start(
+        machines: &[Machine],
+        network: Option<Arc<Network>>,
+    ) -> Checked<Self> {
+        let mut shards = Vec::new();
+        for (shard, machine) in (0..).map(ShardId).zip(machines) {
+            shards.push(ShardRun::start(machine, shard, network.clone()).await?);
         }
-        let failed = |error| Violation::new("the broker starts", format!("{error}"));
-        let engine = Engine::open(options).await.map_err(failed)?;
-        let (phase, phases) = watch::channel(Phase::Serving);
-        let service = Arc::new(Service::new(16, 64 << 20, phases.clone(), None));
-        let shard = Arc::new(Shard::new(engine.clone(), phases));
-        service.set_shard(ShardId::FIRST, Some(Arc::clone(&shard)));
-        service.set_operator_tokens(vec![hash_token(TOKEN)]);
-        let peer = service.peer(Protocol::Quic, ([127, 0, 0, 1], 1).into());
-        let caller = peer.authenticate(&shard, None, TOKEN).await?;
-        Ok(Self { caller, engine, disk, phase })
+        Ok(Self { caller: serve(&shards, network.as_deref()).await?, shards, network })
+    }
+
+    /// Replaces a run that has ended.
+    pub(crate) async fn start_again(&mut self, shard: ShardId, machine: &Machine) -> Checked {
+        let run = ShardRun::start(machine, shard, self.network.clone()).await?;
+        self.shards[usize::from(shard.0)] = run;
+        self.caller = serve(&self.shards, self.network.as_deref()).await?;
+        Ok(())
+    }
+
+    pub(crate) fn shard(&self, shard: ShardId) -> &ShardRun {
+        &self.shards[usize::from(shard.0)]
     }
 
     pub(crate) async fn call<O: Handler>(&self, operation: O) -> Result<O::Response, Fault> {
         self.caller.call(operation).await
     }
 
+    /// Calls like a client that has connected to this shard.
+    pub(crate) async fn call_in<O: Handler>(
+        &self,
+        shard: ShardId,
+        operation: O,
+    ) -> Result<O::Response, Fault> {
+        self.caller.clone().pinned(Arc::clone(&self.shard(shard).served)).call(operation).await
+    }
+
+    /// In a real cluster, the shards share their modules.
+    pub(crate) async fn upload(
+        &self,
+        shards: &[ShardId],
+        module: ops::ModuleUpload,
+    ) -> Result<ModuleDigest, Fault> {
+        for shard in &shards[1..] {
+            self.call_in(*shard, module.clone()).await?;
+        }
+        Ok(self.call_in(shards[0], module).await?.digest)
+    }
+
+    /// Produces to a partition, or else by key.
     pub(crate) async fn produce(
         &self,
         topic: &TopicName,
+        partition: Option<u32>,
         records: &[Record],
-    ) -> Result<Vec<Published>, Fault> {
+    ) -> Result<Stored, Fault> {
         let writer = self.caller.writer(topic)?;
-        writer.publish(Batches::new(records, None, writer.partitions(None).await?)?).await
-    }
-
-    pub(crate) async fn shut_down(&self) -> Checked {
-        self.phase.send_replace(Phase::Stopping);
-        self.disk.admit_cleaner_always();
-        let closed = self.engine.shutdown().await;
-        self.disk.detach();
-        closed.map_err(|error| Violation::new("the broker shuts down", error.to_string()))
-    }
-
-    /// Ends the run without letting it write anything else. With a seed, unsynced data may be lost.
-    pub(crate) async fn kill(&self, machine: &Machine, power_cut: Option<u64>) {
-        self.disk.detach();
-        match power_cut {
-            Some(seed) => machine.storage.power_cut(seed),
-            None => machine.storage.restart(),
-        }
-        // The shutdown only ends the threads. It fails without a disk, and its timeouts need not pass.
+        let batches = Batches::new(records, partition, writer.partitions(None).await?)?;
+        // Records for several shards wait for forwarding, which may be slow, or have no receiver.
         let hurry = async {
             loop {
-                logmill_tests::pause(Duration::from_millis(2)).await;
-                clock::skip(clock::TICK).await;
+                logmill_tests::pause(Duration::from_millis(10)).await;
+                clock::skip(Duration::from_millis(200)).await;
             }
         };
         tokio::select! {
-            _ = self.shut_down() => {}
-            () = hurry => {}
+            stored = Box::pin(writer.store(batches)) => stored,
+            () = hurry, if self.network.is_some() => unreachable!("it never ends"),
         }
+    }
+
+    /// Describes what a shard has yet to receive from another, if there is anything.
+    pub(crate) fn under_way(&self) -> Option<String> {
+        if let Some(shard) = self.network.as_ref()?.outdated_shard() {
+            return Some(format!("shard {shard} has not applied the definitions"));
+        }
+        let queues = self.shards.iter().flat_map(|run| run.engine.shards().queues());
+        let queues: Vec<_> = queues.collect();
+        (!queues.is_empty()).then(|| format!("{queues:?}"))
     }
 }

@@ -3,25 +3,27 @@
 mod apply;
 mod deployments;
 mod faults;
-mod module;
-mod panics;
+pub(crate) mod module;
+pub(crate) mod panics;
 mod rebuild;
 mod stream;
 mod topics;
 mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use logmill_tests::{DEADLINE, pause};
+use logmill_tests::{DEADLINE, Rng, pause};
 use tempfile::TempDir;
 
+use crate::broker::network::Network;
 use crate::broker::receiver::Exchange;
 use crate::broker::snapshot::Snapshot;
 use crate::broker::{Broker, Machine, clock};
 use crate::feature::Exercised;
 use crate::model::Model;
-use crate::operation::{Answer, Health, Kind, Operation, Policy, TOPICS};
+use crate::operation::{Answer, Health, Kind, Layout, Operation, Policy, TOPICS};
 use crate::violation::{Checked, Violation, ensure};
 use apply::Via;
 use faults::Crash;
@@ -33,7 +35,8 @@ const DRAIN_ROUNDS_MAX: u32 = 300;
 const CALL_WAIT: Duration = Duration::from_millis(300);
 
 struct Driver {
-    machine: Machine,
+    /// By shard.
+    machines: Vec<Machine>,
     broker: Broker,
     model: Model,
     /// How long the broker may make no progress while work is due.
@@ -60,22 +63,35 @@ pub(crate) fn run(operations: &[Operation], patience: Duration) -> Checked<Exerc
     // Only a runtime with one thread can skip time.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.block_on(Box::pin(async {
-        let mut driver = Driver::start(patience).await?;
+        let layout = match operations.first() {
+            Some(Operation::Shards(layout)) => *layout,
+            _ => Layout::default(),
+        };
+        let mut driver = Driver::start(layout, patience).await?;
         let result = driver.run(operations).await;
-        driver.broker.kill(&driver.machine, None).await;
+        for shard in layout.all_shards() {
+            driver.kill(shard, None).await;
+        }
         panics::check().and(result).map(|()| driver.model.exercised)
     }))
 }
 
 impl Driver {
-    async fn start(patience: Duration) -> Checked<Self> {
-        let machine = Machine::new();
-        module::install(&machine);
-        let broker = Broker::start(&machine).await?;
+    async fn start(layout: Layout, patience: Duration) -> Checked<Self> {
+        let mut machines = vec![Machine::new()];
+        for _ in 1..layout.shards {
+            machines.push(machines[0].for_another_shard());
+        }
+        machines.iter().for_each(module::install);
+        let network = layout.is_cluster().then(|| Arc::new(Network::new(layout.shards)));
+        if let Some((network, seed)) = network.as_ref().zip(layout.link_faults) {
+            network.disturb_forwarding(Rng::from_seed(seed));
+        }
+        let broker = Broker::start(&machines, network).await?;
         Ok(Self {
-            machine,
+            machines,
             broker,
-            model: Model::default(),
+            model: Model::from(layout),
             patience,
             crash: None,
             backup: None,
@@ -101,8 +117,8 @@ impl Driver {
     }
 
     async fn step(&mut self, operation: &Operation) -> Checked {
-        if let Operation::Crash { at, power_cut } = *operation {
-            self.crash = Some(Crash::new(at, power_cut));
+        if let Operation::Crash { at, power_cut, shard } = *operation {
+            self.crash = Some(Crash::new(at, power_cut, shard % self.model.layout.shards));
             return Ok(());
         }
         // Tokio's time is skipped, so it cannot measure this deadline.
@@ -122,6 +138,7 @@ impl Driver {
 
     async fn perform(&mut self, operation: &Operation, via: Via) -> Checked {
         match operation {
+            Operation::Shards(_) => Ok(()),
             Operation::Apply(operation) => Box::pin(self.perform(operation, Via::Apply)).await,
             Operation::Produce { topic, records } => self.produce(*topic, records).await,
             Operation::Delay { topic, record } => self.delay(*topic, record).await,
@@ -156,7 +173,7 @@ impl Driver {
             Operation::Restart => self.restart().await,
             Operation::Stream(operation) => Box::pin(self.perform_on_stream(operation)).await,
             Operation::Spill => {
-                self.machine.spills = true;
+                self.machines.iter_mut().for_each(|machine| machine.spills = true);
                 self.restart().await
             }
             Operation::DeleteCache => {
@@ -164,7 +181,7 @@ impl Driver {
                 Ok(())
             }
             Operation::Receiver(health) => {
-                self.machine.receiver.set_health(*health);
+                self.machines[0].receiver.set_health(*health);
                 Ok(())
             }
             Operation::Advance { ms } => {
@@ -177,8 +194,8 @@ impl Driver {
     }
 
     async fn advance(&mut self, ms: u64) {
-        self.machine.clock.advance(ms).await;
-        self.model.now_ms = self.machine.clock.now_ms();
+        self.machines[0].clock.advance(ms).await;
+        self.model.now_ms = self.machines[0].clock.now_ms();
     }
 
     /// Checks snapshots until the broker has nothing left to do at the current time.
@@ -220,12 +237,18 @@ impl Driver {
         let began = Instant::now();
         loop {
             panics::check()?;
-            let Self { broker, machine, model, needs_audit, exchanges, .. } = self;
-            if let Some(snapshot) = broker.snapshot(machine, model, *needs_audit, exchanges).await?
+            let Self { broker, machines, model, needs_audit, exchanges, .. } = self;
+            if let Some(snapshot) =
+                broker.snapshot(&machines[0], model, *needs_audit, exchanges).await?
             {
                 return Ok(snapshot);
             }
-            ensure!(began.elapsed() < DEADLINE, "an idle broker stops committing", "timed out");
+            if began.elapsed() >= DEADLINE {
+                return Err(match broker.under_way() {
+                    Some(what) => Violation::new("what shards send each other arrives", what),
+                    None => Violation::new("an idle broker stops committing", "timed out"),
+                });
+            }
             pause(began.elapsed() / 8).await;
         }
     }

@@ -57,16 +57,20 @@ impl Feature {
 
 /// The features that acted on the records of each topic in one run. Being enabled is not enough.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Exercised(BTreeMap<usize, BTreeSet<Feature>>);
+pub(crate) struct Exercised {
+    features: BTreeMap<usize, BTreeSet<Feature>>,
+    /// The number of records that have passed a forwarding queue.
+    pub(crate) forwarded: u64,
+}
 
 impl Exercised {
     pub(crate) fn mark(&mut self, topic: usize, feature: Feature) {
-        self.0.entry(topic).or_default().insert(feature);
+        self.features.entry(topic).or_default().insert(feature);
     }
 
     /// Each feature counts as a topic of its own, so that it meets no other one there.
     pub(crate) fn mark_stream(&mut self, feature: Feature) {
-        self.0.insert(TOPICS + feature as usize, [feature, Feature::Streams].into());
+        self.features.insert(TOPICS + feature as usize, [feature, Feature::Streams].into());
     }
 }
 
@@ -85,7 +89,7 @@ impl Coverage {
     }
 
     pub(crate) fn add(&mut self, exercised: &Exercised) {
-        for features in exercised.0.values() {
+        for features in exercised.features.values() {
             for pair in pairs(&Vec::from_iter(features.iter().copied())) {
                 self.0.entry(pair).and_modify(|count| *count += 1);
             }

@@ -3,6 +3,7 @@
 //! Each seed enables a random subset of the features, and most of its operations concern one topic
 //! ("Swarm Testing", Groce et al., 2012). So the enabled features meet often.
 
+pub(crate) mod cluster;
 mod stream;
 
 use logmill_tests::Rng;
@@ -426,7 +427,11 @@ impl Generator {
             operations.push(Operation::Deploy { name: name.clone() });
         }
         if self.uses(Feature::Crash, 3) {
-            operations.push(Operation::Crash { at: self.rng.between(1, 12), power_cut: true });
+            operations.push(Operation::Crash {
+                at: self.rng.between(1, 12),
+                power_cut: true,
+                shard: 0,
+            });
         }
         operations.push(Operation::Rebuild { name });
         Some(operations)
@@ -500,8 +505,11 @@ impl Generator {
         if self.rng.once_in(5) {
             return Some(vec![Operation::Restart]);
         }
-        let crash =
-            Operation::Crash { at: self.rng.between(1, 8), power_cut: !self.rng.once_in(3) };
+        let crash = Operation::Crash {
+            at: self.rng.between(1, 8),
+            power_cut: !self.rng.once_in(3),
+            shard: 0,
+        };
         let victim = if self.rng.once_in(2) { self.produce()? } else { self.step() };
         Some([vec![crash], victim].concat())
     }

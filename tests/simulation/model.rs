@@ -23,7 +23,7 @@ use logmill_wire::BrokerStatus;
 
 use crate::broker::snapshot::{Snapshot, topic_name};
 use crate::feature::Exercised;
-use crate::operation::TOPICS;
+use crate::operation::{Layout, TOPICS};
 use crate::violation::{Checked, Violation, ensure};
 use deployments::{Deployment, describe};
 use modules::Replay;
@@ -36,6 +36,7 @@ use writes::Write;
 /// A backup is a clone of this.
 #[derive(Clone, Default)]
 pub(crate) struct Model {
+    pub(crate) layout: Layout,
     pub(crate) now_ms: u64,
     pub(crate) topics: [Topic; TOPICS],
     pub(crate) deployments: BTreeMap<String, Deployment>,
@@ -49,6 +50,12 @@ pub(crate) struct Model {
     /// Responses that are wrong unless the next snapshot shows that a record had just been removed.
     unless_removed: Vec<(Position, Violation)>,
     hosts: BTreeMap<String, Host>,
+}
+
+impl From<Layout> for Model {
+    fn from(layout: Layout) -> Self {
+        Self { layout, ..Self::default() }
+    }
 }
 
 /// The owner of a resource: the one project of the simulation, or none.

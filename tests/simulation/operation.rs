@@ -3,7 +3,7 @@
 //! Every list is valid, so that any part of a failing one can be left out: an operation on something
 //! that does not exist does nothing.
 
-use logmill_model::is_default;
+use logmill_model::{ShardId, is_default};
 use serde::{Deserialize, Serialize};
 
 /// The number of topics, `t0` and so on. Records only move to topics with higher numbers.
@@ -31,6 +31,8 @@ pub(crate) const CONDITION: &str = "key < 'd' || value.price * value.count > 800
 /// One step of a client, an operator or the environment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Operation {
+    /// Runs the list on a cluster. It does nothing unless it comes first.
+    Shards(Layout),
     Produce {
         topic: usize,
         records: Vec<Input>,
@@ -146,12 +148,14 @@ pub(crate) enum Operation {
     Clean,
     Backup,
     Restore,
-    /// Shuts down and starts again.
+    /// Shuts down and starts again, one shard after another.
     Restart,
-    /// Kills the broker during the next operation, at this change of its disk or soon after the operation.
+    /// Kills a shard during the next operation, at this change of its disk or soon after the operation.
     Crash {
         at: u64,
         power_cut: bool,
+        #[serde(default, skip_serializing_if = "is_default")]
+        shard: u16,
     },
 }
 
@@ -167,6 +171,70 @@ impl Operation {
                 | Self::Create { .. }
                 | Self::Deploy { .. }
         )
+    }
+}
+
+/// The shards of a run, and the topics that each has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Layout {
+    /// With 1, the broker is standalone.
+    pub(crate) shards: u16,
+    pub(crate) topics: [Place; TOPICS],
+    /// The sources and dead letters of the stream module. Its other topics are in the first shard.
+    pub(crate) streams: Place,
+    /// The seed by which requests with forwarded records fail, if they do.
+    pub(crate) link_faults: Option<u64>,
+}
+
+/// Where the partitions of a topic are, and so the lanes of the deployments on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Place {
+    In(u16),
+    /// Over all shards.
+    Spread,
+}
+
+impl Place {
+    pub(crate) const FIRST: Self = Self::In(0);
+
+    /// The shard that has the definitions.
+    pub(crate) fn home(self) -> ShardId {
+        match self {
+            Self::In(shard) => ShardId(shard),
+            Self::Spread => ShardId::FIRST,
+        }
+    }
+}
+
+impl Default for Layout {
+    fn default() -> Self {
+        Self { shards: 1, topics: [Place::FIRST; TOPICS], streams: Place::FIRST, link_faults: None }
+    }
+}
+
+impl Layout {
+    pub(crate) fn is_cluster(self) -> bool {
+        self.shards > 1
+    }
+
+    pub(crate) fn all_shards(self) -> Vec<ShardId> {
+        self.shards_of(Place::Spread)
+    }
+
+    pub(crate) fn shards_of(self, place: Place) -> Vec<ShardId> {
+        match place {
+            Place::In(shard) => vec![ShardId(shard)],
+            Place::Spread => (0..self.shards).map(ShardId).collect(),
+        }
+    }
+
+    pub(crate) fn shard_of(self, topic: usize, partition: u32) -> ShardId {
+        let shards = self.shards_of(self.topics[topic]);
+        shards[partition as usize % shards.len()]
+    }
+
+    pub(crate) fn is_spread(self, topic: usize) -> bool {
+        self.topics[topic] == Place::Spread
     }
 }
 

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use logmill_tests::{DEADLINE, soak, soaks};
 
-use crate::feature::{Coverage, Feature};
+use crate::feature::{Coverage, Exercised, Feature};
+use crate::generate::cluster;
 use crate::operation::{Operation, print};
 use crate::shrink::shrink;
 use crate::violation::Violation;
@@ -17,6 +18,9 @@ use crate::{driver, generate};
 const SEEDS: u64 = 80;
 /// More seeds run, up to this one, while a pair of features has not met.
 const SEEDS_MAX: u64 = 400;
+/// On several shards, the first number of seeds always runs, and more up to the second while there is time.
+const CLUSTER_SEEDS: (u64, u64) = (5, 40);
+const CLUSTER_TIME: Duration = Duration::from_secs(30);
 const THREADS: usize = 2;
 /// The patience with a candidate while shrinking. The result is confirmed with the full patience.
 const SHRINK_PATIENCE: Duration = Duration::from_millis(150);
@@ -30,6 +34,19 @@ pub(crate) fn patience(default: Duration) -> Duration {
     })
 }
 
+/// The seed of `LOGMILL_SEED`, which runs alone.
+pub(crate) fn only_seed() -> Option<u64> {
+    let seed = std::env::var("LOGMILL_SEED").ok();
+    seed.map(|seed| seed.parse().expect("LOGMILL_SEED is a number"))
+}
+
+/// How many shards the broker has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shards {
+    One,
+    Several,
+}
+
 struct Failure {
     seed: u64,
     found_after: Duration,
@@ -38,28 +55,32 @@ struct Failure {
 }
 
 pub(crate) struct Report {
+    shards: Shards,
     began: Instant,
     /// The seed of `LOGMILL_SEED`, which runs alone.
     only: Option<u64>,
     first_seed: u64,
     seeds: u64,
     coverage: Coverage,
+    forwarded: u64,
     /// The first failure of each rule.
     failures: Vec<Failure>,
 }
 
-pub(crate) fn run() -> Report {
-    let features = Feature::available();
-    let only = std::env::var("LOGMILL_SEED").ok();
-    let only = only.map(|seed| seed.parse().expect("LOGMILL_SEED is a number"));
+pub(crate) fn run(shards: Shards) -> Report {
+    let mut features = Feature::available();
+    features.retain(|feature| shards == Shards::One || !cluster::UNAVAILABLE.contains(feature));
+    let only = only_seed();
     let fresh = || if soaks() { RandomState::new().hash_one(()) / 2 } else { 0 };
     driver::prepare();
     let report = Mutex::new(Report {
+        shards,
         began: Instant::now(),
         only,
         first_seed: only.unwrap_or_else(fresh),
         seeds: 0,
         coverage: Coverage::new(&features),
+        forwarded: 0,
         failures: Vec::new(),
     });
     let next_seed = || report.lock().unwrap().next_seed();
@@ -67,9 +88,12 @@ pub(crate) fn run() -> Report {
         for _ in 0..THREADS {
             scope.spawn(|| {
                 while let Some(seed) = next_seed() {
-                    let operations = generate::operations(seed, &features);
+                    let mut operations = generate::operations(seed, &features);
+                    if shards == Shards::Several {
+                        operations = cluster::adapt(seed, operations);
+                    }
                     match driver::run(&operations, patience(DEADLINE)) {
-                        Ok(exercised) => report.lock().unwrap().coverage.add(&exercised),
+                        Ok(exercised) => report.lock().unwrap().count(&exercised),
                         Err(violation) => report.lock().unwrap().add(seed, violation, operations),
                     }
                 }
@@ -84,14 +108,32 @@ pub(crate) fn run() -> Report {
 impl Report {
     /// A soak continues after a failure, to find those of other rules.
     fn next_seed(&mut self) -> Option<u64> {
-        let is_incomplete = self.seeds < SEEDS_MAX && !self.coverage.missing().is_empty();
+        let (least, most) = match self.shards {
+            Shards::One => (SEEDS, SEEDS_MAX),
+            Shards::Several => CLUSTER_SEEDS,
+        };
+        let has_time = self.shards == Shards::Several && self.began.elapsed() < CLUSTER_TIME;
+        let wants_more = self.seeds < most && (has_time || !self.is_covered());
         let continues = match self.only {
             Some(_) => self.seeds == 0,
             None if self.began.elapsed() < soak() => true,
-            None => self.failures.is_empty() && (self.seeds < SEEDS || is_incomplete),
+            None => self.failures.is_empty() && (self.seeds < least || wants_more),
         };
         self.seeds += u64::from(continues);
         continues.then(|| self.first_seed + self.seeds - 1)
+    }
+
+    fn count(&mut self, exercised: &Exercised) {
+        self.coverage.add(exercised);
+        self.forwarded += exercised.forwarded;
+    }
+
+    /// The few seeds on several shards cannot make all pairs of features meet.
+    fn is_covered(&self) -> bool {
+        match self.shards {
+            Shards::One => self.coverage.missing().is_empty(),
+            Shards::Several => self.forwarded > 0,
+        }
     }
 
     fn add(&mut self, seed: u64, violation: Violation, mut operations: Vec<Operation>) {
@@ -104,7 +146,7 @@ impl Report {
     }
 
     pub(crate) fn has_passed(&self) -> bool {
-        self.failures.is_empty() && (self.only.is_some() || self.coverage.missing().is_empty())
+        self.failures.is_empty() && (self.only.is_some() || self.is_covered())
     }
 }
 
@@ -134,7 +176,10 @@ impl fmt::Display for Report {
             self.first_seed,
             self.began.elapsed()
         )?;
-        if self.failures.is_empty() && self.only.is_none() {
+        if self.shards == Shards::Several {
+            let (forwarded, unmet) = (self.forwarded, self.coverage.missing().len());
+            writeln!(f, "{forwarded} records were forwarded; {unmet} feature pairs did not meet")?;
+        } else if self.failures.is_empty() && self.only.is_none() {
             write!(f, "{}", self.coverage)?;
         }
         for Failure { seed, found_after, violation, operations } in &self.failures {

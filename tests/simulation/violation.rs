@@ -34,6 +34,12 @@ impl From<Fault> for Violation {
     }
 }
 
+impl From<logmill_engine::Error> for Violation {
+    fn from(error: logmill_engine::Error) -> Self {
+        Fault::from(error).into()
+    }
+}
+
 /// Returns a violation of the rule unless the condition holds. The other arguments format the detail.
 macro_rules! ensure {
     ($condition:expr, $rule:expr, $($detail:tt)+) => {

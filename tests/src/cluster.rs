@@ -27,6 +27,26 @@ impl Cluster {
         cluster
     }
 
+    /// Starts `count` brokers that spread topics over `shards` shards, and waits until these are balanced.
+    /// Otherwise a handoff would interrupt a request of the test.
+    pub async fn spread(program: Program, store: ObjectStore, count: usize, shards: u16) -> Self {
+        let mut cluster = Self::start(program, store, 0).await;
+        for number in 0..count {
+            cluster.add(number, &DataDir::new(), &["--shards", &shards.to_string()]).await;
+        }
+        let share = usize::from(shards) / count;
+        until("the shards are balanced", async || {
+            let members = describe_cluster(&cluster.brokers[&0]).await?.brokers;
+            let owned: Vec<_> = members.iter().map(|member| member.shards.len()).collect();
+            let is_even = owned.iter().all(|owned| (share..=share + 1).contains(owned));
+            let is_complete =
+                owned.len() == count && owned.iter().sum::<usize>() == usize::from(shards);
+            (is_even && is_complete).then_some(())
+        })
+        .await;
+        cluster
+    }
+
     /// Starts a broker with this data directory and these flags.
     pub async fn add(&mut self, number: usize, data: &DataDir, flags: &[&str]) {
         let url = self.store.url();

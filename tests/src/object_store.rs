@@ -1,9 +1,8 @@
 //! Stores for the logs of clusters: a directory, or a real server that speaks S3.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
@@ -16,7 +15,6 @@ const IDENTITIES: &str = r#"{"identities": [
   {"name": "anonymous", "actions": ["Admin", "Read", "Write", "List"]},
   {"name": "broker", "credentials": [{"accessKey": "any", "secretKey": "any"}], "actions": ["Admin", "Read", "Write", "List"]}
 ]}"#;
-const READY_MAX: Duration = Duration::from_secs(60);
 
 /// An object store that stops when dropped.
 #[derive(Debug)]
@@ -28,8 +26,32 @@ pub struct ObjectStore {
 #[derive(Debug)]
 struct Server {
     program: PathBuf,
-    ports: Vec<u16>,
     child: Child,
+    ports: Ports,
+}
+
+/// The TCP ports of a server, which no other store takes until this is dropped.
+///
+/// A server binds its ports long after they are chosen, and releases them during a restart. If two stores
+/// chose the same ones, their tests would share the surviving server, and their brokers would form one cluster.
+#[derive(Debug)]
+struct Ports {
+    numbers: Vec<u16>,
+    /// The UDP ports with the same numbers, which exclude other threads and processes.
+    _locks: Vec<UdpSocket>,
+}
+
+impl Ports {
+    fn reserve() -> Self {
+        let lock = |port: u16| {
+            let lock = UdpSocket::bind(("127.0.0.1", port)).ok()?;
+            TcpListener::bind(("127.0.0.1", port)).is_ok().then_some((port, lock))
+        };
+        // Below the ephemeral range, so that no connection takes one during a restart.
+        let first = 20_000 + u16::try_from(std::process::id() % 1000).unwrap() * 10;
+        let (numbers, locks) = (first..32_768).filter_map(lock).take(8).unzip();
+        Self { numbers, _locks: locks }
+    }
 }
 
 impl Server {
@@ -56,6 +78,10 @@ impl Server {
             .kill_on_drop(true);
         command.spawn().unwrap()
     }
+
+    fn assert_running(&mut self) {
+        assert_eq!(self.child.try_wait().unwrap(), None, "the object store has exited");
+    }
 }
 
 impl ObjectStore {
@@ -69,34 +95,41 @@ impl ObjectStore {
     pub async fn s3() -> Self {
         let program = require("weed");
         let data = DataDir::new();
-        // Free ports below the ephemeral range, so that no connection takes one during a restart.
-        let first = 20_000 + u16::try_from(std::process::id() % 1000).unwrap() * 10;
-        let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-        let ports: Vec<u16> = (first..32_768).filter(is_free).take(8).collect();
-        let child = Server::spawn(&program, &data, &ports);
-        let store = Self { data, server: Some(Server { program, ports, child }) };
+        let ports = Ports::reserve();
+        let child = Server::spawn(&program, &data, &ports.numbers);
+        let mut store = Self { data, server: Some(Server { program, child, ports }) };
         store.create_bucket().await;
         store
     }
 
-    fn endpoint(&self) -> Option<String> {
-        self.server.as_ref().map(|server| format!("http://127.0.0.1:{}", server.ports[6]))
+    /// The address of its server; `None` for a directory.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.server
+            .as_ref()
+            .map(|server| SocketAddr::from(([127, 0, 0, 1], server.ports.numbers[6])))
     }
 
-    async fn create_bucket(&self) {
+    fn endpoint(&self) -> Option<String> {
+        self.address().map(|address| format!("http://{address}"))
+    }
+
+    async fn create_bucket(&mut self) {
         let Some(endpoint) = self.endpoint() else { return };
+        let Some(server) = &mut self.server else { return };
         let url = format!("{endpoint}/{BUCKET}/ready");
         let curl = async |args: &[&str]| {
             let mut command = Command::new(require("curl"));
             let output = command.args(["-sf", "-m", "5", "-X"]).args(args).output().await;
             output.is_ok_and(|output| output.status.success()).then_some(())
         };
-        let ready = until("the object store is ready", async || {
+        until("the object store is ready", async || {
+            server.assert_running();
             curl(&["PUT", &format!("{endpoint}/{BUCKET}")]).await;
             curl(&["PUT", &url, "-d", "x"]).await?;
             curl(&["DELETE", &url]).await
-        });
-        tokio::time::timeout(READY_MAX, ready).await.unwrap();
+        })
+        .await;
     }
 
     /// The URL for `serve --store`.
@@ -124,8 +157,9 @@ impl ObjectStore {
     /// Kills the server and starts it again.
     pub async fn restart(&mut self) {
         let Some(server) = &mut self.server else { return };
+        server.assert_running();
         server.child.kill().await.unwrap();
-        server.child = Server::spawn(&server.program, &self.data, &server.ports);
+        server.child = Server::spawn(&server.program, &self.data, &server.ports.numbers);
     }
 }
 
@@ -136,5 +170,17 @@ impl Drop for ObjectStore {
         {
             eprintln!("the object store's log:\n{log}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stores_get_different_ports_before_their_servers_listen() {
+        let (one, other) = (Ports::reserve(), Ports::reserve());
+        assert_eq!((one.numbers.len(), other.numbers.len()), (8, 8));
+        assert!(one.numbers.iter().all(|port| !other.numbers.contains(port)), "{one:?} {other:?}");
     }
 }

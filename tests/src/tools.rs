@@ -16,15 +16,21 @@ const DIRECTORIES: [&str; 3] = [
     "target/tools/seaweedfs/bin",
 ];
 
+/// Where Debian installs servers. Only root has it in `PATH`.
+const SERVER_DIRECTORY: &str = "/usr/sbin";
+
 /// Returns the path of an external program, preferring the pinned version.
 ///
 /// # Panics
 /// If the program is missing, or if the calling test is not marked as ignored.
 #[track_caller]
 pub fn require(program: &str) -> PathBuf {
-    let runs_ignored = std::env::args().any(|arg| arg == "--ignored" || arg == "--include-ignored");
+    // `cargo bench` passes the last one.
+    let runs_ignored = std::env::args()
+        .any(|arg| ["--ignored", "--include-ignored", "--bench"].contains(&arg.as_str()));
     assert!(runs_ignored, "mark this test with #[ignore = \"needs {program}\"]");
     let found = std::env::split_paths(&search_path())
+        .chain([PathBuf::from(SERVER_DIRECTORY)])
         .map(|directory| directory.join(program))
         .find(|path| path.is_file());
     found.unwrap_or_else(|| panic!("this test needs {program}; run tests/tools/install"))
@@ -45,6 +51,17 @@ pub fn require_python(modules: &str) -> PathBuf {
         "this test needs {modules}; run tests/tools/install\n{stderr}"
     );
     python
+}
+
+/// Returns the path of the Python interpreter in a separate virtualenv of `tests/tools/install`.
+///
+/// # Panics
+/// Like [`require`].
+#[track_caller]
+pub fn require_python_in(environment: &str) -> PathBuf {
+    let python = repository().join("target/tools").join(environment).join("bin/python3");
+    // An absolute path replaces the directories that are searched.
+    require(python.to_str().expect("paths here are text"))
 }
 
 /// `PATH`, preceded by the directories of the pinned tools.

@@ -32,7 +32,7 @@ const TABLE: &str = "broker/cli/src/cli.rs";
 /// These run other programs, or this one, with arbitrary flags.
 const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
-const SUBJECTS: [(&str, &str); 25] = [
+const SUBJECTS: [(&str, &str); 27] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/engine/src/deployments/cleanup.rs", "module deploy"),
     ("broker/engine/src/deployments/queues.rs", "queue release"),
@@ -49,6 +49,8 @@ const SUBJECTS: [(&str, &str); 25] = [
     ("broker/engine/src/egress/access.rs", "module deploy"),
     ("broker/engine/src/rebuild.rs", "module rebuild"),
     ("broker/engine/src/replay/control.rs", "replay"),
+    ("broker/engine/src/replay/placement.rs", "replay"),
+    ("broker/service/src/spread/lanes.rs", "module reset"),
     ("broker/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
     ("broker/http/src/console/broker.rs", "serve"),

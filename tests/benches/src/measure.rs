@@ -190,6 +190,7 @@ impl OpenLog {
             rewritten: false,
             compression: batch.compression(),
             hops: 0,
+            transaction: None,
         };
         *end = envelope.end_offset();
         let appends = vec![StoredBatch { partition, envelope, batch }];

@@ -4,12 +4,16 @@ use bytes::{Buf as _, Bytes};
 use logmill_tests::Connector;
 use logmill_tests::kafka::{Api, Connection, Fields, fetch, fields, produce, record};
 
-use super::Access::{Authenticated, Public};
+use super::Access::{Administrator, Authenticated, Public};
 use super::fixture::{Fixture, Principal, add_group};
 use super::{Outcome, Row, Statuses};
 
 const TOPIC_AUTHORIZATION_FAILED: &str = "29";
 const GROUP_AUTHORIZATION_FAILED: &str = "30";
+const CLUSTER_AUTHORIZATION_FAILED: &str = "31";
+const UNSUPPORTED_VERSION: &str = "35";
+const INVALID_REQUEST: &str = "42";
+const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: &str = "53";
 const SASL_AUTHENTICATION_FAILED: &str = "58";
 /// The resource type of a topic's settings.
 const TOPIC: u8 = 2;
@@ -20,6 +24,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     }
     let mut connection = Connection::open(&fixture.broker).await;
     sign_in(&mut connection, &fixture.owner).await;
+    add_described_transaction(&mut connection).await;
     let (generation, id) = connection.join("acme.live", "acme.in", b"").await.unwrap();
     let member = || fields().string("acme.live").i32(generation).string(&id);
     let subscription = fields().i16(0).i32(1).string("acme.in").bytes(b"");
@@ -104,6 +109,85 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         row(Api::SaslHandshake, 1, fields().string("PLAIN"), 0, "").access(Public),
         open(row(Api::SaslAuthenticate, 0, fields(), 0, ""), SASL_AUTHENTICATION_FAILED)
             .access(Authenticated),
+    ]
+}
+
+/// Completes a transaction with the ID `acme.described` on `acme.in`.
+async fn add_described_transaction(connection: &mut Connection) {
+    let id = || fields().string("acme.described");
+    let registered = connection.call(Api::InitProducerId, 0, &id().i32(900_000)).await;
+    let holder = || id().raw(&registered[6..]);
+    connection.call(Api::AddPartitionsToTxn, 0, &holder().partition("acme.in")).await;
+    assert_eq!(connection.call(Api::EndTxn, 0, &holder().raw(&[1])).await[4..], [0, 0]);
+}
+
+/// The requests of a transactional producer. Its ID belongs to the tenant whose topics it writes to.
+pub(super) async fn transaction_rows(fixture: &Fixture) -> Vec<Row> {
+    let mut connection = Connection::open(&fixture.broker).await;
+    sign_in(&mut connection, &fixture.owner).await;
+    let id = || fields().string("acme.transaction");
+    let register = id().i32(600_000);
+    let registered = connection.call(Api::InitProducerId, 0, &register).await;
+    // The producer ID and epoch.
+    let producer = &registered[6..];
+    let add = id().raw(producer).partition("acme.in");
+    connection.call(Api::AddPartitionsToTxn, 0, &add).await;
+    let add_group = id().raw(producer).string("acme.readers");
+    let commit = id().string("acme.readers").raw(producer).partition("acme.in").i64(1).string("");
+    let partition = 4 + fields().partition("acme.in").0.len();
+    let rows = [
+        row(Api::FindCoordinator, 1, id().raw(&[1]), 4, "").denied_as("transaction.register"),
+        row(Api::AddPartitionsToTxn, 0, add, partition, "transaction.add"),
+        row(Api::AddOffsetsToTxn, 0, add_group, 4, "transaction.add"),
+        row(Api::TxnOffsetCommit, 0, commit, partition, "transaction.add"),
+        row(Api::EndTxn, 0, id().raw(producer).raw(&[0]), 4, "transaction.end"),
+        row(Api::InitProducerId, 0, register, 4, "transaction.register"),
+    ];
+    let denied = TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
+    rows.into_iter().map(|row| row.statuses(|statuses| statuses.foreign = denied)).collect()
+}
+
+/// The requests of administration tools, and those that are always rejected.
+pub(super) fn admin_rows() -> Vec<Row> {
+    let any_acl = fields().raw(&[1]).i16(-1).raw(&[1]).i16(-1).i16(-1).raw(&[1, 1]);
+    let acls = || fields().repeated(1, &any_acl);
+    // Flexible versions, for the group `g`.
+    let heartbeat = fields().raw(b"\0\x02g\x01").i32(0).raw(&[0; 2]).i32(0).raw(&[0; 4]);
+    let describe = fields().raw(b"\0\x02\x02g\0\0");
+    let rejected =
+        |row: Row, status| row.access(Authenticated).statuses(|statuses| statuses.allowed = status);
+    vec![
+        row(Api::DescribeLogDirs, 1, fields().i32(-1), 8, "topic.ls")
+            .access(Authenticated)
+            .shows("acme.in"),
+        rejected(row(Api::CreateAcls, 1, acls(), 8, ""), INVALID_REQUEST).shows("logmill token"),
+        rejected(row(Api::DeleteAcls, 1, acls(), 8, ""), INVALID_REQUEST).shows("logmill token"),
+        row(Api::DescribeAcls, 1, any_acl, 4, "token.ls")
+            .access(Administrator)
+            .statuses(|statuses| statuses.foreign = CLUSTER_AUTHORIZATION_FAILED)
+            .shows("User:"),
+        row(
+            Api::DescribeProducers,
+            0,
+            fields().raw(b"\0\x02\x08acme.in\x02").i32(0).raw(&[0; 2]),
+            19,
+            "fetch",
+        ),
+        row(
+            Api::DescribeTransactions,
+            0,
+            fields().raw(b"\0\x02\x0facme.described\0"),
+            6,
+            "transaction.describe",
+        )
+        // TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        .statuses(|statuses| statuses.foreign = "53")
+        .shows("CompleteCommit"),
+        row(Api::ListTransactions, 0, fields().raw(&[0, 1, 1, 0]), 5, "transaction.ls")
+            .access(Authenticated)
+            .shows("acme.described"),
+        rejected(row(Api::ConsumerGroupHeartbeat, 0, heartbeat, 5, ""), UNSUPPORTED_VERSION),
+        rejected(row(Api::ConsumerGroupDescribe, 0, describe, 6, ""), UNSUPPORTED_VERSION),
     ]
 }
 

@@ -13,7 +13,7 @@ const STATUSES: Statuses = Statuses {
     allowed: "200",
     foreign: "403 AccessDeniedException",
     revoked: "403 InvalidClientTokenId",
-    anonymous: "401 unauthenticated",
+    anonymous: "403 InvalidClientTokenId",
 };
 
 pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
@@ -100,7 +100,7 @@ fn with_bearer_token(path: &str) -> Row {
     let mut request =
         super::http::Request::new(&format!("POST {path}"), body, Authorization::Bearer);
     request.headers.push(("x-amz-target", "AmazonSQS.GetQueueUrl"));
-    request.into_row("queue.open", Statuses { revoked: STATUSES.anonymous, ..STATUSES })
+    request.into_row("queue.open", STATUSES)
 }
 
 /// A request that is signed with an access key.

@@ -208,7 +208,8 @@ impl Run<'_> {
     async fn decisions(&self) -> Vec<TracedDecision> {
         let name = NAME.parse().unwrap();
         let from = StartPosition::Earliest;
-        let mut query = DecisionQuery { name, version: None, reason: None, from, next: None };
+        let mut query =
+            DecisionQuery { name, version: None, reason: None, from, next: None, shard: None };
         let mut decisions = Vec::new();
         for _page in 0..100 {
             let page = self.client.admin().decisions(query.clone()).await.unwrap();

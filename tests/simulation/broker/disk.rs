@@ -10,23 +10,26 @@ use std::sync::{Arc, RwLock};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::{Storage, StorageFile, StorageLock, SyncSite};
 use logmill_log::{
-    CleanerStats, ExpectedState, JournalStore, LogFuture, LogHost, LogMaintenance, LogStore,
-    MaintenanceTask, NotCommitted, Objects, OnFatal, OpenLog, Settings, StateHistory, TaskFuture,
+    CleanerStats, CompactionRules, ExpectedState, JournalStore, LogFuture, LogHost, LogMaintenance,
+    LogStore, MaintenanceTask, NotCommitted, Objects, OnFatal, OpenLog, Recovered, Settings,
+    TaskFuture,
 };
 use logmill_model::internal::SegmentsRecord;
-use logmill_model::{Csn, DiskUsage, PartitionId, Timestamp};
+use logmill_model::{Csn, DiskUsage, PartitionId, ShardId, Timestamp};
 use tokio::sync::watch;
 
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
     storage: Arc<Detachable>,
     store: JournalStore,
+    /// A journal is always that of the first shard, so this replaces what it reports.
+    shard: ShardId,
     /// The number of snapshots that the model has seen.
     snapshots: watch::Sender<u64>,
 }
 
 impl Disk {
-    pub(super) fn new(storage: FaultyStorage, place: &Path) -> Self {
+    pub(super) fn new(storage: FaultyStorage, place: &Path, shard: ShardId) -> Self {
         let storage = RwLock::new(Some(storage));
         let storage = Arc::new(Detachable { storage, place: place.to_owned() });
         // Small, so that a few records fill files and are read from them.
@@ -37,7 +40,7 @@ impl Disk {
             ..Settings::default()
         };
         let store = JournalStore::new(Arc::clone(&storage) as _, settings);
-        Self { storage, store, snapshots: watch::Sender::default() }
+        Self { storage, store, shard, snapshots: watch::Sender::default() }
     }
 
     pub(super) fn detach(&self) {
@@ -138,7 +141,8 @@ impl LogStore for Disk {
         Box::pin(async move {
             let opened = self.store.open(expected, on_fatal).await?;
             let gated = Gated { inner: opened.maintenance, snapshots: self.snapshots.subscribe() };
-            Ok(OpenLog { maintenance: Box::new(gated), ..opened })
+            let recovered = Recovered { shard: self.shard, ..opened.recovered };
+            Ok(OpenLog { maintenance: Box::new(gated), recovered, ..opened })
         })
     }
 
@@ -195,8 +199,8 @@ impl LogHost for Gated<Arc<dyn LogHost>> {
         self.inner.compacted()
     }
 
-    fn state_since(&self) -> StateHistory {
-        self.inner.state_since()
+    fn compaction_rules(&self) -> CompactionRules {
+        self.inner.compaction_rules()
     }
 
     fn policies(&self) -> watch::Receiver<()> {

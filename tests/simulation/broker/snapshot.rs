@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use logmill_engine::ScanQuota;
 use logmill_model::{
     DeadLetter, DeliverAt, Envelope, FailureReason, HeaderRole, Idempotency, Offset, Record,
-    RecordBatch, StartPosition, TTL_HEADER, TopicName, World,
+    RecordBatch, ShardId, StartPosition, TTL_HEADER, TopicName, World,
 };
 use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
 use logmill_wire::ops::{LeaseFilter, PendingLease};
 use logmill_wire::{
-    BrokerStatus, CronDescription, DecisionQuery, ReplayDescription, StateQuery, TracedDecision,
+    BrokerStatus, CronDescription, DecisionQuery, ReplayDescription, Sharded as _, StateQuery,
+    TracedDecision,
 };
 
 use super::receiver::Exchange;
@@ -21,14 +22,16 @@ use crate::model::stream::History;
 use crate::model::topics::{Content, Provenance, Stored};
 use crate::operation::{Kind, Leases, TOPICS};
 
-/// The topic whose commits enclose a snapshot.
-pub(crate) const BARRIER: &str = "barrier";
+/// The topic whose commits enclose a snapshot in this shard.
+pub(crate) fn barrier(shard: ShardId) -> TopicName {
+    format!("barrier{shard}").parse().unwrap()
+}
 
 pub(crate) fn topic_name(topic: usize) -> TopicName {
     format!("t{topic}").parse().unwrap()
 }
 
-/// The broker between two commits, without what the model has already seen.
+/// Each shard between two commits while nothing is under way, without what the model has already seen.
 pub(crate) struct Snapshot {
     pub(crate) status: BrokerStatus,
     /// By topic and partition.
@@ -54,7 +57,7 @@ pub(crate) struct Chunk {
 #[derive(Default)]
 pub(crate) struct Progress {
     pub(crate) decisions: Vec<TracedDecision>,
-    pub(crate) next_decision: Option<Offset>,
+    pub(crate) next_decision: BTreeMap<ShardId, Offset>,
     /// The module's counts, by partition and key, if they were read.
     pub(crate) state: Option<BTreeMap<(u32, String), u64>>,
     pub(crate) leases: Vec<PendingLease>,
@@ -95,8 +98,10 @@ impl From<&Record> for Content {
     }
 }
 
-fn modeled(record: Record, envelope: &Envelope) -> Stored {
-    Stored { content: Content::from(&record), append_ms: envelope.append_ts.0, csn: envelope.csn.0 }
+fn modeled(record: &Record, envelope: &Envelope, shard: ShardId) -> Stored {
+    let commit = (shard, envelope.csn.0);
+    let origin = envelope.origin().map_or(commit, |origin| (origin.shard, origin.csn.0));
+    Stored { content: Content::from(record), append_ms: envelope.append_ts.0, commit, origin }
 }
 
 impl Snapshot {
@@ -109,8 +114,8 @@ impl Snapshot {
 }
 
 impl Broker {
-    /// Takes a snapshot; `None` if the broker committed something meanwhile. An `audit` reads the
-    /// records that the model has seen too.
+    /// Takes a snapshot; `None` if the broker committed something meanwhile, or something is under way
+    /// between its shards. An `audit` reads the records that the model has seen too.
     pub(crate) async fn snapshot(
         &self,
         machine: &Machine,
@@ -118,12 +123,16 @@ impl Broker {
         audit: bool,
         exchanges: &mut Vec<Exchange>,
     ) -> Result<Option<Snapshot>, Fault> {
-        let first = self.barrier().await?;
+        let first = self.barriers().await?;
         // Work that the model cannot predict, such as a probe, must not overlap the next operation.
         clock::quiesce().await;
-        let snapshot = self.read(model, audit).await;
+        if self.under_way().is_some() {
+            clock::skip(clock::TICK).await;
+            return Ok(None);
+        }
+        let snapshot = Box::pin(self.read(model, audit)).await;
         exchanges.extend(machine.receiver.take());
-        if self.barrier().await? != first + 1 {
+        if first.iter().map(|csn| csn + 1).ne(self.barriers().await?) {
             return Ok(None);
         }
         let snapshot = match snapshot {
@@ -131,20 +140,28 @@ impl Broker {
             Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => return Ok(None),
             snapshot => snapshot?,
         };
-        self.disk.count_snapshot();
+        self.shards.iter().for_each(|run| run.disk.count_snapshot());
         Ok(Some(Snapshot { exchanges: std::mem::take(exchanges), ..snapshot }))
     }
 
-    /// Commits, so that all earlier commits are visible. Returns the commit's number.
-    async fn barrier(&self) -> Result<u64, Fault> {
-        let writer = self.caller.writer(&BARRIER.parse().unwrap())?;
-        let batches = Batches::new(&[Record::default()], Some(0), 1)?;
-        let batches = batches.iter().map(|batch| Produce::new(0, batch.clone())).collect();
-        Ok(writer.append(batches).await?.await?[0].csn.0)
+    /// Commits in each shard, so that all earlier commits are visible. Returns the numbers of the commits.
+    async fn barriers(&self) -> Result<Vec<u64>, Fault> {
+        let mut numbers = Vec::new();
+        for run in &self.shards {
+            let writer = self.caller.writer(&barrier(run.served.id()))?;
+            let batches = Batches::new(&[Record::default()], Some(0), 1)?;
+            let batches = batches.iter().map(|batch| Produce::new(0, batch.clone())).collect();
+            numbers.push(writer.append(batches).await?.await?[0].csn.0);
+        }
+        Ok(numbers)
     }
 
     async fn read(&self, model: &Model, audit: bool) -> Result<Snapshot, Fault> {
-        let status = self.call(ops::Status).await?;
+        let layout = model.layout;
+        let mut status = self.call_in(ShardId::FIRST, ops::Status).await?;
+        for shard in layout.all_shards().into_iter().skip(1) {
+            ops::Status.merge(&mut status, self.call_in(shard, ops::Status).await?);
+        }
         let mut topics = Vec::new();
         for topic in 0..TOPICS {
             let name = topic_name(topic);
@@ -156,7 +173,9 @@ impl Broker {
                 let seen = seen.filter(|_| !audit && !known.was_compacted);
                 let from = seen.map_or(0, |seen| seen.end).max(partition.start.0);
                 let end = partition.end.0;
-                let records = self.records(&name, partition.partition, from..end, modeled).await?;
+                let shard = layout.shard_of(topic, partition.partition);
+                let convert = |record, envelope: &Envelope| modeled(&record, envelope, shard);
+                let records = self.records(&name, partition.partition, from..end, convert).await?;
                 chunks.push(Chunk { start: partition.start.0, from, end, records });
             }
             topics.push(chunks);
@@ -167,19 +186,26 @@ impl Broker {
         {
             // Reading the state of a lane that is not running can take a second.
             let reads_state = known.spec.state && (audit || !known.is_paused);
-            let mut progress = self.progress(name, known.next_decision, reads_state).await?;
+            let next_decision = known.next_decision.clone();
+            let mut progress = Progress { next_decision, ..Progress::default() };
+            for shard in layout.shards_of(layout.topics[known.spec.on]) {
+                self.add_progress(shard, name, reads_state, &mut progress).await?;
+            }
             if known.spec.kind == Kind::Queue {
                 progress.leases = self.leases(name, Leases::All).await?;
             }
             deployments.insert(name.clone(), progress);
         }
-        let mut delayed = Vec::new();
-        for schedule in self.call(ops::ScheduleLs { topic: None, max: 1000 }).await?.schedules {
-            let described = self.call(ops::ScheduleDescribe { id: schedule.id }).await?;
-            delayed.push(Content::from(&described.record));
+        let (mut delayed, mut crons) = (Vec::new(), BTreeMap::new());
+        for shard in layout.all_shards() {
+            let list = ops::ScheduleLs { topic: None, max: 1000 };
+            for schedule in self.call_in(shard, list).await?.schedules {
+                let described = self.call(ops::ScheduleDescribe { id: schedule.id }).await?;
+                delayed.push(Content::from(&described.record));
+            }
+            let own = self.call_in(shard, ops::CronLs).await?.into_iter();
+            crons.extend(own.map(|cron| (cron.entry.topic.clone(), cron)));
         }
-        let crons = self.call(ops::CronLs).await?.into_iter();
-        let crons = crons.map(|cron| (cron.entry.topic.clone(), cron)).collect();
         let replay = match &model.replay {
             Some(replay) => {
                 Some(self.call(ops::ReplayShow { replay: replay.id, examples: true }).await?)
@@ -189,7 +215,10 @@ impl Broker {
         let history = match &model.stream {
             Some(stream) if audit || !stream.is_paused => {
                 let known = (!audit).then_some(&stream.history);
-                Some(Box::pin(self.history(&status, known)).await?)
+                Some(
+                    Box::pin(self.history(&layout.shards_of(layout.streams), &status, known))
+                        .await?,
+                )
             }
             _ => None,
         };
@@ -212,7 +241,7 @@ impl Broker {
         topic: &TopicName,
         partition: u32,
         offsets: std::ops::Range<u64>,
-        convert: fn(Record, &Envelope) -> T,
+        convert: impl Fn(Record, &Envelope) -> T,
     ) -> Result<BTreeMap<u64, T>, Fault> {
         let mut found = BTreeMap::new();
         let mut next = offsets.start;
@@ -234,34 +263,36 @@ impl Broker {
     }
 
     /// Reads from the engine, since the service would start a low-priority thread for each query.
-    async fn progress(
+    async fn add_progress(
         &self,
+        shard: ShardId,
         name: &str,
-        next: Option<Offset>,
         reads_state: bool,
-    ) -> Result<Progress, Fault> {
-        let mut progress = Progress { next_decision: next, ..Progress::default() };
+        progress: &mut Progress,
+    ) -> Result<(), Fault> {
+        let engine = &self.shard(shard).engine;
         loop {
             let query = DecisionQuery {
                 name: name.parse().unwrap(),
                 version: None,
                 reason: None,
                 from: StartPosition::Earliest,
-                next: progress.next_decision,
+                next: progress.next_decision.get(&shard).copied(),
+                shard: None,
             };
-            let page = self.engine.traces().decisions(&query, &ScanQuota::unlimited()).await?;
+            let page = engine.traces().decisions(&query, &ScanQuota::unlimited()).await?;
             progress.decisions.extend(page.decisions);
             let Some(next) = page.next else { break };
-            progress.next_decision = Some(next);
+            progress.next_decision.insert(shard, next);
         }
         if reads_state {
-            let state = progress.state.insert(BTreeMap::new());
+            let state = progress.state.get_or_insert_default();
             let query = StateQuery::all(name.parse().unwrap());
-            for entry in self.engine.deployments().module_state(&query).await? {
+            for entry in engine.deployments().module_state(&query).await? {
                 let count = String::from_utf8_lossy(&entry.value).parse().unwrap();
                 state.insert((entry.place.partition, entry.place.key), count);
             }
         }
-        Ok(progress)
+        Ok(())
     }
 }

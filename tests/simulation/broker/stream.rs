@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use logmill_model::{Envelope, Record};
+use logmill_model::{Envelope, Record, ShardId};
 use logmill_service::Fault;
 use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{BrokerStatus, StateLane, StateRequest};
@@ -19,6 +19,7 @@ impl Broker {
     /// Reads the entries, and the partitions that have grown since `known`.
     pub(super) async fn history(
         &self,
+        shards: &[ShardId],
         status: &BrokerStatus,
         known: Option<&History>,
     ) -> Result<History, Fault> {
@@ -41,18 +42,25 @@ impl Broker {
                 history.logs.insert((name, partition), log);
             }
         }
+        for shard in shards {
+            self.add_entries(*shard, &mut history).await?;
+        }
+        Ok(history)
+    }
+
+    async fn add_entries(&self, shard: ShardId, history: &mut History) -> Result<(), Fault> {
+        let engine = &self.shard(shard).engine;
         let began = Instant::now();
         let mut request = StateRequest::new(NAME.parse().unwrap());
         loop {
-            let page =
-                match self.engine.deployments().read_state(&request).await.map_err(Fault::from) {
-                    // The cache is being rebuilt.
-                    Err(fault) if fault.code.is_retryable() && began.elapsed() < DEADLINE => {
-                        pause(began.elapsed() / 8).await;
-                        continue;
-                    }
-                    page => page?,
-                };
+            let page = match engine.deployments().read_state(&request).await.map_err(Fault::from) {
+                // The cache is being rebuilt.
+                Err(fault) if fault.code.is_retryable() && began.elapsed() < DEADLINE => {
+                    pause(began.elapsed() / 8).await;
+                    continue;
+                }
+                page => page?,
+            };
             for found in page.values {
                 let StateLane::Stream { lane } = found.lane else {
                     unreachable!("it is a stream module")
@@ -63,7 +71,7 @@ impl Broker {
             }
             request.after = page.next;
             if request.after.is_none() {
-                return Ok(history);
+                return Ok(());
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Operations on deployments.
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, ModuleLimits, Order, OutputGrant, Owner,
-    RecordConditions, RecordSelection, StartPosition, World,
+    Backoff, DeploymentName, DeploymentPatch, ModuleDigest, ModuleLimits, Order, OutputGrant,
+    Owner, RecordConditions, RecordSelection, StartPosition, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
@@ -10,7 +10,7 @@ use logmill_wire::{
 };
 
 use super::apply::{Comparison, Via};
-use super::topics::ANCHOR;
+use super::topics::anchor;
 use super::{Driver, module};
 use crate::broker::receiver::host;
 use crate::broker::snapshot::topic_name;
@@ -20,7 +20,7 @@ use crate::model::modules::Replay;
 use crate::model::owner;
 use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
-use crate::operation::{BACKOFF_MS, CLAIM_MS, CONDITION, Kind, STATE_KEYS, Spec, Target};
+use crate::operation::{BACKOFF_MS, CLAIM_MS, CONDITION, Kind, Place, STATE_KEYS, Spec, Target};
 use crate::violation::{Checked, ensure};
 
 /// The tight state limit. Each key has an overhead of 128 bytes.
@@ -30,7 +30,7 @@ pub(super) fn parsed(name: &str) -> DeploymentName {
     name.parse().unwrap()
 }
 
-fn patch(spec: Spec, has_start: bool) -> DeploymentPatch {
+fn patch(spec: Spec, place: Place, has_start: bool) -> DeploymentPatch {
     let out = OutputGrant {
         alias: (spec.kind != Kind::Binding).then(|| "out".to_owned()),
         topic: topic_name(spec.to),
@@ -45,7 +45,7 @@ fn patch(spec: Spec, has_start: bool) -> DeploymentPatch {
     }
     let otherwise = if spec.kind == Kind::Queue { Order::None } else { Order::Partition };
     DeploymentPatch {
-        on: Some(vec![topic_name(spec.on), ANCHOR.parse().unwrap()]),
+        on: Some(vec![topic_name(spec.on), anchor(place)]),
         out,
         from: has_start.then_some(StartPosition::Earliest),
         max_attempts: Some(spec.attempts),
@@ -57,8 +57,8 @@ fn patch(spec: Spec, has_start: bool) -> DeploymentPatch {
 }
 
 /// All that a webhook's specification can have. Its dead-letter topic has the default name.
-fn webhook(name: &str, spec: Spec, owner: Option<Owner>) -> Box<CreateWebhook> {
-    let DeploymentPatch { on, max_attempts, backoff, order, .. } = patch(spec, false);
+fn webhook(name: &str, spec: Spec, place: Place, owner: Option<Owner>) -> Box<CreateWebhook> {
+    let DeploymentPatch { on, max_attempts, backoff, order, .. } = patch(spec, place, false);
     Box::new(CreateWebhook {
         name: parsed(name),
         on: on.unwrap(),
@@ -102,6 +102,15 @@ impl Driver {
         self.model.deployments.get_mut(name).unwrap()
     }
 
+    pub(super) async fn upload(
+        &self,
+        place: Place,
+        module: ops::ModuleUpload,
+    ) -> Result<ModuleDigest, Fault> {
+        self.machines.iter().for_each(module::install);
+        self.broker.upload(&self.model.layout.shards_of(place), module).await
+    }
+
     /// The request that deploys a revision.
     async fn request(
         &self,
@@ -111,7 +120,8 @@ impl Driver {
         via: Via,
     ) -> Result<DeployRequest, Fault> {
         let complete = via == Via::Apply;
-        let mut patch = patch(spec, revision == 0 || complete);
+        let place = self.place(spec.on);
+        let mut patch = patch(spec, place, revision == 0 || complete);
         let expression = (spec.selects && revision.is_multiple_of(2)).then(|| CONDITION.to_owned());
         let request = match spec.kind {
             Kind::Queue => {
@@ -128,8 +138,7 @@ impl Driver {
             }
             Kind::Webhook => unreachable!("a webhook has its own operations"),
             Kind::Consumer | Kind::Router => {
-                module::install(&self.machine);
-                let digest = self.broker.call(module::upload(spec.kind)).await?.digest;
+                let digest = self.upload(place, module::upload(spec.kind)).await?;
                 patch.config = Some(config(name, spec, revision));
                 // The deadline is real time, and the machine may be busy.
                 patch.deadline_ms = Some(60_000);
@@ -154,7 +163,8 @@ impl Driver {
         confirmed: bool,
     ) -> Result<u32, Fault> {
         let request = DeployRequest { confirmed, ..self.request(name, spec, revision, via).await? };
-        let deploy = self.broker.call(ops::ModuleDeploy(Box::new(request)));
+        let home = self.place(spec.on).home();
+        let deploy = self.broker.call_in(home, ops::ModuleDeploy(Box::new(request)));
         let is_probed = spec.kind == Kind::Binding && !self.model.may_block(spec.on);
         tokio::select! {
         deployed = deploy => Ok(deployed?.version),
@@ -177,14 +187,18 @@ impl Driver {
 
     async fn create_webhook(&self, name: &str, spec: Spec, via: Via) -> Result<u32, Fault> {
         // A webhook's dead-letter topic has the default name at first, and no record fails until it is set.
-        let default = parsed(name).dead_letter_topic();
-        self.create_topic(default.clone()).await?;
-        self.broker.call(ops::WebhookCreate(webhook(name, spec, owner(via == Via::Apply)))).await?;
+        let (default, place) = (parsed(name).dead_letter_topic(), self.place(spec.on));
+        self.create_topic(default.clone(), place).await?;
+        self.broker
+            .call(ops::WebhookCreate(webhook(name, spec, place, owner(via == Via::Apply))))
+            .await?;
         let version = self.set_webhook_dlq(name, spec).await;
         if version.is_err() {
             self.broker.call(ops::ModuleDelete { name: parsed(name), owner: None }).await?;
         }
-        self.broker.call(ops::TopicDelete { topic: default, owner: None }).await?;
+        self.broker
+            .call(ops::TopicDelete { topic: default, owner: None, created_ts: None })
+            .await?;
         version
     }
 
@@ -208,19 +222,22 @@ impl Driver {
         expected: Comparison,
     ) -> Checked<bool> {
         let is_owned = self.model.deployments.get(name).is_some_and(|known| known.is_owned);
+        let place = self.place(spec.on);
         if spec.kind == Kind::Webhook {
-            let request = |owner| ops::WebhookPlan(webhook(name, spec, owner));
-            return self.plan(request, is_owned, expected).await;
+            let request = |owner| ops::WebhookPlan(webhook(name, spec, place, owner));
+            return self.plan(place.home(), request, is_owned, expected).await;
         }
         let deploy = self.request(name, spec, revision, Via::Apply).await?;
         let request = |owner| ops::ModulePlan(Box::new(DeployRequest { owner, ..deploy.clone() }));
-        self.plan(request, is_owned, expected).await
+        self.plan(place.home(), request, is_owned, expected).await
     }
 
     pub(super) async fn create(&mut self, name: &str, spec: Spec, via: Via) -> Checked {
         if self.spec(name).is_some() {
             return Ok(());
         }
+        let is_misplaced = self.model.is_misplaced(spec);
+        let via = if is_misplaced { Via::Command } else { via };
         let confirmed =
             via == Via::Command || self.plan_revision(name, spec, 0, Comparison::Missing).await?;
         let may_be_rejected = self.model.would_feed_router(&Deployment::new(spec, 0));
@@ -228,6 +245,14 @@ impl Driver {
             Kind::Webhook => self.create_webhook(name, spec, via).await,
             _ => self.install(name, spec, 0, via, confirmed).await,
         };
+        if is_misplaced {
+            ensure!(
+                version.as_ref().is_err_and(|fault| fault.code == ErrorCode::DeploymentRejected),
+                "what cannot keep its guarantees across shards is rejected",
+                "{name}: {version:?}"
+            );
+            return Ok(());
+        }
         let mut deployment = match version {
             Err(fault) if may_be_rejected && fault.code == ErrorCode::DeploymentRejected => {
                 return Ok(());
@@ -299,10 +324,10 @@ impl Driver {
     async fn replace_webhook(&mut self, name: &str, spec: Spec) -> Checked {
         let Deployment { revision, is_paused, .. } = *self.deployment(name);
         self.pause(name).await?;
-        let default = parsed(name).dead_letter_topic();
-        self.create_topic(default.clone()).await?;
+        let (default, place) = (parsed(name).dead_letter_topic(), self.place(spec.on));
+        self.create_topic(default.clone(), place).await?;
         let replace = |confirmed| ops::WebhookReplace {
-            webhook: webhook(name, spec, owner(true)),
+            webhook: webhook(name, spec, place, owner(true)),
             confirmed,
         };
         let confirmed = self.plan_revision(name, spec, revision, Comparison::Changed).await?;
@@ -312,7 +337,9 @@ impl Driver {
         ensure!(again == version, "an unchanged specification creates no version", "{name}");
         let version = self.set_webhook_dlq(name, spec).await?;
         self.deployment(name).activate(version, revision);
-        self.broker.call(ops::TopicDelete { topic: default, owner: None }).await?;
+        self.broker
+            .call(ops::TopicDelete { topic: default, owner: None, created_ts: None })
+            .await?;
         self.settle().await?;
         if is_paused { Ok(()) } else { self.resume(name).await }
     }
@@ -322,9 +349,10 @@ impl Driver {
         if self.model.deployments[name].lanes.values().all(|lane| lane.state.is_empty()) {
             return Ok(());
         }
-        let digest = self.broker.call(module::upload(Kind::Consumer)).await?.digest;
+        let place = self.place(self.model.deployments[name].spec.on);
+        let digest = self.upload(place, module::upload(Kind::Consumer)).await?;
         let mut request = DeployRequest::new(parsed(name), digest);
-        request.patch.on = Some(vec![ANCHOR.parse().unwrap()]);
+        request.patch.on = Some(vec![anchor(place)]);
         let deployed = self.broker.call(ops::ModuleDeploy(Box::new(request))).await;
         ensure!(
             deployed.as_ref().is_err_and(|fault| fault.code == ErrorCode::ConfirmationRequired),

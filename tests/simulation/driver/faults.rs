@@ -2,98 +2,127 @@
 
 use std::time::Duration;
 
+use logmill_model::ShardId;
 use logmill_service::{Fault, ops};
 use logmill_tests::pause;
 
 use super::{Driver, module};
-use crate::broker::Broker;
+use crate::broker::Machine;
 use crate::feature::Feature;
-use crate::operation::{Kind, TOPICS};
+use crate::operation::{Kind, Place, TOPICS};
 use crate::violation::Checked;
 
 pub(super) struct Crash {
     at: u64,
     power_cut: bool,
+    shard: ShardId,
     is_armed: bool,
 }
 
 impl Crash {
-    pub(super) fn new(at: u64, power_cut: bool) -> Self {
-        Self { at, power_cut, is_armed: false }
+    pub(super) fn new(at: u64, power_cut: bool, shard: u16) -> Self {
+        Self { at, power_cut, shard: ShardId(shard), is_armed: false }
     }
 }
 
 impl Driver {
+    fn machine(&self, shard: ShardId) -> &Machine {
+        &self.machines[usize::from(shard.0)]
+    }
+
+    /// Whether the disk of any shard has stopped.
+    pub(super) fn has_stopped(&self) -> bool {
+        self.machines.iter().any(|machine| machine.storage.has_stopped())
+    }
+
+    pub(super) async fn kill(&self, shard: ShardId, power_cut: Option<u64>) {
+        self.broker.shard(shard).kill(self.machine(shard), power_cut).await;
+    }
+
     /// Lets the disk stop from now on, if a crash is planned. An operation calls this before its
     /// request if the model accepts an unknown outcome. Otherwise, the crash hits only its consequences.
     pub(super) fn arm_crash(&mut self) {
         if let Some(crash) = self.crash.as_mut().filter(|crash| !crash.is_armed) {
             crash.is_armed = true;
-            self.machine.storage.stop_at_operation(crash.at, crash.at);
+            self.machines[usize::from(crash.shard.0)].storage.stop_at_operation(crash.at, crash.at);
         }
     }
 
-    /// Turns the error of a request into `None` if the disk has stopped: its outcome is unknown.
+    /// Like [`arm_crash`](Self::arm_crash), for a request that is atomic only within a shard.
+    pub(super) fn arm_crash_in(&mut self, place: Place) {
+        if self.crash.as_ref().is_some_and(|crash| place == Place::In(crash.shard.0)) {
+            self.arm_crash();
+        }
+    }
+
+    /// Turns the error of a request into `None` if a disk has stopped: its outcome is unknown.
     pub(super) fn unless_crashed<T>(&self, result: Result<T, Fault>) -> Result<Option<T>, Fault> {
         match result {
-            Err(_) if self.machine.storage.has_stopped() => Ok(None),
+            Err(_) if self.has_stopped() => Ok(None),
             result => result.map(Some),
         }
     }
 
     pub(super) async fn crash_if_planned(&mut self) -> Checked {
         self.arm_crash();
-        let Some(Crash { at, power_cut, .. }) = self.crash.take() else { return Ok(()) };
+        let Some(Crash { at, power_cut, shard, .. }) = self.crash.take() else { return Ok(()) };
         // Any moment will do, so this need not wait for the planned one.
         for _ in 0..at {
-            if !self.machine.storage.has_stopped() {
+            if !self.has_stopped() {
                 pause(Duration::from_millis(1)).await;
             }
         }
-        self.broker.kill(&self.machine, power_cut.then_some(at)).await;
-        self.start_again(Feature::Crash).await
+        self.kill(shard, power_cut.then_some(at)).await;
+        self.start_again(shard, Feature::Crash).await
     }
 
     pub(super) async fn restart(&mut self) -> Checked {
-        self.broker.shut_down().await?;
-        self.machine.storage.restart();
-        self.start_again(Feature::Crash).await
+        for shard in self.model.layout.all_shards() {
+            self.broker.shard(shard).shut_down().await?;
+            self.machine(shard).storage.restart();
+            self.start_again(shard, Feature::Crash).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn back_up(&mut self) -> Checked {
+        assert!(!self.model.layout.is_cluster(), "the backup of a cluster is not simulated");
         let directory = tempfile::tempdir().unwrap();
-        self.broker.call(ops::Backup { to: directory.path().display().to_string() }).await?;
+        self.broker
+            .call(ops::Backup { to: directory.path().display().to_string(), all_shards: false })
+            .await?;
         self.backup = Some((directory, self.model.clone()));
         Ok(())
     }
 
     pub(super) async fn restore(&mut self) -> Checked {
         let Some((directory, mut model)) = self.backup.take() else { return Ok(()) };
-        self.broker.kill(&self.machine, None).await;
-        self.machine.receiver.take();
+        self.kill(ShardId::FIRST, None).await;
+        self.machines[0].receiver.take();
         self.exchanges.clear();
         self.restored_keys = self.bodies.keys().cloned().collect();
-        self.machine.restore(directory.path());
+        self.machines[0].restore(directory.path());
         model.exercised = std::mem::take(&mut self.model.exercised);
         self.model = model;
         self.advance(100).await;
-        self.start_again(Feature::Restore).await
+        self.start_again(ShardId::FIRST, Feature::Restore).await
     }
 
-    async fn start_again(&mut self, feature: Feature) -> Checked {
-        module::install(&self.machine);
+    async fn start_again(&mut self, shard: ShardId, feature: Feature) -> Checked {
+        let machine = &self.machines[usize::from(shard.0)];
+        module::install(machine);
         if std::mem::take(&mut self.deletes_cache) {
-            self.machine.delete_state_cache();
+            machine.delete_state_cache();
         }
-        self.broker = Broker::start(&self.machine).await?;
+        self.broker.start_again(shard, machine).await?;
         self.needs_audit = true;
         self.mark_stream(feature);
         let has_router =
             self.model.deployments.values().any(|found| found.spec.kind == Kind::Router);
         for topic in 0..TOPICS {
             self.mark(topic, feature);
-            // A router rejects records while it is being compiled.
-            if has_router {
+            // A router rejects records while it is being compiled, and a replica until it is known to be current.
+            if has_router || self.model.layout.is_spread(topic) {
                 self.model.timers.excuse(topic, self.model.now_ms);
             }
         }

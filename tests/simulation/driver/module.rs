@@ -5,6 +5,7 @@ use std::fs;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use logmill_model::ShardId;
 use logmill_service::ops;
 
 use crate::broker::{Broker, Machine};
@@ -22,7 +23,7 @@ static MODULES: LazyLock<Modules> = LazyLock::new(|| {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.block_on(Box::pin(async {
         let machine = Machine::new();
-        let broker = Broker::start(&machine).await.unwrap();
+        let broker = Broker::start(std::slice::from_ref(&machine), None).await.unwrap();
         let compile = async |name| {
             let component = Bytes::from(fs::read(logmill_tests::guest(name).await).unwrap());
             broker.call(ops::ModuleUpload { component: component.clone() }).await.unwrap();
@@ -31,7 +32,7 @@ static MODULES: LazyLock<Modules> = LazyLock::new(|| {
         let consumer = compile("simulated").await;
         let router = compile("simulated-router").await;
         let stream = compile("simulated-stream").await;
-        broker.shut_down().await.unwrap();
+        broker.shard(ShardId::FIRST).shut_down().await.unwrap();
         let files =
             fs::read_dir(machine.data_dir.path().join("cache")).unwrap().map(Result::unwrap);
         let files = files.filter(|file| file.path().is_file());
@@ -45,7 +46,7 @@ pub(crate) fn prepare() {
     LazyLock::force(&MODULES);
 }
 
-pub(super) fn upload(kind: Kind) -> ops::ModuleUpload {
+pub(crate) fn upload(kind: Kind) -> ops::ModuleUpload {
     let component = if kind == Kind::Router { &MODULES.router } else { &MODULES.consumer };
     ops::ModuleUpload { component: component.clone() }
 }
@@ -55,7 +56,7 @@ pub(super) fn upload_stream() -> ops::ModuleUpload {
 }
 
 /// Fills a machine's cache of compiled code. The broker removes the code that no deployment uses.
-pub(super) fn install(machine: &Machine) {
+pub(crate) fn install(machine: &Machine) {
     let cache = machine.data_dir.path().join("cache");
     fs::create_dir_all(&cache).unwrap();
     for (name, bytes) in MODULES.cache.iter().filter(|(name, _)| !cache.join(name).exists()) {

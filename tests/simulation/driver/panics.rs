@@ -10,7 +10,7 @@ thread_local! {
     static FIRST: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-pub(super) fn watch() {
+pub(crate) fn watch() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let previous = std::panic::take_hook();
@@ -22,6 +22,6 @@ pub(super) fn watch() {
 }
 
 /// Fails if this thread has panicked since the last check.
-pub(super) fn check() -> Checked {
+pub(crate) fn check() -> Checked {
     FIRST.take().map_or(Ok(()), |panic| Err(Violation::new("no task panics", panic)))
 }

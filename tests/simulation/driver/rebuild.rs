@@ -13,7 +13,7 @@ use super::Driver;
 use super::deployments::parsed;
 use crate::feature::Feature;
 use crate::model::stream::NAME;
-use crate::operation::Kind;
+use crate::operation::{Kind, Place};
 use crate::violation::{Checked, ensure};
 
 /// The documented causes of an abort that apply to a deployment.
@@ -47,9 +47,10 @@ impl Driver {
             may_fail: was_odd && !deployment.is_odd(),
             has_state_limit: deployment.has_state_limit,
         };
+        let place = self.place(spec.on);
         // After a swap, another rebuild has nothing to change.
-        if self.rebuild(name, aborts, was_odd).await? > 0 && self.crash.is_none() {
-            self.rebuild(name, aborts, false).await?;
+        if self.rebuild(name, place, aborts, was_odd).await? > 0 && self.crash.is_none() {
+            self.rebuild(name, place, aborts, false).await?;
         }
         self.mark(spec.on, Feature::Rebuild);
         Ok(())
@@ -58,13 +59,25 @@ impl Driver {
     pub(super) async fn rebuild_stream(&mut self) -> Checked {
         let revision = self.stream().revision;
         let may_fail = revision > 0 && revision.is_multiple_of(2);
-        self.rebuild(NAME, Aborts { may_fail, ..Aborts::default() }, false).await?;
+        self.rebuild(
+            NAME,
+            self.model.layout.streams,
+            Aborts { may_fail, ..Aborts::default() },
+            false,
+        )
+        .await?;
         self.mark_stream(Feature::Rebuild);
         Ok(())
     }
 
     /// Rebuilds and swaps. Returns the number of changed keys, which must be 0 unless they `may_change`.
-    async fn rebuild(&mut self, name: &str, aborts: Aborts, may_change: bool) -> Checked<u64> {
+    async fn rebuild(
+        &mut self,
+        name: &str,
+        place: Place,
+        aborts: Aborts,
+        may_change: bool,
+    ) -> Checked<u64> {
         let started = self
             .broker
             .call(ops::RebuildStart { name: parsed(name), allow_rejected: false })
@@ -76,14 +89,14 @@ impl Driver {
             ensure!(added + removed == 0 && (may_change || changed == 0), rule, "{described:?}");
             // The next snapshot reads the state even if the deployment is paused.
             self.needs_audit = true;
-            self.arm_crash();
+            self.arm_crash_in(place);
             let confirm = ops::RebuildConfirm { name: parsed(name), rebuild: described.rebuild };
             let swapped = async {
                 let confirmed = self.broker.call(confirm).await?;
                 self.wait_for_rebuild(confirmed).await
             };
             let swapped = swapped.await;
-            if self.machine.storage.has_stopped() {
+            if self.has_stopped() {
                 return Ok(changed);
             }
             described = swapped?;
@@ -104,7 +117,7 @@ impl Driver {
     ) -> Checked<RebuildDescription> {
         let began = Instant::now();
         while matches!(described.state, RebuildState::Running | RebuildState::Swapping)
-            && !self.machine.storage.has_stopped()
+            && !self.has_stopped()
         {
             ensure!(began.elapsed() < DEADLINE, "a rebuild ends", "{described:?}");
             pause(began.elapsed() / 8).await;

@@ -11,7 +11,6 @@ use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{DeployRequest, ReplayRequest, ReplayState};
 
 use super::deployments::parsed;
-use super::topics::creation;
 use super::{Driver, module};
 use crate::broker::clock;
 use crate::feature::Feature;
@@ -19,7 +18,7 @@ use crate::model::stream::{
     FOLLOWER, LATE, LETTERS, NAME, REPORTS, ROWS, SIDES, Stream, TIME_HEADER,
 };
 use crate::operation::{
-    BACKOFF_MS, GRACE_MS, IDLE_MS, Operation, StreamInput, StreamOperation, StreamSpec,
+    BACKOFF_MS, GRACE_MS, IDLE_MS, Operation, Place, StreamInput, StreamOperation, StreamSpec,
 };
 use crate::violation::{Checked, ensure};
 
@@ -75,7 +74,7 @@ impl Driver {
             StreamOperation::Row { key } => {
                 let value = Some(self.stream().next_number().to_string().into());
                 let row = Record { key: Some(key.clone().into()), value, ..Record::default() };
-                self.broker.produce(&topic(ROWS), &[row]).await?;
+                self.broker.produce(&topic(ROWS), None, &[row]).await?;
             }
             StreamOperation::Grow { side } => self.grow_side(*side).await?,
             StreamOperation::Deploy => {
@@ -102,22 +101,26 @@ impl Driver {
     }
 
     async fn create_stream(&mut self, spec: StreamSpec) -> Checked {
+        let place = self.model.layout.streams;
         for side in SIDES {
-            let create = ops::TopicCreate { partitions: spec.lanes, ..creation(topic(side), None) };
+            let create =
+                ops::TopicCreate { partitions: spec.lanes, ..self.creation(topic(side), place) };
             self.broker.call(create).await?;
         }
         let policy = TopicPolicy { compact: true, ..TopicPolicy::default() };
-        self.broker.call(ops::TopicCreate { policy, ..creation(topic(ROWS), None) }).await?;
-        self.create_topic(topic(REPORTS)).await?;
-        self.create_topic(topic(LETTERS)).await?;
+        self.broker
+            .call(ops::TopicCreate { policy, ..self.creation(topic(ROWS), Place::FIRST) })
+            .await?;
+        self.create_topic(topic(REPORTS), Place::FIRST).await?;
+        self.create_topic(topic(LETTERS), place).await?;
         self.model.stream = Some(Stream::new(spec));
         self.deploy_stream().await?;
         if spec.follower { self.create_follower().await } else { Ok(()) }
     }
 
     async fn create_follower(&self) -> Checked {
-        self.create_topic(topic(LATE)).await?;
-        let digest = self.broker.call(module::upload_stream()).await?.digest;
+        self.create_topic(topic(LATE), Place::FIRST).await?;
+        let digest = self.upload(Place::FIRST, module::upload_stream()).await?;
         let patch = DeploymentPatch {
             on: Some(vec![topic(REPORTS)]),
             out: Some(vec![OutputGrant { alias: Some("out".to_owned()), topic: topic(LATE) }]),
@@ -139,8 +142,8 @@ impl Driver {
 
     /// Deploys the current revision, which also resumes the module.
     async fn deploy_stream(&mut self) -> Checked {
-        module::install(&self.machine);
-        let digest = self.broker.call(module::upload_stream()).await?.digest;
+        let place = self.model.layout.streams;
+        let digest = self.upload(place, module::upload_stream()).await?;
         let Stream { spec, revision, .. } = *self.stream();
         let request = DeployRequest {
             world: Some(World::Consumer),
@@ -148,7 +151,7 @@ impl Driver {
             confirmed: true,
             ..DeployRequest::new(parsed(NAME), digest)
         };
-        self.broker.call(ops::ModuleDeploy(Box::new(request))).await?;
+        self.broker.call_in(place.home(), ops::ModuleDeploy(Box::new(request))).await?;
         self.stream().is_paused = false;
         Ok(())
     }
@@ -165,7 +168,7 @@ impl Driver {
             ids.push(id);
         }
         self.arm_crash();
-        let result = self.broker.produce(&topic(SIDES[side]), &records).await;
+        let result = self.broker.produce(&topic(SIDES[side]), None, &records).await;
         if self.unless_crashed(result)?.is_some() {
             self.stream().acknowledged.extend(ids);
         }
@@ -182,6 +185,7 @@ impl Driver {
                 accepts_moved_keys: false,
                 confirmed: false,
                 owner: None,
+                kafka_settings: Default::default(),
             };
             self.broker.call(alter).await?;
             self.mark_stream(Feature::Partitions);
@@ -190,19 +194,21 @@ impl Driver {
     }
 
     async fn redrive_stream(&mut self, number: usize) -> Checked {
-        let Some((offset, id)) = self.stream().open_letter(number) else { return Ok(()) };
+        let Some(((partition, offset), id)) = self.stream().open_letter(number) else {
+            return Ok(());
+        };
         let offsets = vec![Offset(offset)];
         let redrive = ops::DlqRedrive {
             name: parsed(NAME),
-            partition: 0,
+            partition,
             offsets,
             dry_run: false,
             force: false,
         };
         let marked = self.broker.call(redrive).await?;
         let rule = "an open dead letter of a stream module can be redriven";
-        ensure!(marked.marked == 1, rule, "{id} at {LETTERS}/0@{offset}: {marked:?}");
-        self.stream().redriven.insert(offset, id);
+        ensure!(marked.marked == 1, rule, "{id} at {LETTERS}/{partition}@{offset}: {marked:?}");
+        self.stream().redriven.insert((partition, offset), id);
         self.mark_stream(Feature::Redrive);
         Ok(())
     }

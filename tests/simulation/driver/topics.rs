@@ -1,34 +1,41 @@
 //! Operations on topics, their records and their group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use logmill_model::{
     DeliverAt, GroupName, Header, Idempotency, Offset, OnExpired, OnFull, Owner, PolicyChange,
-    Record, TTL_HEADER, TopicName, TopicPolicy,
+    Record, ShardId, TTL_HEADER, TopicName, TopicPolicy,
 };
-use logmill_service::{ErrorCode, Fault, ops};
+use logmill_service::{ErrorCode, Fault, Stored, ops};
 use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{CronEntry, ScheduleRequest, TopicPartition};
 
 use super::Driver;
 use super::apply::{Comparison, Via};
 use crate::broker::clock;
-use crate::broker::snapshot::{BARRIER, topic_name};
+use crate::broker::snapshot::{barrier, topic_name};
 use crate::feature::Feature;
 use crate::model::owner;
 use crate::model::timers::{Cron, Delayed};
 use crate::model::topics::{Partition, Topic};
 use crate::model::writes::{Cause, Write};
 use crate::operation::{
-    CRON_MS, DEDUPE_MS, DELAY_MS, Input, Policy, RECORD_TTL_MS, RETENTION_MS, TOPICS, TTL_MS,
+    CRON_MS, DEDUPE_MS, DELAY_MS, Input, Place, Policy, RECORD_TTL_MS, RETENTION_MS, TOPICS, TTL_MS,
 };
 use crate::violation::{Checked, ensure};
 
-/// A second source of each deployment, with one expired record that is never removed. Retention keeps
-/// decisions as long as the oldest record of the sources, so the model sees all of them.
-pub(super) const ANCHOR: &str = "anchor";
+/// A second source of each deployment, with one expired record in each shard that is never removed. Retention
+/// keeps decisions as long as the oldest record of the sources, so the model sees all of them.
+pub(super) fn anchor(place: Place) -> TopicName {
+    match place {
+        Place::FIRST => "anchor".parse().unwrap(),
+        Place::In(shard) => format!("anchor{shard}").parse().unwrap(),
+        Place::Spread => "anchors".parse().unwrap(),
+    }
+}
 
+/// In each shard of a topic.
 const PARTITIONS_MAX: usize = 3;
 /// Most of a journal file.
 const FILLER_BYTES: usize = 10 << 10;
@@ -45,10 +52,6 @@ fn record(input: &Input) -> Record {
         headers: data.into_iter().filter(|_| input.data).chain(key).chain(ttl).collect(),
         ..Record::default()
     }
-}
-
-pub(super) fn creation(topic: TopicName, owner: Option<Owner>) -> ops::TopicCreate {
-    ops::TopicCreate { topic, partitions: 1, policy: TopicPolicy::default(), shard: None, owner }
 }
 
 fn settings(policy: Policy) -> TopicPolicy {
@@ -86,12 +89,40 @@ fn group() -> GroupName {
 }
 
 impl Driver {
+    pub(super) fn place(&self, topic: usize) -> Place {
+        self.model.layout.topics[topic]
+    }
+
+    /// The number of shards of a place.
+    fn width(&self, place: Place) -> usize {
+        self.model.layout.shards_of(place).len()
+    }
+
+    /// Creates one partition in each shard of the place.
+    pub(super) fn creation(&self, topic: TopicName, place: Place) -> ops::TopicCreate {
+        let is_pinned = self.model.layout.is_cluster() && place != Place::Spread;
+        ops::TopicCreate {
+            topic,
+            partitions: self.width(place) as u32,
+            policy: TopicPolicy::default(),
+            shard: is_pinned.then_some(place.home()),
+            owner: None,
+            like: None,
+            kafka_settings: Default::default(),
+        }
+    }
+
     pub(super) async fn create_topics(&mut self) -> Checked {
-        self.create_topic(BARRIER.parse().unwrap()).await?;
-        let anchor: TopicName = ANCHOR.parse().unwrap();
-        self.create_topic(anchor.clone()).await?;
-        let expired = Record { headers: vec![Header::new(TTL_HEADER, "1")], ..Record::default() };
-        self.broker.produce(&anchor, &[expired]).await?;
+        for shard in self.model.layout.all_shards() {
+            self.create_topic(barrier(shard), Place::In(shard.0)).await?;
+        }
+        let expired = [Record { headers: vec![Header::new(TTL_HEADER, "1")], ..Record::default() }];
+        for place in BTreeSet::from(self.model.layout.topics) {
+            self.create_topic(anchor(place), place).await?;
+            for partition in 0..self.width(place) as u32 {
+                self.broker.produce(&anchor(place), Some(partition), &expired).await?;
+            }
+        }
         for topic in 0..TOPICS {
             self.create_modeled_topic(topic, topic.is_multiple_of(2)).await?;
         }
@@ -100,21 +131,26 @@ impl Driver {
     }
 
     async fn create_modeled_topic(&mut self, topic: usize, is_owned: bool) -> Checked {
-        self.broker.call(creation(topic_name(topic), owner(is_owned))).await?;
-        self.model.topics[topic] =
-            Topic { is_owned, partitions: vec![Partition::default()], ..Topic::default() };
+        let creation = self.creation(topic_name(topic), self.place(topic));
+        let partitions = vec![Partition::default(); creation.partitions as usize];
+        self.broker.call(ops::TopicCreate { owner: owner(is_owned), ..creation }).await?;
+        self.model.topics[topic] = Topic { is_owned, partitions, ..Topic::default() };
         Ok(())
     }
 
-    pub(super) async fn create_topic(&self, topic: TopicName) -> Result<(), Fault> {
-        self.broker.call(creation(topic, None)).await?;
+    pub(super) async fn create_topic(&self, topic: TopicName, place: Place) -> Result<(), Fault> {
+        self.broker.call(self.creation(topic, place)).await?;
         Ok(())
     }
 
     pub(super) async fn produce(&mut self, topic: usize, inputs: &[Input]) -> Checked {
         self.arm_crash();
         let records: Vec<_> = inputs.iter().map(record).collect();
-        let result = self.broker.produce(&topic_name(topic), &records).await;
+        // By key, an output for another spread topic would never leave the shard of its input.
+        let is_unkeyed = self.model.layout.is_spread(topic) && records.len() % 2 == 1;
+        let count = self.model.topics[topic].partitions.len();
+        let partition = is_unkeyed.then_some((records.len() / 2 % count) as u32);
+        let result = self.broker.produce(&topic_name(topic), partition, &records).await;
         let published = match self.unless_crashed(result) {
             Err(fault) if fault.code.is_retryable() && self.model.may_block(topic) => {
                 if fault.code == ErrorCode::TopicFull {
@@ -124,9 +160,12 @@ impl Driver {
             }
             published => published?,
         };
+        let positions = match &published {
+            Some(Stored::At(positions)) => Some(positions),
+            Some(Stored::Forwarded { .. }) | None => None,
+        };
         for (index, input) in inputs.iter().enumerate() {
-            let stored =
-                published.as_ref().map(|all| all[index]).filter(|at| at.append_ts.is_some());
+            let stored = positions.map(|all| all[index]).filter(|at| at.append_ts.is_some());
             self.model.writes.push(Write {
                 sequence: Some("client".to_owned()),
                 acknowledged: stored.map(|at| (at.partition, at.offset.0)),
@@ -158,17 +197,24 @@ impl Driver {
     /// Waits until the broker has tried all deliveries that are due. It does so in rounds, and the round
     /// that delivers the first of these records has ended when the second one is delivered.
     pub(super) async fn flush_timers(&self) -> Checked {
+        for shard in self.model.layout.all_shards() {
+            self.flush_timers_in(shard).await?;
+        }
+        Ok(())
+    }
+
+    async fn flush_timers_in(&self, shard: ShardId) -> Checked {
         for _ in 0..2 {
             let request = ScheduleRequest {
-                topic: BARRIER.parse().unwrap(),
+                topic: barrier(shard),
                 partition: None,
                 record: Record::default(),
                 deliver: DeliverAt::Delay(0),
             };
             self.broker.call(ops::ScheduleCreate(Box::new(request))).await?;
             let began = Instant::now();
-            let list = || ops::ScheduleLs { topic: Some(BARRIER.parse().unwrap()), max: 1 };
-            while !self.broker.call(list()).await?.schedules.is_empty() {
+            let list = || ops::ScheduleLs { topic: Some(barrier(shard)), max: 1 };
+            while !self.broker.call_in(shard, list()).await?.schedules.is_empty() {
                 ensure!(began.elapsed() < DEADLINE, "a blocked topic delays no other", "timed out");
                 clock::skip(clock::TICK).await;
                 pause(began.elapsed() / 8).await;
@@ -197,7 +243,9 @@ impl Driver {
         }
         if self.model.timers.crons.remove(&topic).is_some() {
             let name = format!("cron{topic}").parse().unwrap();
-            self.broker.call(ops::CronDelete { name, owner: None }).await?;
+            self.broker
+                .call_in(self.place(topic).home(), ops::CronDelete { name, owner: None })
+                .await?;
         }
         match input {
             Some(input) => self.create_cron(topic, input, false).await,
@@ -207,7 +255,7 @@ impl Driver {
 
     async fn create_cron(&mut self, topic: usize, input: &Input, is_owned: bool) -> Checked {
         let entry = cron_entry(topic, input, owner(is_owned));
-        self.broker.call(ops::CronCreate(Box::new(entry))).await?;
+        self.broker.call_in(self.place(topic).home(), ops::CronCreate(Box::new(entry))).await?;
         let cron = Cron { content: input.into(), last_ms: self.model.now_ms, is_owned };
         self.model.timers.crons.insert(topic, cron);
         Ok(())
@@ -215,19 +263,21 @@ impl Driver {
 
     /// The model keeps the time of a replaced entry, so it still expects each occurrence once.
     async fn apply_cron(&mut self, topic: usize, input: &Input) -> Checked {
+        let home = self.place(topic).home();
         let entry = |owner| Box::new(cron_entry(topic, input, owner));
         let request = |owner| ops::CronPlan(entry(owner));
         let known = self.model.timers.crons.get(&topic);
         let expected = Comparison::new(known.map(|cron| &cron.content), &input.into());
-        self.plan(request, known.is_some_and(|cron| cron.is_owned), expected).await?;
+        self.plan(home, request, known.is_some_and(|cron| cron.is_owned), expected).await?;
         match self.model.timers.crons.get_mut(&topic) {
             Some(cron) => {
-                self.broker.call(ops::CronReplace(entry(owner(true)))).await?;
+                self.broker.call_in(home, ops::CronReplace(entry(owner(true)))).await?;
                 cron.content = input.into();
             }
             None => self.create_cron(topic, input, true).await?,
         }
-        self.plan(request, self.model.timers.crons[&topic].is_owned, Comparison::Unchanged).await?;
+        self.plan(home, request, self.model.timers.crons[&topic].is_owned, Comparison::Unchanged)
+            .await?;
         self.mark(topic, Feature::Apply);
         Ok(())
     }
@@ -246,7 +296,7 @@ impl Driver {
     }
 
     async fn apply_topic(&mut self, topic: usize, policy: Policy, count: usize) -> Checked {
-        let partitions = count as u32;
+        let (home, partitions) = (self.place(topic).home(), count as u32);
         let request = |owner| ops::TopicPlan {
             topic: topic_name(topic),
             partitions,
@@ -259,30 +309,31 @@ impl Driver {
         let is_owned = known.is_owned;
         let expected =
             Comparison::new(Some((known.policy, known.partitions.len())), (policy, count));
-        let confirmed = self.plan(request, is_owned, expected).await?;
+        let confirmed = self.plan(home, request, is_owned, expected).await?;
         self.change_topic(topic, settings(policy).as_change(), Some(partitions), confirmed).await?;
-        self.plan(request, is_owned, Comparison::Unchanged).await?;
+        self.plan(home, request, is_owned, Comparison::Unchanged).await?;
         self.mark(topic, Feature::Apply);
         Ok(())
     }
 
     pub(super) async fn add_partition(&mut self, topic: usize, via: Via) -> Checked {
         let count = self.model.topics[topic].partitions.len();
-        if count < PARTITIONS_MAX {
+        let step = self.width(self.place(topic));
+        if count < PARTITIONS_MAX * step {
             match via {
                 Via::Command => {
-                    let partitions = Some(count as u32 + 1);
+                    let partitions = Some((count + step) as u32);
                     self.change_topic(topic, PolicyChange::default(), partitions, true).await?;
                 }
                 Via::Apply => {
-                    self.apply_topic(topic, self.model.topics[topic].policy, count + 1).await?
+                    self.apply_topic(topic, self.model.topics[topic].policy, count + step).await?
                 }
             }
             let Topic { partitions, committed, .. } = &mut self.model.topics[topic];
-            partitions.push(Partition::default());
+            partitions.resize_with(count + step, Partition::default);
             // A group that reads the topic reads the new partition from its first record.
             if !committed.is_empty() {
-                committed.insert(count as u32, 0);
+                committed.extend((count..count + step).map(|partition| (partition as u32, 0)));
             }
             self.mark(topic, Feature::Partitions);
         }
@@ -304,18 +355,28 @@ impl Driver {
             accepts_moved_keys: confirmed,
             confirmed,
             owner: None,
+            kafka_settings: Default::default(),
         };
         self.broker.call(alter).await?;
         Ok(())
     }
 
     pub(super) async fn recreate(&mut self, topic: usize, via: Via) -> Checked {
-        let deleted =
-            self.broker.call(ops::TopicDelete { topic: topic_name(topic), owner: None }).await;
+        let deleted = self
+            .broker
+            .call(ops::TopicDelete { topic: topic_name(topic), owner: None, created_ts: None })
+            .await;
+        let is_rejected = deleted.as_ref().is_err_and(|fault| fault.code == ErrorCode::TopicInUse);
         if self.model.deployments.values().any(|deployment| deployment.uses(topic)) {
-            let is_rejected =
-                deleted.as_ref().is_err_and(|fault| fault.code == ErrorCode::TopicInUse);
             ensure!(is_rejected, "a topic in use is not deleted", "t{topic}: {deleted:?}");
+            return Ok(());
+        }
+        // The delayed output of a module may wait in another shard.
+        let is_output = |delayed: &Delayed| delayed.write.topic == topic && delayed.id.is_none();
+        if is_rejected
+            && self.model.layout.is_cluster()
+            && self.model.timers.delayed.iter().any(is_output)
+        {
             return Ok(());
         }
         deleted?;
@@ -328,13 +389,16 @@ impl Driver {
 
     /// Compaction has no deadline, so this waits for it only briefly.
     pub(super) async fn clean(&mut self) -> Checked {
-        let barrier: TopicName = BARRIER.parse().unwrap();
         let filler = Record { value: Some(vec![0; FILLER_BYTES].into()), ..Record::default() };
-        for _ in 0..3 {
-            self.broker.produce(&barrier, std::slice::from_ref(&filler)).await?;
+        for shard in self.model.layout.all_shards() {
+            for _ in 0..3 {
+                self.broker.produce(&barrier(shard), None, std::slice::from_ref(&filler)).await?;
+            }
+            self.broker
+                .call(ops::TopicDelete { topic: barrier(shard), owner: None, created_ts: None })
+                .await?;
+            self.create_topic(barrier(shard), Place::In(shard.0)).await?;
         }
-        self.broker.call(ops::TopicDelete { topic: barrier.clone(), owner: None }).await?;
-        self.create_topic(barrier).await?;
         for _ in 0..CLEAN_ROUNDS_MAX {
             if !self.model.topics.iter().any(Topic::is_compactable) {
                 break;

@@ -127,7 +127,7 @@ impl Driver {
         let id = self.deployment(name).tickets[ticket].id;
         let outcomes = self.queue(name)?.settle(vec![(id, disposition)]).await;
         let outcome = self.unless_crashed(outcomes)?.and_then(|mut outcomes| outcomes.pop());
-        let has_crashed = self.machine.storage.has_stopped();
+        let has_crashed = self.has_stopped();
         let outcome = outcome.filter(|outcome| *outcome == SettleOutcome::Done || !has_crashed);
         self.model.answer(name, ticket, answer, outcome.as_ref())
     }
@@ -202,19 +202,23 @@ impl Driver {
             partition: position.partition,
             offset: Offset(position.offset),
         };
-        let offset =
-            match self.broker.call(ops::DlqEdit { edit, value: value.to_owned().into() }).await {
-                Err(fault)
-                    if fault.code.has_no_side_effects()
-                        && (may_vanish || self.model.may_block(position.topic)) =>
-                {
-                    return Ok(());
-                }
-                Err(fault) if letter.is_superseded && fault.text.contains("is superseded") => {
-                    return Ok(());
-                }
-                offset => offset?,
-            };
+        let shard = self.model.layout.shard_of(position.topic, position.partition);
+        let offset = match self
+            .broker
+            .call_in(shard, ops::DlqEdit { edit, value: value.to_owned().into() })
+            .await
+        {
+            Err(fault)
+                if fault.code.has_no_side_effects()
+                    && (may_vanish || self.model.may_block(position.topic)) =>
+            {
+                return Ok(());
+            }
+            Err(fault) if letter.is_superseded && fault.text.contains("is superseded") => {
+                return Ok(());
+            }
+            offset => offset?,
+        };
         let stored = &self.model.topics[position.topic].partitions[position.partition as usize]
             .records[&position.offset];
         let content = Content { value: value.to_owned(), ..stored.content.clone() };

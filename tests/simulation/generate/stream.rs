@@ -84,8 +84,11 @@ impl StreamGenerator {
 
     fn crash(&mut self) -> Vec<Operation> {
         let deletes_cache = self.spills && self.rng.once_in(2);
-        let crash =
-            Operation::Crash { at: self.rng.between(1, 8), power_cut: !self.rng.once_in(3) };
+        let crash = Operation::Crash {
+            at: self.rng.between(1, 8),
+            power_cut: !self.rng.once_in(3),
+            shard: 0,
+        };
         let victim = Operation::Stream(self.produce());
         deletes_cache.then_some(Operation::DeleteCache).into_iter().chain([crash, victim]).collect()
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::Counts;
+use logmill_model::{Counts, Offset, ShardId};
 use logmill_wire::{BrokerStatus, DeploymentDescription, DeploymentStatus};
 
 use super::Model;
@@ -37,7 +37,7 @@ pub(crate) struct Deployment {
     pub(crate) requests: u64,
     pub(crate) request_counts: Counts,
     pub(crate) counts: Counts,
-    pub(crate) next_decision: Option<logmill_model::Offset>,
+    pub(crate) next_decision: BTreeMap<ShardId, Offset>,
 }
 
 /// What a redrive restores.
@@ -69,7 +69,7 @@ impl Deployment {
             requests: 0,
             request_counts: Counts::default(),
             counts: Counts::default(),
-            next_decision: None,
+            next_decision: BTreeMap::new(),
         }
     }
 
@@ -169,6 +169,23 @@ impl Model {
         let all = || self.deployments.values().chain([new]);
         let mut routers = all().filter(|router| router.spec.kind == Kind::Router);
         routers.any(|router| all().any(|writer| writer.destinations().contains(&router.spec.on)))
+    }
+
+    /// Whether a new deployment could not keep its guarantees across shards. The broker must reject that.
+    pub(crate) fn is_misplaced(&self, new: Spec) -> bool {
+        let layout = self.layout;
+        let shards = |spec: Spec| layout.shards_of(layout.topics[spec.on]);
+        let conflicts = |writer: Spec, reader: Spec| {
+            let has_outputs = !matches!(writer.kind, Kind::Queue | Kind::Webhook);
+            let is_forwarded = shards(writer).iter().any(|shard| !shards(reader).contains(shard));
+            let is_chain = (writer.kind, reader.kind) == (Kind::Binding, Kind::Binding);
+            let bypasses = reader.kind == Kind::Router && shards(writer) != shards(reader);
+            has_outputs && writer.to == reader.on && (bypasses || (is_chain && is_forwarded))
+        };
+        let mut others = self.deployments.values().map(|other| other.spec);
+        (new.kind.has_lanes() && layout.topics[new.on] != layout.topics[new.dlq])
+            || (new.claims && layout.is_spread(new.on))
+            || others.any(|other| conflicts(new, other) || conflicts(other, new))
     }
 
     pub(super) fn check_deployments(&self, status: &BrokerStatus) -> Checked {

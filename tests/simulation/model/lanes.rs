@@ -220,7 +220,11 @@ impl Model {
             for decision in &progress.decisions {
                 self.observe_decision(name, decision)?;
             }
-            self.deployments.get_mut(name).unwrap().next_decision = progress.next_decision;
+            self.deployments
+                .get_mut(name)
+                .unwrap()
+                .next_decision
+                .clone_from(&progress.next_decision);
             self.forget_removed(name, describe(&snapshot.status, name)?);
             self.postpone_expired(name);
             self.check_answers(name)?;

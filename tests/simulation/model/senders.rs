@@ -39,7 +39,11 @@ impl Model {
         for (name, host) in &mut self.hosts {
             let mut own =
                 exchanges.iter().filter(|exchange| exchange.deployment == *name).peekable();
-            if own.peek().is_some()
+            // Each shard has its own breaker, so a success in one does not close that of another.
+            let sender = self.deployments.get(name);
+            let is_spread = sender.is_some_and(|sender| self.layout.is_spread(sender.spec.on));
+            if !is_spread
+                && own.peek().is_some()
                 && own.all(|exchange| exchange.status < 500)
                 && std::mem::take(&mut host.failures) >= BREAKER_FAILURES
             {

@@ -27,7 +27,7 @@ pub(crate) const SIDES: [&str; 2] = ["left", "right"];
 pub(crate) const ROWS: &str = "rows";
 /// Its outputs, in one partition.
 pub(crate) const REPORTS: &str = "reports";
-/// Its dead letters, in one partition.
+/// Its dead letters, in one partition for each of its shards.
 pub(crate) const LETTERS: &str = "letters";
 const TIMERS: &str = "stream.timers";
 /// The deployment that reads the reports, with `event_time = upstream`.
@@ -77,8 +77,8 @@ pub(crate) struct Stream {
     pub(crate) partitions: [u32; 2],
     /// The IDs of the records whose producer got a response.
     pub(crate) acknowledged: BTreeSet<String>,
-    /// The IDs of the redriven dead letters, by offset.
-    pub(crate) redriven: BTreeMap<u64, String>,
+    /// The IDs of the redriven dead letters, by partition and offset.
+    pub(crate) redriven: BTreeMap<(u32, u64), String>,
     pub(crate) history: History,
     numbers: u64,
     /// The number of reports and dead letters of each record and fired timer, by ID.
@@ -99,6 +99,11 @@ fn id_of(value: &str) -> String {
 impl Logged {
     fn key(&self) -> String {
         text(self.record.key.as_deref().unwrap_or_default())
+    }
+
+    /// The number in the ID of a source's record.
+    fn number(&self) -> u64 {
+        id_of(&self.value()).trim_start_matches('s').parse().unwrap()
     }
 
     fn value(&self) -> String {
@@ -127,10 +132,11 @@ impl History {
         })
     }
 
-    /// The last row of a key before a commit; 0 for none.
-    fn row_before(&self, key: &str, csn: u64) -> u64 {
-        let rows = self.records(ROWS).filter(|(.., row)| row.csn < csn && row.key() == key);
-        rows.map(|(.., row)| row.value().parse::<u64>().unwrap()).max().unwrap_or(0)
+    /// The last row of a key that was acknowledged before the record with this number was sent; 0 for none.
+    fn row_before(&self, key: &str, number: u64) -> u64 {
+        let rows = self.records(ROWS).filter(|(.., row)| row.key() == key);
+        let numbers = rows.map(|(.., row)| row.value().parse::<u64>().unwrap());
+        numbers.filter(|row| *row < number).max().unwrap_or(0)
     }
 }
 
@@ -154,13 +160,14 @@ impl Stream {
         self.history.records(REPORTS).next().is_some()
     }
 
-    /// Chooses a dead letter that was not redriven. Returns its offset and ID.
-    pub(crate) fn open_letter(&self, number: usize) -> Option<(u64, String)> {
+    /// Chooses a dead letter that was not redriven. Returns its partition and offset, and its ID.
+    pub(crate) fn open_letter(&self, number: usize) -> Option<((u32, u64), String)> {
         let letters = self.history.records(LETTERS);
-        let open: Vec<_> =
-            letters.filter(|(_, offset, _)| !self.redriven.contains_key(offset)).collect();
-        let (_, offset, letter) = open[number.checked_rem(open.len())?];
-        Some((offset, id_of(&letter.value())))
+        let open: Vec<_> = letters
+            .filter(|(partition, offset, _)| !self.redriven.contains_key(&(*partition, *offset)))
+            .collect();
+        let (partition, offset, letter) = open[number.checked_rem(open.len())?];
+        Some(((partition, offset), id_of(&letter.value())))
     }
 
     /// Checks a snapshot and adopts it. Returns whether the history has changed.

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use logmill_model::ShardId;
+
 use super::Model;
 use crate::broker::snapshot::Chunk;
 use crate::feature::Feature;
@@ -48,11 +50,16 @@ impl Content {
     }
 }
 
+/// A shard, and the number of a commit there.
+pub(crate) type Commit = (ShardId, u64);
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stored {
     pub(crate) content: Content,
     pub(crate) append_ms: u64,
-    pub(crate) csn: u64,
+    pub(crate) commit: Commit,
+    /// The commit that appended it to a forwarding queue, or else the same.
+    pub(crate) origin: Commit,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,6 +176,7 @@ impl Model {
             self.removal(position).ok_or(violation)?;
         }
         for (position, stored) in &appended {
+            self.exercised.forwarded += u64::from(stored.origin != stored.commit);
             let readers = self.deployments.values_mut();
             for deployment in readers.filter(|deployment| deployment.spec.on == position.topic) {
                 deployment.enqueue(*position, stored, self.now_ms);

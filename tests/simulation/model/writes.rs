@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::Model;
 use super::deployments::Letter;
-use super::topics::{Content, Position, Stored};
+use super::topics::{Commit, Content, Position, Stored};
 use crate::feature::Feature;
 use crate::operation::{DEDUPE_MS, Kind};
 use crate::violation::{Checked, ensure};
@@ -99,7 +99,7 @@ impl Model {
 
     /// Checks that dedupe windows have dropped all duplicates, and nothing else.
     fn check_duplicates(&mut self, accounts: &mut Accounts) -> Checked {
-        accounts.checked.sort_by_key(|(_, stored, _)| stored.csn);
+        accounts.checked.sort_by_key(|(_, stored, _)| stored.commit);
         for (position, stored, what) in &accounts.checked {
             let Some(key) = stored.content.idempotency_key.clone() else { continue };
             let topic = &mut self.topics[position.topic];
@@ -133,13 +133,19 @@ impl Model {
         Ok(())
     }
 
-    /// Finds a write, and what bindings and routers derive from it in the same commit.
-    fn follow(&mut self, first: &Write, mut csn: Option<u64>, accounts: &mut Accounts) -> Checked {
+    /// Finds a write, and what bindings and routers derive from it in the same commit. A forwarded record
+    /// has two commits, and its rules apply in one of them.
+    fn follow(
+        &mut self,
+        first: &Write,
+        commits: Option<[Commit; 2]>,
+        accounts: &mut Accounts,
+    ) -> Checked {
         let mut reached = BTreeSet::from([first.topic]);
-        let mut next = VecDeque::from([(first.clone(), format!("{:?}", first.cause))]);
-        while let Some((write, what)) = next.pop_front() {
-            let Some(stored) = self.find(&write, &what, csn, accounts)? else { continue };
-            csn = Some(stored.csn);
+        let mut next = VecDeque::from([(first.clone(), format!("{:?}", first.cause), commits)]);
+        while let Some((write, what, commits)) = next.pop_front() {
+            let Some(stored) = self.find(&write, &what, commits, accounts)? else { continue };
+            let commits = Some([stored.origin, stored.commit]);
             let routes =
                 self.routes(write.topic).map(|(name, route)| (name.clone(), route.clone()));
             for (name, deployment) in routes.collect::<Vec<_>>() {
@@ -149,7 +155,7 @@ impl Model {
                     let Content { key, value, idempotency_key, .. } = stored.content.clone();
                     let value = format!("{name}.{}:{value}", deployment.revision);
                     let content = Content { key, value, idempotency_key, ..Content::default() };
-                    self.follow(&Write::new(to, content, Cause::Routed), csn, accounts)?;
+                    self.follow(&Write::new(to, content, Cause::Routed), commits, accounts)?;
                 } else if !deployment.selects(deployment.version, &stored.content) {
                     self.exercised.mark(write.topic, Feature::Selection);
                 } else if deployment.copies(&stored.content) && reached.insert(to) {
@@ -158,7 +164,7 @@ impl Model {
                         is_exempt: write.is_exempt,
                         ..Write::new(to, stored.content.clone(), write.cause)
                     };
-                    next.push_back((copy, format!("copy of {:?}", first.cause)));
+                    next.push_back((copy, format!("copy of {:?}", first.cause), commits));
                 }
             }
         }
@@ -170,12 +176,12 @@ impl Model {
         &mut self,
         write: &Write,
         what: &str,
-        csn: Option<u64>,
+        commits: Option<[Commit; 2]>,
         accounts: &mut Accounts,
     ) -> Checked<Option<Stored>> {
         let candidates = accounts.unexplained.iter().enumerate().filter(|(_, (at, stored))| {
             write.is(at.topic, &stored.content)
-                && csn.is_none_or(|csn| csn == stored.csn)
+                && commits.is_none_or(|commits| commits.contains(&stored.origin))
                 && write
                     .acknowledged
                     .is_none_or(|acknowledged| acknowledged == (at.partition, at.offset))

@@ -14,7 +14,7 @@
 //! | `ID flaky N` | fails `N` attempts, then done | |
 //! | `ID log TEXT` | writes to its log, then done without outputs | |
 //! | `ID to TOPIC` | done with an output to that topic | an output to that topic |
-//! | `ID later MS` | done with an output that is delayed by `MS` | |
+//! | `ID later MS` | done with an output that is delayed by `MS` | that output |
 //! | `ID copy [N]` | done with `N` outputs (default 1) that have the headers of the record | |
 //! | `ID keyed KEY` | done with an output that has this idempotency key | |
 //! | `ID random` | done with a random number as output | |
@@ -134,6 +134,10 @@ impl Router for Scripted {
             "fail" => Err(Error::new("scripted")),
             "trace" => Err(self.next_trace()),
             "to" => Ok(vec![self.output(&message, words.first().map(String::as_str))?]),
+            "later" => {
+                let time = clock::now_ms() + u64::from(number(&words, 0)?);
+                Ok(vec![self.output(&message, None)?.deliver_at(time)])
+            }
             _ => Ok(vec![]),
         }
     }

@@ -72,6 +72,8 @@ impl Consumer for Simulated {
         let numbered =
             |index, key| output(&message, value(index), key).header("count", count.to_string());
         let outputs = match verb {
+            // Imports this like a Python module, so that a deploy on spread sources is not rejected for the claims.
+            "imports" => return Ok(Verdict::drop(random::number().to_string())),
             "drop" => return Ok(Verdict::drop("scripted")),
             "reject" if !self.has("fixed") => return Ok(Verdict::dead_letter("scripted")),
             "fail" if !self.has("fixed") => return Err(Error::new("scripted")),

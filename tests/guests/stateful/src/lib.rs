@@ -12,6 +12,7 @@
 //! | `ID delete KEY` | deletes `KEY` |
 //! | `ID large BYTES` | sets a value of that size |
 //! | `ID long BYTES` | claims a key of that length |
+//! | `ID imports` | reads the clock and a random number, and drops the record |
 //! | `ID wait MS` | requests a retry after this time |
 //! | `ID http URL [OUTPUT]` | sends the value there, with the secret `token`; the response goes to `OUTPUT` |
 //!
@@ -83,6 +84,8 @@ impl Consumer for Stateful {
                 Claim::First => Ok(Verdict::done([])),
                 Claim::Seen(_) => Ok(Verdict::drop("seen")),
             },
+            // Imports these like a Python module, so that a deploy on spread sources is not rejected for the claims.
+            "imports" => Ok(Verdict::drop(format!("{} {}", clock::now_ms(), random::number()))),
             "wait" => {
                 let wait = std::time::Duration::from_millis(word(2)?.parse()?);
                 Ok(Verdict::Retry(Retry { after: Some(wait), reason: "scripted".to_owned() }))

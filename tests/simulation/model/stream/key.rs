@@ -72,7 +72,8 @@ impl<'a> Key<'a> {
         self.clocks = *clocks;
 
         let history = &self.stream.history;
-        let oldest = source.map_or(0, |source| history.row_before(&self.key, source.logged.csn));
+        let oldest =
+            source.map_or(0, |source| history.row_before(&self.key, source.logged.number()));
         let rows = self.row.max(oldest)..=history.row_before(&self.key, u64::MAX);
         ensure!(rows.contains(row), "a table is current, and never goes back", "not in {rows:?}");
         self.row = *row;

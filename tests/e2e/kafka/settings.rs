@@ -1,0 +1,133 @@
+//! Topic settings, and the requests that create topics and partitions.
+
+use bytes::{Buf as _, Bytes};
+use logmill_tests::kafka::{Api, Connection, Fields, after_partition, fields, produce, record};
+use logmill_tests::{Broker, Setup};
+
+use crate::PROGRAM;
+
+const MESSAGE_TOO_LARGE: i16 = 10;
+const INVALID_TIMESTAMP: i16 = 32;
+const INVALID_PARTITIONS: i16 = 37;
+const INVALID_REPLICATION_FACTOR: i16 = 38;
+const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
+const INVALID_REQUEST: i16 = 42;
+const INVALID_RECORD: i16 = 87;
+
+/// The start of a request for the settings of the topic `t`.
+fn resource() -> Fields {
+    fields().i32(1).raw(&[2]).string("t")
+}
+
+async fn set(kafka: &mut Connection, name: &str, value: &str) {
+    let request = resource().i32(1).string(name).raw(&[0]).string(value).raw(&[0]);
+    let response = kafka.call(Api::IncrementalAlterConfigs, 0, &request).await;
+    assert_eq!(response.slice(8..).get_i16(), 0, "{response:?}");
+}
+
+fn contains(response: &Bytes, part: &Fields) -> bool {
+    response.windows(part.0.len()).any(|bytes| bytes == part.0)
+}
+
+/// Whether a resource reports a value with this source.
+async fn reports(kafka: &mut Connection, of: Fields, name: &str, value: &str, source: u8) -> bool {
+    let response = kafka.call(Api::DescribeConfigs, 1, &of.i32(-1).raw(&[0])).await;
+    contains(&response, &fields().string(name).string(value).raw(&[0, source]))
+}
+
+async fn partitions(broker: &Broker, topic: &str) -> usize {
+    broker.admin().await.topic(topic.parse().unwrap()).await.unwrap().partitions.len()
+}
+
+#[tokio::test]
+async fn produced_batches_follow_the_settings_of_their_topic() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    let small = record("v", &[]);
+    let request = produce("t", -1, -1, &small);
+    set(&mut kafka, "max.message.bytes", &(61 + small.0.len()).to_string()).await;
+    assert_eq!(kafka.produce("t", &record("vv", &[])).await, MESSAGE_TOO_LARGE);
+    let mut ack = after_partition(kafka.call(Api::Produce, 3, &request).await);
+    assert_eq!((ack.get_i16(), ack.get_i64(), ack.get_i64()), (0, 0, -1));
+
+    // The record is from 1970.
+    set(&mut kafka, "message.timestamp.before.max.ms", "1000").await;
+    assert_eq!(kafka.produce("t", &small).await, INVALID_TIMESTAMP);
+    set(&mut kafka, "message.timestamp.type", "LogAppendTime").await;
+    let mut ack = after_partition(kafka.call(Api::Produce, 3, &request).await);
+    assert_eq!((ack.get_i16(), ack.get_i64()), (0, 1));
+    assert!(ack.get_i64() > 1);
+
+    set(&mut kafka, "cleanup.policy", "compact").await;
+    let mut ack = after_partition(kafka.call(Api::Produce, 8, &request).await);
+    assert_eq!(ack.get_i16(), INVALID_RECORD);
+    ack.advance(24);
+    assert_eq!((ack.get_i32(), ack.get_i32()), (1, 0), "it identifies the record");
+}
+
+#[tokio::test]
+async fn settings_are_kept_until_they_are_reset() {
+    let broker = Broker::start(PROGRAM).await;
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    let create = fields().i32(1).string("t").i32(1).i16(1).i32(0);
+    let create = create.i32(1).string("min.insync.replicas").string("2").i32(0);
+    kafka.call(Api::CreateTopics, 0, &create).await;
+    set(&mut kafka, "segment.ms", "5").await;
+    broker.run("topic alter t --retention-time 1d --yes").await.ok();
+    let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    assert!(reports(&mut kafka, resource(), "min.insync.replicas", "2", 1).await);
+    assert!(reports(&mut kafka, resource(), "segment.ms", "5", 1).await);
+    kafka.call(Api::AlterConfigs, 0, &resource().i32(0).raw(&[0])).await;
+    assert!(reports(&mut kafka, resource(), "min.insync.replicas", "1", 5).await);
+}
+
+#[tokio::test]
+async fn topics_get_the_default_partition_count() {
+    let flags = vec!["--default-partitions".to_owned(), "3".to_owned()];
+    let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    let node = fields().i32(1).raw(&[4]).string("1");
+    assert!(reports(&mut kafka, node, "num.partitions", "3", 4).await);
+    kafka.call(Api::Metadata, 0, &fields().i32(1).string("used")).await;
+    assert_eq!(partitions(&broker, "used").await, 3);
+
+    // A flexible version: lengths are one more, and each structure ends with empty tags.
+    let create = fields().raw(b"\0\x02\x02t").i32(-1).i16(-1);
+    let create = create.raw(b"\x01\x02\x0bsegment.ms\x025\0\0").i32(0).raw(&[0, 0]);
+    let mut response = kafka.call(Api::CreateTopics, 7, &create).await.slice(8..);
+    assert_ne!(response.get_u128(), 0, "the topic's ID");
+    assert_eq!((response.get_i16(), response.get_u8()), (0, 0));
+    assert_eq!((response.get_i32(), response.get_i16()), (3, 1));
+    assert!(contains(&response, &fields().raw(b"\x0bsegment.ms\x025\0\x01")));
+    assert_eq!(partitions(&broker, "t").await, 3);
+}
+
+#[tokio::test]
+async fn counts_and_assignments_are_validated() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    let assigned = |partition, node| fields().i32(1).i32(partition).i32(1).i32(node);
+    for (count, replicas, assignments, error) in [
+        (2, 3, fields().i32(0), 0),
+        (0, 1, fields().i32(0), INVALID_PARTITIONS),
+        (1, 0, fields().i32(0), INVALID_REPLICATION_FACTOR),
+        (1, -1, assigned(0, 1), INVALID_REQUEST),
+        (-1, -1, assigned(1, 1), INVALID_REPLICA_ASSIGNMENT),
+        (-1, -1, assigned(0, -7), INVALID_REPLICA_ASSIGNMENT),
+    ] {
+        let create = fields().i32(1).string("u").i32(count).i16(replicas).raw(&assignments.0);
+        let response = kafka.call(Api::CreateTopics, 1, &create.i32(0).i32(0).raw(&[1])).await;
+        assert_eq!(response.slice(7..).get_i16(), error, "{response:?}");
+    }
+    for (count, is_dry_run, error, after) in
+        [(2, 1, 0, 1), (1, 1, INVALID_PARTITIONS, 1), (2, 0, 0, 2), (2, 0, INVALID_PARTITIONS, 2)]
+    {
+        let extend = fields().raw(b"\0\x02\x02t").i32(count).raw(&[0, 0]).i32(0);
+        let response = kafka.call(Api::CreatePartitions, 3, &extend.raw(&[is_dry_run, 0])).await;
+        assert_eq!(response.slice(8..).get_i16(), error, "{response:?}");
+        assert_eq!(partitions(&broker, "t").await, after);
+    }
+}

@@ -1,0 +1,92 @@
+//! Adapts the operations of a seed to several shards. It has its own random numbers.
+
+use std::collections::BTreeSet;
+
+use logmill_tests::Rng;
+
+use crate::feature::Feature;
+use crate::operation::Place::{In, Spread};
+use crate::operation::{Layout, Operation, Place, Spec, StreamOperation, TOPICS};
+
+/// A full topic blocks forwarding queues, and a snapshot needs them empty. The backup of a cluster needs an
+/// object store.
+pub(crate) const UNAVAILABLE: [Feature; 2] = [Feature::Full, Feature::Restore];
+
+/// The shard counts and places that seeds take in turn. Most deployments read `t0` or `t1`, and each of
+/// those has a later topic in the same place for its dead letters.
+const LAYOUTS: [(u16, [Place; TOPICS]); 5] = [
+    (2, [Spread; TOPICS]),
+    (2, [In(0), In(1), In(0), In(1)]),
+    (2, [Spread, In(1), Spread, In(1)]),
+    (2, [In(1), Spread, In(1), Spread]),
+    (3, [In(2), In(1), In(1), In(2)]),
+];
+
+struct Adapter {
+    rng: Rng,
+    layout: Layout,
+    /// The names of the bindings and routers.
+    routes: BTreeSet<String>,
+}
+
+pub(crate) fn adapt(seed: u64, operations: Vec<Operation>) -> Vec<Operation> {
+    let mut rng = Rng::from_seed(seed.rotate_left(32) ^ 1);
+    let (shards, topics) = LAYOUTS[(seed % LAYOUTS.len() as u64) as usize];
+    let streams = if rng.once_in(2) { Spread } else { In(shards - 1) };
+    let link_faults = (!rng.once_in(4)).then(|| rng.number());
+    let layout = Layout { shards, topics, streams, link_faults };
+    let mut adapter = Adapter { rng, layout, routes: BTreeSet::new() };
+    let mut adapted = vec![Operation::Shards(layout)];
+    for mut operation in operations {
+        let inner = match &mut operation {
+            Operation::Apply(inner) => &mut **inner,
+            operation => operation,
+        };
+        // Other shards know a topic from its predecessor by the time of its creation.
+        if matches!(inner, Operation::Recreate { .. }) {
+            adapted.push(Operation::Advance { ms: 100 });
+        }
+        if adapter.adapt(inner) {
+            adapted.push(operation);
+        }
+    }
+    adapted
+}
+
+impl Adapter {
+    /// Returns whether the operation is kept.
+    fn adapt(&mut self, operation: &mut Operation) -> bool {
+        let layout = self.layout;
+        match operation {
+            Operation::Alter { topic, policy } => policy.dedupe &= !layout.is_spread(*topic),
+            Operation::Create { spec, .. } if spec.kind.has_lanes() => self.adapt_lanes(spec),
+            Operation::Create { name, .. } => _ = self.routes.insert(name.clone()),
+            // It would block forwarding queues, like a full topic.
+            Operation::Pause { name } => return !self.routes.contains(name),
+            // A group learns the offsets of other shards late.
+            Operation::Consume { topic } => return layout.topics[*topic] == Place::FIRST,
+            Operation::Crash { shard, .. } => {
+                *shard = self.rng.between(0, u64::from(layout.shards) - 1) as u16;
+            }
+            Operation::Stream(StreamOperation::Create(spec)) if layout.streams == Spread => {
+                spec.lanes = layout.shards.into();
+            }
+            _ => {}
+        }
+        true
+    }
+
+    fn adapt_lanes(&mut self, spec: &mut Spec) {
+        let topics = self.layout.topics;
+        let is_spread = self.layout.is_spread(spec.on);
+        // The model numbers the requests of a module, but each shard has numbers of its own.
+        spec.http &= !is_spread;
+        // A few keep the settings that the broker must reject.
+        if self.rng.once_in(10) {
+            return;
+        }
+        spec.claims &= !is_spread;
+        let mut candidates = [spec.dlq].into_iter().chain(spec.on + 1..TOPICS);
+        spec.dlq = candidates.find(|dlq| topics[*dlq] == topics[spec.on]).unwrap_or(spec.dlq);
+    }
+}

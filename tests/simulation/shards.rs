@@ -1,0 +1,526 @@
+//! Three shards that never become idle, so that outages overlap each other, forwarding and changes of definitions.
+//! The main model cannot follow that, since it needs snapshots.
+//!
+//! ```text
+//! in ─┬─ count ──▶ out ──▶ copies (shards 0 and 1), brief (retention), latest (compaction)
+//!     ├─ pin ────▶ pinned (shard 2, dedupe window) ──▶ audit
+//!     └──────────▶ unique (shard 1, dedupe window)
+//! ```
+//!
+//! `count` and `pin` are stateful consumers, and the other arrows are bindings. Records are produced to any
+//! partition of `in`, whatever their key, so most outputs go to another shard.
+
+mod model;
+pub(crate) mod transactions;
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use logmill_engine::{Engine, Error, Principal};
+use logmill_model::{
+    DeploymentName, DeploymentPatch, Header, Idempotency, ModuleDigest, Order, OutputGrant, Record,
+    RecordBatch, RecordConditions, ShardId, StartPosition, TopicName, TopicPolicy, World,
+};
+use logmill_service::Fault;
+use logmill_tests::{DEADLINE, Rng, pause, rounds, soaks};
+use logmill_wire::DeployRequest;
+
+use crate::broker::Machine;
+use crate::broker::clock::MockClock;
+use crate::broker::network::Network;
+use crate::broker::shard::ShardRun;
+use crate::driver::{module, panics};
+use crate::model::topics::Content;
+use crate::operation::Kind;
+use crate::search::{only_seed, patience};
+use crate::violation::{Checked, Violation, ensure};
+use model::{DIRECT, Found, Input, Model};
+
+const SHARDS: u16 = 3;
+/// The seeds from 0 that always run.
+const SEEDS: u64 = 5;
+const STEPS: usize = 80;
+const TICK_MS: u64 = 100;
+const PARTITIONS_MAX: u32 = 9;
+/// Longer than a run.
+const DEDUPE_MS: u64 = 3_600_000;
+const VERBS: [&str; 10] =
+    ["pass", "pass", "pass", "pass", "fan", "later", "later", "rekey", "drop", "reject"];
+
+/// Each topic with its first partition count, and its shard unless it is spread.
+const TOPICS: [(&str, u32, Option<ShardId>); 10] = [
+    ("in", 3, None),
+    ("out", 3, None),
+    ("copies", 4, None),
+    ("brief", 3, None),
+    ("latest", 3, None),
+    ("audit", 3, None),
+    ("count-dead", 3, None),
+    ("pin-dead", 3, None),
+    ("unique", 2, Some(ShardId(1))),
+    ("pinned", 1, Some(ShardId(2))),
+];
+/// Each consumer with its output.
+const CONSUMERS: [(&str, &str); 2] = [("count", "out"), ("pin", "pinned")];
+/// Each binding with its source and its target.
+const BINDINGS: [(&str, &str, &str); 5] = [
+    ("to-copies", "out", "copies"),
+    ("to-brief", "out", "brief"),
+    ("to-latest", "out", "latest"),
+    ("to-unique", "in", "unique"),
+    ("to-audit", "pinned", "audit"),
+];
+
+/// Runs the fixed seeds, that of `LOGMILL_SEED`, or fresh ones for `LOGMILL_SOAK`. Reports the first failure.
+pub(crate) fn run() -> Result<(), String> {
+    module::prepare();
+    panics::watch();
+    if let Some(seed) = only_seed() {
+        return run_seed(seed);
+    }
+    let first = if soaks() { RandomState::new().hash_one(()) / 2 } else { 0 };
+    rounds(SEEDS).try_for_each(|round| run_seed(first + round))
+}
+
+fn run_seed(seed: u64) -> Result<(), String> {
+    drive(seed, SHARDS, async |driver: &mut Driver| Box::pin(driver.run()).await)
+}
+
+/// Runs a scenario on new machines. A single shard is a standalone broker.
+fn drive(
+    seed: u64,
+    shards: u16,
+    scenario: impl AsyncFnOnce(&mut Driver) -> Checked,
+) -> Result<(), String> {
+    // Only a runtime with one thread can skip time.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    runtime.block_on(Box::pin(async {
+        let mut driver = Driver::new(seed, shards);
+        let result = Box::pin(scenario(&mut driver)).await;
+        for shard in driver.shards() {
+            driver.kill(shard, None).await;
+        }
+        panics::check().and(result).map_err(|violation| {
+            format!("{}\nLOGMILL_SEED={seed}: {violation}", driver.history.join("\n"))
+        })
+    }))
+}
+
+fn all_shards() -> impl Iterator<Item = ShardId> {
+    (0..SHARDS).map(ShardId)
+}
+
+fn topic(name: &str) -> TopicName {
+    name.parse().unwrap()
+}
+
+fn deployment(name: &str) -> DeploymentName {
+    name.parse().unwrap()
+}
+
+/// The shard that defines a topic, and the deployments on it.
+fn home(name: &str) -> ShardId {
+    TOPICS.iter().find(|known| known.0 == name).and_then(|known| known.2).unwrap_or(ShardId::FIRST)
+}
+
+fn retention(ms: u64) -> TopicPolicy {
+    TopicPolicy { retention_time_ms: Some(ms), ..TopicPolicy::default() }
+}
+
+fn consumer(name: &str, out: &str, digest: ModuleDigest, revision: usize) -> DeployRequest {
+    let config =
+        vec![("tag".to_owned(), format!("v{revision}")), ("state".to_owned(), String::new())];
+    let patch = DeploymentPatch {
+        on: Some(vec![topic("in")]),
+        out: Some(vec![OutputGrant { alias: Some("out".to_owned()), topic: topic(out) }]),
+        from: (revision == 0).then_some(StartPosition::Earliest),
+        order: Some(Order::Partition),
+        dlq: Some(topic(&format!("{name}-dead"))),
+        config: Some(config),
+        // The deadline is real time, and the machine may be busy.
+        deadline_ms: Some(60_000),
+        memory_bytes: Some(4 << 20),
+        ..DeploymentPatch::default()
+    };
+    let request = DeployRequest::new(deployment(name), digest);
+    DeployRequest { world: Some(World::Consumer), patch, confirmed: true, ..request }
+}
+
+fn binding(name: &str, on: &str, to: &str) -> DeployRequest {
+    let patch = DeploymentPatch {
+        on: Some(vec![topic(on)]),
+        out: Some(vec![OutputGrant { alias: None, topic: topic(to) }]),
+        ..DeploymentPatch::default()
+    };
+    let all = RecordConditions { pattern: Some("#".to_owned()), ..RecordConditions::default() };
+    DeployRequest { confirmed: true, ..DeployRequest::binding(deployment(name), all, patch) }
+}
+
+struct Driver {
+    rng: Rng,
+    clock: MockClock,
+    machines: Vec<Machine>,
+    runs: Vec<Option<ShardRun>>,
+    network: Arc<Network>,
+    model: Model,
+    /// The steps so far, for the report.
+    history: Vec<String>,
+}
+
+impl Driver {
+    fn new(seed: u64, shards: u16) -> Self {
+        let clock = MockClock::default();
+        let machine = |_| Machine { clock: clock.clone(), ..Machine::new() };
+        Self {
+            rng: Rng::from_seed(seed),
+            machines: (0..shards).map(machine).collect(),
+            clock,
+            runs: (0..shards).map(|_| None).collect(),
+            network: Arc::new(Network::new(shards)),
+            model: Model::default(),
+            history: Vec::new(),
+        }
+    }
+
+    async fn run(&mut self) -> Checked {
+        self.start_all().await?;
+        let digest = Box::pin(self.set_up()).await?;
+        self.network.set_faults(Some(self.rng.fork()));
+        for _ in 0..STEPS {
+            Box::pin(self.step(digest)).await?;
+            for _ in 0..self.rng.between(0, 3) {
+                self.tick().await;
+            }
+        }
+        self.network.set_faults(None);
+        self.network.repair_links();
+        self.start_all().await?;
+        let first = self.engine(ShardId::FIRST).unwrap();
+        for (name, _) in CONSUMERS {
+            Box::pin(first.deployments().resume(&deployment(name), None)).await?;
+        }
+        let began = Instant::now();
+        loop {
+            self.tick().await;
+            let checked = Box::pin(self.check()).await;
+            if checked.is_ok() || began.elapsed() > patience(DEADLINE) {
+                return checked;
+            }
+        }
+    }
+
+    fn shards(&self) -> Vec<ShardId> {
+        (0..self.machines.len() as u16).map(ShardId).collect()
+    }
+
+    fn is_cluster(&self) -> bool {
+        self.machines.len() > 1
+    }
+
+    fn engine(&self, shard: ShardId) -> Option<Engine> {
+        self.runs[usize::from(shard.0)].as_ref().map(|run| run.engine.clone())
+    }
+
+    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
+        all[self.rng.between(0, all.len() as u64 - 1) as usize]
+    }
+
+    async fn tick(&self) {
+        pause(Duration::from_millis(3)).await;
+        self.clock.advance(TICK_MS).await;
+    }
+
+    /// Runs a request while time passes.
+    async fn response<T>(&self, request: impl Future<Output = T>) -> Checked<T> {
+        let began = Instant::now();
+        let deadline = async {
+            while began.elapsed() < DEADLINE {
+                self.tick().await;
+            }
+        };
+        tokio::select! {
+            response = request => Ok(response),
+            () = deadline => Err(Violation::new("a request gets a response", "timed out")),
+        }
+    }
+
+    /// Runs a request. Returns whether it has succeeded; faults may prevent that.
+    async fn attempt<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Checked<bool> {
+        match self.response(request).await? {
+            Ok(_) => Ok(true),
+            Err(Error::ShardUnavailable { .. }) => Ok(false),
+            Err(error) => match Fault::from(error) {
+                fault if fault.code.is_retryable() => Ok(false),
+                fault => Err(fault.into()),
+            },
+        }
+    }
+
+    async fn start_all(&mut self) -> Checked {
+        for shard in self.shards() {
+            let at = usize::from(shard.0);
+            if self.runs[at].is_none() {
+                module::install(&self.machines[at]);
+                let network = self.is_cluster().then(|| Arc::clone(&self.network));
+                let run = Box::pin(ShardRun::start(&self.machines[at], shard, network)).await?;
+                run.admit_cleaner_always();
+                self.runs[at] = Some(run);
+            }
+        }
+        Ok(())
+    }
+
+    async fn kill(&mut self, shard: ShardId, power_cut: Option<u64>) {
+        let at = usize::from(shard.0);
+        if let Some(run) = self.runs[at].take() {
+            Box::pin(run.kill(&self.machines[at], power_cut)).await;
+        }
+    }
+
+    /// Creates the topics and the deployments, and returns the module of the consumers.
+    async fn set_up(&mut self) -> Checked<ModuleDigest> {
+        let shards: Vec<_> = all_shards().collect();
+        let first = self.engine(ShardId::FIRST).unwrap();
+        for (name, partitions, shard) in TOPICS {
+            let policy = match name {
+                "brief" => retention(500),
+                _ => TopicPolicy {
+                    compact: name == "latest",
+                    dedupe_window_ms: shard.map(|_| DEDUPE_MS),
+                    ..TopicPolicy::default()
+                },
+            };
+            self.model.partitions.insert(name, vec![partitions]);
+            let engine = self.engine(home(name)).unwrap();
+            let (topics, name) = (engine.topics(), topic(name));
+            if shard.is_some() {
+                Box::pin(topics.create_in(
+                    shard,
+                    &name,
+                    partitions,
+                    policy,
+                    &Default::default(),
+                    None,
+                ))
+                .await?;
+            } else {
+                Box::pin(topics.create_placed(
+                    None,
+                    &name,
+                    partitions,
+                    policy,
+                    &Default::default(),
+                    None,
+                ))
+                .await?;
+            }
+        }
+        first.shards().wait_for_replicas(&shards).await?;
+        // In a real cluster, the shards share their modules.
+        let mut digest = None;
+        for (shard, machine) in all_shards().zip(&self.machines) {
+            module::install(machine);
+            let engine = self.engine(shard).unwrap();
+            let component = module::upload(Kind::Consumer).component;
+            digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);
+        }
+        let digest = digest.unwrap();
+        let consumers = CONSUMERS.map(|(name, out)| (home("in"), consumer(name, out, digest, 0)));
+        let bindings = BINDINGS.map(|(name, on, to)| (home(on), binding(name, on, to)));
+        let requests: Vec<_> = consumers.into_iter().chain(bindings).collect();
+        for (shard, request) in requests {
+            let engine = self.engine(shard).unwrap();
+            Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await?;
+            first.shards().wait_for_replicas(&shards).await?;
+        }
+        Ok(digest)
+    }
+
+    async fn step(&mut self, digest: ModuleDigest) -> Checked {
+        let shards: Vec<_> = all_shards().collect();
+        let (shard, other) = (self.pick(&shards), self.pick(&shards));
+        let what = match self.rng.between(0, 23) {
+            0..=10 => Box::pin(self.produce(shard, "in")).await?,
+            11 => Box::pin(self.produce(home("pinned"), "pinned")).await?,
+            12..=16 => Box::pin(self.change(digest)).await?,
+            17 => self.break_link(shard, other),
+            18 | 19 => self.crash(shard).await?,
+            _ => self.repair().await?,
+        };
+        self.history.push(what);
+        Ok(())
+    }
+
+    fn break_link(&self, from: ShardId, to: ShardId) -> String {
+        self.network.break_link(from, to);
+        format!("break the link from {from} to {to}")
+    }
+
+    async fn crash(&mut self, shard: ShardId) -> Checked<String> {
+        let (seed, stays_down) = (self.rng.number(), self.rng.once_in(3));
+        let power_cut = (!self.rng.once_in(3)).then_some(seed);
+        self.kill(shard, power_cut).await;
+        if !stays_down {
+            self.start_all().await?;
+        }
+        Ok(format!("kill {shard}: power cut {power_cut:?}, stays down {stays_down}"))
+    }
+
+    async fn repair(&mut self) -> Checked<String> {
+        self.network.repair_links();
+        self.start_all().await?;
+        Ok("repair all links, and start all shards".to_owned())
+    }
+
+    /// Produces a batch to one of a shard's partitions. No crash interrupts it, so its outcome is known.
+    async fn produce(&mut self, shard: ShardId, to: &str) -> Checked<String> {
+        // So that a step uses the same random numbers, whatever its timing.
+        let mut rng = self.rng.fork();
+        let Some(engine) = self.engine(shard) else { return Ok(format!("{shard} is down")) };
+        let name = topic(to);
+        let local: Vec<_> = engine.topics().record(&name)?.local_partitions().collect();
+        let partition = local[rng.between(0, local.len() as u64 - 1) as usize].index;
+        let mut inputs = Vec::new();
+        let mut records = Vec::new();
+        for index in 0..rng.between(1, 6) {
+            let id = format!("r{}-{index}", self.history.len());
+            let verb = VERBS[rng.between(0, VERBS.len() as u64 - 1) as usize];
+            let verb = if to == "in" { verb } else { DIRECT };
+            let key = format!("k{}", rng.between(0, 15));
+            let idempotency_key =
+                (verb == "pass" && rng.once_in(2)).then(|| format!("i{}", rng.between(0, 9)));
+            let header = idempotency_key.clone().map(|key| Header::new(Idempotency::HEADER, key));
+            records.push(Record {
+                key: Some(key.clone().into()),
+                value: Some(format!("{id} {verb}").into()),
+                headers: header.into_iter().collect(),
+                ..Record::default()
+            });
+            inputs.push(Input { id, verb, key, idempotency_key, partition });
+        }
+        let batch = RecordBatch::from_records(&records).unwrap();
+        let request = async { engine.topics().produce(&name, partition, batch).await?.await };
+        let is_stored = self.attempt(Box::pin(request)).await?;
+        let all = inputs.iter().map(|input| format!("{} {} {}", input.id, input.key, input.verb));
+        let all: Vec<_> = all.collect();
+        if is_stored {
+            self.model.inputs.extend(inputs);
+        }
+        Ok(format!("produce {all:?} to {to}/{partition}: {is_stored}"))
+    }
+
+    /// Changes a definition in the first shard, without waiting for the others.
+    async fn change(&mut self, digest: ModuleDigest) -> Checked<String> {
+        let (name, out) = self.pick(&CONSUMERS);
+        let (grown, step) = self.pick(&[("in", 3_u32), ("out", 3), ("copies", 2)]);
+        let policy = retention(self.rng.between(100, 3000)).as_change();
+        let kind = self.pick(&["deploy", "rollback", "pause", "resume", "grow", "grow", "alter"]);
+        let Some(first) = self.engine(ShardId::FIRST) else { return Ok("0 is down".to_owned()) };
+        let (deployments, topics) = (first.deployments(), first.topics());
+        let (id, operator) = (deployment(name), Principal::Operator);
+        let count = topics.record(&topic(grown))?.partitions + step;
+        let is_done = match kind {
+            "deploy" => {
+                let request = consumer(name, out, digest, self.history.len() + 1);
+                self.attempt(Box::pin(deployments.deploy(&operator, request))).await?
+            }
+            "rollback" if deployments.describe(&id)?.active_version > 1 => {
+                self.attempt(Box::pin(deployments.rollback(&operator, &id, Some(1), true))).await?
+            }
+            "pause" => self.attempt(Box::pin(deployments.pause(&id))).await?,
+            "resume" => self.attempt(Box::pin(deployments.resume(&id, None))).await?,
+            "grow" if count <= PARTITIONS_MAX => {
+                self.model.partitions.entry(grown).or_default().push(count);
+                let name = topic(grown);
+                let growing = topics.add_partitions(&name, count, true, None, |_| true);
+                let is_done = self.attempt(Box::pin(growing)).await?;
+                return Ok(format!("grow {grown} to {count}: {is_done}"));
+            }
+            "alter" => {
+                let brief = topic("brief");
+                let is_done = self.attempt(Box::pin(topics.alter(&brief, &policy, None))).await?;
+                return Ok(format!("alter brief: {is_done}"));
+            }
+            _ => false,
+        };
+        Ok(format!("{kind} {name}: {is_done}"))
+    }
+
+    /// Checks the final state. All shards run.
+    async fn check(&self) -> Checked {
+        let engines: Vec<_> = all_shards().filter_map(|shard| self.engine(shard)).collect();
+        let strays = self.network.strays();
+        ensure!(strays == 0, "a request gets a response", "{strays} late ones have none");
+        for engine in &engines {
+            check_replicas(&engines[0], engine)?;
+            let (shard, queues) = (engine.shard(), engine.shards().queues());
+            ensure!(queues.is_empty(), "forwarding queues end empty", "{queues:?}");
+            let delayed = engine.schedules().list(1, |_| true).total;
+            ensure!(delayed == 0, "delayed records are delivered", "{delayed} in shard {shard}");
+            for (name, _) in CONSUMERS {
+                let lanes = engine.deployments().describe(&deployment(name))?.lanes;
+                let is_idle = lanes.iter().all(|lane| lane.lag == 0 && lane.in_flight == 0);
+                ensure!(is_idle, "each record has an outcome", "{name} in {shard}: {lanes:?}");
+            }
+        }
+        for (name, ..) in TOPICS {
+            let home = home(name);
+            let record = engines[usize::from(home.0)].topics().record(&topic(name))?;
+            let mut partitions = Vec::new();
+            for partition in 0..record.partitions {
+                let shard = record.remote_shard(partition).unwrap_or(home);
+                partitions.push(read(&engines[usize::from(shard.0)], name, partition).await?);
+            }
+            self.model.check(name, &partitions)?;
+        }
+        Ok(())
+    }
+}
+
+fn check_replicas(first: &Engine, engine: &Engine) -> Checked {
+    let rule = "a replica matches its definition";
+    let shard = engine.shard();
+    for (name, ..) in TOPICS.into_iter().filter(|known| known.2.is_none()) {
+        let wanted = first.topics().record(&topic(name))?;
+        if wanted.shards().contains(&shard) {
+            let found = engine.topics().record(&topic(name))?;
+            let matches = (found.partitions, found.policy, found.identity())
+                == (wanted.partitions, wanted.policy, wanted.identity());
+            ensure!(matches, rule, "{name} in {shard}: {found:?} instead of {wanted:?}");
+        }
+    }
+    let bindings = BINDINGS.into_iter().filter(|binding| home(binding.1) == ShardId::FIRST);
+    for name in bindings.map(|binding| binding.0).chain(CONSUMERS.map(|consumer| consumer.0)) {
+        let wanted = first.deployments().describe(&deployment(name))?;
+        let found = engine.deployments().describe(&deployment(name))?;
+        let matches = (found.active_version, &found.state, &found.settings)
+            == (wanted.active_version, &wanted.state, &wanted.settings);
+        ensure!(matches, rule, "{name} in {shard}: {found:?} instead of {wanted:?}");
+    }
+    Ok(())
+}
+
+async fn read(engine: &Engine, name: &str, partition: u32) -> Checked<Found> {
+    let (topics, name) = (engine.topics(), topic(name));
+    let mut next = Box::pin(topics.offset_of(&name, partition, StartPosition::Earliest)).await?;
+    let mut records = Vec::new();
+    loop {
+        let chunk = Box::pin(topics.read_partition(
+            &name,
+            partition,
+            next,
+            1 << 20,
+            logmill_engine::Isolation::Committed,
+        ))
+        .await?;
+        let Some(last) = chunk.batches.last() else {
+            return Ok(Found { end: chunk.end.0, records });
+        };
+        next = last.envelope.end_offset();
+        for stored in &chunk.batches {
+            let batch = stored.batch.decompressed(1 << 20).unwrap();
+            records.extend(batch.to_records().map(|(_, record)| Content::from(&record)));
+        }
+    }
+}

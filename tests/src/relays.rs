@@ -1,0 +1,150 @@
+//! Relays that slow down an object store, and break the link between two brokers.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::{Rng, pause};
+
+const BUFFER_BYTES: usize = 65_536;
+/// Chunks of one connection that wait for their delay.
+const CHUNKS_MAX: usize = 256;
+
+/// A TCP relay that delays each request by 20 to 50 ms, until it is dropped.
+#[derive(Debug)]
+pub struct SlowRelay {
+    /// Where it listens.
+    pub address: SocketAddr,
+    _tasks: JoinSet<()>,
+}
+
+impl SlowRelay {
+    /// Starts a relay to a server.
+    pub async fn to(server: SocketAddr, mut rng: Rng) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Ok((client, _)) = listener.accept().await {
+                while connections.try_join_next().is_some() {}
+                connections.spawn(delay(client, server, rng.fork()));
+            }
+        });
+        Self { address, _tasks: tasks }
+    }
+}
+
+/// Relays one connection until either side closes it.
+async fn delay(mut client: TcpStream, server: SocketAddr, mut rng: Rng) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(server).await?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
+    // The delays of a request's chunks overlap.
+    let (chunks, mut waiting) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
+    let receive = async {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
+            let due = Instant::now() + Duration::from_millis(rng.between(20, 50));
+            chunks.send((due, buffer[..length].to_vec())).await.unwrap();
+        }
+    };
+    let send = async {
+        while let Some((due, chunk)) = waiting.recv().await {
+            pause(due.saturating_duration_since(Instant::now())).await;
+            if to_server.write_all(&chunk).await.is_err() {
+                break;
+            }
+        }
+    };
+    tokio::select! {
+        () = receive => {}
+        () = send => {}
+        _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
+    }
+    Ok(())
+}
+
+/// A UDP relay at the address that a broker advertises, until it is dropped.
+#[derive(Debug)]
+pub struct PeerRelay {
+    filter: Arc<Filter>,
+    _tasks: JoinSet<()>,
+}
+
+#[derive(Debug, Default)]
+struct Filter {
+    blocked: Mutex<Option<SocketAddr>>,
+    dropped: AtomicU64,
+}
+
+impl Filter {
+    fn passes(&self, peer: SocketAddr) -> bool {
+        let is_blocked = *self.blocked.lock().unwrap() == Some(peer);
+        self.dropped.fetch_add(is_blocked.into(), Ordering::Relaxed);
+        !is_blocked
+    }
+}
+
+impl PeerRelay {
+    /// Starts to relay the packets for `advertised` to `listen`.
+    pub async fn start(advertised: SocketAddr, listen: SocketAddr) -> Self {
+        let front = Arc::new(UdpSocket::bind(advertised).await.unwrap());
+        let filter = Arc::new(Filter::default());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(relay_packets(front, listen, Arc::clone(&filter)));
+        Self { filter, _tasks: tasks }
+    }
+
+    /// Drops the packets from and to the broker that listens at `peer`, which is also where its links come from.
+    pub fn block(&self, peer: SocketAddr) {
+        *self.filter.blocked.lock().unwrap() = Some(peer);
+    }
+
+    /// Relays all packets again, and returns how many were dropped.
+    #[must_use]
+    pub fn unblock(&self) -> u64 {
+        *self.filter.blocked.lock().unwrap() = None;
+        self.filter.dropped.swap(0, Ordering::Relaxed)
+    }
+}
+
+/// Relays packets both ways, with a socket toward the broker for each peer. One that can't be sent is lost.
+async fn relay_packets(front: Arc<UdpSocket>, listen: SocketAddr, filter: Arc<Filter>) {
+    let mut peers = HashMap::<SocketAddr, Arc<UdpSocket>>::new();
+    let mut replies = JoinSet::new();
+    let mut packet = vec![0; BUFFER_BYTES];
+    loop {
+        let Ok((length, peer)) = front.recv_from(&mut packet).await else { continue };
+        if !filter.passes(peer) {
+            continue;
+        }
+        let back = peers.entry(peer).or_insert_with(|| {
+            let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            socket.set_nonblocking(true).unwrap();
+            let back = Arc::new(UdpSocket::from_std(socket).unwrap());
+            let (from, front, filter) =
+                (Arc::clone(&back), Arc::clone(&front), Arc::clone(&filter));
+            replies.spawn(async move {
+                let mut packet = vec![0; BUFFER_BYTES];
+                while let Ok((length, _)) = from.recv_from(&mut packet).await {
+                    if filter.passes(peer) {
+                        let _ = front.send_to(&packet[..length], peer).await;
+                    }
+                }
+            });
+            back
+        });
+        let _ = back.send_to(&packet[..length], listen).await;
+    }
+}
