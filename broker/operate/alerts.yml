@@ -48,6 +48,14 @@ groups:
           summary: "{{ $value }} dead letters on {{ $labels.instance }} wait for a decision"
           runbook_url: broker/docs/operations/troubleshooting.md#logmilldeadletters
 
+      - alert: LogmillForwardingFails
+        expr: logmill_forwarding_failing_queues > 0
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} cannot forward records to another shard"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillforwardingfails
+
       - alert: LogmillSlowAcks
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(logmill_ack_seconds_bucket[10m]))) > 1
         for: 10m
