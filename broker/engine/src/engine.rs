@@ -203,9 +203,9 @@ impl Engine {
         let shards = self.shards().clone();
         self.supervise("forwarding", move |_, stop| shards.clone().forward(stop));
         let shards = self.shards().clone();
-        self.supervise("proxies", move |_, stop| shards.clone().maintain_proxies(stop));
+        self.supervise_cancelable("proxies", move || shards.clone().maintain_proxies());
         let shards = self.shards().clone();
-        self.supervise("replication", move |_, stop| shards.clone().replicate(stop));
+        self.supervise_cancelable("replication", move || shards.clone().replicate());
         let groups = Arc::clone(&self.0.groups);
         self.supervise("idle groups", move |_, stop| groups::idle::run(Arc::clone(&groups), stop));
         let transactions = self.transactions().clone();
@@ -226,7 +226,22 @@ impl Engine {
         tasks.close();
     }
 
-    /// Spawns a background task that is restarted after a panic.
+    /// Spawns a background task that is restarted after a panic, and that a shutdown cancels at any point.
+    fn supervise_cancelable<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        task: &'static str,
+        start: impl Fn() -> F + Send + Sync + 'static,
+    ) {
+        self.supervise(task, move |_, stop| {
+            let running = Box::pin(start());
+            async move { stop.run_until_cancelled(running).await.unwrap_or_default() }
+        });
+    }
+
+    /// Spawns a background task that is restarted after a panic, and that returns once its token is canceled.
+    ///
+    /// A shutdown holds the locks of all deployments while it waits for the task. So a task that takes such a
+    /// lock, or that waits for another shard, needs [`supervise_cancelable`](Self::supervise_cancelable).
     fn supervise<F: Future<Output = ()> + Send + 'static>(
         &self,
         task: &'static str,

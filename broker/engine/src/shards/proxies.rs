@@ -9,7 +9,6 @@ use logmill_model::{DesiredState, TopicName};
 use logmill_state::database::CatalogChange;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 use super::Shards;
 use crate::Error;
@@ -36,8 +35,8 @@ fn is_in_any_version(catalog: &Catalog, topic: &TopicName) -> bool {
 }
 
 impl Shards {
-    /// Maintains the proxies and the table copies until `stop`.
-    pub(crate) async fn maintain_proxies(self, stop: CancellationToken) {
+    /// Maintains the proxies and the table copies.
+    pub(crate) async fn maintain_proxies(self) {
         let proxies = async {
             loop {
                 sleep(FORWARD_UPDATE_EVERY).await;
@@ -53,7 +52,7 @@ impl Shards {
             }
         };
         if self.db.directory.cluster.is_some() {
-            stop.run_until_cancelled(async { tokio::join!(proxies, tables) }).await;
+            tokio::join!(proxies, tables);
         }
     }
 

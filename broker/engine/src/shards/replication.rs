@@ -10,7 +10,6 @@ use logmill_state::response;
 use logmill_state::views::catalog::CatalogCopy;
 use std::collections::BTreeMap;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::Shards;
 use crate::Error;
@@ -90,8 +89,8 @@ impl Shards {
         }
     }
 
-    /// In another shard: follows the first one until `stop`.
-    pub(crate) async fn replicate(self, stop: CancellationToken) {
+    /// In another shard: follows the first one.
+    pub(crate) async fn replicate(self) {
         let directory = &self.db.directory;
         if !directory.needs_claims() || directory.shard.0 >= directory.shard_count() {
             return;
@@ -103,8 +102,7 @@ impl Shards {
             let asked = self.db.now();
             let request = PeerRequest::Definitions(directory.shard, progress.clone());
             let polling = self.db.peers.call(ShardId::FIRST, request, response!(Definitions(all)));
-            let Some(polled) = stop.run_until_cancelled(polling).await else { return };
-            match polled {
+            match polling.await {
                 Ok(newer) => known = newer.or(known),
                 Err(error) => {
                     cut_off.get_or_insert(asked);
@@ -114,7 +112,7 @@ impl Shards {
                     if published > progress.applied {
                         self.deployments.set_replicas_current(false).await;
                     }
-                    stop.run_until_cancelled(sleep(FORWARD_RETRY_WAIT)).await;
+                    sleep(FORWARD_RETRY_WAIT).await;
                     continue;
                 }
             }
@@ -125,16 +123,16 @@ impl Shards {
                 &self.first_starts,
                 cut_off.take(),
             ));
-            match stop.run_until_cancelled(applying).await {
-                None | Some(Err(Error::ShuttingDown)) => return,
-                Some(Ok(())) => {
+            match applying.await {
+                Err(Error::ShuttingDown) => return,
+                Ok(()) => {
                     progress = Replication { applied: Some(definitions.revision), failure: None }
                 }
-                Some(Err(error)) => {
+                Err(error) => {
                     if progress.failure.replace(error.redacted()).is_none() {
                         tracing::warn!(%error, "failed to apply the definitions of spread topics and deployments; retrying");
                     }
-                    stop.run_until_cancelled(sleep(FORWARD_RETRY_WAIT)).await;
+                    sleep(FORWARD_RETRY_WAIT).await;
                 }
             }
         }
