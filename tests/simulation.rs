@@ -49,6 +49,12 @@ fn busy_shards_keep_the_guarantees_through_outages() {
 }
 
 #[test]
+fn a_shard_shuts_down_while_it_stops_outdated_replicas() {
+    let report = shards::shut_down_while_replicas_stop().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn transactions_are_atomic_on_one_shard() {
     let report = shards::transactions::run(1).err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

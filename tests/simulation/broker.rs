@@ -11,7 +11,7 @@ mod stream;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use logmill_engine::clock::Clock;
 use logmill_engine::{Options, SecretsKey, StateBudget};
@@ -83,14 +83,15 @@ impl Machine {
         }
         // The shutdown only ends the threads. It fails without a disk, and its timeouts need not pass.
         let hurry = async {
-            loop {
+            let began = Instant::now();
+            while began.elapsed() < logmill_tests::DEADLINE {
                 logmill_tests::pause(Duration::from_millis(2)).await;
                 clock::skip(clock::TICK).await;
             }
         };
         tokio::select! {
             _ = shutdown => {}
-            () = hurry => {}
+            () = hurry => panic!("the shutdown of a killed shard did not return"),
         }
     }
 
@@ -190,14 +191,15 @@ impl Broker {
         let batches = Batches::new(records, partition, writer.partitions(None).await?)?;
         // Records for several shards wait for forwarding, which may be slow, or have no receiver.
         let hurry = async {
-            loop {
+            let began = Instant::now();
+            while began.elapsed() < logmill_tests::DEADLINE {
                 logmill_tests::pause(Duration::from_millis(10)).await;
                 clock::skip(Duration::from_millis(200)).await;
             }
         };
         tokio::select! {
             stored = Box::pin(writer.store(batches)) => stored,
-            () = hurry, if self.network.is_some() => unreachable!("it never ends"),
+            () = hurry, if self.network.is_some() => panic!("a produce request got no response"),
         }
     }
 

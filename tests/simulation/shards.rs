@@ -13,8 +13,11 @@
 mod model;
 pub(crate) mod transactions;
 
+use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
+use std::mem::replace;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use logmill_engine::{Engine, Error, Principal};
@@ -24,7 +27,7 @@ use logmill_model::{
 };
 use logmill_service::Fault;
 use logmill_tests::{DEADLINE, Rng, pause, rounds, soaks};
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, DeploymentStatus};
 
 use crate::broker::Machine;
 use crate::broker::clock::MockClock;
@@ -85,6 +88,45 @@ pub(crate) fn run() -> Result<(), String> {
 
 fn run_seed(seed: u64) -> Result<(), String> {
     drive(seed, SHARDS, async |driver: &mut Driver| Box::pin(driver.run()).await)
+}
+
+/// Shuts a shard down while it stops its outdated replicas, for which it takes the lock of each deployment.
+pub(crate) fn shut_down_while_replicas_stop() -> Result<(), String> {
+    module::prepare();
+    panics::watch();
+    drive(0, SHARDS, async |driver: &mut Driver| {
+        driver.start_all().await?;
+        Box::pin(driver.set_up()).await?;
+        let engine = driver.engine(ShardId(1)).unwrap();
+        let shutdown = tokio::spawn(async move {
+            let state = || engine.deployments().describe(&deployment("count")).unwrap().state;
+            while state() == DeploymentStatus::Running {
+                // Unlike `yield_now`, this lets every other task take only one step.
+                let mut has_yielded = false;
+                poll_fn(|context| {
+                    context.waker().wake_by_ref();
+                    if replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
+                })
+                .await;
+            }
+            engine.shutdown().await
+        });
+        driver.break_link(ShardId(1), ShardId::FIRST);
+        let first = driver.engine(ShardId::FIRST).unwrap();
+        // The first change may answer a request that was already waiting.
+        let changes = async {
+            let mut retention_ms = 1000;
+            while !shutdown.is_finished() {
+                retention_ms += 1;
+                let policy = retention(retention_ms).as_change();
+                Box::pin(first.topics().alter(&topic("brief"), &policy, None)).await?;
+                driver.tick().await;
+            }
+            Ok::<_, Error>(())
+        };
+        driver.response(changes).await??;
+        Ok(shutdown.await.unwrap()?)
+    })
 }
 
 /// Runs a scenario on new machines. A single shard is a standalone broker.
