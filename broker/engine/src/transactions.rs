@@ -430,14 +430,7 @@ impl Transactions {
 
     fn require_coordinator(&self) -> Result<(), Error> {
         self.db.require_first_shard()?;
-        self.require_state()
-    }
-
-    fn require_state(&self) -> Result<(), Error> {
-        self.db
-            .quarantine
-            .transactions()
-            .map_or(Ok(()), |why| Err(Error::Quarantined(why.to_owned())))
+        self.db.quarantine.require_transactions()
     }
 
     fn shard_of(&self, partition: &TopicPartition) -> Result<ShardId, Error> {

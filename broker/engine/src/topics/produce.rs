@@ -229,9 +229,7 @@ impl Topics {
                 None => Ok(None),
             };
         };
-        if let Some(why) = self.db.quarantine.transactions() {
-            return Err(Error::Quarantined(why.to_owned()));
-        }
+        self.db.quarantine.require_transactions()?;
         let transactions = self.db.views.transactions();
         let participants = &transactions.participants.by_producer;
         let is_known = |stamp: &ProducerStamp| {

@@ -1,6 +1,7 @@
 //! Describes transactions and producers, for the status, the metrics and Kafka's administration tools.
 
 use logmill_model::{ProducerIdentity, Timestamp, TopicName, TransactionalId};
+use logmill_state::internal::TransactionRecord;
 use logmill_state::views::producers::ActiveProducer;
 use logmill_wire::OpenTransaction;
 
@@ -63,8 +64,17 @@ impl Transactions {
     /// # Errors
     /// [`Error::Quarantined`].
     pub fn ids(&self) -> Result<Vec<TransactionalId>, Error> {
-        self.require_state()?;
+        self.db.quarantine.require_transactions()?;
         Ok(self.db.views.transactions().by_id.keys().cloned().collect())
+    }
+
+    /// The state of a transactional ID, if it is registered.
+    ///
+    /// # Errors
+    /// [`Error::Quarantined`].
+    pub fn describe(&self, id: &TransactionalId) -> Result<Option<TransactionRecord>, Error> {
+        self.db.quarantine.require_transactions()?;
+        Ok(self.get(id))
     }
 
     /// The producers that have written to a partition and are still known, by ID.
@@ -76,7 +86,7 @@ impl Transactions {
         topic: &TopicName,
         partition: u32,
     ) -> Result<Vec<ActiveProducer>, Error> {
-        self.require_state()?;
+        self.db.quarantine.require_transactions()?;
         let partition = self.db.partition(topic, partition)?;
         let mut all = self.db.sequencer.producers_of(partition, self.db.now())?;
         let transactions = self.db.views.transactions();

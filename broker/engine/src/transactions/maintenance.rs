@@ -33,7 +33,7 @@ const STEPS_MAX: usize = 1024;
 impl Transactions {
     /// Runs until the engine stops.
     pub(crate) async fn maintain(self, stop: CancellationToken) {
-        if self.require_state().is_err() {
+        if self.db.quarantine.require_transactions().is_err() {
             return;
         }
         let clean = async {

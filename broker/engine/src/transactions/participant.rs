@@ -17,7 +17,7 @@ use crate::limits::ABORTED_RANGES_MAX;
 impl Transactions {
     /// Runs the request of another shard.
     pub(crate) async fn serve(self, request: TransactionRequest) -> Result<PeerResponse, Error> {
-        self.require_state()?;
+        self.db.quarantine.require_transactions()?;
         if let TransactionRequest::IsPending(transaction) = &request {
             return Ok(PeerResponse::Uses(self.is_pending(transaction)));
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use logmill_engine::{CommittedOffset, Error, Produce, ScanQuota, Subscribe, TransactionResult};
+use logmill_log::storage::Storage as _;
 use logmill_model::{
     Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, StartPosition, TopicPolicy,
     TransactionalId,
@@ -11,7 +12,7 @@ use logmill_wire::{Disposition, SettleOutcome, TopicPartition};
 use tokio::time::timeout;
 
 use super::sweep::described;
-use super::{Bench, settings};
+use super::{Bench, open, settings};
 use crate::harness::topic;
 
 /// Opens a transaction with two records.
@@ -120,5 +121,29 @@ async fn a_pending_offset_is_not_committed_for_a_later_topic_of_the_same_name() 
     topics.create(&source, 1, TopicPolicy::default()).await.unwrap();
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
     assert_eq!(bench.engine.groups().committed_offsets(&group, None).await.unwrap(), []);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_are_not_described_after_a_loss_of_their_state() {
+    let mut bench = Bench::new(settings()).await;
+    begin(&bench, "lost").await;
+    let (id, _) = begin(&bench, "kept").await;
+    bench.engine.shutdown().await.unwrap();
+    for path in bench.storage.paths() {
+        if path.starts_with("views/") {
+            bench.storage.remove(&path).unwrap();
+        } else if path.ends_with(".journal") {
+            let mut bytes = bench.storage.contents(&path).unwrap();
+            if let Some(at) = bytes.windows(16).position(|window| window == b"transaction/lost") {
+                bytes[at] ^= 1;
+                bench.storage.set_contents(&path, &bytes);
+            }
+        }
+    }
+    bench.engine = open(&bench.storage, &bench.modules, &bench.mock_clock).await;
+    let transactions = bench.engine.transactions();
+    assert!(matches!(transactions.describe(&id), Err(Error::Quarantined(_))));
+    assert!(matches!(transactions.ids(), Err(Error::Quarantined(_))));
     bench.engine.shutdown().await.unwrap();
 }

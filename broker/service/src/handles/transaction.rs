@@ -63,9 +63,9 @@ impl Transaction {
     /// The state of the ID, if it is registered.
     ///
     /// # Errors
-    /// Shutting down.
+    /// Shutting down, corrupt.
     pub async fn describe(&self) -> Result<Option<TransactionRecord>> {
-        self.cx.confirmed(Ok(self.cx.engine().transactions().get(&self.id))).await
+        self.cx.confirmed(self.cx.engine().transactions().describe(&self.id)).await
     }
 
     /// Makes the caller the producer of the ID, and fences the previous one. A producer that needs a new

@@ -118,9 +118,7 @@ impl Database {
             batches.truncate(stable);
         }
         for stored in batches.iter_mut().filter(|stored| stored.envelope.transaction.is_some()) {
-            if let Some(why) = self.quarantine.transactions() {
-                return Err(Error::Quarantined(why.to_owned()));
-            }
+            self.quarantine.require_transactions()?;
             let is_aborted =
                 self.views.transactions().index.is_aborted(partition, &stored.envelope);
             // The index forgets a transaction once its records are removed, which may be during a read.

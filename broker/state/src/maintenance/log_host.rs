@@ -55,7 +55,9 @@ impl LogHost for Database {
             (times != CompactionTimes::default()).then_some((topic.id, times))
         });
         let topics = topics.collect();
-        let (transactions_csn, transactions) = self.views.transaction_index();
+        let (csn, transactions) = self.views.transaction_index();
+        // After a loss, the index may lack a transaction of any entry.
+        let transactions_csn = self.quarantine.require_transactions().map_or(Csn::ZERO, |()| csn);
         let state_since = self.retained_state();
         CompactionRules { state_since, topics, transactions, transactions_csn }
     }

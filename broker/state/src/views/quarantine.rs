@@ -69,9 +69,11 @@ impl Quarantine {
         self.why(TopicId::GROUPS, None)
     }
 
-    /// Why no transaction may change, and no record of one may be read: it may have been aborted.
-    pub fn transactions(&self) -> Option<&str> {
-        self.why(TopicId::TRANSACTIONS, None)
+    /// Fails if no transaction may change or be described, and no record of one may be read or supersede
+    /// another: it may have been aborted.
+    pub fn require_transactions(&self) -> Result<(), Error> {
+        let why = self.why(TopicId::TRANSACTIONS, None);
+        why.map_or(Ok(()), |why| Err(Error::Quarantined(why.to_owned())))
     }
 
     /// Why no delayed record is delivered: that may have happened already.

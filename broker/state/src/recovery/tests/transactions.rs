@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use logmill_log::LogHost as _;
 use logmill_log::storage::Storage as _;
 use logmill_model::{ProducerIdentity, ProducerStamp, TransactionRole};
 
@@ -118,7 +119,7 @@ fn markers_and_copies_are_not_recovered_as_batches_of_their_producer() {
 }
 
 #[tokio::test]
-async fn a_loss_of_transaction_state_fails_reads_of_transactional_batches() {
+async fn a_loss_of_transaction_state_fails_reads_of_transactional_batches_and_holds_compaction() {
     let storage = log_of(history());
     let path = storage.paths().into_iter().find(|path| path.ends_with(".journal")).unwrap();
     let mut bytes = storage.contents(&path).unwrap();
@@ -130,4 +131,5 @@ async fn a_loss_of_transaction_state_fails_reads_of_transactional_batches() {
     let read = db.read(partition(0), Offset(0), 1).await;
     assert!(matches!(read, Err(Error::Quarantined(_))), "{read:?}");
     assert_eq!(db.read(partition(1), Offset(0), 1).await.unwrap().len(), 1);
+    assert_eq!(db.compaction_rules().transactions_csn, Csn::ZERO);
 }
