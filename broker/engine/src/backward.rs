@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use logmill_log::StoredBatch;
 use logmill_model::{Offset, PartitionId, RecordRef};
-use logmill_state::database::Database;
+use logmill_state::database::{Database, Isolation};
 
 use crate::Error;
 
@@ -124,7 +124,9 @@ impl BackwardReader {
             if from >= end {
                 return Ok(Window::empty(unread.start));
             }
-            match db.read_with_permit(partition, from, self.read_bytes).await {
+            let read =
+                db.read_limited(&db.reads, Isolation::Committed, partition, from, self.read_bytes);
+            match read.await.map(|(batches, _)| batches) {
                 Ok(batches) => match batches.last().map(|last| last.envelope.end_offset()) {
                     Some(reached) if reached < end => {
                         let fitting = from.distance_to(reached).min(from.distance_to(end) / 2);

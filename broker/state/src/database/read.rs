@@ -35,20 +35,8 @@ impl Database {
         self.committed(partition, from, batches)
     }
 
-    /// Like [`read`](Self::read), for clients: waits for a permit before it reads from disk, and starts
-    /// after accepted losses.
-    pub async fn read_with_permit(
-        &self,
-        partition: PartitionId,
-        from: Offset,
-        bytes_max: usize,
-    ) -> Result<Vec<StoredBatch>, Error> {
-        let read = self.read_limited(&self.reads, Isolation::Committed, partition, from, bytes_max);
-        Ok(read.await?.0)
-    }
-
-    /// Like [`read_with_permit`](Self::read_with_permit), with one of these permits. Also returns the permit,
-    /// if it needed one.
+    /// Like [`read`](Self::read), for clients: waits for one of these permits before it reads from disk, and
+    /// starts after accepted losses. Also returns the permit, if it needed one.
     pub async fn read_limited<'a>(
         &self,
         permits: &'a Semaphore,
