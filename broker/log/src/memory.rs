@@ -304,6 +304,9 @@ impl Log for MemoryLog {
         partition.losses.retain(|loss| loss.offsets.end > start);
     }
 
+    /// There is no cache.
+    fn invalidate_cached(&self, _: PartitionId, _: Offset) {}
+
     fn forget(&self, partition: PartitionId) {
         self.0.state.lock().partitions.remove(&partition);
     }

@@ -279,6 +279,12 @@ impl Log for JournalLog {
         self.visible.count_change();
     }
 
+    fn invalidate_cached(&self, partition: PartitionId, end: Offset) {
+        if let Some(state) = self.visible.partition(partition) {
+            state.bypass_tail_before(end);
+        }
+    }
+
     fn forget(&self, partition: PartitionId) {
         self.visible.forget(partition);
     }

@@ -156,6 +156,10 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// Moves the start of a partition up to `start`, and its end if that is lower; never down.
     fn trim(&self, partition: PartitionId, start: Offset);
 
+    /// Stops serving the offsets before `end` from what is cached now. A cache may still have records that
+    /// compaction has removed; no read that begins after this call returns those.
+    fn invalidate_cached(&self, partition: PartitionId, end: Offset);
+
     /// Removes a partition whose topic was deleted: it reads as empty. Nothing may be appended to it
     /// any more.
     fn forget(&self, partition: PartitionId);

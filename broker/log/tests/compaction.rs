@@ -371,6 +371,18 @@ fn the_maximum_lag_removes_values_and_tombstones_from_an_idle_log() {
 }
 
 #[test]
+fn removed_records_are_not_read_from_an_invalidated_cache() {
+    let storage = FaultyStorage::new();
+    let cached = Settings { tail_bytes: 1 << 20, ..settings() };
+    let mut broker = Broker::open(&storage, cached, compacted(&[0])).unwrap();
+    overwrite(&mut broker, 10, 60);
+    broker.clean().unwrap();
+    broker.log.invalidate_cached(partition(0), Offset(600));
+    let found = offsets(&broker);
+    assert!(found.len() < 120 && found.last() == Some(&599), "{found:?}");
+}
+
+#[test]
 fn batches_wait_until_the_transaction_index_includes_them() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);

@@ -264,7 +264,7 @@ impl Partitions {
     /// Stops serving the offsets before `end` from the tail cache.
     pub(crate) fn bypass_tail(&self, id: PartitionId, end: Offset) {
         if let Some(partition) = self.state.write().partitions.get_mut(&id) {
-            partition.tail_from = end;
+            partition.tail_from = partition.tail_from.max(end);
         }
     }
 

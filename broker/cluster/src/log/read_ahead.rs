@@ -35,6 +35,8 @@ pub(super) struct Extent {
     pub(super) bytes: usize,
     /// The size that its range had when it was appended; larger than `bytes` after compaction.
     pub(super) appended_bytes: u64,
+    /// The number of invalidations before it was planned.
+    invalidations: u64,
 }
 
 /// All batches of a partition that end in a range of offsets.
@@ -75,6 +77,7 @@ struct State {
     /// By their end offsets.
     windows: BTreeMap<(Source, Offset), Arc<Window>>,
     bytes: usize,
+    invalidations: u64,
 }
 
 impl State {
@@ -104,7 +107,10 @@ impl ReadAhead {
 
     /// Sizes the window that follows `previous`, for a read of `wanted` bytes.
     pub(super) fn plan(&self, previous: Option<&Window>, wanted: usize) -> Extent {
-        let free = self.bytes_max - self.state.lock().bytes;
+        let (free, invalidations) = {
+            let state = self.state.lock();
+            (self.bytes_max - state.bytes, state.invalidations)
+        };
         let ahead = previous.map_or(0, |previous| (2 * previous.extent.bytes).min(free / 4));
         let bytes = wanted.max(ahead).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         // Expect compaction to have removed the same proportion as from the previous window.
@@ -113,7 +119,7 @@ impl ReadAhead {
             let ratio = appended / previous.bytes.max(1) as u64;
             ratio.saturating_mul(bytes as u64).min(appended.saturating_mul(GROWTH_MAX))
         });
-        Extent { bytes, appended_bytes: sparse.max(bytes as u64) }
+        Extent { bytes, appended_bytes: sparse.max(bytes as u64), invalidations }
     }
 
     /// The window that ends at an offset.
@@ -127,10 +133,19 @@ impl ReadAhead {
         state.remove_expired();
         state.remove(source, previous_end);
         state.remove(source, window.offsets.end);
-        if state.bytes + window.charge() <= self.bytes_max {
+        let is_current = window.extent.invalidations == state.invalidations;
+        if is_current && state.bytes + window.charge() <= self.bytes_max {
             state.bytes += window.charge();
             state.windows.insert((source, window.offsets.end), Arc::clone(window));
         }
+    }
+
+    /// Removes the windows of a partition. Those that are being scanned will not be inserted.
+    pub(super) fn invalidate(&self, source: Source) {
+        let state = &mut *self.state.lock();
+        state.invalidations += 1;
+        state.windows.retain(|(own, _), _| *own != source);
+        state.remove_expired();
     }
 
     /// Frees the memory of expired windows.
@@ -142,6 +157,21 @@ impl ReadAhead {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_invalidation_also_covers_a_window_that_is_being_scanned() {
+        let cache = ReadAhead::new(CHARGE_MIN);
+        let source = (0, PartitionId::SEGMENTS);
+        let scan = || Arc::new(Window::new(Offset(5)..Offset(9), Vec::new(), cache.plan(None, 1)));
+        cache.insert(source, Offset(5), &scan());
+        let stale = scan();
+        cache.invalidate(source);
+        assert!(cache.get(source, Offset(5)).is_none());
+        cache.insert(source, Offset(5), &stale);
+        assert!(cache.get(source, Offset(5)).is_none());
+        cache.insert(source, Offset(5), &scan());
+        assert!(cache.get(source, Offset(5)).is_some());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn windows_stay_within_the_budget_and_expire() {

@@ -313,6 +313,11 @@ impl Log for SlateLog {
         self.0.partitions.trim(partition, start);
     }
 
+    fn invalidate_cached(&self, partition: PartitionId, end: Offset) {
+        self.0.partitions.bypass_tail(partition, end);
+        self.0.caches.read_ahead.invalidate((self.0.cache_id, partition));
+    }
+
     fn forget(&self, partition: PartitionId) {
         self.0.partitions.forget(partition);
     }

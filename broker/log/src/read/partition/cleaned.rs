@@ -35,6 +35,12 @@ impl Partition {
         state.tail_start = state.tail_start.max(sealed_end);
     }
 
+    /// Serves the offsets before `end` from files.
+    pub(crate) fn bypass_tail_before(&self, end: Offset) {
+        let mut state = self.state.write();
+        state.tail_start = state.tail_start.max(end);
+    }
+
     pub(crate) fn spans_in(&self, files: &HashSet<u64>) -> SpansIn {
         let state = self.state.read();
         let is_in = |span: &&Span| files.contains(&span.file.id);
