@@ -1,6 +1,6 @@
 //! Transactions of Kafka producers (KIP-98): their part in a batch, and the offsets that they cover.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::{Envelope, Offset, PartitionId};
@@ -34,8 +34,9 @@ impl TransactionRole {
 /// The open and the aborted transactions of each partition. Clones share the unchanged partitions.
 #[derive(Debug, Clone, Default)]
 pub struct TransactionIndex {
-    partitions: HashMap<PartitionId, Arc<Ranges>>,
+    partitions: BTreeMap<PartitionId, Arc<Ranges>>,
     aborted_count: usize,
+    removed_count: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -47,7 +48,7 @@ struct Ranges {
 }
 
 /// The offsets in which all transactional batches of one producer are aborted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AbortedRange {
     /// The partition.
     pub partition: PartitionId,
@@ -93,9 +94,10 @@ impl TransactionIndex {
         });
         self.aborted_count += usize::from(marker.is_some());
         self.aborted_count -= usize::from(before.is_some());
+        self.removed_count += u64::from(marker.is_none());
     }
 
-    /// All aborted ranges, each with the offset of its marker.
+    /// All aborted ranges in ascending order, each with the offset of its marker.
     pub fn aborted(&self) -> impl Iterator<Item = (AbortedRange, Offset)> {
         self.partitions.iter().flat_map(|(&partition, ranges)| {
             ranges.aborted.iter().map(move |(&(producer, first), &marker)| {
@@ -107,6 +109,11 @@ impl TransactionIndex {
     /// The number of aborted ranges.
     pub fn aborted_count(&self) -> usize {
         self.aborted_count
+    }
+
+    /// Increases whenever an aborted range is removed.
+    pub fn removed_count(&self) -> u64 {
+        self.removed_count
     }
 
     fn change<T>(&mut self, partition: PartitionId, change: impl FnOnce(&mut Ranges) -> T) -> T {

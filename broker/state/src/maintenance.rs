@@ -1,5 +1,6 @@
 //! Background maintenance: retention, snapshots, and support for the log's own maintenance.
 
+pub mod aborted;
 pub mod expired;
 mod log_host;
 pub mod retention;

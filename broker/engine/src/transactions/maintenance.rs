@@ -15,6 +15,7 @@ use logmill_state::internal::TransactionState::{Complete, Empty, Ongoing, Prepar
 use logmill_state::internal::{
     ParticipantRecord, TransactionRecord, TransactionResult, TransactionsRecord,
 };
+use logmill_state::maintenance::aborted::RangeSweep;
 use logmill_state::{Commit, response};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
@@ -37,9 +38,12 @@ impl Transactions {
             return;
         }
         let clean = async {
+            let mut sweep = RangeSweep::default();
             loop {
                 sleep(CLEANUP_INTERVAL).await;
-                if let Err(error) = self.clean().await {
+                let cleaned = self.clean().await;
+                let swept = Box::pin(self.delete_compacted_ranges(&mut sweep)).await;
+                if let Err(error) = cleaned.and(swept) {
                     tracing::warn!(%error, "failed to clean up transactions; will retry");
                 }
             }
@@ -139,6 +143,19 @@ impl Transactions {
         Ok(())
     }
 
+    /// Deletes aborted ranges whose records compaction has removed.
+    async fn delete_compacted_ranges(&self, sweep: &mut RangeSweep) -> Result<(), Error> {
+        let ranges = sweep.next_pass(&self.db).await;
+        if ranges.is_empty() {
+            return Ok(());
+        }
+        let tombstones: Vec<_> =
+            ranges.into_iter().map(|range| (0, TransactionsRecord::Aborted(range, None))).collect();
+        let mut commit = Commit { class: CommitClass::Housekeeping, ..Commit::default() };
+        replace(&mut commit, &tombstones)?;
+        self.db.commit(commit).await.map(drop)
+    }
+
     /// The transactions that have been open in this shard for longer than any timeout.
     fn overdue(&self) -> Vec<TransactionRef> {
         let now = self.db.now();
@@ -154,7 +171,7 @@ impl Transactions {
         overdue
     }
 
-    /// Tombstones for idle producers, and for aborted ranges without records, each with its current revision.
+    /// Tombstones for idle producers, and for aborted ranges that retention has removed, each with its current revision.
     fn obsolete(&self) -> Vec<(u64, TransactionsRecord)> {
         let idle_since = self.db.clock.confirmed_now().minus_ms(PRODUCER_IDLE_MS);
         let mut obsolete = Vec::new();

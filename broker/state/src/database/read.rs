@@ -28,11 +28,16 @@ impl Database {
         from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        let batches = match self.log.read_tail(partition, from, bytes_max) {
-            Some(batches) => batches,
-            None => self.read_disk(partition, from, bytes_max).await?,
-        };
-        self.committed(partition, from, batches)
+        loop {
+            let removed = self.removed_ranges();
+            let batches = match self.log.read_tail(partition, from, bytes_max) {
+                Some(batches) => batches,
+                None => self.read_disk(partition, from, bytes_max).await?,
+            };
+            if let Some(batches) = self.committed(partition, from, batches, removed)? {
+                return Ok(batches);
+            }
+        }
     }
 
     /// Like [`read`](Self::read), for clients: waits for one of these permits before it reads from disk, and
@@ -45,17 +50,23 @@ impl Database {
         from: Offset,
         bytes_max: usize,
     ) -> Result<(Vec<StoredBatch>, Option<SemaphorePermit<'a>>), Error> {
-        let (batches, permit) = match self.log.read_tail(partition, from, bytes_max) {
-            Some(batches) => (batches, None),
-            None => {
-                let permit = permits.acquire().await.map_err(|_| Error::ShuttingDown)?;
-                let from = self.log.after_accepted(partition, from);
-                (self.read_disk(partition, from, bytes_max).await?, Some(permit))
+        loop {
+            let removed = self.removed_ranges();
+            let (batches, permit) = match self.log.read_tail(partition, from, bytes_max) {
+                Some(batches) => (batches, None),
+                None => {
+                    let permit = permits.acquire().await.map_err(|_| Error::ShuttingDown)?;
+                    let from = self.log.after_accepted(partition, from);
+                    (self.read_disk(partition, from, bytes_max).await?, Some(permit))
+                }
+            };
+            let batches = match isolation {
+                Isolation::Committed => self.committed(partition, from, batches, removed)?,
+                Isolation::Uncommitted => Some(batches),
+            };
+            if let Some(batches) = batches {
+                return Ok((batches, permit));
             }
-        };
-        match isolation {
-            Isolation::Committed => Ok((self.committed(partition, from, batches)?, permit)),
-            Isolation::Uncommitted => Ok((batches, permit)),
         }
     }
 
@@ -87,13 +98,22 @@ impl Database {
         })
     }
 
-    /// The committed part of the batches that a read at `from` has returned.
+    fn removed_ranges(&self) -> u64 {
+        self.views.transactions().index.removed_count()
+    }
+
+    /// The committed part of the batches that a read at `from` has returned. `removed` is the result of
+    /// `removed_ranges` before that read.
+    ///
+    /// Returns `None` if the read must be repeated: it may have records that were removed in the meantime,
+    /// together with their aborted range. That is rare, since ranges are removed once a minute.
     fn committed(
         &self,
         partition: PartitionId,
         from: Offset,
         mut batches: Vec<StoredBatch>,
-    ) -> Result<Vec<StoredBatch>, Error> {
+        removed: u64,
+    ) -> Result<Option<Vec<StoredBatch>>, Error> {
         if let Some(first) = self.views.first_open(partition) {
             let stable = batches.partition_point(|stored| stored.envelope.base_offset < first);
             if let Some(next) = batches.first().filter(|_| stable == 0 && from < first) {
@@ -101,20 +121,21 @@ impl Database {
                 let base_offset = Offset(first.0 - 1);
                 let envelope =
                     Envelope { base_offset, producer: None, transaction: None, ..next.envelope };
-                return Ok(vec![without_records(partition, &envelope, 0)]);
+                return Ok(Some(vec![without_records(partition, &envelope, 0)]));
             }
             batches.truncate(stable);
         }
         for stored in batches.iter_mut().filter(|stored| stored.envelope.transaction.is_some()) {
             self.quarantine.require_transactions()?;
-            let is_aborted =
-                self.views.transactions().index.is_aborted(partition, &stored.envelope);
-            // The index forgets a transaction once its records are removed, which may be during a read.
-            if is_aborted || !self.log.ends(partition).contains(&stored.envelope.last_offset()) {
+            let transactions = self.views.transactions();
+            if transactions.index.removed_count() != removed {
+                return Ok(None);
+            }
+            if transactions.index.is_aborted(partition, &stored.envelope) {
                 *stored = without_records(partition, &stored.envelope, stored.envelope.last_delta);
             }
         }
-        Ok(batches)
+        Ok(Some(batches))
     }
 }
 

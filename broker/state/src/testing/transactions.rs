@@ -2,8 +2,8 @@
 
 use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{
-    PartitionId, ProducerIdentity, Record, RecordBatch, Timestamp, TopicId, TopicPolicy,
-    TransactionRole,
+    AbortedRange, PartitionId, ProducerIdentity, Record, RecordBatch, Timestamp, TopicId,
+    TopicPolicy, TransactionRole,
 };
 
 use crate::internal::{
@@ -26,11 +26,15 @@ fn append(partition: PartitionId, record: &Record) -> Commit {
 
 /// Creates the topic with this number of partitions, or deletes it.
 pub(crate) fn set_topic(partitions: Option<u32>) -> Commit {
+    set_topic_with(partitions, TopicPolicy::default())
+}
+
+pub(crate) fn set_topic_with(partitions: Option<u32>, policy: TopicPolicy) -> Commit {
     let topic = partitions.map(|partitions| TopicRecord {
         id: partition(0).topic,
         partitions,
         created_ts: Timestamp::ZERO,
-        policy: TopicPolicy::default(),
+        policy,
         moving: None,
         identity: None,
         webhook: None,
@@ -67,6 +71,10 @@ pub(crate) fn begin(producer: ProducerIdentity, partitions: u32) -> Commit {
 
 pub(crate) fn end(producer: ProducerIdentity, result: TransactionResult) -> Commit {
     participate(producer, Some(result), 0)
+}
+
+pub(crate) fn remove_range(range: AbortedRange) -> Commit {
+    append(PartitionId::TRANSACTIONS, &TransactionsRecord::Aborted(range, None).encode())
 }
 
 /// One record outside of a transaction.

@@ -11,7 +11,7 @@ use crate::clock::Clock;
 use crate::internal::TransactionResult;
 use crate::testing::Disk as _;
 use crate::testing::transactions::{
-    begin, end, partition, plain, producer, set_topic, transactional,
+    begin, end, partition, plain, producer, remove_range, set_topic, transactional,
 };
 
 /// A record, one each of the open transactions of producers 7 and 8, and another record.
@@ -77,9 +77,20 @@ async fn a_reader_passes_a_gap_before_an_open_transaction() {
     db.commit(end(producer(7), TransactionResult::Commit)).await.unwrap();
     // What the log returns for offset 0 once compaction has removed the first two batches.
     let rest = db.log.read(partition(0), Offset(2), 1 << 20).await.unwrap();
-    let batches = db.committed(partition(0), Offset(0), rest).unwrap();
+    let batches = db.committed(partition(0), Offset(0), rest, 0).unwrap().unwrap();
     assert_eq!(batches.len(), 1);
     let envelope = batches[0].envelope;
     assert_eq!((envelope.end_offset(), envelope.records), (Offset(2), 0));
     assert_eq!((envelope.producer, envelope.transaction), (None, None));
+}
+
+#[tokio::test]
+async fn a_read_is_repeated_if_an_aborted_range_is_removed_during_it() {
+    let db = with_open_transactions().await;
+    db.commit(end(producer(7), TransactionResult::Abort)).await.unwrap();
+    let removed = db.removed_ranges();
+    let stale = db.log.read(partition(0), Offset(0), 1 << 20).await.unwrap();
+    let (range, _) = db.views.transactions().index.aborted().next().unwrap();
+    db.commit(remove_range(range)).await.unwrap();
+    assert!(db.committed(partition(0), Offset(0), stale, removed).unwrap().is_none());
 }
