@@ -506,6 +506,7 @@ impl Engine {
             deployments,
             forwarding: self.shards().queues(),
             open_transactions: self.transactions().oldest_open(),
+            aborted_ranges: self.transactions().high_range_usage(),
         }
     }
 

@@ -466,3 +466,6 @@ fn replace(commit: &mut Commit, records: &[(u64, TransactionsRecord)]) -> Result
 fn count(outcome: &'static str) {
     metrics::counter!("logmill_transactions_total", "outcome" => outcome).increment(1);
 }
+
+#[cfg(test)]
+mod tests;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::{Envelope, Offset, PartitionId};
+use crate::{Envelope, Offset, PartitionId, TopicId};
 
 /// What a batch is to the transaction of its [producer](Envelope::producer).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +36,7 @@ impl TransactionRole {
 pub struct TransactionIndex {
     partitions: BTreeMap<PartitionId, Arc<Ranges>>,
     aborted_count: usize,
+    aborted_by_topic: BTreeMap<TopicId, usize>,
     removed_count: u64,
 }
 
@@ -94,6 +95,11 @@ impl TransactionIndex {
         });
         self.aborted_count += usize::from(marker.is_some());
         self.aborted_count -= usize::from(before.is_some());
+        let count = self.aborted_by_topic.entry(range.partition.topic).or_default();
+        *count = *count + usize::from(marker.is_some()) - usize::from(before.is_some());
+        if *count == 0 {
+            self.aborted_by_topic.remove(&range.partition.topic);
+        }
         self.removed_count += u64::from(marker.is_none());
     }
 
@@ -109,6 +115,18 @@ impl TransactionIndex {
     /// The number of aborted ranges.
     pub fn aborted_count(&self) -> usize {
         self.aborted_count
+    }
+
+    /// The topics that have aborted ranges.
+    pub fn aborted_topics(&self) -> impl Iterator<Item = TopicId> {
+        self.aborted_by_topic.keys().copied()
+    }
+
+    /// The number of a topic's aborted ranges, and its limit: half of what the other topics leave of
+    /// `total_max`. So a topic at its limit leaves room for the others.
+    pub fn aborted_usage(&self, topic: TopicId, total_max: usize) -> (usize, usize) {
+        let count = self.aborted_by_topic.get(&topic).copied().unwrap_or(0);
+        (count, total_max.saturating_sub(self.aborted_count - count) / 2)
     }
 
     /// Increases whenever an aborted range is removed.
@@ -129,7 +147,7 @@ impl TransactionIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ENVELOPE_BYTES, ProducerStamp, TopicId};
+    use crate::{ENVELOPE_BYTES, ProducerStamp};
 
     fn partition(index: u32) -> PartitionId {
         PartitionId::new(TopicId(16), index)
@@ -194,6 +212,8 @@ mod tests {
             let expected = Vec::from_iter(marker.map(|marker| (range(2), marker)));
             assert_eq!(index.aborted().collect::<Vec<_>>(), expected);
             assert_eq!(index.aborted_count(), expected.len());
+            assert_eq!(index.aborted_usage(TopicId(16), 8), (expected.len(), 4));
+            assert_eq!(index.aborted_topics().count(), expected.len());
         }
         assert!(index.partitions.is_empty());
     }

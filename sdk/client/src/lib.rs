@@ -91,9 +91,9 @@ pub use logmill_model::{
 /// All types of the protocol. The commonly used ones are also at the root of this crate.
 pub use logmill_wire as wire;
 pub use logmill_wire::{
-    AlterWebhook, AuditEntry, AuditQuery, BackupProgress, BrokerDescription, BrokerName,
-    BrokerStatus, ClockJump, ClusterDescription, ComponentChunk, Control, CreateWebhook,
-    CronDescription, CronEntry, DeadLetterEdit, DeadLetterStatus, DeadLetterSummary,
+    AbortedRangeUsage, AlterWebhook, AuditEntry, AuditQuery, BackupProgress, BrokerDescription,
+    BrokerName, BrokerStatus, ClockJump, ClusterDescription, ComponentChunk, Control,
+    CreateWebhook, CronDescription, CronEntry, DeadLetterEdit, DeadLetterStatus, DeadLetterSummary,
     DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage, DelayedRecord, DeployRequest,
     Deployed, DeploymentDescription, DeploymentStatus, Disposition, Effect, ErrorCode,
     ExpressionFailures, GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState,

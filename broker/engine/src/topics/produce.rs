@@ -18,7 +18,7 @@ use logmill_state::{
 };
 
 use crate::Error;
-use crate::limits::TRANSACTIONAL_PRODUCER;
+use crate::limits::{ABORTED_RANGES_MAX, TRANSACTIONAL_PRODUCER};
 use crate::rules::{OnFailure, count_duplicates, with_records};
 use crate::topics::Topics;
 use route::Route;
@@ -208,6 +208,9 @@ impl Topics {
                 if index < count { TransactionRole::Records } else { TransactionRole::Copies };
             append.transaction = transaction.map(|producer| (producer, role));
         }
+        if let Some(producer) = transaction {
+            self.check_aborted_ranges(producer, &commit.appends)?;
+        }
         let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
         let handle = db.sequencer.propose_in(permit, commit)?;
         let views = Arc::clone(&db.views);
@@ -237,6 +240,27 @@ impl Topics {
         };
         let stamp = produce.producer.filter(is_known).ok_or(TransactionError::NotRegistered)?;
         Ok(Some(ProducerIdentity { id: stamp.id, epoch: stamp.epoch }))
+    }
+
+    /// Rejects the first records of a transaction in a partition whose topic has no room for another aborted
+    /// range. The error does not name the topic, since the caller may not see that of a copy.
+    fn check_aborted_ranges(
+        &self,
+        producer: ProducerIdentity,
+        appends: &[Append],
+    ) -> Result<(), Error> {
+        let transactions = self.db.views.transactions();
+        for Append { partition, .. } in appends {
+            let (count, max) =
+                transactions.index.aborted_usage(partition.topic, ABORTED_RANGES_MAX);
+            if count >= max
+                && !transactions.participants.open.contains_key(&(producer.id, *partition))
+            {
+                let what = "aborted transactions in this topic, or in one that gets copies of its records; shorten the retention of the topic that `logmill status` names, or delete its old records";
+                return Err(TransactionError::Full(what).into());
+            }
+        }
+        Ok(())
     }
 }
 

@@ -7,12 +7,11 @@ use logmill_state::database::peers::{PeerResponse, TransactionRef, TransactionRe
 use logmill_state::internal::{
     ParticipantRecord, TransactionResult, TransactionState, TransactionsRecord,
 };
-use logmill_state::{Commit, Precondition, Rejection, TransactionError};
+use logmill_state::{Commit, Precondition, Rejection};
 use logmill_wire::TopicPartition;
 
 use super::{Transactions, replace, transitions};
 use crate::Error;
-use crate::limits::ABORTED_RANGES_MAX;
 
 impl Transactions {
     /// Runs the request of another shard.
@@ -65,11 +64,6 @@ impl Transactions {
                 return Err(Rejection::Moving(id).into());
             }
             ids.insert(id);
-        }
-        let is_open = before.as_ref().is_some_and(|before| before.result.is_none());
-        if !is_open && self.db.views.transactions().index.aborted_count() >= ABORTED_RANGES_MAX {
-            let what = "aborted transactions; shorten the retention of their topics, or delete old records";
-            return Err(TransactionError::Full(what).into());
         }
         let record = transitions::join(before.as_ref(), transaction, ids, self.db.now())?;
         let unchanged =

@@ -330,6 +330,7 @@ fn every_response_round_trips() {
         unreadable_access_keys: Vec::new(),
         waiting_replays: Vec::new(),
         open_transactions: Vec::new(),
+        aborted_ranges: Vec::new(),
         panics: vec![crate::TaskPanics {
             task: "cron".into(),
             deployment: None,

@@ -6,8 +6,8 @@ use logmill_model::{
 };
 
 use crate::{
-    BrokerStatus, DeploymentDescription, DeploymentStatus, ForwardingQueue, LaneDescription,
-    LaneState, OpenTransaction, TaskPanics, WaitingReplay,
+    AbortedRangeUsage, BrokerStatus, DeploymentDescription, DeploymentStatus, ForwardingQueue,
+    LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
 };
 
 /// The timer lag from which a stream module has a problem, in milliseconds.
@@ -40,7 +40,7 @@ named_enum! {
         Dropping = "dropping",
         /// The system clock is not trusted.
         Clock = "clock",
-        /// Time-based retention is suspended.
+        /// Time-based retention is suspended, or a topic retains too many aborted transactions.
         Retention = "retention",
         /// No worker is polling a queue.
         NoWorker = "no worker",
@@ -139,6 +139,7 @@ impl BrokerStatus {
             });
         }
         problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
+        problems.extend(self.aborted_ranges.iter().map(AbortedRangeUsage::problem));
         problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);
@@ -169,6 +170,16 @@ impl BrokerStatus {
             let text = format!("{open} open in {topic}; `logmill dlq show {name}` shows why");
             Problem { kind: ProblemKind::DeadLetters, deployment: Some(name.clone()), text }
         })
+    }
+}
+
+impl AbortedRangeUsage {
+    fn problem(&self) -> Problem {
+        let Self { topic, shard, count, max } = self;
+        let text = format!(
+            "topic {topic} has {count} ranges of aborted transactions in shard {shard}, and rejects new transactions at {max}; remove old records with `logmill topic alter {topic} --retention-time DURATION`, or set max.compaction.lag.ms if it is compacted"
+        );
+        Problem::for_broker(ProblemKind::Retention, text)
     }
 }
 

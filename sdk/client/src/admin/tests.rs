@@ -152,6 +152,7 @@ fn status() -> BrokerStatus {
         panics: Vec::new(),
         waiting_replays: Vec::new(),
         open_transactions: Vec::new(),
+        aborted_ranges: Vec::new(),
         backup: None,
         topics: vec![topic()],
         deployments: Vec::new(),
