@@ -28,7 +28,7 @@ use logmill_state::internal::{
 };
 use logmill_state::limits::TRANSACTION_PARTITIONS_MAX;
 use logmill_state::{Append, Commit, Precondition, TransactionError, response};
-use logmill_wire::TopicPartition;
+use logmill_wire::{ErrorCode, TopicPartition};
 use tokio::time::timeout;
 
 use crate::Error;
@@ -141,7 +141,7 @@ impl Transactions {
     ///
     /// # Errors
     /// [`TransactionError`]; [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::ShardUnavailable`],
-    /// after which the request must be repeated.
+    /// after which the request must be repeated; [`Error::ShardRejected`].
     pub async fn add_partitions(
         &self,
         id: &TransactionalId,
@@ -212,10 +212,6 @@ impl Transactions {
         offsets: Vec<CommittedOffset>,
     ) -> Result<(), Error> {
         self.require_coordinator()?;
-        let before = self.held_by(id, producer)?;
-        let mut record = before.clone();
-        let pending = record.groups.get_mut(group).ok_or(TransactionError::NotRegistered)?;
-        let mut all = BTreeMap::new();
         let new = offsets.into_iter().map(
             |CommittedOffset { partition, offset, metadata, leader_epoch }| PendingOffset {
                 topic_id: self.db.group_topic(&partition.topic).ok().map(|topic| topic.id),
@@ -226,12 +222,20 @@ impl Transactions {
                 leader_epoch,
             },
         );
-        for offset in pending.drain(..).chain(new) {
-            all.insert((offset.topic.clone(), offset.partition), offset);
-        }
-        pending.extend(all.into_values());
-        let commit = self.change(id, Some(&before), record)?;
-        self.groups.commit_for_member(group, member, generation, commit).await
+        let new: Vec<PendingOffset> = new.collect();
+        let plan = || {
+            let before = self.held_by(id, producer)?;
+            let mut record = before.clone();
+            let pending = record.groups.get_mut(group).ok_or(TransactionError::NotRegistered)?;
+            let mut all = BTreeMap::new();
+            for offset in pending.drain(..).chain(new.iter().cloned()) {
+                all.insert((offset.topic.clone(), offset.partition), offset);
+            }
+            pending.extend(all.into_values());
+            Ok((self.change(id, Some(&before), record)?, ()))
+        };
+        commit_with(plan, |commit| self.groups.commit_for_member(group, member, generation, commit))
+            .await
     }
 
     /// The partitions for which an open transaction has an offset of this group.
@@ -401,17 +405,7 @@ impl Transactions {
 
     /// Commits what `plan` returns, if anything. Plans again after a concurrent change.
     async fn commit<T>(&self, plan: impl Fn() -> Result<(Commit, T), Error>) -> Result<T, Error> {
-        for _ in 0..TRIES_MAX {
-            let (commit, planned) = plan()?;
-            if commit.appends.is_empty() {
-                return Ok(planned);
-            }
-            match self.db.commit(commit).await {
-                Err(error) if error.is_conflict() => {}
-                committed => return committed.map(|_| planned),
-            }
-        }
-        Err(TransactionError::Concurrent.into())
+        commit_with(plan, |commit| self.db.commit(commit)).await
     }
 
     /// Waits briefly until other shards have the markers of the ID's previous transaction.
@@ -447,7 +441,41 @@ impl Transactions {
             .peers
             .call(shard, PeerRequest::Transaction(Box::new(request)), response!(Done))
             .await
+            .map_err(classify_shard_error)
     }
+}
+
+/// Separates the permanent errors of a participant from those after which a client repeats its request. An
+/// unknown topic is not permanent: the coordinator knows it, so it is being replicated or moved.
+fn classify_shard_error(error: Error) -> Error {
+    use ErrorCode::{BadRequest, Corrupt, Fenced, QuotaExceeded};
+    match error {
+        Error::ShardUnavailable {
+            shard,
+            code:
+                code @ (BadRequest | Corrupt | Fenced | QuotaExceeded | ErrorCode::TransactionState),
+            cause,
+        } => Error::ShardRejected { shard, code, cause },
+        error => error,
+    }
+}
+
+/// Commits what `plan` returns, if anything, with `submit`. Plans again after a concurrent change.
+async fn commit_with<T, R, F: Future<Output = Result<R, Error>>>(
+    plan: impl Fn() -> Result<(Commit, T), Error>,
+    submit: impl Fn(Commit) -> F,
+) -> Result<T, Error> {
+    for _ in 0..TRIES_MAX {
+        let (commit, planned) = plan()?;
+        if commit.appends.is_empty() {
+            return Ok(planned);
+        }
+        match submit(commit).await {
+            Err(error) if error.is_conflict() => {}
+            committed => return committed.map(|_| planned),
+        }
+    }
+    Err(TransactionError::Concurrent.into())
 }
 
 /// Adds records to a commit, each on the condition that it replaces this revision.

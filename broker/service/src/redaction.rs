@@ -70,6 +70,7 @@ impl Context {
             | Error::OtherShard { .. }
             | Error::NameTaken { .. }
             | Error::ShardTimeout(_) | Error::ShardUnavailable { .. } | Error::NotReplicated(_)
+            | Error::ShardRejected { .. }
             | Error::MoveRejected { .. }
             | Error::ShardNumber { .. }
             | Error::NoFirstShard

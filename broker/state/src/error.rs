@@ -57,6 +57,16 @@ pub enum Error {
         /// Its error, or that of the link.
         cause: String,
     },
+    /// Another shard has rejected a request, and would do so again. Clients get its code.
+    #[error("shard {shard} has rejected the request: {cause}")]
+    ShardRejected {
+        /// The shard.
+        shard: ShardId,
+        /// The code of its error.
+        code: ErrorCode,
+        /// Its error.
+        cause: String,
+    },
     /// A change of a spread topic or deployment is committed, but not in effect everywhere yet.
     #[error(
         "the change is committed, but these shards have not applied it yet: {0}; they do so once they are reachable, so do not repeat it"
@@ -613,6 +623,7 @@ impl From<Error> for Fault {
             Error::StateNotReady(_)
             | Error::StateUnavailable(_)
             | Error::ShardUnavailable { .. } => ErrorCode::Unavailable,
+            Error::ShardRejected { code, .. } => *code,
             Error::NotProcessed { .. } => ErrorCode::NotProcessed,
             Error::RecordFailed { .. } => ErrorCode::RecordFailed,
             Error::TooManyWaiters(_) => ErrorCode::Overloaded,

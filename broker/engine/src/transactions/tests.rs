@@ -2,7 +2,7 @@
 
 use logmill_log::MemoryStore;
 use logmill_model::{ProducerStamp, Record, TopicPolicy};
-use logmill_wire::{ErrorCode, Fault};
+use logmill_wire::Fault;
 
 use super::*;
 use crate::{Engine, Options, Produce};
@@ -42,4 +42,18 @@ async fn a_topic_at_its_limit_of_aborted_ranges_is_reported_and_does_not_block_o
     assert_eq!(Fault::from(rejected).code, ErrorCode::QuotaExceeded);
     Box::pin(produce_and_abort(&engine, "f", &other)).await.unwrap();
     engine.shutdown().await.unwrap();
+}
+
+#[test]
+fn only_the_permanent_errors_of_a_participant_keep_their_code() {
+    for (code, expected) in [
+        (ErrorCode::TransactionState, ErrorCode::TransactionState),
+        (ErrorCode::Corrupt, ErrorCode::Corrupt),
+        (ErrorCode::UnknownTopic, ErrorCode::Unavailable),
+        (ErrorCode::ShuttingDown, ErrorCode::Unavailable),
+    ] {
+        let error = Error::ShardUnavailable { shard: ShardId(1), code, cause: String::new() };
+        let fault = Fault::from(classify_shard_error(error));
+        assert_eq!((fault.code, fault.retryable), (expected, expected == ErrorCode::Unavailable));
+    }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use logmill_engine::{CommittedOffset, Error, Produce, ScanQuota, Subscribe, TransactionResult};
 use logmill_log::storage::Storage as _;
 use logmill_model::{
-    Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, StartPosition, TopicPolicy,
-    TransactionalId,
+    GroupName, Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, StartPosition,
+    TopicPolicy, TransactionalId,
 };
 use logmill_wire::{Disposition, SettleOutcome, TopicPartition};
 use tokio::time::timeout;
@@ -145,5 +145,31 @@ async fn transactions_are_not_described_after_a_loss_of_their_state() {
     let transactions = bench.engine.transactions();
     assert!(matches!(transactions.describe(&id), Err(Error::Quarantined(_))));
     assert!(matches!(transactions.ids(), Err(Error::Quarantined(_))));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_requests_add_their_offsets_to_a_transaction() {
+    let bench = Bench::new(settings()).await;
+    let transactions = bench.engine.transactions();
+    let (id, producer) = begin(&bench, "a").await;
+    let groups: [GroupName; 2] = ["g".parse().unwrap(), "h".parse().unwrap()];
+    for group in &groups {
+        transactions.add_group(&id, producer, group).await.unwrap();
+    }
+    let partition = TopicPartition { topic: topic(), partition: 0 };
+    let offset = CommittedOffset {
+        partition: partition.clone(),
+        offset: Some(Offset(1)),
+        metadata: String::new(),
+        leader_epoch: None,
+    };
+    let first = transactions.add_offsets(&id, producer, (&groups[0], "", -1), vec![offset.clone()]);
+    let second = transactions.add_offsets(&id, producer, (&groups[1], "", -1), vec![offset]);
+    tokio::try_join!(first, second).unwrap();
+    for group in &groups {
+        let pending = transactions.pending_offsets(group).await.unwrap();
+        assert_eq!(pending, std::slice::from_ref(&partition));
+    }
     bench.engine.shutdown().await.unwrap();
 }
