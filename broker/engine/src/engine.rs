@@ -171,6 +171,9 @@ impl Engine {
 
         let point = UpgradePoint { csn: engine.durable_csn(), time: engine.recovered().last_time };
         add_secrets(&engine.0.db, point).await?;
+        if engine.recovered().is_restored {
+            Box::pin(engine.transactions().abort_restored()).await?;
+        }
         engine.0.supervisor.start_all();
         engine.replays().resume_all();
         engine.log_unreadable_secrets();

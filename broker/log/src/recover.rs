@@ -140,7 +140,7 @@ pub(crate) fn open_as(
 
     // Validation is complete: from here on, the directory is modified.
     create_dirs(&*storage)?;
-    end_backup(&*storage)?;
+    let is_restored = end_backup(&*storage)?;
     preallocate::clear(&*storage)?;
     objects::clear(&*storage);
     let torn_bytes = match &history.tail {
@@ -160,7 +160,7 @@ pub(crate) fn open_as(
         stats.journal_bytes = history.bytes + current.file.position();
     });
 
-    let recovered = recovered(identity, &history);
+    let recovered = recovered(identity, &history, is_restored);
     let repairs = Repairs::new(&history, torn_bytes);
     repairs.report(&recovered);
     let log = JournalLog::new(Arc::clone(&visible));
@@ -242,7 +242,7 @@ impl FoundLog {
     }
 }
 
-fn recovered(identity: StartIdentity, history: &History) -> Recovered {
+fn recovered(identity: StartIdentity, history: &History, is_restored: bool) -> Recovered {
     let StartIdentity { cluster, shard, epoch } = identity;
     Recovered {
         cluster,
@@ -251,6 +251,7 @@ fn recovered(identity: StartIdentity, history: &History) -> Recovered {
         last_csn: history.newest.csn,
         last_time: history.newest.time,
         unclean: history.lost_tail || history.tail.as_ref().is_some_and(|tail| !tail.stopped),
+        is_restored,
     }
 }
 
@@ -292,9 +293,10 @@ fn reject_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
 }
 
 /// Turns a backup into a regular data directory and removes its partial files. Otherwise, a later
-/// backup could overwrite the data that the broker adds.
-fn end_backup(storage: &dyn Storage) -> Result<(), Error> {
-    if storage.exists(MANIFEST)? {
+/// backup could overwrite the data that the broker adds. Returns whether it was a backup.
+fn end_backup(storage: &dyn Storage) -> Result<bool, Error> {
+    let is_backup = storage.exists(MANIFEST)?;
+    if is_backup {
         storage.remove(MANIFEST).context("remove", MANIFEST)?;
         // If a power cut brought it back, it would list files that have changed since.
         storage.sync_names("", SyncSite::ROOT_FOLDER)?;
@@ -305,7 +307,7 @@ fn end_backup(storage: &dyn Storage) -> Result<(), Error> {
             storage.remove(&path).context("remove", &path)?;
         }
     }
-    Ok(())
+    Ok(is_backup)
 }
 
 /// The cluster of a directory's files and the path of one of them; `None` when it has none.

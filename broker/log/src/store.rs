@@ -93,6 +93,8 @@ pub struct Recovered {
     pub last_time: Timestamp,
     /// Whether the previous broker exited without closing the log.
     pub unclean: bool,
+    /// Whether this is the first start on a copy of a standalone broker's backup.
+    pub is_restored: bool,
 }
 
 /// Background maintenance of a log: reclaims space and scrubs for corruption.

@@ -250,6 +250,22 @@ async fn a_move_waits_for_an_open_transaction_and_keeps_only_committed_records()
     assert_eq!(broker.values("t").await, ["open", "moved"]);
 }
 
+/// The backup lacks the later records of the transaction.
+#[tokio::test]
+async fn a_transaction_that_is_open_in_the_backup_of_a_standalone_broker_is_restored_as_aborted() {
+    let (broker, mut producer, _) = start().await;
+    producer.write("t", "before").await;
+    let backup = DataDir::new();
+    broker.logmill(&["backup", backup.path().to_str().unwrap()]).await.ok();
+    producer.write("t", "after").await;
+
+    let restored = Broker::start_on(PROGRAM, &backup).await;
+    producer.kafka = Connection::authenticated(&restored, "").await;
+    assert_eq!(latest(&mut producer.kafka, "t", COMMITTED).await, 2);
+    assert_eq!(producer.commit().await, PRODUCER_FENCED);
+    assert!(fetched(&mut producer.kafka, "t", COMMITTED).await.is_empty());
+}
+
 /// The shards are copied at different times, so the backup may lack records of the transaction.
 #[tokio::test]
 async fn a_transaction_that_is_open_in_the_backup_of_a_cluster_is_restored_as_aborted() {

@@ -261,7 +261,15 @@ impl SlateStore {
         let writer = WriteTask { shared, slice, on_fatal, pacer, writes: 0 }.start(last_csn);
         let cluster = self.bucket.cluster();
         let shard = self.shard;
-        let recovered = Recovered { cluster, shard, epoch, last_csn, last_time, unclean: false };
+        let recovered = Recovered {
+            cluster,
+            shard,
+            epoch,
+            last_csn,
+            last_time,
+            unclean: false,
+            is_restored: false,
+        };
         Ok(OpenLog { log: Arc::new(log), writer, maintenance, recovered })
     }
 

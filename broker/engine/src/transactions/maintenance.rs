@@ -51,6 +51,29 @@ impl Transactions {
         stop.run_until_cancelled(async { tokio::join!(self.coordinate(), clean) }).await;
     }
 
+    /// Aborts the transactions that are open in a restored backup. It lacks their later records, so a
+    /// producer that is still running could commit a part of one.
+    pub(crate) async fn abort_restored(&self) -> Result<(), Error> {
+        // None can be committed either.
+        if self.db.quarantine.require_transactions().is_err() {
+            return Ok(());
+        }
+        let mut open = Vec::new();
+        for (id, record) in self.db.views.transactions().active() {
+            if record.state == Ongoing {
+                open.push((id.clone(), record.clone()));
+            }
+        }
+        for (id, record) in open {
+            match self.abort(&id, &record, None, "expired").await {
+                // It has timed out in the meantime.
+                Err(error) if error.is_conflict() => {}
+                aborted => aborted?,
+            }
+        }
+        Ok(())
+    }
+
     /// Takes each transaction that needs no request of its producer one step further. A shard that does not
     /// respond delays only its own transactions.
     async fn coordinate(&self) {

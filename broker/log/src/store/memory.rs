@@ -35,6 +35,7 @@ impl LogStore for MemoryStore {
             last_csn,
             last_time,
             unclean: false,
+            is_restored: false,
         };
         let log = Arc::new(self.log.clone());
         let writer = self.log.writer();
