@@ -328,3 +328,17 @@ async fn the_grants_of_a_token_cover_transactional_ids() {
     assert_eq!(producer.commit().await, 0);
     assert_eq!(broker.values("t").await, ["root", "app"]);
 }
+
+#[tokio::test]
+async fn a_token_cannot_take_an_id_whose_transaction_has_only_offsets_of_foreign_topics() {
+    let (broker, mut producer, mut kafka) = start().await;
+    broker.create_topic("other", 1).await;
+    assert_eq!((producer.add_group().await, producer.add_offset(-1, "", 7).await), (0, 0));
+    let neighbor = broker.with_token("neighbor", "--allow produce --topic other").await;
+    let mut rival = Producer::new(Connection::authenticated(&neighbor, "neighbor").await, "p");
+    assert_eq!(rival.register(600_000).await, TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
+    assert_eq!(producer.commit().await, 0);
+    assert_eq!(group_offset(&mut kafka, true).await, Ok(7));
+    rival.name = "unused";
+    assert_eq!(rival.register(600_000).await, 0);
+}
