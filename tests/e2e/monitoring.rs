@@ -60,7 +60,6 @@ async fn the_exposed_metrics_are_those_of_the_catalog() {
     let never_recorded = [
         "logmill_connections_refused_total",
         "logmill_skipped_copies_total",
-        "logmill_transactions_total",
         // Only in a cluster.
         "logmill_forwarded_requests_total",
         "logmill_store_requests_total",

@@ -31,7 +31,8 @@ use catalog::{
     GROUP_LAG, JOURNAL_BYTES, Kind, LAG_RECORDS, LAG_SECONDS, LIVE_BROKERS, Metric,
     OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES,
     RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, SYNCS,
-    TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, UNOWNED_SHARDS, WATERMARK_LAG,
+    TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, TRANSACTIONS, UNOWNED_SHARDS,
+    WATERMARK_LAG,
 };
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
@@ -74,6 +75,9 @@ fn install() -> Registry {
         TASK_PANICS,
     ] {
         counter!(name).increment(0);
+    }
+    for outcome in ["committed", "aborted", "fenced", "expired"] {
+        counter!(TRANSACTIONS, "outcome" => outcome).increment(0);
     }
     Registry { handle, batches: Protocol::ALL.map(BatchMetrics::register) }
 }
