@@ -274,10 +274,8 @@ impl Topics {
         let lanes = catalog.deployments().flat_map(|(_, record)| self.db.views.lanes_of(record.id));
         let lanes: Vec<_> = lanes.filter(|(lane, _)| lane.source.topic == topic.id).collect();
         for (lane, cursor) in lanes {
-            if self.db.lag(lane, &cursor) > 0
-                && let Some(oldest) = self.db.append_time(lane.source, cursor.low_watermark()).await
-                && oldest.ms_until(self.db.now()) >= ttl_ms
-            {
+            let backlog = self.db.backlog(lane.source, cursor.low_watermark()).await;
+            if backlog.age_ms(self.db.now()).is_some_and(|age_ms| age_ms >= ttl_ms) {
                 return true;
             }
         }

@@ -78,6 +78,11 @@ impl TransactionIndex {
             .is_some_and(|(_, end)| envelope.base_offset < *end)
     }
 
+    /// Whether a partition has aborted ranges.
+    pub fn has_aborted(&self, partition: PartitionId) -> bool {
+        self.partitions.get(&partition).is_some_and(|ranges| !ranges.aborted.is_empty())
+    }
+
     /// Sets the first offset of a producer's open transaction. None ends it.
     pub fn set_open(&mut self, partition: PartitionId, producer: u64, first: Option<Offset>) {
         self.change(partition, |ranges| match first {

@@ -1,6 +1,7 @@
 //! The durable state of a shard as the features of the engine use it: the log to read, the views to
 //! query and the sequencer to commit to.
 
+pub mod backlog;
 pub mod directory;
 mod groups;
 pub mod lanes;

@@ -22,10 +22,15 @@ use crate::supervisor::deployment::{Deployment, ModuleStatus};
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
 impl Deployments {
-    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters.
+    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters, and reports
+    /// no lag if only aborted records remain.
     pub async fn report_all(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         self.dead_letters.index_shared().await;
-        self.list(format)
+        let mut all = self.list(format);
+        for deployment in &mut all {
+            self.clear_aborted_lag(deployment).await;
+        }
+        all
     }
 
     /// One deployment, as in [`report_all`](Self::report_all).
@@ -38,7 +43,9 @@ impl Deployments {
         format: FormatReason<'_>,
     ) -> Result<DeploymentDescription, Error> {
         self.dead_letters.index_shared().await;
-        self.describe_with(name, format)
+        let mut deployment = self.describe_with(name, format)?;
+        self.clear_aborted_lag(&mut deployment).await;
+        Ok(deployment)
     }
 
     /// All deployments, by name. In a shared dead-letter topic, `open_dead_letters` is an upper bound.

@@ -1,6 +1,8 @@
-//! Measures the lag of consumers, for the metrics.
+//! Measures the lag of consumers, for the metrics and for descriptions.
 
 use logmill_model::{DeploymentName, DesiredState};
+use logmill_state::database::backlog::Backlog;
+use logmill_wire::{DeploymentDescription, DeploymentStatus};
 
 use crate::deployments::Deployments;
 use crate::rules::wait::WaitReason;
@@ -62,18 +64,37 @@ impl Deployments {
             let mut lag =
                 Lag { name: name.clone(), runs, records, parked, age_ms, watermark_ms, timers_ms };
             for (lane, cursor) in db.views.lanes_of(record.id) {
-                lag.records += db.lag(lane, &cursor);
                 lag.parked += cursor.parked();
                 // Exclude redriven records, whose age does not indicate lag.
-                let from = cursor.low_watermark();
-                if from < db.log.end_offset(lane.source) {
-                    let since = db.append_time(lane.source, from).await;
-                    let age_ms = since.map(|since| since.ms_until(now));
-                    lag.age_ms = lag.age_ms.zip(age_ms).map(|(a, b)| a.max(b));
+                let backlog = db.backlog(lane.source, cursor.low_watermark()).await;
+                if backlog == Backlog::Empty {
+                    lag.records += cursor.lag(0);
+                } else {
+                    lag.records += db.lag(lane, &cursor);
+                    lag.age_ms = lag.age_ms.zip(backlog.age_ms(now)).map(|(a, b)| a.max(b));
                 }
             }
             lags.push(lag);
         }
         lags
+    }
+
+    /// Clears the lag of lanes that have only aborted records and markers left. It reads the log only for
+    /// a deployment that does not run, since running lanes pass those by themselves.
+    pub(super) async fn clear_aborted_lag(&self, deployment: &mut DeploymentDescription) {
+        if deployment.state == DeploymentStatus::Running {
+            return;
+        }
+        let db = &self.db;
+        for lane in &mut deployment.lanes {
+            let Ok(source) = db.partition(&lane.topic, lane.partition) else { continue };
+            let has_aborted = db.views.transactions().index.has_aborted(source);
+            if has_aborted
+                && lane.parked + lane.in_flight == 0
+                && db.backlog(source, lane.cursor).await == Backlog::Empty
+            {
+                lane.lag = 0;
+            }
+        }
     }
 }

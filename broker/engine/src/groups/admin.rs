@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use logmill_model::{GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicName};
+use logmill_state::database::backlog::Backlog;
 use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
 use logmill_state::response;
@@ -181,9 +182,10 @@ impl Groups {
         let start = db.log.start_offset(id);
         let next = committed.unwrap_or_default().max(start);
         let removed = removed_before(start);
-        let lag = db.log.count_outside_losses(id, next..end);
-        let since = if lag > 0 { db.append_time(id, next).await } else { None };
-        let lag_ms = since.map(|since| since.ms_until(db.clock.now()));
+        let offsets = db.log.count_outside_losses(id, next..end);
+        let backlog = if offsets > 0 { db.backlog(id, next).await } else { Backlog::Empty };
+        let lag = if backlog == Backlog::Empty { 0 } else { offsets };
+        let lag_ms = backlog.age_ms(db.clock.now());
         Some(GroupPartition { topic, partition, committed, end, lag, removed, lag_ms, shard: None })
     }
 

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use logmill_engine::{CommittedOffset, Error, Produce, ScanQuota, Subscribe, TransactionResult};
 use logmill_log::storage::Storage as _;
+use logmill_engine::{
+    CommittedOffset, Committer, Error, Produce, ScanQuota, Subscribe, TransactionResult, WaitReason,
+};
 use logmill_model::{
     GroupName, Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, StartPosition,
     TopicPolicy, TransactionalId,
@@ -12,7 +14,7 @@ use logmill_wire::{Disposition, SettleOutcome, TopicPartition};
 use tokio::time::timeout;
 
 use super::sweep::described;
-use super::{Bench, open, settings};
+use super::{Bench, open, queue, settings};
 use crate::harness::topic;
 
 /// Opens a transaction with two records.
@@ -53,6 +55,47 @@ async fn a_queue_passes_markers_and_aborted_records_without_a_worker() {
     transactions.end(&id, producer, TransactionResult::Abort).await.unwrap();
     let counts = described(&bench, |queue| queue.lanes[0].lag == 0).await.counts;
     assert_eq!((counts.done, counts.lost, counts.expired), (2, 0, 0));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_has_no_lag_if_only_markers_and_aborted_records_remain() {
+    let bench = Bench::new(settings()).await;
+    let (groups, transactions) = (bench.engine.groups(), bench.engine.transactions());
+    let (id, producer) = begin(&bench, "a").await;
+    transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
+    let group: GroupName = "g".parse().unwrap();
+    let offset = CommittedOffset {
+        partition: TopicPartition { topic: topic(), partition: 0 },
+        offset: Some(Offset(2)),
+        metadata: String::new(),
+        leader_epoch: None,
+    };
+    groups.commit_offsets(&group, Committer::Classic("", -1), vec![offset]).await.unwrap();
+    let lag = async || {
+        let partition = groups.describe(&group).await.unwrap().partitions.remove(0);
+        (partition.lag, partition.lag_ms.is_some())
+    };
+    assert_eq!(lag().await, (0, false));
+    let (id, producer) = begin(&bench, "b").await;
+    assert_eq!(lag().await, (3, true), "an open transaction may still commit");
+    transactions.end(&id, producer, TransactionResult::Abort).await.unwrap();
+    assert_eq!(lag().await, (0, false));
+    bench.produce(&["next"]).await;
+    assert_eq!(lag().await, (5, true));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_queue_has_no_lag_if_only_aborted_records_remain() {
+    let bench = Bench::new(settings()).await;
+    let deployments = bench.engine.deployments();
+    deployments.pause(&queue()).await.unwrap();
+    let (id, producer) = begin(&bench, "a").await;
+    bench.engine.transactions().end(&id, producer, TransactionResult::Abort).await.unwrap();
+    assert_eq!(deployments.report(&queue(), &WaitReason::to_string).await.unwrap().lag(), 0);
+    let lag = deployments.lags().await.remove(0);
+    assert_eq!((lag.records, lag.age_ms), (0, Some(0)));
     bench.engine.shutdown().await.unwrap();
 }
 

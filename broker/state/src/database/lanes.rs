@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{
-    DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, Timestamp, TopicName, World,
-};
+use logmill_model::{DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, TopicName, World};
 use logmill_wire::{LostOffsets, StartOffset};
 
 use super::{CatalogChange, Database};
@@ -118,15 +116,6 @@ impl Database {
     pub fn lag(&self, lane: LaneId, cursor: &LaneCursor) -> u64 {
         let untouched = cursor.record.next..self.log.end_offset(lane.source);
         cursor.lag(self.log.count_outside_losses(lane.source, untouched))
-    }
-
-    /// The append time of the first record at or after this offset, even if an open transaction holds it back.
-    pub async fn append_time(&self, partition: PartitionId, from: Offset) -> Option<Timestamp> {
-        let batches = match self.log.read_tail(partition, from, 1) {
-            Some(batches) => batches,
-            None => self.log.read(partition, from, 1).await.ok()?,
-        };
-        Some(batches.first()?.envelope.append_ts)
     }
 }
 

@@ -281,7 +281,8 @@ pub struct LaneDescription {
     pub partition: u32,
     /// The first offset without an outcome.
     pub cursor: Offset,
-    /// Number of offsets between the cursor and the durable end, without those lost to corruption.
+    /// Number of offsets between the cursor and the durable end, without those lost to corruption. It is 0
+    /// if only transaction markers and aborted records remain.
     pub lag: u64,
     /// Records awaiting retry, or blocked by one that is.
     pub parked: u64,

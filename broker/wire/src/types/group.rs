@@ -67,7 +67,8 @@ pub struct GroupPartition {
     pub committed: Option<Offset>,
     /// The durable end.
     pub end: Offset,
-    /// How many records the group has not processed.
+    /// How many offsets the group has not processed. Unless the partition is in another shard, it is 0 if
+    /// only transaction markers and aborted records remain.
     pub lag: u64,
     /// How many offsets after the committed one retention has removed. They are not part of the lag,
     /// and the group skips them.

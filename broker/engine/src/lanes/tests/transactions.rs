@@ -42,7 +42,8 @@ async fn a_lane_passes_markers_and_aborted_records_without_counting_them() {
     begin(&bench, 1).await;
     bench.run(&module, 1).await;
     assert!(!bench.lane(&module).has_available());
-    assert!(bench.db.append_time(SOURCE, Offset(1)).await.is_some(), "its lag has an age");
+    let backlog = bench.db.backlog(SOURCE, Offset(1)).await;
+    assert!(backlog.age_ms(bench.db.now()).is_some(), "its lag has an age");
     store(&bench, 1, Some(TransactionResult::Abort)).await;
     // This run has only empty batches.
     bench.run(&module, 3).await;
