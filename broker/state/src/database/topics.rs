@@ -75,7 +75,14 @@ impl Database {
         let partitions = (0..topic.partitions).map(|partition| {
             if topic.remote_shard(partition).is_some() {
                 let (start, end) = Default::default();
-                return PartitionDescription { partition, start, end, bytes: 0, lost: 0 };
+                return PartitionDescription {
+                    partition,
+                    start,
+                    end,
+                    stable_end: None,
+                    bytes: 0,
+                    lost: 0,
+                };
             }
             let id = PartitionId::new(topic.id, partition);
             let start = self.log.start_offset(id);
@@ -85,6 +92,7 @@ impl Database {
                 partition,
                 start,
                 end,
+                stable_end: Some(self.views.stable_end(id)).filter(|stable| *stable < end),
                 bytes: self.log.partition_bytes(id),
                 lost: start.distance_to(end) - records,
             }

@@ -82,7 +82,8 @@ fn topic() -> TopicDescription {
     let start = Offset(0);
     let end = Offset(u64::MAX);
     let bytes = 1;
-    let partition = PartitionDescription { partition: 1, start, end, bytes, lost: 0 };
+    let partition =
+        PartitionDescription { partition: 1, start, end, stable_end: None, bytes, lost: 0 };
     let name = name("t");
     let created_ts = Timestamp(9);
     let policy = policy();

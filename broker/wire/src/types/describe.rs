@@ -49,6 +49,9 @@ pub struct PartitionDescription {
     pub start: Offset,
     /// The durable end: the offset of the next record.
     pub end: Offset,
+    /// The first offset of its oldest open transaction, at which readers stop. None if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stable_end: Option<Offset>,
     /// Size of the existing batches with their envelopes, which retention uses.
     #[serde(default)]
     pub bytes: u64,

@@ -35,6 +35,7 @@ fn topic() -> TopicDescription {
             partition: 0,
             start: Offset(0),
             end: Offset(9),
+            stable_end: None,
             bytes: 800,
             lost: 0,
         }],

@@ -46,7 +46,8 @@ impl RoundRobinReader {
         let position = |partition: &PartitionDescription| match options.from {
             from @ StartPosition::Offset(_) => from,
             from if from != StartPosition::Latest && partition.start < partition.end => from,
-            _ => StartPosition::Offset(partition.end),
+            // Like the broker's `Latest`: an open transaction is still to come.
+            _ => StartPosition::Offset(partition.stable_end.unwrap_or(partition.end)),
         };
         let positions =
             topic.partitions.iter().map(|partition| Some(position(partition))).collect();

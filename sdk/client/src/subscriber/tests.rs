@@ -259,12 +259,17 @@ async fn an_unknown_filter_is_reported_immediately() {
 
 /// Describes a topic with this many partitions.
 async fn describe(peer: &Peer, partitions: u32) {
+    describe_with(peer, partitions, None).await;
+}
+
+async fn describe_with(peer: &Peer, partitions: u32, stable_end: Option<Offset>) {
     let mut stream = peer.stream().await;
     assert!(matches!(stream.message(), Request::TopicDescribe(_)));
     let start = Offset(0);
     let end = Offset(3);
     let bytes = 300;
-    let describe = |partition| PartitionDescription { partition, start, end, bytes, lost: 0 };
+    let describe =
+        |partition| PartitionDescription { partition, start, end, stable_end, bytes, lost: 0 };
     let topic = TopicDescription {
         name: "t".parse().unwrap(),
         created_ts: Timestamp(1),
@@ -361,6 +366,20 @@ async fn a_round_ends_at_an_open_transaction() {
     };
     let ((), read) = tokio::join!(serve, read);
     assert_eq!(read, [0; 101]);
+}
+
+#[tokio::test]
+async fn round_robin_from_latest_starts_before_an_open_transaction() {
+    let broker = FakeBroker::start();
+    let (client, peer) = broker.connect().await;
+    let serve = async {
+        describe_with(&peer, 101, Some(Offset(1))).await;
+        peer.subscriber(1, 1).await;
+        peer.subscriber(1, 1).await.1
+    };
+    let asked = SubscribeOptions::new("t".parse().unwrap()).from(StartPosition::Latest);
+    let (_subscriber, open) = soon(async { tokio::join!(client.subscribe(asked), serve) }).await;
+    assert_eq!(open.from, StartPosition::Offset(Offset(1)));
 }
 
 #[tokio::test]

@@ -157,6 +157,7 @@ mod tests {
             partition,
             start: Offset(2),
             end: Offset(9),
+            stable_end: None,
             bytes: 0,
             lost: 0,
         };

@@ -163,6 +163,7 @@ fn a_scan_passes_gaps_and_ignores_records_outside_its_window() {
         partition: 0,
         start: Offset(0),
         end: Offset(501),
+        stable_end: None,
         bytes: 0,
         lost: 0,
     };
