@@ -209,10 +209,12 @@ pub(super) fn read() -> OperationBuilder {
          request does not wait.",
         format_duration(as_ms(HTTP_WAIT_MAX)),
     );
+    let end = "The offset after the partition's last record, or the first offset of its oldest open \
+        Kafka transaction. Reads stop there.";
     let records = response("The records in order of their offsets; possibly none.")
         .content(NDJSON, content(array(named(RECORD)), Some(json!([record_example()]))))
         .header(NEXT, response_header(long(), "The offset at which to continue."))
-        .header(END, response_header(long(), "The offset after the partition's last record."));
+        .header(END, response_header(long(), end));
     let operation = operation(TAG, "readRecords", "Read records", text)
         .parameter(topic())
         .parameter(query("partition", integer(), 0, partition))
