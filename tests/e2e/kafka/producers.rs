@@ -56,6 +56,11 @@ async fn open_transaction_is_described_until_it_ends() {
     assert_eq!(open.id, Some("tx".parse().unwrap()));
     assert_eq!((open.topic.as_str(), open.partition, open.first_offset.0), ("t", 0, 1));
     assert_eq!(open.timeout_ms, Some(900_000));
+    let consumed = broker.run("consume t").await.ok();
+    assert!(consumed.stderr.contains("blocks readers of t/0 at offset 1"), "{consumed}");
+    broker.run("queue create q --on t --from latest").await.ok();
+    let queue = broker.run("queue describe q").await.ok();
+    assert!(queue.stdout.contains("blocked by an open transaction at offset 1"), "{queue}");
 
     let described =
         call(&mut kafka, Api::DescribeTransactions, 0, fields().raw(b"\x02\x03tx")).await;

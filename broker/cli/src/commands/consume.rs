@@ -1,18 +1,21 @@
-//! `logmill consume`: reads a topic to its durable end, or follows it.
+//! `logmill consume`: reads a topic to its stable end, or follows it.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
 use logmill_client::{Client, ConsumedRecord, Error, ErrorCode, SubscribeOptions, Subscriber};
-use logmill_model::{DeploymentName, GroupName, StartPosition, TopicName};
-use tokio::time::timeout;
+use logmill_model::{DeploymentName, GroupName, Offset, StartPosition, TopicName};
+use tokio::time::{sleep, timeout};
 
 use crate::broker::Stop;
 use crate::record_json::PositionedRecord;
-use crate::{Output, Result, Session, record_text, usage};
+use crate::{Output, Result, Session, record_text, terminal, usage};
 
 /// How long output is buffered, so that many records are written at once.
 const BUFFER_TIME: Duration = Duration::from_millis(20);
+/// After how long without a record it looks for an open transaction, and how long that may take.
+const BLOCKED_TIME: Duration = Duration::from_secs(5);
 
 /// Read a topic
 ///
@@ -145,9 +148,10 @@ impl Args {
                 biased;
                 stopped = &mut interrupted => {
                     stopped?;
-                    None
+                    break;
                 }
                 next = next(output, &mut subscriber) => next?,
+                never = self.watch_transactions(client) => match never {},
             };
             match next {
                 // For example after a restart of `logmill dev`, whose data is temporary.
@@ -161,12 +165,57 @@ impl Args {
                     show(output, &self.topic, &consumed?)?;
                     left -= 1;
                 }
-                None => break,
+                None => {
+                    output.flush()?;
+                    if let Some(note) = self.transaction_note(client).await {
+                        terminal::note(&note);
+                    }
+                    break;
+                }
             }
         }
         output.flush()?;
         subscriber.close().await;
         Ok(())
+    }
+
+    /// Reports open transactions while no record arrives.
+    async fn watch_transactions(&self, client: &Client) -> Infallible {
+        let mut reported = None;
+        loop {
+            sleep(BLOCKED_TIME).await;
+            if let Some(note) = self.transaction_note(client).await
+                && reported.as_ref() != Some(&note)
+            {
+                terminal::note(&note);
+                reported = Some(note);
+            }
+        }
+    }
+
+    /// Names a requested partition in which an open transaction holds records back. The note is only a
+    /// hint, so a failure to describe the topic does not fail the command.
+    async fn transaction_note(&self, client: &Client) -> Option<String> {
+        let topic = &self.topic;
+        let admin = client.admin();
+        let described = timeout(BLOCKED_TIME, Box::pin(admin.topic(topic.clone()))).await;
+        let partitions = described.ok()?.ok()?.partitions;
+        let is_requested = |partition: u32, first: Offset| {
+            self.partition.is_none_or(|only| only == partition)
+                && !matches!(self.to, Some(StartPosition::Offset(to)) if to <= first)
+        };
+        let mut blocked = partitions
+            .iter()
+            .filter_map(|each| Some((each.partition, each.stable_end?)))
+            .filter(|(partition, first)| is_requested(*partition, *first));
+        let (partition, first) = blocked.next()?;
+        let others = match blocked.count() {
+            0 => String::new(),
+            more => format!(" ({} partitions in total)", more + 1),
+        };
+        Some(format!(
+            "an open transaction blocks readers of {topic}/{partition} at offset {first}{others}; see `logmill status`"
+        ))
     }
 }
 

@@ -149,6 +149,11 @@ impl Deployments {
                 },
                 lost: status.lost.or(lost),
                 removed_ts: cursor.record.removed_ts.filter(is_recent),
+                blocked_at: self
+                    .db
+                    .views
+                    .first_open(lane.source)
+                    .filter(|first| *first <= cursor.record.next),
                 waiting: with_limit(waiting, status.limit.map(|limit| limit.reason)),
             });
         }

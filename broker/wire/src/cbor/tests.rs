@@ -128,6 +128,7 @@ fn deployment() -> DeploymentDescription {
             state: LaneState::Lost,
             lost: Some(LostOffsets { from: Offset(1), to: Offset(2) }),
             removed_ts: None,
+            blocked_at: None,
             waiting: None,
         }],
         stream_lanes: Vec::new(),

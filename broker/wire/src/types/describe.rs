@@ -301,6 +301,9 @@ pub struct LaneDescription {
     /// a day. The deployment counts them as `lost`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removed_ts: Option<Timestamp>,
+    /// The first offset of an open transaction, if the lane has read everything before it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked_at: Option<Offset>,
     /// Why the lane is halted, if its deployment is not.
     pub waiting: Option<String>,
 }

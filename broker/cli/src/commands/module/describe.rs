@@ -70,7 +70,10 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
     let listed = deployment.lanes.iter().filter(|lane| deployment.is_listed(lane));
     let rows = listed.map(|lane| {
         let LaneDescription { topic, partition, cursor, lag, parked, in_flight, state, .. } = lane;
-        let waiting = lane.waiting.as_deref().unwrap_or_default();
+        let blocked = lane
+            .blocked_at
+            .map(|first| format!("blocked by an open transaction at offset {first}"));
+        let waiting = Vec::from_iter(blocked.into_iter().chain(lane.waiting.clone())).join("; ");
         row![format!("{topic}/{partition}"), cursor, lag, parked, in_flight, state, waiting]
     });
     let unit = if deployment.settings.stream().is_some() { "partition" } else { "lane" };
