@@ -62,6 +62,8 @@ async fn a_policy_can_be_created_altered_and_shown() {
         ("topic alter t --on-full reject", 1, "`--on-full drop-oldest`"),
         ("topic alter t --partitions 0", 1, "cannot remove partitions"),
         ("topic alter t", 2, "nothing to change"),
+        ("topic alter t --kafka-setting retension.ms=1", 2, "unknown topic setting"),
+        ("topic alter t --kafka-setting segment.ms", 2, "use NAME=VALUE"),
         ("topic alter none --compact", 1, "topic none does not exist"),
     ] {
         broker.run(line).await.rejected(code, message);

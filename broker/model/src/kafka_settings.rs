@@ -1,4 +1,4 @@
-//! The settings of a topic that only Kafka clients can set.
+//! The settings of a topic that have Kafka's names.
 
 mod known;
 

@@ -1,11 +1,12 @@
 //! `logmill topic`: creates, lists, alters and deletes topics.
 
+mod kafka;
 mod policy;
 mod webhook;
 
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
-use logmill_client::{Admin, TopicChange};
+use logmill_client::Admin;
 use logmill_model::{PolicyChange, ShardId, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, ops};
 
@@ -13,6 +14,7 @@ use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time};
 use crate::{Output, Result, Session, terminal, usage};
+use kafka::KafkaFlags;
 use policy::{Flags, show_policy};
 use webhook::WebhookFlag;
 
@@ -33,6 +35,8 @@ pub(crate) enum Commands {
         partitions: u32,
         #[command(flatten)]
         policy: Flags,
+        #[command(flatten)]
+        kafka: KafkaFlags,
         /// Shard of the cluster, 0 to 63; each has its own log and owner
         #[arg(long, value_name = "S")]
         shard: Option<u16>,
@@ -56,6 +60,11 @@ pub(crate) enum Commands {
         topic: TopicName,
         #[command(flatten)]
         policy: Flags,
+        #[command(flatten)]
+        kafka: KafkaFlags,
+        /// Reset a Kafka topic setting to its default; repeatable
+        #[arg(long, value_name = "NAME")]
+        reset_kafka_setting: Vec<String>,
         /// New number of partitions; it can only grow
         #[arg(long, value_name = "N")]
         partitions: Option<u32>,
@@ -105,7 +114,7 @@ pub(crate) enum Commands {
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Create { topic, partitions, policy, shard, like } => {
+            Self::Create { topic, partitions, policy, kafka, shard, like } => {
                 let policy = TopicPolicy::default().changed(&policy.change()).map_err(usage)?;
                 let create = ops::TopicCreate {
                     topic,
@@ -114,33 +123,46 @@ impl Commands {
                     shard: shard.map(ShardId),
                     owner: None,
                     like,
-                    kafka_settings: Default::default(),
+                    kafka_settings: kafka.change(Vec::new())?,
                 };
                 let topic = session.admin().await?.call(create).await?;
                 let partitions = counted(topic.partitions.len() as u64, "partition");
                 let text = format!("created topic {} with {partitions}", topic.name);
                 session.output.show(&topic, text)
             }
-            Self::Alter { topic, policy, partitions, yes, webhook_secret } => {
+            Self::Alter {
+                topic,
+                policy,
+                kafka,
+                reset_kafka_setting,
+                partitions,
+                yes,
+                webhook_secret,
+            } => {
                 let change = policy.change();
-                let has_policy = change != PolicyChange::default();
-                if !has_policy && partitions.is_none() && webhook_secret.is_none() {
+                let kafka_settings = kafka.change(reset_kafka_setting)?;
+                let has_settings = change != PolicyChange::default() || !kafka_settings.is_empty();
+                if !has_settings && partitions.is_none() && webhook_secret.is_none() {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
-                         --compact, --on-full, --dedupe-window, --ttl, --on-expired or --webhook-secret",
+                         --compact, --on-full, --dedupe-window, --ttl, --on-expired, --kafka-setting, \
+                         --reset-kafka-setting or --webhook-secret",
                     ));
                 }
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
                 let admin = session.admin().await?;
                 let confirm = ConfirmFlag { yes };
                 let alter = async |confirmed| {
-                    let change = TopicChange {
-                        policy: change,
+                    let request = ops::TopicAlter {
+                        topic: topic.clone(),
+                        change,
+                        kafka_settings: kafka_settings.clone(),
                         partitions,
                         accepts_moved_keys: confirmed,
                         confirmed,
+                        owner: None,
                     };
-                    admin.alter_topic(topic.clone(), change).await
+                    admin.call(request).await
                 };
                 let mut topic = confirm.send(alter).await?;
                 if let Some(webhook) = webhook {
@@ -148,7 +170,7 @@ impl Commands {
                         admin.set_webhook(topic.name.clone(), webhook.clone(), confirmed).await
                     };
                     topic = confirm.send(set).await.inspect_err(|_| {
-                        if has_policy || partitions.is_some() {
+                        if has_settings || partitions.is_some() {
                             terminal::note("all settings except the webhook secret were changed");
                         }
                     })?;
@@ -174,26 +196,27 @@ impl Commands {
                 let topic = session.admin().await?.topic(topic).await?;
                 describe(&mut session.output, &topic)
             }
-            Self::Delete { topic, confirm } => {
-                let admin = session.admin().await?;
-                let records = admin.topic(topic.clone()).await?.records();
-                let mut effects =
-                    vec![format!("delete topic {topic} and its {}", counted(records, "record"))];
-                if let count @ 1.. = admin.schedules(Some(topic.clone()), 0).await?.total {
-                    effects.push(format!("cancel {}", counted(count, "delayed record")));
-                }
-                let crons = admin.crons().await?;
-                let crons = crons.iter().filter(|cron| cron.entry.topic == topic);
-                effects.extend(crons.map(|cron| {
-                    format!("make cron entry {} fail until the topic exists again", cron.entry.name)
-                }));
-                confirm.require(&effects.join(", and "))?;
-                admin.delete_topic(topic.clone()).await?;
-                let deleted = serde_json::json!({"deleted": topic, "records": records});
-                session.output.show(&deleted, format_args!("deleted topic {topic}"))
-            }
+            Self::Delete { topic, confirm } => delete(session, topic, confirm).await,
         }
     }
+}
+
+async fn delete(session: &mut Session, topic: TopicName, confirm: ConfirmFlag) -> Result<()> {
+    let admin = session.admin().await?;
+    let records = admin.topic(topic.clone()).await?.records();
+    let mut effects = vec![format!("delete topic {topic} and its {}", counted(records, "record"))];
+    if let count @ 1.. = admin.schedules(Some(topic.clone()), 0).await?.total {
+        effects.push(format!("cancel {}", counted(count, "delayed record")));
+    }
+    let crons = admin.crons().await?;
+    let crons = crons.iter().filter(|cron| cron.entry.topic == topic);
+    effects.extend(crons.map(|cron| {
+        format!("make cron entry {} fail until the topic exists again", cron.entry.name)
+    }));
+    confirm.require(&effects.join(", and "))?;
+    admin.delete_topic(topic.clone()).await?;
+    let deleted = serde_json::json!({"deleted": topic, "records": records});
+    session.output.show(&deleted, format_args!("deleted topic {topic}"))
 }
 
 /// The shard that a topic moves to.
@@ -223,6 +246,9 @@ fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     show_policy(output, &topic.policy)?;
     if let Some(scheme) = topic.webhook {
         output.text(format_args!("  webhook-secret   {scheme}"))?;
+    }
+    for (name, value) in &topic.kafka_settings.0 {
+        output.text(format_args!("  kafka-setting    {name}={value}"))?;
     }
     Ok(())
 }

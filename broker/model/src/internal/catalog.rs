@@ -43,7 +43,7 @@ pub struct TopicRecord {
     pub owner: Option<Owner>,
     /// Set if its partitions are spread over shards, and in a proxy.
     pub layout: Option<super::TopicLayout>,
-    /// What Kafka clients have configured, apart from the policy.
+    /// Its settings that have Kafka's names, apart from the policy.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub kafka_settings: KafkaSettings,
 }

@@ -24,7 +24,7 @@ pub struct TopicDescription {
     /// How long records are kept.
     #[serde(default)]
     pub policy: TopicPolicy,
-    /// What Kafka clients have configured, apart from the policy.
+    /// Its settings that have Kafka's names, apart from the policy.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub kafka_settings: logmill_model::KafkaSettings,
     /// Its partitions, in order.
