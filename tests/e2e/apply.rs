@@ -8,6 +8,7 @@ use logmill_client::{
     CreateWebhook, DeploymentStatus, Owner, PolicyChange, Right, Rights, Secret, ShardId,
     WebhookHeader, ops,
 };
+use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, CountFrom, DataDir, KillAt, ObjectStore, Setup,
     Step, guest, http, repository, sqs, until, within,
@@ -830,6 +831,56 @@ async fn dev_rebuilds_an_entry_point_when_a_file_of_its_package_changes() {
     let calls = std::fs::read_to_string(top.path().join("calls")).unwrap();
     let steps: Vec<&str> = calls.lines().filter(|call| *call != "version").collect();
     assert_eq!(steps, ["npm", "build app.ts", "build app.ts"]);
+}
+
+#[tokio::test]
+async fn kafka_settings_are_kept_unless_the_file_declares_them() {
+    let broker = Broker::start(PROGRAM).await;
+    let topic = |keys: &str| format!("[[topic]]\nname = 't'\n{keys}\n");
+    let project = Project::new(&topic("kafka_settings = { 'segment.ms' = 5 }")).await;
+    project.run(&broker, "apply").await.ok();
+    project.assert_applied(&broker, "").await;
+    broker.run("topic alter t --kafka-setting flush.ms=7").await.ok();
+
+    project.declare(&topic("partitions = 2"));
+    project.run(&broker, "apply").await.ok();
+    let described = broker.run("topic describe t").await.ok();
+    for setting in ["flush.ms=7", "segment.ms=5"] {
+        assert!(described.stdout.contains(setting), "{described}");
+    }
+    let exported = state(&broker).await.0;
+    let table = r#"kafka_settings = { "flush.ms" = "7", "segment.ms" = "5" }"#;
+    assert!(exported.contains(table), "{exported}");
+
+    project.declare(&topic("partitions = 2\nkafka_settings = { 'segment.ms' = 6 }"));
+    let plan = project.differences(&broker, "").await;
+    for line in ["kafka_settings.segment.ms: 5 → 6", "this will reset flush.ms of topic t"] {
+        assert!(plan.stdout.contains(line), "{line}: {plan}");
+    }
+    project.run(&broker, "apply --yes").await.ok();
+    project.assert_applied(&broker, "").await;
+    let altered = broker.run("topic alter t --reset-kafka-setting segment.ms").await.ok();
+    assert!(!altered.stdout.contains("kafka-setting"), "{altered}");
+}
+
+#[tokio::test]
+async fn an_unrelated_change_keeps_the_cleanup_policy_of_kafka() {
+    let broker = Broker::start(PROGRAM).await;
+    let topic = "[[topic]]\nname = 't'\ncompact = true\n";
+    let project = Project::new(topic).await;
+    project.run(&broker, "apply").await.ok();
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    // The resource type is a topic, and the operation is SET.
+    let resource = fields().i32(1).raw(&[2]).string("t");
+    let request = resource.i32(1).string("retention.ms").raw(&[0]).string("60000").raw(&[0]);
+    kafka.call(Api::IncrementalAlterConfigs, 0, &request).await;
+    let admin = broker.admin().await;
+    let before = admin.topic("t".parse().unwrap()).await.unwrap().policy;
+    assert!(before.kafka_cleanup.is_some(), "{before:?}");
+
+    project.declare(&format!("{topic}partitions = 2"));
+    project.run(&broker, "apply").await.ok();
+    assert_eq!(admin.topic("t".parse().unwrap()).await.unwrap().policy, before);
 }
 
 #[tokio::test]

@@ -192,6 +192,7 @@ async fn a_topic_is_compared_with_its_specification() {
         topic: topic(),
         partitions: 2,
         policy,
+        kafka_settings: Default::default(),
         shard: None,
         webhook: secret("first"),
         owner: Some(owner("prod")),

@@ -48,6 +48,13 @@ impl KafkaSettings {
         known::SETTINGS.iter().map(|(name, ..)| ((*name).to_owned(), None)).collect()
     }
 
+    /// A change that results in exactly these settings.
+    pub fn as_change(&self) -> KafkaChange {
+        let mut change = Self::reset();
+        change.extend(self.0.iter().map(|(name, value)| (name.clone(), Some(value.clone()))));
+        change
+    }
+
     /// Applies a change, and checks the result.
     ///
     /// # Errors

@@ -82,6 +82,9 @@ operations! {
         /// The retention policy; the default if absent. `kafka_cleanup` is not compared.
         #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
         pub policy: TopicPolicy,
+        /// The changes of the settings that have Kafka's names, as in [`TopicAlter`].
+        #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
+        pub kafka_settings: KafkaChange,
         /// Its shard; another than that of the topic is an error. Absent accepts any.
         pub shard: Option<ShardId>,
         /// The scheme and the secret of incoming webhooks; absent if it has none.

@@ -301,6 +301,7 @@ impl Driver {
             topic: topic_name(topic),
             partitions,
             policy: settings(policy),
+            kafka_settings: Default::default(),
             shard: None,
             webhook: None,
             owner,

@@ -153,9 +153,8 @@ impl Export {
         if policy.kafka_cleanup.is_some() {
             self.omit(&format!("the Kafka cleanup policy of topic {name}"));
         }
-        if !topic.kafka_settings.0.is_empty() {
-            self.omit(&format!("the Kafka configuration of topic {name}"));
-        }
+        let kafka_settings =
+            (!topic.kafka_settings.0.is_empty()).then(|| topic.kafka_settings.clone());
         let webhook_secret = topic.webhook.map(|scheme| {
             (scheme, self.variable(name.as_str(), format!("the webhook secret of topic {name}")))
         });
@@ -163,7 +162,9 @@ impl Export {
         let shard = topic.shard.filter(|_| topic.shards.is_empty());
         let shard = shard.filter(|shard| is_spreading || *shard != ShardId::FIRST);
         let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
-        self.declarations.topics.push(Topic { shard, webhook_secret, ..declared }.into());
+        self.declarations
+            .topics
+            .push(Topic { kafka_settings, shard, webhook_secret, ..declared }.into());
     }
 
     fn add_deployment(&mut self, deployment: &DeploymentDescription) -> Result<()> {

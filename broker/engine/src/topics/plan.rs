@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{DeploymentName, OnExpired, OnFull, TopicName, TopicPolicy};
+use logmill_model::{DeploymentName, KafkaSettings, OnExpired, OnFull, TopicName, TopicPolicy};
 use logmill_wire::ops::TopicPlan;
 use logmill_wire::{Plan, SettingChange};
 
@@ -22,8 +22,10 @@ impl Topics {
         request: &TopicPlan,
         visible: impl Fn(&DeploymentName) -> bool,
     ) -> Result<Plan, Error> {
-        let TopicPlan { topic: name, partitions, policy, shard, webhook, owner } = request;
+        let TopicPlan { topic: name, partitions, policy, kafka_settings, shard, webhook, owner } =
+            request;
         check_settings(*partitions, *policy)?;
+        KafkaSettings::default().changed(kafka_settings)?;
         self.seal_webhook(name, webhook.as_ref())?;
         self.require_shard(name, None)?;
         let own = self.db.shard();
@@ -74,8 +76,12 @@ impl Topics {
             *partitions > topic.partitions && self.db.describe(name, &topic).records() > 0;
         let remapping = self.remapping(name, *partitions, visible);
         effects.extend(remapping.or_else(|| moves_keys.then(|| key_remapping(name))));
-        let mut changed =
-            changes(&by_name(topic.partitions, &topic.policy), &by_name(*partitions, policy));
+        let kafka_settings = topic.kafka_settings.changed(kafka_settings)?;
+        effects.extend(kafka_loss(name, &kafka_settings, &topic.kafka_settings));
+        let mut changed = changes(
+            &by_name(topic.partitions, &topic.policy, &topic.kafka_settings),
+            &by_name(*partitions, policy, &kafka_settings),
+        );
         let loss = self.webhook_loss(name, &topic, webhook.as_ref());
         if loss.is_some() || (topic.webhook.is_none() && webhook.is_some()) {
             changed.push(SettingChange {
@@ -91,7 +97,11 @@ impl Topics {
 }
 
 /// Each setting as text, by its JSON name.
-fn by_name(partitions: u32, policy: &TopicPolicy) -> BTreeMap<String, String> {
+fn by_name(
+    partitions: u32,
+    policy: &TopicPolicy,
+    kafka: &KafkaSettings,
+) -> BTreeMap<String, String> {
     // Without `..`, so that a new setting does not compile here.
     let TopicPolicy {
         retention_time_ms,
@@ -104,7 +114,7 @@ fn by_name(partitions: u32, policy: &TopicPolicy) -> BTreeMap<String, String> {
         kafka_cleanup: _,
     } = *policy;
     let text = |limit: Option<u64>| limit.map(|limit| limit.to_string());
-    present([
+    let mut all = present([
         ("partitions", Some(partitions.to_string())),
         ("retention_time_ms", text(retention_time_ms)),
         ("retention_bytes", text(retention_bytes)),
@@ -113,7 +123,22 @@ fn by_name(partitions: u32, policy: &TopicPolicy) -> BTreeMap<String, String> {
         ("dedupe_window_ms", text(dedupe_window_ms)),
         ("ttl_ms", text(ttl_ms)),
         ("on_expired", Some(on_expired.as_str().to_owned())),
-    ])
+    ]);
+    for (name, value) in &kafka.0 {
+        all.insert(format!("kafka_settings.{name}"), value.clone());
+    }
+    all
+}
+
+/// The consequence of resetting Kafka settings, on which the client that set them may rely.
+fn kafka_loss(
+    name: &TopicName,
+    settings: &KafkaSettings,
+    before: &KafkaSettings,
+) -> Option<String> {
+    let reset = before.0.keys().filter(|setting| !settings.0.contains_key(*setting));
+    let reset: Vec<&str> = reset.map(String::as_str).collect();
+    (!reset.is_empty()).then(|| format!("reset {} of topic {name}", reset.join(", ")))
 }
 
 /// Each way in which a policy discards records or idempotency keys sooner than the one `before` it.

@@ -322,8 +322,15 @@ async fn extend(
     }
     if is_dry_run {
         let policy = place.policy;
-        let plan =
-            ops::TopicPlan { topic, partitions, policy, shard: None, webhook: None, owner: None };
+        let plan = ops::TopicPlan {
+            topic,
+            partitions,
+            policy,
+            kafka_settings: KafkaChange::new(),
+            shard: None,
+            webhook: None,
+            owner: None,
+        };
         return caller.call(plan).await.map(drop).map_err(reject(INVALID_PARTITIONS));
     }
     let alter = ops::TopicAlter {

@@ -15,7 +15,7 @@ use super::{Module, Source};
 use crate::values::{SecretSource, WebhookHeaderValue};
 
 impl Topic {
-    /// Declares a topic without a shard or a webhook secret. The policy's `kafka_cleanup` has no key.
+    /// Declares a topic without Kafka settings, a shard or a webhook secret. The policy's `kafka_cleanup` has no key.
     pub fn new(name: TopicName, partitions: u32, policy: &TopicPolicy) -> Self {
         Self {
             name,
@@ -27,6 +27,7 @@ impl Topic {
             dedupe_window_ms: policy.dedupe_window_ms,
             ttl_ms: policy.ttl_ms,
             on_expired: policy.on_expired,
+            kafka_settings: None,
             shard: None,
             webhook_secret: None,
         }

@@ -1,5 +1,6 @@
 //! The forms of single values. They use the parsers of the command's flags.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -7,15 +8,16 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
-    Backoff, CronName, DedupeWindow, DeploymentName, EventTime, Grant, Idempotency, MisplacedKeys,
-    OnExpired, OnFull, Order, OutputGrant, Pointer, ProjectName, RetentionLimit, ShardId,
-    StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
+    Backoff, CronName, DedupeWindow, DeploymentName, EventTime, Grant, Idempotency, KafkaChange,
+    KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Pointer, ProjectName,
+    RetentionLimit, ShardId, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
+    format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
 
 use super::form::{Definitions, Form, inline_table, or};
-use super::tree::{Content, Invalid, Node};
+use super::tree::{Content, Entry, Invalid, Node};
 use super::variables::{Variables, escape, substitute};
 use crate::values::{self, SecretSource, WebhookHeaderValue};
 use crate::{EntryPoint, format_size, parse_bytes, parse_ms};
@@ -116,6 +118,41 @@ impl Form for WebhookSecret {
     fn write(secret: &Self::Value) -> Item {
         let text = secret.as_ref().map(|(scheme, source)| format!("{scheme}:{source}"));
         write_scalar(text.as_deref().unwrap_or("off"), TEXT)
+    }
+}
+
+impl Form for KafkaSettings {
+    type Value = Self;
+
+    fn read(table: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
+        let mut settings = Self::default();
+        for Entry { key, location, node } in table.entries()? {
+            if node.entries().is_ok() {
+                let what = "put the name of a Kafka setting in quotes, as in \"segment.ms\"";
+                return Err(location.invalid(what));
+            }
+            let change = |value: Option<String>| KafkaChange::from([(key.clone(), value)]);
+            // Checks only the name.
+            settings.changed(&change(None)).map_err(|error| location.invalid(error))?;
+            let value = ConfigValue::read(node, variables)?;
+            settings = settings.changed(&change(Some(value))).map_err(|error| {
+                // The error quotes the value, and a variable may hold a secret.
+                node.location.invalid(if node.has_variables() {
+                    format!("invalid value of {key} after its variables are replaced")
+                } else {
+                    error.to_string()
+                })
+            })?;
+        }
+        Ok(settings)
+    }
+
+    fn write(settings: &Self) -> Item {
+        <BTreeMap<String, ConfigValue> as Form>::write(&settings.0)
+    }
+
+    fn schema(definitions: &mut Definitions) -> Json {
+        <BTreeMap<String, ConfigValue> as Form>::schema(definitions)
     }
 }
 

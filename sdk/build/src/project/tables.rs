@@ -5,8 +5,8 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use logmill_model::{
-    Backoff, CronName, DeploymentName, EventTime, Grant, Idempotency, MisplacedKeys, OnExpired,
-    OnFull, Order, OutputGrant, ShardId, StartPosition, TokenName, TopicName, Unrouted,
+    Backoff, CronName, DeploymentName, EventTime, Grant, Idempotency, KafkaSettings, MisplacedKeys,
+    OnExpired, OnFull, Order, OutputGrant, ShardId, StartPosition, TokenName, TopicName, Unrouted,
     WebhookScheme, World,
 };
 
@@ -98,6 +98,9 @@ table! {
         "ttl" ttl_ms: Option<u64> as TimeLimit = None;
         /// The action for an expired record: `"drop"` or `"dead-letter"`. Default: `"drop"`.
         "on_expired" on_expired: OnExpired = OnExpired::default();
+        /// Topic settings by Kafka's names, such as `{ "max.message.bytes" = 1048576 }`, except for retention
+        /// and compaction. Those that the table omits are reset. Default: the topic keeps its settings.
+        "kafka_settings" kafka_settings: Option<KafkaSettings> = None;
         /// The shard of a cluster in which the topic is created, 0 to 63. Only `logmill topic move` moves an
         /// existing topic. By default, the cluster places it.
         "shard" shard: Option<ShardId> = None;

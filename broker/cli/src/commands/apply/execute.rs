@@ -187,7 +187,8 @@ async fn send(
 /// Sets the secret last, so that a topic accepts webhooks only once it has its dedupe window.
 async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> Result<()> {
     let plan = &step.plan;
-    let ops::TopicPlan { topic, partitions, policy, shard, webhook, owner } = request;
+    let ops::TopicPlan { topic, partitions, policy, kafka_settings, shard, webhook, owner } =
+        request;
     let confirmed = plan.confirmation.is_some();
     let is_secret = plan.changed.iter().map(|change| change.setting == "webhook_secret");
     let is_secret: Vec<_> = is_secret.collect();
@@ -206,18 +207,26 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> 
                 shard,
                 owner,
                 like,
-                kafka_settings: Default::default(),
+                kafka_settings,
             })
             .await?;
     } else if is_secret.contains(&false) {
+        let mut change = policy.as_change();
+        // Any of these in a request clears the cleanup policy that a Kafka client has set.
+        let cleanup = ["compact", "retention_time_ms", "retention_bytes"];
+        if !plan.changed.iter().any(|each| cleanup.contains(&each.setting.as_str())) {
+            change.compact = None;
+            change.retention_time_ms = None;
+            change.retention_bytes = None;
+        }
         let change = ops::TopicAlter {
             topic: topic.clone(),
             owner: owner.clone(),
-            change: policy.as_change(),
+            change,
             partitions: Some(partitions),
             accepts_moved_keys: confirmed,
             confirmed,
-            kafka_settings: Default::default(),
+            kafka_settings,
         };
         admin.call(change).await?;
     }

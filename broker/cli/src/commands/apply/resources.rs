@@ -9,8 +9,8 @@ use logmill_build::project::{self as file, Declarations, FILE, Location, ModuleD
 use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::Admin;
 use logmill_model::{
-    DeploymentPatch, DeploymentSpec, EnvironmentName, ModuleLimits, Owner, ProjectName,
-    RecordConditions, Secret, TokenDescription, TopicName, WebhookSettings, World,
+    DeploymentPatch, DeploymentSpec, EnvironmentName, KafkaSettings, ModuleLimits, Owner,
+    ProjectName, RecordConditions, Secret, TokenDescription, TopicName, WebhookSettings, World,
 };
 use logmill_wire::{
     CreateWebhook, CronEntry, DeployRequest, DeploymentDescription, Plan, TopicDescription, ops,
@@ -229,6 +229,11 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
         topic: topic.name.clone(),
         partitions: topic.partitions,
         policy: topic.policy(),
+        kafka_settings: topic
+            .kafka_settings
+            .as_ref()
+            .map(KafkaSettings::as_change)
+            .unwrap_or_default(),
         shard: topic.shard,
         webhook,
         owner: None,

@@ -54,6 +54,18 @@ fn a_variable_cannot_name_the_source_of_a_secret() {
 }
 
 #[test]
+fn invalid_kafka_settings_are_located() {
+    assert_rejected(
+        DEFAULT_ENVIRONMENT,
+        &[
+            (TOPIC, "kafka_settings = { »'retension.ms' = 1 }", "unknown topic setting"),
+            (TOPIC, "kafka_settings = { 'segment.ms' = »0 }", "segment.ms must be an integer"),
+            (TOPIC, "kafka_settings = { »segment = { ms = 1 } }", "in quotes"),
+        ],
+    );
+}
+
+#[test]
 fn invalid_structure_is_located() {
     assert_rejected(
         DEFAULT_ENVIRONMENT,

@@ -85,7 +85,12 @@ fn the_settings_of_a_broker_are_declared_as_they_were_applied() {
         let exported = Topic::new(topic.name.clone(), topic.partitions, &topic.policy());
         assert_eq!(
             exported,
-            Topic { shard: None, webhook_secret: None, ..topic.declaration.clone() }
+            Topic {
+                kafka_settings: None,
+                shard: None,
+                webhook_secret: None,
+                ..topic.declaration.clone()
+            }
         );
     }
     let token = &all.tokens[0];
