@@ -14,6 +14,7 @@ const ILLEGAL_GENERATION: i16 = 22;
 const UNKNOWN_MEMBER_ID: i16 = 25;
 const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 const GROUP_AUTHORIZATION_FAILED: i16 = 30;
+const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 const INVALID_PRODUCER_EPOCH: i16 = 47;
 const INVALID_TXN_STATE: i16 = 48;
 const INVALID_TRANSACTION_TIMEOUT: i16 = 50;
@@ -116,6 +117,23 @@ async fn a_timeout_aborts_the_transaction_and_bumps_the_epoch() {
     producer.write("t", "next").await;
     assert_eq!(producer.commit().await, 0);
     assert_eq!(fetched(&mut kafka, "t", COMMITTED).await, ["next"]);
+}
+
+/// librdkafka does not reuse the sequences of a rejected batch, and bumps its epoch only after this error.
+#[tokio::test]
+async fn a_sequence_gap_outlasts_an_abort_until_the_producer_bumps_its_epoch() {
+    let (_broker, mut producer, mut kafka) = start().await;
+    producer.skip_sequence("t");
+    producer.write("t", "aborted").await;
+    producer.skip_sequence("t");
+    assert_eq!(producer.abort().await, 0);
+    assert_eq!(producer.add("t").await, 0);
+    assert_eq!(producer.produce("t", "gap").await.0, OUT_OF_ORDER_SEQUENCE_NUMBER);
+    assert_eq!(producer.abort().await, 0);
+    producer.bump_epoch().await;
+    producer.write("t", "committed").await;
+    assert_eq!(producer.commit().await, 0);
+    assert_eq!(fetched(&mut kafka, "t", COMMITTED).await, ["committed"]);
 }
 
 #[tokio::test]

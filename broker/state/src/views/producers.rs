@@ -177,12 +177,15 @@ impl Producers {
         let gap = |last| {
             Err(Rejection::SequenceGap { producer: id, partition, sequence: first_sequence, last })
         };
+        // As in Kafka, a partition that does not know the producer accepts any sequence. Clients keep
+        // counting when their first batch was rejected, or their topic was created again.
+        if is_kafka && sequences.is_none() {
+            return Ok(SequenceCheck::Next);
+        }
         if epoch > current {
             return match sequences {
                 _ if first_sequence == 0 => Ok(SequenceCheck::Next),
-                // Kafka's clients keep counting when their topic was created again.
-                None if is_kafka => Ok(SequenceCheck::Next),
-                // They restart at 0 after a rejection, but resend in-flight batches in any order.
+                // Kafka's clients restart at 0 after a rejection, but resend in-flight batches in any order.
                 Some(_) if is_kafka => gap(None),
                 _ => Err(Rejection::UnknownProducer(id)),
             };

@@ -52,6 +52,22 @@ impl Producer {
         error
     }
 
+    /// Requests the next epoch for its own identity (KIP-360).
+    pub(super) async fn bump_epoch(&mut self) {
+        let request = compact(fields().raw(&[0]), self.name).i32(TIMEOUT_MS);
+        let request = request.i64(self.id).i16(self.epoch).raw(&[0]);
+        let mut response = self.kafka.call(Api::InitProducerId, 4, &request).await.slice(5..);
+        self.epoch += 1;
+        let granted = (response.get_i16(), response.get_i64(), response.get_i16());
+        assert_eq!(granted, (0, self.id, self.epoch));
+        self.sequences.clear();
+    }
+
+    /// Skips a sequence, as librdkafka does after a rejected batch.
+    pub(super) fn skip_sequence(&mut self, topic: &str) {
+        *self.sequences.entry(topic.to_owned()).or_default() += 1;
+    }
+
     fn identity(&self) -> Fields {
         fields().string(self.name).i64(self.id).i16(self.epoch)
     }

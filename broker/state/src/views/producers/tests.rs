@@ -163,6 +163,18 @@ fn a_kafka_batch_that_was_never_stored_is_not_a_duplicate() {
 }
 
 #[test]
+fn an_adopted_kafka_producer_may_begin_a_partition_with_any_sequence() {
+    let mut table = Producers::default();
+    let copied = stamp(1, KAFKA_EPOCHS, 0);
+    assert!(table.adopt(copied, Timestamp(0)).is_some());
+    table.append(partition(0), copied, sequenced(copied, &envelope(copied, 5, 1, 1)));
+    let check =
+        |index| table.check_sequence(stamp(1, KAFKA_EPOCHS, 9), 1, partition(index), Timestamp(2));
+    assert!(matches!(check(0), Err(Rejection::SequenceGap { .. })));
+    assert_eq!(check(1), Ok(SequenceCheck::Next));
+}
+
+#[test]
 fn a_producer_expires_after_seven_idle_days() {
     let (table, identity) = with_batches(0..3);
     let check =
