@@ -100,7 +100,7 @@ impl Audit {
     }
 }
 
-/// A fixed-window rate limit, so that a misconfigured client cannot flood the audit log.
+/// A fixed-window rate limit, so that a misconfigured client cannot flood the audit log or the broker's log.
 pub(crate) struct DenialLimiter(Mutex<LruCache<(String, Protocol, String), Window>>);
 
 #[derive(Default)]
@@ -119,10 +119,15 @@ impl DenialLimiter {
     /// Returns the number of denials omitted since the last logged one; None omits this one too.
     fn admit(&self, entry: &AuditEntry) -> Option<u64> {
         let key = (entry.principal.clone(), entry.protocol, entry.operation.clone());
+        self.admit_at(key, entry.ts)
+    }
+
+    /// Like [`admit`](Self::admit), for a principal, protocol and operation.
+    pub(crate) fn admit_at(&self, key: (String, Protocol, String), now: Timestamp) -> Option<u64> {
         let mut windows = self.0.lock();
         let window = windows.get_or_insert_mut(key, Window::default);
-        if entry.ts >= window.end {
-            let next = Window { end: entry.ts.plus_ms(DENIAL_WINDOW_MS), denials: 1 };
+        if now >= window.end {
+            let next = Window { end: now.plus_ms(DENIAL_WINDOW_MS), denials: 1 };
             return Some(std::mem::replace(window, next).denials.saturating_sub(DENIALS_MAX));
         }
         window.denials += 1;

@@ -236,6 +236,12 @@ async fn writes_that_an_abort_could_not_undo_are_rejected() {
         let (error, text) = producer.produce(topic, "0 later 60000").await;
         assert!(error == INVALID_RECORD && text.contains(reason), "{topic}: {error} {text}");
         assert_eq!(latest(&mut producer.kafka, topic, UNCOMMITTED).await, 0);
+        let parts = ["rejected a transactional batch", &format!("topic={topic} "), reason];
+        let is_warning = |line: &str| parts.iter().all(|part| line.contains(*part));
+        until("the broker logs the reason", async || {
+            broker.stderr().lines().any(is_warning).then_some(())
+        })
+        .await;
     }
     assert_eq!(producer.abort().await, 0);
 }

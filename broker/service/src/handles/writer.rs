@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use logmill_engine::{Ack, Error, Isolation, Produce};
+use logmill_engine::{Ack, Error, Isolation, Produce, TransactionError};
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
@@ -99,6 +99,21 @@ impl Context {
             None => self.verify(),
         }
     }
+
+    /// Logs why a transaction cannot have a batch, because librdkafka does not show the error's text.
+    fn log_rejected_transaction(&self, topic: &TopicName, error: &Error) {
+        let Some(reason @ (TransactionError::Unsupported(_) | TransactionError::TooLarge)) =
+            error.transaction_error()
+        else {
+            return;
+        };
+        let principal = self.principal().name();
+        let key =
+            (principal.to_owned(), self.caller.peer().protocol, "transaction.produce".to_owned());
+        if let Some(omitted) = self.service().denials.admit_at(key, self.shard.now()) {
+            tracing::warn!(%topic, principal, %reason, omitted, "rejected a transactional batch");
+        }
+    }
 }
 
 impl TopicWriter {
@@ -159,6 +174,7 @@ impl TopicWriter {
         Ok(async move {
             let acks = durable
                 .await
+                .inspect_err(|error| cx.log_rejected_transaction(&topic, error))
                 .map_err(|error| cx.fault(cx.engine().redirect_if_moved(&topic, error)))?;
             metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
             Ok(acks)
