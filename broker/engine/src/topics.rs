@@ -24,6 +24,7 @@ use logmill_state::maintenance::retention;
 use logmill_state::secrets_key::Secrets;
 use logmill_wire::TopicDescription;
 
+use crate::limits::TRANSACTIONAL_PRODUCER;
 use crate::settings::{check_owner, require_owner};
 use crate::supervisor::Supervisor;
 use crate::{Error, Principal};
@@ -204,7 +205,7 @@ impl Topics {
     ///
     /// # Errors
     /// As [`alter_topic`](Self::alter); [`Error::ConfirmationRequired`] if it would remove existing
-    /// records and is not `confirmed`.
+    /// records or reject those of transactional producers, and is not `confirmed`.
     pub async fn check_policy_change(
         &self,
         name: &TopicName,
@@ -224,6 +225,15 @@ impl Topics {
             let request = PeerRequest::PolicyLosses(name.clone(), policy);
             let more = db.peers.call(*shard, request, response!(Losses(losses))).await?;
             losses.extend(more.into_iter().map(|loss| format!("{loss} in shard {shard}")));
+        }
+        if topic.policy.dedupe_window_ms.is_none() && policy.dedupe_window_ms.is_some() {
+            // A spread topic cannot have a window, so this shard has all of its producers.
+            let producers = db.sequencer.producers_of_topic(topic.id, db.now())?;
+            if producers.iter().any(|id| id & TRANSACTIONAL_PRODUCER != 0) {
+                losses.push(format!(
+                    "reject the records that transactional Kafka producers write to topic {name}"
+                ));
+            }
         }
         if losses.is_empty() {
             return Ok(());

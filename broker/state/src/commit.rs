@@ -132,6 +132,11 @@ impl Sequencer {
         self.with_order(|order| order.validator.producers().topics(name))
     }
 
+    /// The IDs of the producers that have written to a topic. Scans all producers.
+    pub fn producers_of_topic(&self, topic: TopicId, time: Timestamp) -> Result<Vec<u64>, Error> {
+        self.with_order(|order| order.validator.producers().in_topic(topic, time))
+    }
+
     /// The producers of a partition by ID. Scans all producers.
     pub fn producers_of(
         &self,

@@ -133,6 +133,21 @@ async fn subscriptions_and_traces_have_no_uncommitted_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dedupe_window_needs_confirmation_once_a_transaction_has_written_to_the_topic() {
+    let bench = Bench::new(settings()).await;
+    let topics = bench.engine.topics();
+    let policy = TopicPolicy { dedupe_window_ms: Some(60_000), ..TopicPolicy::default() };
+    let change = policy.as_change();
+    topics.check_policy_change(&topic(), &change, false).await.unwrap();
+    let (id, producer) = begin(&bench, "a").await;
+    bench.engine.transactions().end(&id, producer, TransactionResult::Commit).await.unwrap();
+    let checked = topics.check_policy_change(&topic(), &change, false).await;
+    assert!(matches!(checked, Err(Error::ConfirmationRequired { .. })), "{checked:?}");
+    topics.check_policy_change(&topic(), &change, true).await.unwrap();
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_a_transaction_can_use_the_id_of_its_producer() {
     let bench = Bench::new(settings()).await;
     let (_, ProducerIdentity { id, epoch }) = begin(&bench, "a").await;

@@ -141,6 +141,14 @@ impl Producers {
         partitions.map(|partition| partition.topic).collect()
     }
 
+    /// The IDs of the producers that have written to a topic.
+    pub(crate) fn in_topic(&self, topic: TopicId, time: Timestamp) -> Vec<u64> {
+        let writers = self.by_id.iter().filter(|(_, producer)| {
+            !producer.is_expired(time) && producer.partitions.keys().any(|id| id.topic == topic)
+        });
+        writers.map(|(id, _)| *id).collect()
+    }
+
     /// The producers of a partition by ID, without their transactions.
     pub(crate) fn in_partition(
         &self,
