@@ -7,6 +7,7 @@ use logmill_tests::kafka::{Api, Connection, after_partition, fields};
 use crate::PROGRAM;
 
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+const GROUP_ID_NOT_FOUND: i16 = 69;
 const GROUP_SUBSCRIBED_TO_TOPIC: i16 = 86;
 
 fn contains(response: &Bytes, part: &[u8]) -> bool {
@@ -45,6 +46,8 @@ async fn a_group_with_members_is_described_and_keeps_the_offsets_of_its_subscrip
         assert_eq!(response.get_i16(), 0, "{topic}");
         assert_eq!(after_partition(response.slice(4..)).get_i16(), error, "{topic}");
     }
+    let unknown = fields().string("unknown").partition("read");
+    assert_eq!(kafka.call(Api::OffsetDelete, 0, &unknown).await.get_i16(), GROUP_ID_NOT_FOUND);
     for (topic, offset) in [("read", 0), ("abandoned", -1)] {
         let response = kafka.call(Api::OffsetFetch, 1, &group().partition(topic)).await;
         assert_eq!(after_partition(response).get_i64(), offset, "{topic}");

@@ -310,9 +310,6 @@ impl Groups {
     /// [`Error::UnknownGroup`], [`Error::GroupInUse`].
     pub async fn delete(&self, name: &GroupName) -> Result<(), Error> {
         let records = self.deletions(name, None).await?;
-        if records.is_empty() && !self.names().contains(name) {
-            return Err(Error::UnknownGroup(name.clone()));
-        }
         self.commit_if_empty(name, records).await
     }
 
@@ -320,7 +317,7 @@ impl Groups {
     /// Returns those topics.
     ///
     /// # Errors
-    /// [`Error::GroupInUse`] if the subscriptions are unknown, or grow concurrently.
+    /// [`Error::UnknownGroup`]; [`Error::GroupInUse`] if the subscriptions are unknown, or grow concurrently.
     pub async fn delete_offsets(
         &self,
         name: &GroupName,
@@ -355,13 +352,16 @@ impl Groups {
         }
     }
 
-    /// The records that delete a group's offsets: all, or those in these partitions.
+    /// The records that delete a group's offsets: all, or those in these partitions. The group must exist.
     async fn deletions(
         &self,
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<GroupsRecord>, Error> {
         let offsets = self.committed_offsets(name, partitions).await?;
+        if offsets.is_empty() && !self.names().contains(name) {
+            return Err(Error::UnknownGroup(name.clone()));
+        }
         let ids = offsets.iter().filter_map(|entry| self.db.group_partition(&entry.partition).ok());
         Ok(ids.map(|id| GroupsRecord(name.clone(), id, None)).collect())
     }
