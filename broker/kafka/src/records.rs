@@ -329,7 +329,7 @@ fn write_records(to: &mut BytesMut, records: &PlainBatch, first: u64) {
     }
 }
 
-fn signed(number: u64) -> i64 {
+pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 

@@ -14,6 +14,7 @@ mod producers;
 mod sasl;
 mod topics;
 mod transactions;
+mod translation;
 
 pub(crate) use acls::{create_acls, delete_acls, describe_acls};
 pub(crate) use cluster::{describe_cluster, find_coordinator, metadata};
@@ -35,6 +36,7 @@ pub(crate) use transactions::{
 
 use crate::error::NONE;
 use crate::messages::TopicResult;
+use crate::records::signed;
 
 /// The leader epoch in responses: Logmill has none.
 const NO_EPOCH: i32 = -1;
@@ -44,10 +46,6 @@ const NO_OPERATIONS: i32 = i32::MIN;
 /// Converts a partition index. A negative one is later reported as an unknown partition.
 fn index(partition: i32) -> u32 {
     u32::try_from(partition).unwrap_or(u32::MAX)
-}
-
-fn signed(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 /// Gives the error of a request to those of its partitions that have none of their own.

@@ -8,13 +8,11 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{KafkaCodec, Offset, RecordBatch, StartPosition, Timestamp};
-use logmill_service::{
-    Caller, Fault, Isolation, PartitionChunk, TimeLookup, TimeTarget, TopicReader,
-};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::spawn_blocking;
+use logmill_service::{Caller, Isolation, PartitionChunk, TimeLookup, TimeTarget, TopicReader};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::translation::{INLINE_BYTES_MAX, Translator};
 use super::{NO_EPOCH, index, signed};
 use crate::backlog::Key;
 use crate::error::{self, NONE, OFFSET_OUT_OF_RANGE, UNSUPPORTED_FOR_MESSAGE_FORMAT};
@@ -30,11 +28,6 @@ use crate::session::Session;
 pub(crate) const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum size of a response's records before compression, which bounds the work for it.
 const TRANSLATED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Uncompressed records of up to this size are translated on the connection's task, since that takes
-/// microseconds.
-const INLINE_BYTES_MAX: usize = 64 * 1024;
-/// Limits concurrent translation of other records.
-static TRANSLATIONS: Semaphore = Semaphore::const_new(4);
 /// The first version of Fetch whose clients can read Zstandard.
 const ZSTD_VERSION: i16 = 10;
 /// The maximum time that a request scans for timestamps. The client's retry continues the scan.
@@ -49,6 +42,8 @@ const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 /// The record with the highest timestamp.
 const MAX_TIMESTAMP: i64 = -3;
+
+static TRANSLATOR: Translator = Translator::new();
 
 /// How the batches of a topic are written for a client.
 #[derive(Clone, Copy)]
@@ -261,16 +256,9 @@ async fn read(
     let chunk = chunk.map_err(error::read_code)?;
     let PartitionChunk { start, end, stable_end, .. } = chunk;
     let cost: usize = chunk.batches.iter().map(|stored| format.cost(&stored.batch)).sum();
-    let (bytes, has_more, after) = if cost <= INLINE_BYTES_MAX {
-        translate(&chunk, format, limit, before)?
-    } else {
-        let permit = TRANSLATIONS.acquire().await;
-        let translated = spawn_blocking(move || {
-            let _permit = permit;
-            translate(&chunk, format, limit, before)
-        });
-        translated.await.map_err(|_| error::read_code(Fault::shutting_down()))??
-    };
+    let is_inline = cost <= INLINE_BYTES_MAX;
+    let translated = TRANSLATOR.run(is_inline, move || translate(&chunk, format, limit, before));
+    let (bytes, has_more, after) = translated.await.map_err(error::read_code)??;
     *tally = after;
     let response = FetchedPartition {
         partition: partition.partition,

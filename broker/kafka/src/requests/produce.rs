@@ -5,11 +5,10 @@ mod rules;
 use bytes::Bytes;
 use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{ProducerStamp, RecordBatch, Timestamp, TransactionalId};
-use logmill_service::{Ack, Fault, Permission, Produce, TopicWriter};
-use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
+use logmill_service::{Ack, Permission, Produce, TopicWriter};
 
 use self::rules::{RECORD_ERRORS_MAX, Rules, Violation};
+use super::translation::{INLINE_BYTES_MAX, Translator};
 use super::{index, signed};
 use crate::error::{self, ApiError};
 use crate::messages::{
@@ -19,10 +18,7 @@ use crate::messages::{
 use crate::records::{Produced, is_compressed, read_batch};
 use crate::session::Session;
 
-/// Uncompressed batches of up to this size are translated on the reading task, since that takes microseconds.
-const INLINE_BYTES_MAX: usize = 64 * 1024;
-/// Limits concurrent translation of other batches. Each may decompress to the size of a commit.
-static TRANSLATIONS: Semaphore = Semaphore::const_new(4);
+static TRANSLATOR: Translator = Translator::new();
 
 /// The result of a batch: durable, or an error with its text.
 type Outcome = Result<Ack, ApiError>;
@@ -122,14 +118,9 @@ async fn append(
     let records = records.unwrap_or_default();
     rules.check_size(records.len())?;
     let failed = error::reject(error::INVALID_RECORD);
-    let read = match records.len() <= INLINE_BYTES_MAX && !is_compressed(&records) {
-        true => translate(&records, rules, now),
-        false => {
-            let _permit = TRANSLATIONS.acquire().await;
-            let read = spawn_blocking(move || translate(&records, rules, now)).await;
-            read.map_err(|_| failed(Fault::shutting_down()))?
-        }
-    };
+    let is_inline = records.len() <= INLINE_BYTES_MAX && !is_compressed(&records);
+    let read = TRANSLATOR.run(is_inline, move || translate(&records, rules, now)).await;
+    let read = read.map_err(&failed)?;
     let Produced { batches, producer, is_transactional } = read.map_err(|(error, records)| {
         *invalid = records;
         error
