@@ -62,7 +62,8 @@ impl KafkaSettings {
     pub fn changed(&self, change: &KafkaChange) -> Result<Self, Error> {
         let mut changed = self.clone();
         for (name, value) in change {
-            match known::parse(name, value.as_deref()).map_err(Error::TopicPolicy)? {
+            let parsed = known::parse(name, value.as_deref());
+            match parsed.map_err(|error| Error::TopicPolicy(error.to_string()))? {
                 Some(value) => changed.0.insert(name.clone(), value),
                 None => changed.0.remove(name),
             };

@@ -40,7 +40,7 @@ pub(crate) async fn produce(
         });
         let transaction = transaction.as_ref().ok().and_then(Option::as_ref);
         let record = topic.as_ref().ok().and_then(TopicWriter::record);
-        let rules = record.as_deref().map(Rules::of).unwrap_or_default();
+        let rules = record.as_deref().map(Rules::from).unwrap_or_default();
         let mut appends = Vec::new();
         for ProducePartition { partition, records } in partitions {
             let mut invalid = Vec::new();

@@ -1,7 +1,7 @@
 //! Authenticates clients with SASL PLAIN (RFC 4616) or SCRAM, using a token's name and secret.
 
 use bytes::Bytes;
-use logmill_service::ScramHash;
+use logmill_service::{Fault, ScramHash};
 
 use crate::codec::Malformed;
 use crate::error::{NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM};
@@ -15,6 +15,15 @@ const MECHANISMS: [(&str, Option<ScramHash>); 3] = [
     ("SCRAM-SHA-256", Some(ScramHash::Sha256)),
     ("SCRAM-SHA-512", Some(ScramHash::Sha512)),
 ];
+
+/// A failed authentication. The client receives its text.
+#[derive(Debug, thiserror::Error)]
+enum SaslError {
+    #[error("unknown token; use a token's name as the username and its secret as the password")]
+    Plain,
+    #[error("{}", .0.text)]
+    Scram(Fault),
+}
 
 pub(crate) async fn sasl_handshake(
     session: &mut Session,
@@ -37,8 +46,9 @@ pub(crate) async fn sasl_authenticate(
     let base = SaslAuthenticateResponse::default();
     match step(session, &request.credentials).await {
         Ok(reply) => SaslAuthenticateResponse { auth_bytes: reply.into(), ..base },
-        Err(text) => {
-            SaslAuthenticateResponse { error: SASL_AUTHENTICATION_FAILED, text: Some(text), ..base }
+        Err(error) => {
+            let text = Some(error.to_string());
+            SaslAuthenticateResponse { error: SASL_AUTHENTICATION_FAILED, text, ..base }
         }
     }
 }
@@ -54,18 +64,16 @@ pub(crate) async fn raw_credentials(
     Ok([&length[..], reply.as_bytes()].concat().into())
 }
 
-/// Handles a message of the selected mechanism. Returns the reply, or the error message for the client.
-async fn step(session: &mut Session, message: &[u8]) -> Result<String, String> {
+/// Handles a message of the selected mechanism. Returns the reply.
+async fn step(session: &mut Session, message: &[u8]) -> Result<String, SaslError> {
     let message = std::str::from_utf8(message).unwrap_or_default();
     let Some(hash) = session.scram else {
-        let text =
-            "unknown token; use a token's name as the username and its secret as the password";
-        return plain(session, message).await.then(String::new).ok_or_else(|| text.to_owned());
+        return plain(session, message).await.then(String::new).ok_or(SaslError::Plain);
     };
     // A challenge allows one attempt.
     let Some(exchange) = session.scram_exchange.take() else {
         let exchange =
-            session.peer.begin_scram(&session.home, hash, message).map_err(|fault| fault.text)?;
+            session.peer.begin_scram(&session.home, hash, message).map_err(SaslError::Scram)?;
         let challenge = exchange.challenge().to_owned();
         session.scram_exchange = Some(Box::new(exchange));
         return Ok(challenge);
@@ -74,7 +82,7 @@ async fn step(session: &mut Session, message: &[u8]) -> Result<String, String> {
     let (caller, reply) = finished.map_err(|fault| {
         let name = exchange.name();
         tracing::info!(name, "a Kafka client has an unknown, revoked or PLAIN-only token");
-        fault.text
+        SaslError::Scram(fault)
     })?;
     session.caller.send_replace(Some(caller));
     Ok(reply)

@@ -108,14 +108,27 @@ fn are_numbers((first, second): (&str, &str)) -> bool {
     first.parse::<u32>().is_ok() && second.parse::<u32>().is_ok()
 }
 
-/// Returns a value in its canonical form, or says why the name or the value is invalid.
-pub(super) fn parse(name: &str, value: Option<&str>) -> Result<Option<String>, String> {
+/// An invalid name or value of a setting.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SettingError {
+    #[error("unknown topic setting {0:?}")]
+    UnknownName(String),
+    #[error("{name} must be {expected}, got {value:?}")]
+    InvalidValue { name: String, expected: String, value: String },
+}
+
+/// Checks a setting, and returns its value in the canonical form.
+pub(super) fn parse(name: &str, value: Option<&str>) -> Result<Option<String>, SettingError> {
     let Some((_, valid, _)) = SETTINGS.iter().find(|(known, ..)| *known == name) else {
-        return Err(format!("unknown topic setting {name:?}"));
+        return Err(SettingError::UnknownName(name.to_owned()));
     };
     let Some(value) = value.map(str::trim) else { return Ok(None) };
     if !valid.contains(value) {
-        return Err(format!("{name} must be {valid}, got {value:?}"));
+        return Err(SettingError::InvalidValue {
+            name: name.to_owned(),
+            expected: valid.to_string(),
+            value: value.to_owned(),
+        });
     }
     Ok(Some(match (valid, value.parse::<i64>()) {
         (Boolean, _) => value.to_ascii_lowercase(),

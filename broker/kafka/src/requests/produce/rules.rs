@@ -25,8 +25,8 @@ pub(super) struct Rules {
 /// A rejected batch, and the records that caused that, if any.
 pub(super) type Violation = (ApiError, Vec<RecordError>);
 
-impl Rules {
-    pub(super) fn of(topic: &TopicRecord) -> Self {
+impl From<&TopicRecord> for Rules {
+    fn from(topic: &TopicRecord) -> Self {
         let uses_append_time = topic.uses_append_time();
         let limit = |name: &str| {
             let limit_ms = topic.kafka_settings.get::<u64>(name);
@@ -41,7 +41,9 @@ impl Rules {
             after_ms: limit("message.timestamp.after.max.ms").or(difference_ms),
         }
     }
+}
 
+impl Rules {
     /// Checks the size of a batch as it was sent.
     pub(super) fn check_size(self, bytes: usize) -> Result<(), ApiError> {
         let max = self.bytes_max.unwrap_or(COMMIT_BYTES_MAX);
