@@ -17,8 +17,8 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use logmill_model::limits::TRANSACTION_TIMEOUT_MS_MAX;
 use logmill_model::{
-    ClusterId, GroupName, Offset, PartitionId, ProducerIdentity, RecordBatch, ShardId, TopicName,
-    TransactionalId,
+    ClusterId, GroupName, Offset, PartitionId, ProducerIdentity, RecordBatch, Right, ShardId,
+    TopicName, TransactionalId,
 };
 use logmill_state::database::Database;
 use logmill_state::database::peers::{PeerRequest, TransactionRequest};
@@ -62,25 +62,26 @@ impl Transactions {
         self.db.views.transactions().by_id.get(id).cloned()
     }
 
-    /// The topics in the current or last transaction of an ID.
+    /// A right that using an ID requires and `allows` denies: `produce` on the topics of its current or last
+    /// transaction, and `consume` on those for which its open transaction has offsets.
     #[must_use]
-    pub fn topics_of(&self, id: &TransactionalId) -> Vec<TopicName> {
+    pub fn missing_right(
+        &self,
+        id: &TransactionalId,
+        allows: impl Fn(Right, &TopicName) -> bool,
+    ) -> Option<Right> {
         let transactions = self.db.views.transactions();
-        let record = transactions.by_id.get(id);
-        record.into_iter().flat_map(|record| record.partitions.keys().cloned()).collect()
-    }
-
-    /// The topics for which the open transaction of an ID has offsets.
-    #[must_use]
-    pub fn sources_of(&self, id: &TransactionalId) -> Vec<TopicName> {
-        let transactions = self.db.views.transactions();
-        let offsets = transactions
-            .by_id
-            .get(id)
-            .into_iter()
-            .flat_map(|record| record.groups.values())
-            .flatten();
-        Vec::from_iter(offsets.map(|offset| offset.topic.clone()).collect::<BTreeSet<_>>())
+        let record = transactions.by_id.get(id)?;
+        if !record.partitions.keys().all(|topic| allows(Right::Produce, topic)) {
+            return Some(Right::Produce);
+        }
+        // The offsets of a group are sorted by topic.
+        let allows_sources = record
+            .groups
+            .values()
+            .flat_map(|offsets| offsets.chunk_by(|one, next| one.topic == next.topic))
+            .all(|offsets| allows(Right::Consume, &offsets[0].topic));
+        (!allows_sources).then_some(Right::Consume)
     }
 
     /// Registers the producer of a transactional ID. That fences the previous one, and aborts its transaction.

@@ -130,9 +130,11 @@ impl Permission<'_> {
             }
             Self::Transaction(id) => {
                 named(Produce, ResourceKind::Producer, id.as_str())?;
-                topics(Produce, &engine.transactions().topics_of(id))?;
-                let sources = engine.transactions().sources_of(id);
-                principal.require(Consume, &sources).map_err(|_| foreign(Consume))
+                require(Produce, principal.has(Produce))?;
+                engine
+                    .transactions()
+                    .missing_right(id, |right, topic| principal.allows(right, topic))
+                    .map_or(Ok(()), |right| Err(foreign(right)))
             }
             Self::Deployment(name) => {
                 deployment(Deploy, name)?;

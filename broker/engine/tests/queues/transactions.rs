@@ -7,7 +7,7 @@ use logmill_engine::{
     CommittedOffset, Committer, Error, Produce, ScanQuota, Subscribe, TransactionResult, WaitReason,
 };
 use logmill_model::{
-    GroupName, Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, StartPosition,
+    GroupName, Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, Right, StartPosition,
     TopicPolicy, TransactionalId,
 };
 use logmill_wire::{Disposition, SettleOutcome, TopicPartition};
@@ -174,7 +174,11 @@ async fn a_pending_offset_is_not_committed_for_a_later_topic_of_the_same_name() 
     };
     transactions.add_group(&id, producer, &group).await.unwrap();
     transactions.add_offsets(&id, producer, (&group, "", -1), vec![offset]).await.unwrap();
-    assert_eq!(transactions.sources_of(&id), std::slice::from_ref(&source));
+    let missing = transactions.missing_right(&id, |right, _| right == Right::Produce);
+    assert_eq!(missing, Some(Right::Consume));
+    let missing =
+        transactions.missing_right(&id, |right, name| right == Right::Produce || *name == source);
+    assert_eq!(missing, None);
     topics.delete(&source, None).await.unwrap();
     topics.create(&source, 1, TopicPolicy::default()).await.unwrap();
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
