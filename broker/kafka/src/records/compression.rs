@@ -13,6 +13,10 @@ const SNAPPY: i16 = 2;
 const LZ4: i16 = 3;
 const ZSTD: i16 = 4;
 
+/// The fastest level whose output stays within 1.2 times that of producers, which use level 6. On JSON and
+/// text, level 2 yields about 1.1 times their bytes, and level 1 up to 1.35 times.
+const GZIP_LEVEL: u32 = 2;
+
 /// Java clients prefix Snappy blocks with this magic and two 4-byte versions. Each block starts
 /// with its length.
 const SNAPPY_STREAM: &[u8] = b"\x82SNAPPY\0";
@@ -28,13 +32,13 @@ pub(super) fn codec(method: i16) -> KafkaCodec {
     }
 }
 
-/// Compresses at the default level of producers. Returns the bits for the batch's attributes and the
+/// Compresses at a fast level, since each fetch repeats it. Returns the bits for the batch's attributes and the
 /// bytes, or None if the records stay uncompressed.
 pub(super) fn compress(codec: KafkaCodec, bytes: &[u8]) -> Option<(i16, Vec<u8>)> {
     match codec {
         KafkaCodec::Uncompressed => None,
         KafkaCodec::Gzip => {
-            let level = flate2::Compression::default();
+            let level = flate2::Compression::new(GZIP_LEVEL);
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), level);
             encoder.write_all(bytes).ok()?;
             Some((GZIP, encoder.finish().ok()?))
