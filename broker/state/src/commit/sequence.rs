@@ -65,7 +65,12 @@ impl CommitValidator {
         for (number, records) in internal {
             let partition = records.partition();
             let offset = placed.bases[number];
-            let end = self.end(partition).copied().unwrap_or_default();
+            // Not the end after the commit: a snapshot may be taken between two of its appends.
+            let is_own = |stored: &&StoredBatch| {
+                stored.partition == partition && stored.envelope.base_offset == offset
+            };
+            let own = placed.appends.iter().find(is_own);
+            let end = own.map_or(offset, |stored| stored.envelope.end_offset());
             let at = AppendPoint { offset, time };
             match &records {
                 InternalRecords::Catalog(records) => {

@@ -26,7 +26,7 @@ use crate::{Append, Rejection, Revision, RevisionKey};
 #[derive(Debug)]
 pub struct InternalAppend {
     pub at: AppendPoint,
-    /// The end of the topic after the commit.
+    /// The end of the topic after this append. Its commit may have later ones.
     pub end: Offset,
     pub records: InternalRecords,
 }

@@ -2,6 +2,7 @@
 
 use logmill_log::ObjectFiles;
 use logmill_log::storage::Storage as _;
+use logmill_model::ClusterId;
 
 use super::*;
 use crate::views::Views;
@@ -46,8 +47,11 @@ fn copy_of(storage: &FaultyStorage) -> FaultyStorage {
 pub(super) fn save_snapshot(storage: &FaultyStorage) {
     let (opened, state) = storage.open_log().unwrap();
     let views = Views::new(Arc::clone(&opened.log), state.views, Timestamp(0));
-    let captured = capture(&views, &*opened.log, opened.recovered.cluster);
-    let snapshot = wait(captured).unwrap().unwrap();
+    save_views(storage, &views, opened.recovered.cluster);
+}
+
+pub(super) fn save_views(storage: &FaultyStorage, views: &Views, cluster: ClusterId) {
+    let snapshot = wait(capture(views, &**views.log(), cluster)).unwrap().unwrap();
     wait(write(&objects(storage), &snapshot)).unwrap();
 }
 

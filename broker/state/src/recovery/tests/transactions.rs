@@ -6,7 +6,7 @@ use logmill_log::LogHost as _;
 use logmill_log::storage::Storage as _;
 use logmill_model::{ProducerIdentity, ProducerStamp, TransactionRole};
 
-use super::snapshots::{append, save_snapshot};
+use super::snapshots::{append, save_snapshot, save_views};
 use super::*;
 use crate::clock::Clock;
 use crate::commit::Registrant;
@@ -15,6 +15,7 @@ use crate::internal::TransactionResult;
 use crate::testing::transactions::{
     begin, end, partition, plain, producer, set_topic, transactional, with_role,
 };
+use crate::views::Views;
 
 const NOW: Timestamp = Timestamp(2_000);
 const SNAPSHOT: &str = "views/state";
@@ -67,6 +68,34 @@ fn the_log_and_a_snapshot_give_the_same_transactions() {
     let (from_both, _) = recovered(&storage);
     storage.remove(SNAPSHOT).unwrap();
     assert_eq!(recovered(&storage).0, from_both);
+}
+
+/// Aborts the open transaction, and writes a snapshot when the views have only that commit's first append.
+fn save_snapshot_during_abort(storage: &FaultyStorage) {
+    let (opened, mut state) = storage.open_log().unwrap();
+    let abort = state.validator.propose(end(producer(9), TransactionResult::Abort), NOW).unwrap();
+    let (done, durable) = std::sync::mpsc::channel();
+    let mut journal = opened.writer;
+    journal.append(abort.entry, Box::new(move |_| done.send(()).unwrap())).unwrap();
+    durable.recv().unwrap();
+    let mut internal = abort.internal;
+    assert_eq!(internal.len(), 2);
+    internal.truncate(1);
+    let views = Views::new(opened.log, state.views, NOW);
+    views.apply(internal, &[], NOW);
+    save_views(storage, &views, opened.recovered.cluster);
+    journal.close().unwrap();
+}
+
+#[test]
+fn a_snapshot_between_the_appends_of_a_commit_hides_none_of_them() {
+    let storage = log_of(history());
+    let (_, all_bytes) = recovered(&storage);
+    save_snapshot_during_abort(&storage);
+    let (_opened, state) = storage.open_log().unwrap();
+    assert!(state.read_bytes < all_bytes, "the snapshot was not used");
+    let view = state.views.transactions.snapshot();
+    assert_eq!((view.index.first_open(partition(0)), view.index.aborted_count()), (None, 2));
 }
 
 /// Earlier releases wrote such snapshots.
