@@ -120,7 +120,7 @@ pub(crate) fn shut_down_while_replicas_stop() -> Result<(), String> {
                 retention_ms += 1;
                 let policy = retention(retention_ms).as_change();
                 Box::pin(first.topics().alter(&topic("brief"), &policy, None)).await?;
-                driver.tick().await;
+                pause(Duration::from_millis(3)).await;
             }
             Ok::<_, Error>(())
         };

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use logmill_log::storage::Storage as _;
 use logmill_engine::{
     CommittedOffset, Committer, Error, Produce, ScanQuota, Subscribe, TransactionResult, WaitReason,
 };
+use logmill_log::storage::Storage as _;
 use logmill_model::{
     GroupName, Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, Right, StartPosition,
     TopicPolicy, TransactionalId,
