@@ -66,6 +66,7 @@ impl Client {
 
 /// An operation on one shard.
 #[derive(Clone, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "most calls are control requests")]
 pub(crate) enum Call {
     Control(#[serde(with = "embedded")] Request),
     /// Lists the queues on which the caller has any right.

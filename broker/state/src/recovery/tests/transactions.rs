@@ -74,7 +74,7 @@ fn the_log_and_a_snapshot_give_the_same_transactions() {
 fn save_snapshot_during_abort(storage: &FaultyStorage) {
     let (opened, mut state) = storage.open_log().unwrap();
     let abort = state.validator.propose(end(producer(9), TransactionResult::Abort), NOW).unwrap();
-    let (done, durable) = std::sync::mpsc::channel();
+    let (done, durable) = std::sync::mpsc::sync_channel(1);
     let mut journal = opened.writer;
     journal.append(abort.entry, Box::new(move |_| done.send(()).unwrap())).unwrap();
     durable.recv().unwrap();
