@@ -27,6 +27,7 @@ use logmill_model::{
     BatchBuilder, Envelope, Error, Header, HeaderRole, Idempotency, KafkaCodec, PlainBatch,
     ProducerStamp, Record, RecordBatch, Timestamp, TransactionRole,
 };
+use logmill_service::Isolation;
 
 use compression::{compress, decompress};
 
@@ -204,25 +205,33 @@ pub(crate) struct Encoding {
     pub(crate) codec: KafkaCodec,
     /// Whether the timestamp of each record is the batch's append time.
     pub(crate) uses_append_time: bool,
+    pub(crate) isolation: Isolation,
 }
 
 /// Translates a stored batch for consumers.
 ///
-/// A marker becomes a control batch. So does a transactional batch without records, such as an aborted one:
-/// librdkafka takes a response that has only empty batches for a record that is too large.
+/// A marker becomes a control batch. So does any other batch without records, such as an aborted or compacted
+/// one: librdkafka takes a response that has only empty batches for a record that is too large.
 pub(crate) fn write_batch(
     to: &mut BytesMut,
     envelope: &Envelope,
     records: &PlainBatch,
     encoding: Encoding,
 ) {
-    let Some(role) = envelope.transaction else { return write(to, envelope, records, encoding, 0) };
+    let flags = if envelope.transaction.is_some() { IS_TRANSACTIONAL } else { 0 };
     if records.record_count() > 0 {
-        return write(to, envelope, records, encoding, IS_TRANSACTIONAL);
+        return write(to, envelope, records, encoding, flags);
     }
     // The key has a version and the type. The value has a version and the coordinator's epoch.
-    let key =
-        Bytes::from_static(if role == TransactionRole::Commit { &[0, 0, 0, 1] } else { &[0; 4] });
+    let key = Bytes::from_static(match (envelope.transaction, encoding.isolation) {
+        // A client that does not know transactions would deliver the control record.
+        (None, Isolation::Uncommitted) => {
+            return write(to, envelope, records, encoding, IS_CONTROL);
+        }
+        // With `read_committed`, aiokafka rejects a control batch without a record. Clients ignore commit markers.
+        (None | Some(TransactionRole::Commit), _) => &[0, 0, 0, 1],
+        (Some(_), _) => &[0; 4],
+    });
     let value = Some(Bytes::from_static(&[0; 6]));
     let marker =
         Record { key: Some(key), value, headers: Vec::new(), create_ts: envelope.append_ts };
@@ -234,7 +243,7 @@ pub(crate) fn write_batch(
         &envelope,
         &marker.expect("a small record fits a batch"),
         encoding,
-        IS_TRANSACTIONAL | IS_CONTROL,
+        flags | IS_CONTROL,
     );
 }
 

@@ -272,6 +272,9 @@ async fn a_move_waits_for_an_open_transaction_and_keeps_only_committed_records()
     assert_eq!(other.commit().await, 0);
     wait_until_stable(&mut other.kafka, "t").await;
     assert_eq!(broker.values("t").await, ["open", "moved"]);
+    for isolation in [COMMITTED, UNCOMMITTED] {
+        assert_eq!(fetched(&mut other.kafka, "t", isolation).await, ["open", "moved"]);
+    }
 }
 
 /// The backup lacks the later records of the transaction.

@@ -5,6 +5,12 @@ use proptest::prelude::*;
 
 use super::*;
 
+const PLAIN: Encoding = Encoding {
+    codec: KafkaCodec::Uncompressed,
+    uses_append_time: false,
+    isolation: Isolation::Uncommitted,
+};
+
 fn envelope(batch: &RecordBatch) -> Envelope {
     Envelope {
         base_offset: Offset(40),
@@ -23,7 +29,7 @@ fn envelope(batch: &RecordBatch) -> Envelope {
 }
 
 fn written(batch: &RecordBatch) -> Bytes {
-    encoded(batch, Encoding { codec: KafkaCodec::Uncompressed, uses_append_time: false })
+    encoded(batch, PLAIN)
 }
 
 fn encoded(batch: &RecordBatch, encoding: Encoding) -> Bytes {
@@ -88,7 +94,7 @@ fn every_codec_round_trips() {
     let batch = RecordBatch::from_records(&vec![record; 500]).unwrap();
     let empty = RecordBatch::from_records(&[]).unwrap();
     for codec in [KafkaCodec::Gzip, KafkaCodec::Snappy, KafkaCodec::Lz4, KafkaCodec::Zstd] {
-        let encoding = Encoding { codec, uses_append_time: false };
+        let encoding = Encoding { codec, ..PLAIN };
         let read = read_batch(&encoded(&batch, encoding), Timestamp(1)).unwrap().batches.remove(0);
         assert_eq!(read.codec(), codec);
         assert_eq!(read.decompressed(BATCH_BYTES_MAX).ok(), batch.plain());
@@ -99,15 +105,28 @@ fn every_codec_round_trips() {
 #[test]
 fn the_append_time_is_the_last_timestamp() {
     let batch = RecordBatch::from_records(&[Record::default()]).unwrap();
-    let encoding = Encoding { codec: KafkaCodec::Uncompressed, uses_append_time: true };
+    let encoding = Encoding { uses_append_time: true, ..PLAIN };
     let bytes = encoded(&batch, encoding);
     assert_eq!((bytes.slice(21..).get_i16(), bytes.slice(35..).get_i64()), (HAS_APPEND_TIME, 9));
 }
 
 #[test]
 fn an_empty_batch_is_rejected() {
-    let result = read_batch(&written(&RecordBatch::from_records(&[]).unwrap()), Timestamp(1));
+    let batch = RecordBatch::from_records(&[]).unwrap();
+    let mut bytes = BytesMut::new();
+    write(&mut bytes, &envelope(&batch), &batch.plain().unwrap(), PLAIN, 0);
+    let result = read_batch(&bytes.freeze(), Timestamp(1));
     assert!(matches!(result, Err(BadBatch::Invalid(_))), "{result:?}");
+}
+
+#[test]
+fn a_batch_without_records_becomes_a_control_batch_that_ends_at_its_last_offset() {
+    for (isolation, records) in [(Isolation::Uncommitted, 0), (Isolation::Committed, 1)] {
+        let bytes = encoded(&RecordBatch::empty(5), Encoding { isolation, ..PLAIN });
+        assert_eq!(bytes.slice(21..).get_i16(), IS_CONTROL);
+        assert_eq!(bytes.slice(..).get_i64() + i64::from(bytes.slice(23..).get_i32()), 45);
+        assert_eq!((bytes.slice(43..).get_i64(), bytes.slice(57..).get_i32()), (-1, records));
+    }
 }
 
 #[test]

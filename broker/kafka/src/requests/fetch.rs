@@ -61,7 +61,7 @@ impl Format {
             KafkaCodec::Zstd if self.version < ZSTD_VERSION => KafkaCodec::Gzip,
             codec => codec,
         };
-        Encoding { codec, uses_append_time: self.uses_append_time }
+        Encoding { codec, uses_append_time: self.uses_append_time, isolation: self.isolation }
     }
 
     /// The work of translating a batch, in bytes of an uncompressed one.

@@ -163,7 +163,7 @@ pub(super) async fn latest(kafka: &mut Connection, topic: &str, isolation: u8) -
 }
 
 /// The batches of partition 0, each of which must have one short record without a key. A control batch is
-/// `COMMIT` or `ABORT`.
+/// `COMMIT` or `ABORT`, or has no record.
 pub(super) async fn batches(kafka: &mut Connection, topic: &str, isolation: u8) -> Vec<Batch> {
     let ends = (latest(kafka, topic, UNCOMMITTED).await, latest(kafka, topic, COMMITTED).await);
     let mut batches: Vec<Batch> = Vec::new();
@@ -194,6 +194,7 @@ pub(super) async fn fetched(kafka: &mut Connection, topic: &str, isolation: u8) 
 
 #[derive(Debug)]
 pub(super) struct Batch {
+    /// Its last offset.
     offset: i64,
     is_control: bool,
     /// The producer ID and epoch, if it is transactional.
@@ -207,7 +208,8 @@ impl Batch {
         let attributes = bytes.slice(21..).get_i16();
         let is_control = attributes & 0x20 != 0;
         // From the length of the key on.
-        let text = match (is_control, &bytes[65..]) {
+        let text = match (is_control, bytes.get(65..).unwrap_or_default()) {
+            (true, []) => String::new(),
             (true, [8, 0, 0, 0, 0, ..]) => "ABORT".to_owned(),
             (true, [8, 0, 0, 0, 1, ..]) => "COMMIT".to_owned(),
             (false, [1, _, value @ .., 0]) => String::from_utf8(value.to_vec()).unwrap(),
@@ -215,6 +217,7 @@ impl Batch {
         };
         let producer = (bytes.slice(43..).get_i64(), bytes.slice(51..).get_i16());
         let producer = (attributes & 0x10 != 0).then_some(producer);
-        Self { offset: bytes.slice(..8).get_i64(), is_control, producer, text }
+        let offset = bytes.slice(..8).get_i64() + i64::from(bytes.slice(23..).get_i32());
+        Self { offset, is_control, producer, text }
     }
 }
