@@ -14,6 +14,9 @@ pub(crate) const INSTANCES_MAX: usize = 4096;
 pub(crate) const GROUPS_MAX: usize = 10_000;
 /// Maximum size of the metadata of all members, in KiB.
 pub(crate) const MEMBERS_KIB_MAX: usize = 64 * 1024;
+/// Divides a shared memory budget into the quota of a token that is restricted to some topics, so that it
+/// cannot lock out other tenants.
+pub(crate) const TOKEN_QUOTA_DIVISOR: usize = 8;
 /// Maximum number of members of a group.
 pub(crate) const GROUP_MEMBERS_MAX: usize = 2000;
 /// Offsets of a group without members are deleted after this time without a commit.

@@ -60,6 +60,11 @@ impl Principal {
         }
     }
 
+    /// The name of its token, unless it has this right on all topics. Such a token has a quota of shared memory.
+    pub(crate) fn restricted_token(&self, right: Right) -> Option<&TokenName> {
+        self.token_name().filter(|_| !self.allows_everywhere(right))
+    }
+
     /// Whether it has a right on a topic other than `read-state`, and may therefore describe it.
     #[must_use]
     pub fn sees(&self, topic: &TopicName) -> bool {

@@ -31,10 +31,12 @@ use logmill_state::{Append, Commit, Precondition, TransactionError, response};
 use logmill_wire::{ErrorCode, TopicPartition};
 use tokio::time::timeout;
 
-use crate::Error;
 use crate::groups::{CommittedOffset, Groups};
-use crate::limits::{TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER, TRANSACTIONS_BYTES_MAX};
+use crate::limits::{
+    TOKEN_QUOTA_DIVISOR, TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER, TRANSACTIONS_BYTES_MAX,
+};
 use crate::topics::Topics;
+use crate::{Error, Principal};
 use transitions::Registration;
 
 /// How long a request waits for the markers of the previous transaction, before its client has to retry.
@@ -85,13 +87,15 @@ impl Transactions {
     }
 
     /// Registers the producer of a transactional ID. That fences the previous one, and aborts its transaction.
-    /// A producer that needs a new epoch passes its `own` identity.
+    /// A producer that needs a new epoch passes its `own` identity. The ID then counts toward the memory quota
+    /// of `principal`.
     ///
     /// # Errors
     /// [`TransactionError::Timeout`], [`TransactionError::Fenced`], [`TransactionError::Concurrent`],
     /// [`TransactionError::Full`].
     pub async fn register(
         &self,
+        principal: &Principal,
         id: &TransactionalId,
         timeout_ms: i32,
         own: Option<ProducerIdentity>,
@@ -129,6 +133,7 @@ impl Transactions {
                 }
             };
             record.previous = own;
+            record.owner = principal.restricted_token(Right::Produce).cloned();
             let producer = record.producer;
             match self.db.commit(self.change(id, before.as_ref(), record)?).await {
                 Err(error) if error.is_conflict() => {}
@@ -381,19 +386,7 @@ impl Transactions {
         before: Option<&TransactionRecord>,
         record: TransactionRecord,
     ) -> Result<Commit, Error> {
-        let growth = record.bytes().saturating_sub(before.map_or(0, TransactionRecord::bytes));
-        if record.bytes() > TRANSACTION_BYTES_MAX {
-            return Err(TransactionError::TooLarge.into());
-        }
-        // Registered IDs may use more, so that new ones cannot stop them.
-        let max =
-            if before.is_some() { TRANSACTIONS_BYTES_MAX } else { TRANSACTIONS_BYTES_MAX / 2 };
-        if growth > 0 && self.db.views.transactions().bytes + growth > max {
-            return Err(TransactionError::Full(
-                "transactional IDs; reuse IDs, since each is kept for 7 days",
-            )
-            .into());
-        }
+        self.check_limits(before, &record)?;
         let revision = before.map_or(0, |before| before.revision);
         let record = TransactionRecord { revision: revision + 1, ..record };
         let mut commit = Commit::default();
@@ -402,6 +395,40 @@ impl Transactions {
             &[(revision, TransactionsRecord::Transaction(id.clone(), Some(Box::new(record))))],
         )?;
         Ok(commit)
+    }
+
+    /// Checks the size of a record, and that its growth fits in the memory of all IDs and in its owner's quota.
+    fn check_limits(
+        &self,
+        before: Option<&TransactionRecord>,
+        record: &TransactionRecord,
+    ) -> Result<(), TransactionError> {
+        if record.bytes() > TRANSACTION_BYTES_MAX {
+            return Err(TransactionError::TooLarge);
+        }
+        let bytes = record.memory_bytes();
+        let exceeds = |charged: Option<&TransactionRecord>, used: usize, max: usize| {
+            let growth = bytes.saturating_sub(charged.map_or(0, TransactionRecord::memory_bytes));
+            // Registered IDs may use more, so that new ones cannot stop them.
+            let max = if charged.is_some() { max } else { max / 2 };
+            growth > 0 && used + growth > max
+        };
+        let transactions = self.db.views.transactions();
+        if let Some(owner) = &record.owner {
+            let owned = before.filter(|before| before.owner == record.owner);
+            let quota = TRANSACTIONS_BYTES_MAX / TOKEN_QUOTA_DIVISOR;
+            if exceeds(owned, transactions.owned_bytes(owner), quota) {
+                return Err(TransactionError::Full(
+                    "transactional IDs for this token; reuse IDs, since each is kept for 7 days",
+                ));
+            }
+        }
+        if exceeds(before, transactions.bytes, TRANSACTIONS_BYTES_MAX) {
+            return Err(TransactionError::Full(
+                "transactional IDs; reuse IDs, since each is kept for 7 days",
+            ));
+        }
+        Ok(())
     }
 
     /// Commits what `plan` returns, if anything. Plans again after a concurrent change.

@@ -388,8 +388,9 @@ impl Run<'_> {
         let first = self.driver.engine(ShardId::FIRST);
         let fences =
             first.is_some_and(|first| state(&first, client) == Some(TransactionState::Ongoing));
-        let register =
-            async |first: &Engine| first.transactions().register(&id, TIMEOUT_MS as i32, own).await;
+        let register = async |first: &Engine| {
+            first.transactions().register(&Principal::Operator, &id, TIMEOUT_MS as i32, own).await
+        };
         let reply = self.request(ShardId::FIRST, register).await?;
         let what = format!("{id} registers as {own:?}: {reply:?}");
         match reply {

@@ -7,11 +7,11 @@ use logmill_model::{Right, TokenName};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::limits::MEMBERS_KIB_MAX;
+use crate::limits::{MEMBERS_KIB_MAX, TOKEN_QUOTA_DIVISOR};
 use crate::{MemberError, Principal};
 
-/// The quota of a token that is restricted to some topics, so that it cannot lock out other tenants.
-const QUOTA_KIB: usize = MEMBERS_KIB_MAX / 8;
+/// The quota of a token that is restricted to some topics.
+const QUOTA_KIB: usize = MEMBERS_KIB_MAX / TOKEN_QUOTA_DIVISOR;
 
 /// Permits are KiB.
 pub(super) struct MemberMemory {
@@ -49,14 +49,11 @@ impl MemberMemory {
     }
 
     fn quota(&self, principal: &Principal) -> Option<Arc<Semaphore>> {
-        let Principal::Token(grant) = principal else { return None };
-        if principal.allows_everywhere(Right::Consume) {
-            return None;
-        }
+        let token = principal.restricted_token(Right::Consume)?;
         let mut quotas = self.quotas.lock();
         // Each reservation holds a reference.
         quotas.retain(|_, quota| Arc::strong_count(quota) > 1);
-        let quota = quotas.entry(grant.name().clone());
+        let quota = quotas.entry(token.clone());
         Some(Arc::clone(quota.or_insert_with(|| Arc::new(Semaphore::new(QUOTA_KIB)))))
     }
 }

@@ -1,17 +1,17 @@
 //! Tests the limits and errors of transactions.
 
 use logmill_log::MemoryStore;
-use logmill_model::{ProducerStamp, Record, TopicPolicy};
+use logmill_model::{ProducerStamp, Record, Rights, Timestamp, TopicPolicy};
 use logmill_wire::Fault;
 
 use super::*;
-use crate::{Engine, Options, Produce};
+use crate::{Engine, Options, Produce, Token};
 
 /// Produces one record in the transaction of a new producer, and aborts it.
 async fn produce_and_abort(engine: &Engine, id: &str, topic: &TopicName) -> Result<(), Error> {
     let id: TransactionalId = id.parse().unwrap();
     let transactions = engine.transactions();
-    let producer = transactions.register(&id, 60_000, None).await?;
+    let producer = transactions.register(&Principal::Operator, &id, 60_000, None).await?;
     let partitions = [TopicPartition { topic: topic.clone(), partition: 0 }];
     transactions.add_partitions(&id, producer, &partitions).await?;
     let batch = RecordBatch::from_records(&[Record::default()]).unwrap();
@@ -42,6 +42,74 @@ async fn a_topic_at_its_limit_of_aborted_ranges_is_reported_and_does_not_block_o
     assert_eq!(Fault::from(rejected).code, ErrorCode::QuotaExceeded);
     Box::pin(produce_and_abort(&engine, "f", &other)).await.unwrap();
     engine.shutdown().await.unwrap();
+}
+
+fn tenant(name: &str) -> Principal {
+    let rights = Rights::new([Right::Produce], "t".parse().unwrap());
+    Principal::Token(Token::transient(name.parse().unwrap(), rights))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restricted_token_cannot_fill_the_memory_for_transactional_ids() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options::new(Arc::new(MemoryStore::default()), dir.path().to_owned());
+    let engine = Engine::open(options).await.unwrap();
+    let topic: TopicName = "t".parse().unwrap();
+    engine.topics().create(&topic, 1, TopicPolicy::default()).await.unwrap();
+    let transactions = engine.transactions();
+    let register = async |principal: &Principal, id: &str| {
+        let id: TransactionalId = id.parse().unwrap();
+        let registered = Box::pin(transactions.register(principal, &id, 600_000, None)).await;
+        registered.map(|producer| (id, producer))
+    };
+    let is_full =
+        |error: Error| matches!(error.transaction_error(), Some(TransactionError::Full(_)));
+    let greedy = tenant("greedy");
+    let mut producers = Vec::new();
+    for number in 0..17 {
+        producers.push(register(&greedy, &format!("greedy-{number}")).await.unwrap());
+    }
+
+    // The quota has room for 16 of these.
+    let offset = CommittedOffset {
+        partition: TopicPartition { topic, partition: 0 },
+        offset: Some(Offset(0)),
+        metadata: "m".repeat(500_000),
+        leader_epoch: None,
+    };
+    let group: GroupName = "g".parse().unwrap();
+    for (number, (id, producer)) in producers.iter().enumerate() {
+        transactions.add_group(id, *producer, &group).await.unwrap();
+        let offsets = vec![offset.clone()];
+        let added = transactions.add_offsets(id, *producer, (&group, "", -1), offsets).await;
+        assert_eq!(added.err().map(is_full), (number == 16).then_some(true), "{id}");
+    }
+    register(&tenant("other"), "other").await.unwrap();
+    register(&Principal::Operator, "operator").await.unwrap();
+    for id in ["new", "other"] {
+        assert!(is_full(register(&greedy, id).await.unwrap_err()), "{id}");
+    }
+    register(&greedy, "greedy-16").await.unwrap();
+
+    for (id, producer) in &producers[..16] {
+        transactions.end(id, *producer, TransactionResult::Abort).await.unwrap();
+    }
+    for id in ["new", "other"] {
+        register(&greedy, id).await.unwrap();
+    }
+    assert_eq!(transactions.db.views.transactions().owned_bytes(&"other".parse().unwrap()), 0);
+    engine.shutdown().await.unwrap();
+}
+
+#[test]
+fn the_partitions_of_an_open_transaction_take_more_memory_than_their_encoding() {
+    let (cluster, now) = (ClusterId([1; 16]), Timestamp(1));
+    let mut record = transitions::new_id(7, 100, cluster, now);
+    transitions::begin(&mut record, cluster, now).unwrap();
+    record.partitions.insert("t".parse().unwrap(), (0..4000).collect());
+    assert!(record.bytes() < 40_000 && record.memory_bytes() > 1_000_000);
+    transitions::decide(&mut record, TransactionResult::Commit).unwrap();
+    assert!(record.memory_bytes() < 100_000);
 }
 
 #[test]

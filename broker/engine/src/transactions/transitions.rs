@@ -34,6 +34,7 @@ pub(super) fn new_id(
         partitions: Default::default(),
         shards: Default::default(),
         groups: Default::default(),
+        owner: None,
     }
 }
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use logmill_engine::{
-    CommittedOffset, Committer, Error, Produce, ScanQuota, Subscribe, TransactionResult, WaitReason,
+    CommittedOffset, Committer, Error, Principal, Produce, ScanQuota, Subscribe, TransactionResult,
+    WaitReason,
 };
 use logmill_log::storage::Storage as _;
 use logmill_model::{
@@ -21,7 +22,7 @@ use crate::harness::topic;
 async fn begin(bench: &Bench, id: &str) -> (TransactionalId, ProducerIdentity) {
     let id: TransactionalId = id.parse().unwrap();
     let transactions = bench.engine.transactions();
-    let producer = transactions.register(&id, 60_000, None).await.unwrap();
+    let producer = transactions.register(&Principal::Operator, &id, 60_000, None).await.unwrap();
     let partitions = [TopicPartition { topic: topic(), partition: 0 }];
     transactions.add_partitions(&id, producer, &partitions).await.unwrap();
     let batch = RecordBatch::from_records(&[Record::default(), Record::default()]).unwrap();

@@ -78,9 +78,10 @@ impl Transaction {
         timeout_ms: i32,
         own: Option<ProducerIdentity>,
     ) -> Result<ProducerIdentity> {
-        self.cx
-            .confirmed(self.cx.engine().transactions().register(&self.id, timeout_ms, own).await)
-            .await
+        let transactions = self.cx.engine().transactions();
+        let registered =
+            transactions.register(self.cx.principal(), &self.id, timeout_ms, own).await;
+        self.cx.confirmed(registered).await
     }
 
     /// The partition count of a topic in any shard.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
     AbortedRange, ClusterId, Error, GroupName, Offset, PartitionId, ProducerIdentity, Record,
-    ShardId, Timestamp, TopicId, TopicName, TransactionalId,
+    ShardId, Timestamp, TokenName, TopicId, TopicName, TransactionalId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +22,11 @@ const ABORTED: Kind = Kind(53, "aborted range");
 
 /// An upper estimate of the memory for a record or an entry of its collections, without texts, in bytes.
 const ENTRY_BYTES: usize = 64;
+/// The same for a partition of an open transaction. It is also in a participant and in an open range, which
+/// the view and the sequencer each have, and in the index for readers.
+const ACTIVE_PARTITION_BYTES: usize = 256;
+/// The same for a partition of a complete transaction.
+const PARTITION_BYTES: usize = 16;
 
 /// How a transaction ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +77,9 @@ pub struct TransactionRecord {
     pub shards: BTreeSet<ShardId>,
     /// The groups of an open transaction, with the offsets that a commit stores for them.
     pub groups: BTreeMap<GroupName, Vec<PendingOffset>>,
+    /// The token that registered the producer, if the ID counts toward its memory quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<TokenName>,
 }
 
 /// An offset that a group commits with a transaction.
@@ -94,7 +102,7 @@ pub struct PendingOffset {
 }
 
 impl TransactionRecord {
-    /// An upper estimate of its size, encoded or in memory, in bytes.
+    /// An upper estimate of its encoded size, in bytes.
     pub fn bytes(&self) -> usize {
         let partitions = self.partitions.iter();
         let partitions = partitions.map(|(topic, all)| topic.as_str().len() + 8 * all.len());
@@ -103,6 +111,16 @@ impl TransactionRecord {
         let offsets = offsets.map(|offset| offset.topic.as_str().len() + offset.metadata.len());
         let entries = partitions.chain(groups).chain(offsets).map(|bytes| bytes + ENTRY_BYTES);
         16 * ENTRY_BYTES + entries.sum::<usize>()
+    }
+
+    /// An upper estimate of the memory for the ID and its transaction, in bytes. Ending a transaction never
+    /// increases it.
+    pub fn memory_bytes(&self) -> usize {
+        let each = match self.state {
+            TransactionState::Ongoing | TransactionState::Prepare(_) => ACTIVE_PARTITION_BYTES,
+            TransactionState::Empty | TransactionState::Complete(_) => PARTITION_BYTES,
+        };
+        self.bytes() + each * self.partitions.values().map(BTreeSet::len).sum::<usize>()
     }
 }
 
@@ -251,6 +269,7 @@ mod tests {
             partitions: BTreeMap::from([("t".parse().unwrap(), BTreeSet::from([2]))]),
             shards: BTreeSet::from([ShardId(1)]),
             groups: BTreeMap::from([("g".parse().unwrap(), vec![offset])]),
+            owner: None,
         };
         let record = |value| TransactionsRecord::Transaction("a/b".parse().unwrap(), value);
         let expected =

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    Error, Offset, PartitionId, Record, RecordRef, TopicId, TransactionIndex, TransactionalId,
+    Error, Offset, PartitionId, Record, RecordRef, TokenName, TopicId, TransactionIndex,
+    TransactionalId,
 };
 
 use super::view::{AppendPoint, LogChange, View};
@@ -19,6 +20,7 @@ pub struct Transactions {
     pub index: TransactionIndex,
     /// The memory of `by_id`, in bytes.
     pub bytes: usize,
+    bytes_by_owner: BTreeMap<TokenName, usize>,
     active: BTreeSet<TransactionalId>,
 }
 
@@ -26,6 +28,28 @@ impl Transactions {
     /// The IDs whose transaction is open, or lacks markers.
     pub fn active(&self) -> impl Iterator<Item = (&TransactionalId, &TransactionRecord)> {
         self.active.iter().filter_map(|id| self.by_id.get_key_value(id))
+    }
+
+    /// The memory of the IDs that a token owns, in bytes.
+    pub fn owned_bytes(&self, owner: &TokenName) -> usize {
+        self.bytes_by_owner.get(owner).copied().unwrap_or(0)
+    }
+
+    fn charge(&mut self, record: &TransactionRecord) {
+        let bytes = record.memory_bytes();
+        self.bytes += bytes;
+        if let Some(owner) = &record.owner {
+            *self.bytes_by_owner.entry(owner.clone()).or_default() += bytes;
+        }
+    }
+
+    fn release(&mut self, record: &TransactionRecord) {
+        let bytes = record.memory_bytes();
+        self.bytes -= bytes;
+        if let Some(owner) = &record.owner {
+            let left = self.owned_bytes(owner) - bytes;
+            set(&mut self.bytes_by_owner, owner.clone(), (left > 0).then_some(left));
+        }
     }
 }
 
@@ -93,9 +117,12 @@ impl View for Transactions {
                     }
                     _ => self.active.remove(&id),
                 };
-                self.bytes += record.as_ref().map_or(0, |record| record.bytes());
-                let before = set(&mut self.by_id, id, record.map(|record| *record));
-                self.bytes -= before.map_or(0, |record| record.bytes());
+                if let Some(record) = &record {
+                    self.charge(record);
+                }
+                if let Some(before) = set(&mut self.by_id, id, record.map(|record| *record)) {
+                    self.release(&before);
+                }
             }
             TransactionsRecord::Participant(..) => {}
             TransactionsRecord::Open(producer, partition, first) => {
