@@ -64,8 +64,8 @@ impl Transactions {
         self.db.views.transactions().by_id.get(id).cloned()
     }
 
-    /// A right that using an ID requires and `allows` denies: `produce` on the topics of its current or last
-    /// transaction, and `consume` on those for which its open transaction has offsets.
+    /// A right that using an ID requires and `allows` denies: `produce` on the topics that its current or last
+    /// transaction wrote, and `consume` on those of its offsets.
     #[must_use]
     pub fn missing_right(
         &self,
@@ -74,16 +74,8 @@ impl Transactions {
     ) -> Option<Right> {
         let transactions = self.db.views.transactions();
         let record = transactions.by_id.get(id)?;
-        if !record.partitions.keys().all(|topic| allows(Right::Produce, topic)) {
-            return Some(Right::Produce);
-        }
-        // The offsets of a group are sorted by topic.
-        let allows_sources = record
-            .groups
-            .values()
-            .flat_map(|offsets| offsets.chunk_by(|one, next| one.topic == next.topic))
-            .all(|offsets| allows(Right::Consume, &offsets[0].topic));
-        (!allows_sources).then_some(Right::Consume)
+        let mut required = record.required_rights();
+        required.find(|(right, topic)| !allows(*right, topic)).map(|(right, _)| right)
     }
 
     /// Registers the producer of a transactional ID. That fences the previous one, and aborts its transaction.
@@ -126,10 +118,17 @@ impl Transactions {
                         ..record
                     }
                 }
-                _ => {
+                (exhausted, _) => {
                     let producer =
                         self.topics.register_producer(None).await?.id | TRANSACTIONAL_PRODUCER;
-                    transitions::new_id(producer, timeout_ms, self.cluster, self.db.now())
+                    let mut record =
+                        transitions::new_id(producer, timeout_ms, self.cluster, self.db.now());
+                    // The ID stays protected when it gets a new producer ID.
+                    if let Some(exhausted) = exhausted {
+                        record.partitions = exhausted.partitions;
+                        record.last_topics = exhausted.last_topics;
+                    }
+                    record
                 }
             };
             record.previous = own;
@@ -164,6 +163,9 @@ impl Transactions {
             let (before, mut record) = self.begin(id, producer)?;
             for TopicPartition { topic, partition } in partitions {
                 record.partitions.entry(topic.clone()).or_default().insert(*partition);
+            }
+            if !record.partitions.is_empty() {
+                record.last_topics.clear();
             }
             if record.partitions.values().map(BTreeSet::len).sum::<usize>()
                 > TRANSACTION_PARTITIONS_MAX

@@ -366,6 +366,7 @@ async fn a_token_cannot_take_an_id_whose_transaction_has_only_offsets_of_foreign
     assert_eq!(rival.register(600_000).await, TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
     assert_eq!(producer.commit().await, 0);
     assert_eq!(group_offset(&mut kafka, true).await, Ok(7));
+    assert_eq!(rival.register(600_000).await, TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
     rival.name = "unused";
     assert_eq!(rival.register(600_000).await, 0);
 }

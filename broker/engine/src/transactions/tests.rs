@@ -101,6 +101,57 @@ async fn a_restricted_token_cannot_fill_the_memory_for_transactional_ids() {
     engine.shutdown().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn topics_protect_an_id_until_a_later_transaction_adds_a_partition() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options::new(Arc::new(MemoryStore::default()), dir.path().to_owned());
+    let engine = Engine::open(options).await.unwrap();
+    let [source, old, new] =
+        ["source", "old", "new"].map(|name| name.parse::<TopicName>().unwrap());
+    for topic in [&source, &old, &new] {
+        engine.topics().create(topic, 1, TopicPolicy::default()).await.unwrap();
+    }
+    let transactions = engine.transactions();
+    let id: TransactionalId = "a".parse().unwrap();
+    let group: GroupName = "g".parse().unwrap();
+    let required = || {
+        [&source, &old, &new]
+            .map(|denied| transactions.missing_right(&id, |_, topic| topic != denied))
+    };
+    Box::pin(produce_and_abort(&engine, "a", &old)).await.unwrap();
+    let producer = transactions.get(&id).unwrap().producer;
+    transactions.add_group(&id, producer, &group).await.unwrap();
+    assert_eq!(required(), [None, Some(Right::Produce), None]);
+
+    let offset = CommittedOffset {
+        partition: TopicPartition { topic: source.clone(), partition: 0 },
+        offset: Some(Offset(0)),
+        metadata: String::new(),
+        leader_epoch: None,
+    };
+    transactions.add_offsets(&id, producer, (&group, "", -1), vec![offset]).await.unwrap();
+    transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
+    let both = [Some(Right::Consume), Some(Right::Produce), None];
+    assert_eq!(required(), both);
+
+    transactions.add_group(&id, producer, &group).await.unwrap();
+    transactions.end(&id, producer, TransactionResult::Abort).await.unwrap();
+    assert_eq!(required(), both, "after a transaction without topics");
+
+    let before = transactions.get(&id).unwrap();
+    let mut exhausted = before.clone();
+    exhausted.producer.epoch = transitions::EPOCH_MAX;
+    let commit = transactions.change(&id, Some(&before), exhausted).unwrap();
+    transactions.db.commit(commit).await.unwrap();
+    let next = transactions.register(&Principal::Operator, &id, 60_000, None).await.unwrap();
+    assert_ne!(next.id, producer.id);
+    assert_eq!(required(), both, "with a new producer ID");
+
+    Box::pin(produce_and_abort(&engine, "a", &new)).await.unwrap();
+    assert_eq!(required(), [None, None, Some(Right::Produce)]);
+    engine.shutdown().await.unwrap();
+}
+
 #[test]
 fn the_partitions_of_an_open_transaction_take_more_memory_than_their_encoding() {
     let (cluster, now) = (ClusterId([1; 16]), Timestamp(1));

@@ -5,7 +5,9 @@
 use std::collections::BTreeSet;
 
 use logmill_model::limits::KAFKA_EPOCHS;
-use logmill_model::{ClusterId, PartitionId, ProducerIdentity, Timestamp, TransactionalId};
+use logmill_model::{
+    ClusterId, PartitionId, ProducerIdentity, Right, Timestamp, TopicName, TransactionalId,
+};
 use logmill_state::TransactionError;
 use logmill_state::database::peers::TransactionRef;
 use logmill_state::internal::TransactionResult::Abort;
@@ -13,7 +15,7 @@ use logmill_state::internal::TransactionState::{Complete, Empty, Ongoing, Prepar
 use logmill_state::internal::{ParticipantRecord, TransactionRecord, TransactionResult};
 
 /// The highest epoch that a client gets. Kafka's epochs have 15 bits, and fencing needs one more.
-const EPOCH_MAX: u32 = KAFKA_EPOCHS + 32_766;
+pub(super) const EPOCH_MAX: u32 = KAFKA_EPOCHS + 32_766;
 
 /// The record of a new transactional ID.
 pub(super) fn new_id(
@@ -35,6 +37,7 @@ pub(super) fn new_id(
         shards: Default::default(),
         groups: Default::default(),
         owner: None,
+        last_topics: Default::default(),
     }
 }
 
@@ -96,6 +99,8 @@ pub(super) fn begin(
             record.started_ts = now;
             record.cluster = cluster;
             record.previous = None;
+            let outputs = record.partitions.keys().cloned().collect();
+            keep_topics(record, Right::Produce, outputs);
             record.partitions.clear();
         }
     }
@@ -111,11 +116,20 @@ pub(super) fn decide(
         Ongoing => {
             record.state =
                 if record.shards.is_empty() { Complete(result) } else { Prepare(result) };
+            let sources = record.sources().cloned().collect();
+            keep_topics(record, Right::Consume, sources);
             record.groups.clear();
             Ok(())
         }
         Prepare(decided) | Complete(decided) if decided == result => Ok(()),
         Empty | Prepare(_) | Complete(_) => Err(TransactionError::NotOpen),
+    }
+}
+
+/// Keeps topics that protect the ID. A transaction without any leaves those of an earlier one.
+fn keep_topics(record: &mut TransactionRecord, right: Right, topics: BTreeSet<TopicName>) {
+    if !topics.is_empty() {
+        record.last_topics.insert(right, topics);
     }
 }
 

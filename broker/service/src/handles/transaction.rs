@@ -50,7 +50,7 @@ impl Caller {
             let described = allowed.filter_map(|id| {
                 let record = transactions
                     .get(id)
-                    .filter(|record| sees_unused || !record.partitions.is_empty())?;
+                    .filter(|record| sees_unused || record.required_rights().next().is_some())?;
                 describe(id, &record, record.started_ts.ms_until(now))
             });
             described.collect::<Vec<T>>()

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
     AbortedRange, ClusterId, Error, GroupName, Offset, PartitionId, ProducerIdentity, Record,
-    ShardId, Timestamp, TokenName, TopicId, TopicName, TransactionalId,
+    Right, ShardId, Timestamp, TokenName, TopicId, TopicName, TransactionalId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +80,10 @@ pub struct TransactionRecord {
     /// The token that registered the producer, if the ID counts toward its memory quota.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<TokenName>,
+    /// The topics that still protect the ID after they were removed from `partitions` or `groups`, by the right
+    /// that they require. They are dropped when a later transaction adds a partition.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub last_topics: BTreeMap<Right, BTreeSet<TopicName>>,
 }
 
 /// An offset that a group commits with a transaction.
@@ -102,6 +106,24 @@ pub struct PendingOffset {
 }
 
 impl TransactionRecord {
+    /// The topics for which the open transaction has offsets, once for each group.
+    pub fn sources(&self) -> impl Iterator<Item = &TopicName> {
+        // The offsets of a group are sorted by topic.
+        self.groups
+            .values()
+            .flat_map(|offsets| offsets.chunk_by(|one, next| one.topic == next.topic))
+            .map(|offsets| &offsets[0].topic)
+    }
+
+    /// The rights on topics that using the ID requires.
+    pub fn required_rights(&self) -> impl Iterator<Item = (Right, &TopicName)> {
+        let outputs = self.partitions.keys().map(|topic| (Right::Produce, topic));
+        let sources = self.sources().map(|topic| (Right::Consume, topic));
+        let last = self.last_topics.iter();
+        let last = last.flat_map(|(right, topics)| topics.iter().map(move |topic| (*right, topic)));
+        outputs.chain(sources).chain(last)
+    }
+
     /// An upper estimate of its encoded size, in bytes.
     pub fn bytes(&self) -> usize {
         let partitions = self.partitions.iter();
@@ -109,7 +131,9 @@ impl TransactionRecord {
         let groups = self.groups.keys().map(|group| group.as_str().len());
         let offsets = self.groups.values().flatten();
         let offsets = offsets.map(|offset| offset.topic.as_str().len() + offset.metadata.len());
-        let entries = partitions.chain(groups).chain(offsets).map(|bytes| bytes + ENTRY_BYTES);
+        let last = self.last_topics.values().flatten().map(|topic| topic.as_str().len());
+        let entries =
+            partitions.chain(groups).chain(offsets).chain(last).map(|bytes| bytes + ENTRY_BYTES);
         16 * ENTRY_BYTES + entries.sum::<usize>()
     }
 
@@ -270,6 +294,7 @@ mod tests {
             shards: BTreeSet::from([ShardId(1)]),
             groups: BTreeMap::from([("g".parse().unwrap(), vec![offset])]),
             owner: None,
+            last_topics: BTreeMap::new(),
         };
         let record = |value| TransactionsRecord::Transaction("a/b".parse().unwrap(), value);
         let expected =
