@@ -370,3 +370,18 @@ async fn a_token_cannot_take_an_id_whose_transaction_has_only_offsets_of_foreign
     rival.name = "unused";
     assert_eq!(rival.register(600_000).await, 0);
 }
+
+#[tokio::test]
+async fn the_status_of_another_shard_hides_the_id_of_a_foreign_transaction() {
+    let cluster = start_two_shards().await;
+    let broker = &cluster.brokers[&0];
+    let mut producer = Producer::start(broker, "p").await;
+    producer.write("far", "open").await;
+    for (topic, expected) in [("t", None), ("far", Some("p"))] {
+        let flags = format!("--allow consume --grant produce:topic:{topic}");
+        let monitor = broker.with_token(topic, &flags).await;
+        let status = monitor.admin().await.status().await.unwrap();
+        let [open] = &status.open_transactions[..] else { panic!("{status:?}") };
+        assert_eq!(open.id, expected.map(|id| id.parse().unwrap()), "{topic}");
+    }
+}

@@ -1,13 +1,13 @@
 //! Describes transactions and producers, for the status, the metrics and Kafka's administration tools.
 
-use logmill_model::{ProducerIdentity, Timestamp, TopicName, TransactionalId};
+use logmill_model::{ProducerIdentity, Right, Timestamp, TopicName, TransactionalId};
 use logmill_state::internal::TransactionRecord;
 use logmill_state::views::producers::ActiveProducer;
 use logmill_wire::{AbortedRangeUsage, OpenTransaction};
 
 use super::Transactions;
-use crate::Error;
 use crate::limits::ABORTED_RANGES_MAX;
+use crate::{Error, Principal};
 
 impl Transactions {
     /// The oldest open transactions that have records in this shard, oldest first.
@@ -40,6 +40,26 @@ impl Transactions {
         }
         OpenTransaction::keep_oldest(&mut all);
         all
+    }
+
+    /// Whether `principal` may produce to all topics that a producer's open transaction has added in this shard.
+    /// Outside the first shard, nothing else is known about the topics of its ID.
+    #[must_use]
+    pub fn allows_local_topics(&self, principal: &Principal, producer: u64) -> bool {
+        if principal.allows_everywhere(Right::Produce) {
+            return true;
+        }
+        let catalog = self.db.views.catalog();
+        let transactions = self.db.views.transactions();
+        let Some(record) = transactions.participants.by_producer.get(&producer) else {
+            return false;
+        };
+        let mut topics =
+            record.partitions.iter().map(|partition| catalog.topic_name(partition.topic));
+        // The topics are unknown once the transaction has ended.
+        record.result.is_none()
+            && topics
+                .all(|topic| topic.is_some_and(|topic| principal.allows(Right::Produce, topic)))
     }
 
     /// The time by which transactions age.

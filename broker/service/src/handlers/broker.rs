@@ -37,7 +37,9 @@ impl Handler for ops::Status {
             }
         }
         for open in &mut status.open_transactions {
-            open.id = open.id.take().filter(|id| cx.allows(Permission::Transaction(id)));
+            let is_own =
+                cx.engine().transactions().allows_local_topics(cx.principal(), open.producer);
+            open.id = open.id.take().filter(|id| is_own && cx.allows(Permission::Transaction(id)));
         }
         Ok(status)
     }
