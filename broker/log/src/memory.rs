@@ -40,6 +40,7 @@ struct State {
     stats: Stats,
     durable_csn: Csn,
     is_fenced: bool,
+    are_reads_slow: bool,
 }
 
 #[derive(Debug, Default)]
@@ -90,6 +91,16 @@ impl MemoryLog {
     /// Simulates a failover to another broker: ownership can no longer be [confirmed](Log::confirm).
     pub fn fence(&self) {
         self.0.state.lock().is_fenced = true;
+    }
+
+    /// Simulates reads from a disk from now on: nothing is cached, and a read yields once between finding its
+    /// batches and returning them.
+    pub fn slow_down_reads(&self) {
+        self.0.state.lock().are_reads_slow = true;
+    }
+
+    fn are_reads_slow(&self) -> bool {
+        self.0.state.lock().are_reads_slow
     }
 
     /// Simulates the loss of a partition's offsets, and advances its end past them if necessary.
@@ -235,7 +246,7 @@ impl Log for MemoryLog {
         from: Offset,
         bytes_max: usize,
     ) -> Option<Vec<StoredBatch>> {
-        self.read_now(partition, from, bytes_max).ok()
+        self.read_now(partition, from, bytes_max).ok().filter(|_| !self.are_reads_slow())
     }
 
     fn read(
@@ -244,7 +255,14 @@ impl Log for MemoryLog {
         from: Offset,
         bytes_max: usize,
     ) -> LogFuture<'_, Vec<StoredBatch>> {
-        ready(self.read_now(partition, from, bytes_max))
+        let read = self.read_now(partition, from, bytes_max);
+        let is_slow = self.are_reads_slow();
+        Box::pin(async move {
+            if is_slow {
+                tokio::task::yield_now().await;
+            }
+            read
+        })
     }
 
     fn offset_at(&self, partition: PartitionId, time: Timestamp) -> LogFuture<'_, Offset> {

@@ -83,6 +83,7 @@ impl Context {
             | Error::UnknownPartition { .. }
             | Error::Invalid(_)
             | Error::OffsetOutOfRange { .. }
+            | Error::ReadInterrupted
             | Error::Member(_)
             | Error::AmbiguousOffset { .. }
             | Error::UnknownGroup(_)

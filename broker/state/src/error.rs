@@ -166,6 +166,11 @@ pub enum Error {
         /// The durable end.
         end: Offset,
     },
+    /// Aborted ranges were removed during each attempt at a read.
+    #[error(
+        "the read was repeatedly interrupted by the cleanup of aborted transactions; try again"
+    )]
+    ReadInterrupted,
     /// A group membership error.
     #[error(transparent)]
     Member(#[from] MemberError),
@@ -550,6 +555,7 @@ impl Error {
                 | Self::NoFirstShard
                 | Self::ShardTimeout(_)
                 | Self::ShardUnavailable { .. }
+                | Self::ReadInterrupted
                 | Self::StateNotReady(_)
                 | Self::NotProcessed { .. }
                 | Self::TooManyWaiters(_)
@@ -622,6 +628,7 @@ impl From<Error> for Fault {
             Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
             Error::StateNotReady(_)
             | Error::StateUnavailable(_)
+            | Error::ReadInterrupted
             | Error::ShardUnavailable { .. } => ErrorCode::Unavailable,
             Error::ShardRejected { code, .. } => *code,
             Error::NotProcessed { .. } => ErrorCode::NotProcessed,

@@ -35,6 +35,9 @@ pub(crate) const AUDIT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 256 << 20 }
 /// Concurrent disk reads for subscriptions. Each holds a few MB until it is sent.
 pub(crate) const READS_MAX: usize = 8;
 
+/// Attempts at a read during which aborted ranges are removed. One cleanup removes them in up to two commits.
+pub(crate) const READ_TRIES_MAX: usize = 4;
+
 /// Bytes that recovery reads of an internal topic at once.
 pub(crate) const RECOVERY_READ_BYTES: usize = 1 << 20;
 

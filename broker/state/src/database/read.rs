@@ -9,6 +9,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Database;
 use crate::Error;
+use crate::limits::READ_TRIES_MAX;
 
 /// Which records of transactions a reader gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,13 +23,16 @@ pub enum Isolation {
 impl Database {
     /// Reads batches starting at `from`, from memory if they are cached. Returns at least one if `from` is
     /// before the [stable end](crate::views::Views::stable_end).
+    ///
+    /// # Errors
+    /// [`Error::ReadInterrupted`], which is retryable; those of the log.
     pub async fn read(
         &self,
         partition: PartitionId,
         from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        loop {
+        for _ in 0..READ_TRIES_MAX {
             let removed = self.removed_ranges();
             let batches = match self.log.read_tail(partition, from, bytes_max) {
                 Some(batches) => batches,
@@ -38,6 +42,7 @@ impl Database {
                 return Ok(batches);
             }
         }
+        Err(Error::ReadInterrupted)
     }
 
     /// Like [`read`](Self::read), for clients: waits for one of these permits before it reads from disk, and
@@ -50,12 +55,14 @@ impl Database {
         from: Offset,
         bytes_max: usize,
     ) -> Result<(Vec<StoredBatch>, Option<SemaphorePermit<'a>>), Error> {
-        loop {
-            let removed = self.removed_ranges();
+        for _ in 0..READ_TRIES_MAX {
+            let mut removed = self.removed_ranges();
             let (batches, permit) = match self.log.read_tail(partition, from, bytes_max) {
                 Some(batches) => (batches, None),
                 None => {
                     let permit = permits.acquire().await.map_err(|_| Error::ShuttingDown)?;
+                    // A removal during the wait does not affect the read.
+                    removed = self.removed_ranges();
                     let from = self.log.after_accepted(partition, from);
                     (self.read_disk(partition, from, bytes_max).await?, Some(permit))
                 }
@@ -68,6 +75,7 @@ impl Database {
                 return Ok((batches, permit));
             }
         }
+        Err(Error::ReadInterrupted)
     }
 
     /// The record at an offset, and the envelope of its batch; `None` if it was removed, or is not committed.

@@ -187,13 +187,28 @@ impl<'a> RepeatedCommit<'a> {
         if attempt.clocks.is_none() && !is_handled(attempt) {
             return Ok(None);
         }
-        let stored = lane.history.record(self.commit, attempt)?;
+        let stored = self.read_record(lane, attempt)?;
         let key = stored.as_ref().and_then(|stored| stored.record.key.as_deref());
         if let Some((key, clocks)) = key.zip(attempt.clocks) {
             self.fire_due(Keys::Only(key), None, clocks)?;
             lane.parked.follow(key, self.commit, attempt);
         }
         Ok(stored)
+    }
+
+    /// Reads the record of an attempt. An interrupted read is retried until the rebuild is stopped, since an
+    /// error would discard all its work.
+    fn read_record(
+        &self,
+        lane: &mut RebuiltLane,
+        attempt: &RecordedAttempt<'_>,
+    ) -> Result<Option<StoredRecord>, Error> {
+        loop {
+            match lane.history.record(self.commit, attempt) {
+                Err(Error::ReadInterrupted) => self.rebuild.check_stop()?,
+                stored => return stored,
+            }
+        }
     }
 
     fn repeat_record(
@@ -221,7 +236,7 @@ impl<'a> RepeatedCommit<'a> {
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<Timer>, Error> {
         let clocks = attempt.clocks.unwrap_or_default();
-        let stored = lane.history.record(self.commit, attempt)?;
+        let stored = self.read_record(lane, attempt)?;
         if attempt.is_redriven {
             if let Some(key) = stored.as_ref().and_then(|stored| stored.record.key.as_deref()) {
                 // The lane has removed the entries that expired by the clocks of a redriven timer.

@@ -1,9 +1,13 @@
 //! Tests which records of transactions the shared reader returns.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use logmill_log::MemoryStore;
+use logmill_model::AbortedRange;
+use logmill_wire::{ErrorCode, Fault};
 
 use super::*;
 use crate::Commit;
@@ -16,7 +20,11 @@ use crate::testing::transactions::{
 
 /// A record, one each of the open transactions of producers 7 and 8, and another record.
 async fn with_open_transactions() -> Arc<Database> {
-    let (log, state) = MemoryStore::default().open_log().unwrap();
+    open_transactions_in(&MemoryStore::default()).await
+}
+
+async fn open_transactions_in(store: &MemoryStore) -> Arc<Database> {
+    let (log, state) = store.open_log().unwrap();
     let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
     let mut commits: Vec<Commit> = vec![set_topic(Some(1)), plain(0)];
     for id in [7, 8] {
@@ -27,6 +35,23 @@ async fn with_open_transactions() -> Arc<Database> {
         db.commit(commit).await.unwrap();
     }
     db
+}
+
+/// As [`with_open_transactions`], after producer 7 has aborted and 8 has committed. Each poll of a read
+/// completes one read of the log, and begins the next.
+async fn with_slow_reads() -> Arc<Database> {
+    let store = MemoryStore::default();
+    let db = open_transactions_in(&store).await;
+    db.commit(end(producer(7), TransactionResult::Abort)).await.unwrap();
+    db.commit(end(producer(8), TransactionResult::Commit)).await.unwrap();
+    store.log.slow_down_reads();
+    db
+}
+
+/// Removes the aborted range of producer 7. It counts as a removal each time.
+async fn remove_aborted(db: &Database) {
+    let range = AbortedRange { partition: partition(0), producer: 7, first: Offset(1) };
+    db.commit(remove_range(range)).await.unwrap();
 }
 
 /// The number of records of each batch from an offset on. Each batch has one offset.
@@ -93,4 +118,37 @@ async fn a_read_is_repeated_if_an_aborted_range_is_removed_during_it() {
     let (range, _) = db.views.transactions().index.aborted().next().unwrap();
     db.commit(remove_range(range)).await.unwrap();
     assert!(db.committed(partition(0), Offset(0), stale, removed).unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_read_that_is_interrupted_each_time_fails_with_a_retryable_error() {
+    let db = with_slow_reads().await;
+    let mut read = pin!(db.read(partition(0), Offset(2), 1));
+    let mut limited =
+        pin!(db.read_limited(&db.reads, Isolation::Committed, partition(0), Offset(2), 1));
+    for _ in 0..READ_TRIES_MAX {
+        assert!(read.as_mut().now_or_never().is_none());
+        assert!(limited.as_mut().now_or_never().is_none());
+        remove_aborted(&db).await;
+    }
+    for error in [read.await.unwrap_err(), limited.await.unwrap_err()] {
+        assert!(matches!(error, Error::ReadInterrupted), "{error}");
+        let fault = Fault::from(error);
+        assert_eq!((fault.code, fault.retryable), (ErrorCode::Unavailable, true));
+    }
+    assert!(db.record_at(partition(0), Offset(2)).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_removal_during_the_wait_for_a_permit_does_not_repeat_the_read() {
+    let db = with_slow_reads().await;
+    let permits = Semaphore::new(0);
+    let mut read =
+        pin!(db.read_limited(&permits, Isolation::Committed, partition(0), Offset(2), 1));
+    assert!(read.as_mut().now_or_never().is_none());
+    remove_aborted(&db).await;
+    permits.add_permits(1);
+    assert!(read.as_mut().now_or_never().is_none());
+    let (batches, _permit) = read.now_or_never().expect("one read of the log").unwrap();
+    assert_eq!(batches[0].envelope.records, 1);
 }
