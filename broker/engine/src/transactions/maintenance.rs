@@ -41,10 +41,11 @@ impl Transactions {
             let mut sweep = RangeSweep::default();
             loop {
                 sleep(CLEANUP_INTERVAL).await;
-                let cleaned = self.clean().await;
-                let swept = Box::pin(self.delete_compacted_ranges(&mut sweep)).await;
-                if let Err(error) = cleaned.and(swept) {
+                if let Err(error) = self.clean().await {
                     tracing::warn!(%error, "failed to clean up transactions; will retry");
+                }
+                if let Err(error) = Box::pin(self.delete_compacted_ranges(&mut sweep)).await {
+                    tracing::warn!(%error, "failed to delete aborted ranges; will retry");
                 }
             }
         };
