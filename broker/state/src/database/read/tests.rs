@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use logmill_log::MemoryStore;
-use logmill_model::AbortedRange;
+use logmill_log::{Completion, Durability, LogWriter, MemoryStore, NewEntry, OnDiskLevel, Stopped};
+use logmill_model::{AbortedRange, DiskLevel};
 use logmill_wire::{ErrorCode, Fault};
+use parking_lot::Mutex;
 
 use super::*;
-use crate::Commit;
 use crate::clock::Clock;
 use crate::internal::TransactionResult;
 use crate::testing::Disk as _;
 use crate::testing::transactions::{
     begin, end, partition, plain, producer, remove_range, set_topic, transactional,
 };
+use crate::{Commit, Outcome};
 
 /// A record, one each of the open transactions of producers 7 and 8, and another record.
 async fn with_open_transactions() -> Arc<Database> {
@@ -151,4 +152,87 @@ async fn a_removal_during_the_wait_for_a_permit_does_not_repeat_the_read() {
     assert!(read.as_mut().now_or_never().is_none());
     let (batches, _permit) = read.now_or_never().expect("one read of the log").unwrap();
     assert_eq!(batches[0].envelope.records, 1);
+}
+
+#[tokio::test]
+async fn a_committed_batch_that_is_trimmed_during_a_read_keeps_its_records() {
+    let db = with_slow_reads().await;
+    let mut read = pin!(db.read(partition(0), Offset(0), 1 << 20));
+    assert!(read.as_mut().now_or_never().is_none());
+    db.log.trim(partition(0), Offset(6));
+    let batches = read.await.unwrap();
+    let records: Vec<_> = batches.iter().map(|stored| stored.batch.record_count()).collect();
+    assert_eq!(records, [1, 0, 1, 1, 0, 0]);
+}
+
+#[tokio::test]
+async fn a_read_is_out_of_range_if_its_batches_and_their_range_are_removed_during_it() {
+    let db = with_slow_reads().await;
+    let mut read = pin!(db.read(partition(0), Offset(0), 1 << 20));
+    assert!(read.as_mut().now_or_never().is_none());
+    db.log.trim(partition(0), Offset(6));
+    remove_aborted(&db).await;
+    let error = read.await.unwrap_err();
+    assert!(matches!(error, Error::OffsetOutOfRange { start: Offset(6), .. }), "{error}");
+}
+
+type HeldCompletions = Arc<Mutex<Vec<(Completion, Durability)>>>;
+
+/// Makes entries visible, but holds their completions, so that the views lag behind the log.
+#[derive(derive_more::Debug)]
+#[debug("HoldingWriter")]
+struct HoldingWriter {
+    inner: Box<dyn LogWriter>,
+    held: HeldCompletions,
+}
+
+impl LogWriter for HoldingWriter {
+    fn append(&mut self, entry: NewEntry, done: Completion) -> Result<(), Stopped> {
+        let held = Arc::clone(&self.held);
+        self.inner.append(entry, Box::new(move |durability| held.lock().push((done, durability))))
+    }
+
+    fn disk_level(&self) -> DiskLevel {
+        self.inner.disk_level()
+    }
+
+    fn watch_disk_level(&self, watcher: OnDiskLevel) {
+        self.inner.watch_disk_level(watcher);
+    }
+
+    fn close(self: Box<Self>) -> Result<(), logmill_log::Error> {
+        self.inner.close()
+    }
+}
+
+#[tokio::test]
+async fn a_reader_stops_at_a_transaction_that_the_log_shows_before_the_views() {
+    let (mut log, state) = MemoryStore::default().open_log().unwrap();
+    let held = HeldCompletions::default();
+    log.writer = Box::new(HoldingWriter { inner: log.writer, held: Arc::clone(&held) });
+    let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
+    let mut handles = Vec::new();
+    for commit in [
+        set_topic(Some(1)),
+        plain(0),
+        begin(producer(7), 1),
+        transactional(producer(7), 0),
+        end(producer(7), TransactionResult::Abort),
+    ] {
+        handles.push(db.sequencer.propose(commit).await.unwrap());
+    }
+    assert_eq!(db.views.transactions().index.first_open(partition(0)), None);
+    assert_eq!(counts(&db, Isolation::Uncommitted, 0).await, [1, 1, 0]);
+
+    let completions = std::mem::take(&mut *held.lock());
+    assert_eq!(completions.len(), handles.len());
+    for ((done, durability), handle) in completions.into_iter().zip(handles) {
+        assert_eq!(counts(&db, Isolation::Committed, 0).await, [1]);
+        assert_eq!(db.views.stable_end(partition(0)), Offset(1));
+        let (_, for_compaction) = db.views.transaction_index();
+        assert_eq!(for_compaction.first_open(partition(0)), Some(Offset(1)));
+        done(durability);
+        assert!(matches!(handle.await, Outcome::Committed(_)));
+    }
+    assert_eq!(counts(&db, Isolation::Committed, 0).await, [1, 0, 0]);
 }
