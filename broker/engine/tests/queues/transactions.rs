@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use logmill_engine::{
-    CommittedOffset, Committer, Error, Principal, Produce, ScanQuota, Subscribe, TransactionResult,
-    WaitReason,
+    CommittedOffset, Committer, Error, Principal, Produce, ScanQuota, Subscribe, TransactionError,
+    TransactionResult, TransactionState, WaitReason,
 };
 use logmill_log::storage::Storage as _;
 use logmill_model::{
@@ -235,4 +235,50 @@ async fn concurrent_requests_add_their_offsets_to_a_transaction() {
         assert_eq!(pending, std::slice::from_ref(&partition));
     }
     bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_concurrent_commit_and_abort_have_one_outcome() {
+    use TransactionResult::{Abort, Commit};
+    for (first, second) in [(Commit, Abort), (Abort, Commit)] {
+        let bench = Bench::new(settings()).await;
+        let transactions = bench.engine.transactions();
+        let (id, producer) = begin(&bench, "a").await;
+        let group: GroupName = "g".parse().unwrap();
+        let offset = CommittedOffset {
+            partition: TopicPartition { topic: topic(), partition: 0 },
+            offset: Some(Offset(1)),
+            metadata: String::new(),
+            leader_epoch: None,
+        };
+        transactions.add_group(&id, producer, &group).await.unwrap();
+        transactions.add_offsets(&id, producer, (&group, "", -1), vec![offset]).await.unwrap();
+
+        // Both requests see an open transaction.
+        bench.storage.hold_syncs();
+        let end = |result| Box::pin(transactions.end(&id, producer, result));
+        let ended = tokio::join!(end(first), end(second), async {
+            bench.storage.wait_for_held_sync();
+            bench.storage.release_syncs();
+        });
+        let (winner, error) = match ended {
+            (Ok(()), Err(error), ()) => (first, error),
+            (Err(error), Ok(()), ()) => (second, error),
+            other => panic!("{other:?}"),
+        };
+        let cause = error.transaction_error();
+        assert!(
+            matches!(cause, Some(TransactionError::Concurrent | TransactionError::NotOpen)),
+            "{error}"
+        );
+
+        assert_eq!(transactions.get(&id).unwrap().state, TransactionState::Complete(winner));
+        assert_eq!(transactions.aborted_ranges(), usize::from(winner == Abort));
+        let offsets = bench.engine.groups().committed_offsets(&group, None).await.unwrap();
+        assert_eq!(offsets.len(), usize::from(winner == Commit));
+        let topics = bench.engine.topics().list();
+        let written = topics.iter().find(|listed| listed.name == topic()).unwrap();
+        assert_eq!(written.partitions[0].end, Offset(3), "two records and one marker");
+        bench.engine.shutdown().await.unwrap();
+    }
 }
