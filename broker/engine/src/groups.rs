@@ -31,13 +31,15 @@ use tokio::sync::{RwLock, watch};
 use tokio::time::timeout_at;
 
 use crate::limits::GROUPS_MAX;
-use crate::{Error, MemberError};
+use crate::{Error, MemberError, TransactionError};
 use classic::Classic;
 use memory::MemberMemory;
 pub(crate) use native::{CLUSTER_SESSION, Native, SESSION, Topics};
 
 /// Maximum time that a poll waits for a new assignment.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How often a commit is planned again after a concurrent change of a transaction.
+const TRIES_MAX: usize = 8;
 
 /// Manages consumer groups: their members and committed offsets.
 pub struct Groups {
@@ -293,7 +295,7 @@ impl Groups {
             Committer::Member(id) => members.native()?.check_commit(id, partitions.iter().copied()),
             Committer::Classic(id, generation) => members.classic()?.check_commit(id, generation),
         };
-        commit_records(db, &group, records, check).await
+        commit_records(db, name, &group, records, check).await
     }
 
     /// Commits the pending offsets of a transaction, unless the Kafka member has lost its partitions.
@@ -355,21 +357,32 @@ impl Group {
     }
 }
 
-/// Commits records to `_groups` if `check` passes at the time they are sequenced.
+/// Commits a group's records to `_groups` if `check` passes at the time they are sequenced. As in Kafka, they
+/// supersede the offsets that open transactions have for their partitions.
 pub(crate) async fn commit_records(
     db: &Database,
+    name: &GroupName,
     group: &Group,
     records: Vec<GroupsRecord>,
-    check: impl FnOnce(&mut Members) -> Result<(), MemberError>,
+    mut check: impl FnMut(&mut Members) -> Result<(), MemberError>,
 ) -> Result<(), Error> {
     if records.is_empty() {
         return Ok(check(&mut group.members())?);
     }
+    let partitions: BTreeSet<PartitionId> = records.iter().map(|record| record.1).collect();
     let records: Vec<_> = records.iter().map(GroupsRecord::encode).collect();
-    let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
-    let class = CommitClass::Housekeeping;
-    let commit = Commit { appends: vec![append], class, ..Commit::default() };
-    commit_checked(db, group, commit, check).await
+    for _ in 0..TRIES_MAX {
+        // First, so that an offset is committed in the views before it is no longer pending.
+        let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
+        let class = CommitClass::Housekeeping;
+        let mut commit = Commit { appends: vec![append], class, ..Commit::default() };
+        db.supersede_pending(name, &partitions, &mut commit)?;
+        match commit_checked(db, group, commit, &mut check).await {
+            Err(error) if error.is_conflict() => {}
+            committed => return committed,
+        }
+    }
+    Err(TransactionError::Concurrent.into())
 }
 
 async fn commit_checked(

@@ -22,12 +22,13 @@ use logmill_model::{
 };
 use logmill_state::database::Database;
 use logmill_state::database::peers::{PeerRequest, TransactionRequest};
+use logmill_state::database::transactions::{pending_partition, replace};
 use logmill_state::internal::{
     CommittedRecord, GroupsRecord, PendingOffset, TransactionRecord, TransactionResult,
     TransactionState, TransactionsRecord,
 };
 use logmill_state::limits::TRANSACTION_PARTITIONS_MAX;
-use logmill_state::{Append, Commit, Precondition, TransactionError, response};
+use logmill_state::{Append, Commit, TransactionError, response};
 use logmill_wire::{ErrorCode, TopicPartition};
 use tokio::time::timeout;
 
@@ -253,13 +254,7 @@ impl Transactions {
     pub async fn pending_offsets(&self, group: &GroupName) -> Result<Vec<TopicPartition>, Error> {
         self.require_coordinator()?;
         self.groups.wait_for_commits(group).await?;
-        let transactions = self.db.views.transactions();
-        let pending = transactions.active().filter_map(|(_, record)| record.groups.get(group));
-        let partition = |offset: &PendingOffset| TopicPartition {
-            topic: offset.topic.clone(),
-            partition: offset.partition,
-        };
-        Ok(pending.flatten().map(partition).collect())
+        Ok(self.db.pending_partitions(group).into_iter().collect())
     }
 
     /// Commits or aborts the producer's transaction. Other shards store their markers afterwards.
@@ -337,14 +332,9 @@ impl Transactions {
         let catalog = self.db.views.catalog();
         let mut records = Vec::new();
         for (group, offsets) in &record.groups {
-            for PendingOffset { topic, topic_id, partition, offset, metadata, leader_epoch } in
-                offsets.iter().cloned()
-            {
-                // A topic gets a new ID when it moves to this shard, and then remembers its identity.
-                let has_moved = catalog.topic(&topic).is_some_and(|topic| topic.identity.is_some());
-                if let Ok(partition) = self.db.group_partition(&TopicPartition { topic, partition })
-                    && (has_moved || topic_id.is_none_or(|id| id == partition.topic))
-                {
+            for pending in offsets {
+                if let Some(partition) = pending_partition(&catalog, pending) {
+                    let PendingOffset { offset, metadata, leader_epoch, .. } = pending.clone();
                     let committed = offset.map(|offset| CommittedRecord {
                         offset,
                         metadata,
@@ -506,19 +496,6 @@ async fn commit_with<T, R, F: Future<Output = Result<R, Error>>>(
         }
     }
     Err(TransactionError::Concurrent.into())
-}
-
-/// Adds records to a commit, each on the condition that it replaces this revision.
-fn replace(commit: &mut Commit, records: &[(u64, TransactionsRecord)]) -> Result<(), Error> {
-    for (revision, record) in records {
-        let condition = |(key, _)| Precondition::Revision { key, revision: (0, *revision) };
-        commit.preconditions.extend(record.revision().map(condition));
-    }
-    let batches = RecordBatch::pack(records.iter().map(|(_, record)| record.encode()))?;
-    commit
-        .appends
-        .extend(batches.into_iter().map(|batch| Append::new(PartitionId::TRANSACTIONS, batch)));
-    Ok(())
 }
 
 fn count(outcome: &'static str) {

@@ -12,6 +12,7 @@ mod read;
 mod remote;
 mod state_history;
 mod topics;
+pub mod transactions;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

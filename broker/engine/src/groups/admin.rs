@@ -43,7 +43,7 @@ impl Groups {
     }
 
     /// Authorizes any use of a group. It requires the `consume` right on every topic in which the group
-    /// has offsets or subscriptions.
+    /// has subscriptions or offsets, including pending ones.
     ///
     /// # Errors
     /// [`Error::Forbidden`].
@@ -63,10 +63,12 @@ impl Groups {
                 Members::Classic(classic) => classic.admits(principal),
             }
         });
+        let pending = self.db.pending_partitions(name);
         let groups = self.db.views.groups();
         let mut offsets = groups.by_name.get(name).into_iter().flatten();
         if principal.has(Right::Consume)
             && is_admitted
+            && pending.iter().all(|partition| principal.allows(Right::Consume, &partition.topic))
             && offsets.all(|(partition, _)| allows(partition.topic))
         {
             return Ok(());
@@ -258,7 +260,7 @@ impl Groups {
             });
         }
         if !dry_run {
-            self.commit_if_empty(name, records).await?;
+            self.commit_if_unused(name, records, || false).await?;
         }
         Ok(moved)
     }
@@ -304,17 +306,23 @@ impl Groups {
         Ok(all)
     }
 
-    /// Deletes the committed offsets of a group without members.
+    /// Deletes the committed and pending offsets of a group without members.
     ///
     /// # Errors
     /// [`Error::UnknownGroup`], [`Error::GroupInUse`].
     pub async fn delete(&self, name: &GroupName) -> Result<(), Error> {
         let records = self.deletions(name, None).await?;
-        self.commit_if_empty(name, records).await
+        self.commit_if_unused(name, records, || false).await
     }
 
-    /// Deletes the committed offsets in these partitions, except in the topics that members subscribe to.
-    /// Returns those topics.
+    /// Like [`delete`](Self::delete), but a group with pending offsets is in use.
+    pub(crate) async fn delete_idle(&self, name: &GroupName) -> Result<(), Error> {
+        let records = self.deletions(name, None).await?;
+        self.commit_if_unused(name, records, || !self.db.pending_partitions(name).is_empty()).await
+    }
+
+    /// Deletes the committed and pending offsets in these partitions, except in the topics that members
+    /// subscribe to. Returns those topics.
     ///
     /// # Errors
     /// [`Error::UnknownGroup`]; [`Error::GroupInUse`] if the subscriptions are unknown, or grow concurrently.
@@ -335,7 +343,7 @@ impl Groups {
             });
             if is_in_use { Err(MemberError::Rebalancing) } else { Ok(()) }
         };
-        let done = commit_records(&self.db, &group, records, check).await;
+        let done = commit_records(&self.db, name, &group, records, check).await;
         if is_in_use { Err(in_use()) } else { done.map(|()| kept) }
     }
 
@@ -358,27 +366,34 @@ impl Groups {
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<GroupsRecord>, Error> {
+        // First, so that the offsets of a transaction that commits in between are not missed.
+        let mut deleted = self.db.pending_partitions(name);
+        let has_pending = !deleted.is_empty();
+        deleted.retain(|pending| partitions.is_none_or(|wanted| wanted.contains(pending)));
         let offsets = self.committed_offsets(name, partitions).await?;
-        if offsets.is_empty() && !self.names().contains(name) {
+        if !has_pending && offsets.is_empty() && !self.names().contains(name) {
             return Err(Error::UnknownGroup(name.clone()));
         }
-        let ids = offsets.iter().filter_map(|entry| self.db.group_partition(&entry.partition).ok());
+        deleted.extend(offsets.into_iter().map(|entry| entry.partition));
+        let ids = deleted.iter().filter_map(|partition| self.db.group_partition(partition).ok());
         Ok(ids.map(|id| GroupsRecord(name.clone(), id, None)).collect())
     }
 
-    async fn commit_if_empty(
+    /// Commits records unless the group has members, or `has_other_use` returns true.
+    async fn commit_if_unused(
         &self,
         name: &GroupName,
         records: Vec<GroupsRecord>,
+        has_other_use: impl Fn() -> bool,
     ) -> Result<(), Error> {
         let group = self.get(name)?;
         let mut is_in_use = false;
         let check = |members: &mut Members| {
             members.expire(Instant::now());
-            is_in_use = !members.is_empty();
+            is_in_use = !members.is_empty() || has_other_use();
             if is_in_use { Err(MemberError::Rebalancing) } else { Ok(()) }
         };
-        let done = commit_records(&self.db, &group, records, check).await;
+        let done = commit_records(&self.db, name, &group, records, check).await;
         if is_in_use { Err(Error::GroupInUse(name.clone())) } else { done }
     }
 }

@@ -163,6 +163,36 @@ fn the_partitions_of_an_open_transaction_take_more_memory_than_their_encoding() 
     assert!(record.memory_bytes() < 100_000);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_offsets_protect_their_group_from_expiry_and_other_tenants() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options::new(Arc::new(MemoryStore::default()), dir.path().to_owned());
+    let engine = Engine::open(options).await.unwrap();
+    let (groups, transactions) = (engine.groups(), engine.transactions());
+    let topic: TopicName = "t".parse().unwrap();
+    let group: GroupName = "g".parse().unwrap();
+    let id: TransactionalId = "a".parse().unwrap();
+    engine.topics().create(&topic, 1, TopicPolicy::default()).await.unwrap();
+    let rights = Rights::new([Right::Consume], "other.*".parse().unwrap());
+    let tenant = Principal::Token(Token::transient("other".parse().unwrap(), rights));
+    let producer = transactions.register(&Principal::Operator, &id, 60_000, None).await.unwrap();
+    transactions.add_group(&id, producer, &group).await.unwrap();
+    groups.authorize(&tenant, &group).unwrap();
+    let offsets = vec![CommittedOffset {
+        partition: TopicPartition { topic, partition: 0 },
+        offset: Some(Offset(1)),
+        metadata: String::new(),
+        leader_epoch: None,
+    }];
+    transactions.add_offsets(&id, producer, (&group, "", -1), offsets.clone()).await.unwrap();
+    assert!(matches!(groups.authorize(&tenant, &group), Err(Error::Forbidden { .. })));
+    assert!(matches!(groups.delete_idle(&group).await, Err(Error::GroupInUse(_))));
+    transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
+    assert_eq!(groups.committed_offsets(&group, None).await.unwrap(), offsets);
+    groups.delete_idle(&group).await.unwrap();
+    engine.shutdown().await.unwrap();
+}
+
 #[test]
 fn only_the_permanent_errors_of_a_participant_keep_their_code() {
     for (code, expected) in [

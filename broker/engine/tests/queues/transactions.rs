@@ -9,9 +9,9 @@ use logmill_engine::{
 use logmill_log::storage::Storage as _;
 use logmill_model::{
     GroupName, Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, Right, StartPosition,
-    TopicPolicy, TransactionalId,
+    TopicName, TopicPolicy, TransactionalId,
 };
-use logmill_wire::{Disposition, SettleOutcome, TopicPartition};
+use logmill_wire::{Disposition, GroupReset, SettleOutcome, TopicPartition};
 use tokio::time::timeout;
 
 use super::sweep::described;
@@ -182,8 +182,57 @@ async fn a_pending_offset_is_not_committed_for_a_later_topic_of_the_same_name() 
     assert_eq!(missing, None);
     topics.delete(&source, None).await.unwrap();
     topics.create(&source, 1, TopicPolicy::default()).await.unwrap();
+    assert_eq!(transactions.pending_offsets(&group).await.unwrap(), []);
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
     assert_eq!(bench.engine.groups().committed_offsets(&group, None).await.unwrap(), []);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_commit_or_deletion_supersedes_a_pending_offset() {
+    let bench = Bench::new(settings()).await;
+    let (groups, transactions) = (bench.engine.groups(), bench.engine.transactions());
+    let source: TopicName = "source".parse().unwrap();
+    bench.engine.topics().create(&source, 2, TopicPolicy::default()).await.unwrap();
+    let at = |partition: u32, offset: u64| CommittedOffset {
+        partition: TopicPartition { topic: source.clone(), partition },
+        offset: Some(Offset(offset)),
+        metadata: String::new(),
+        leader_epoch: None,
+    };
+    let names = ["earlier", "later", "reset", "trimmed", "deleted"];
+    let names: [GroupName; 5] = names.map(|name| name.parse().unwrap());
+    let [earlier, later, reset, trimmed, deleted] = &names;
+    let by = Committer::Classic("", -1);
+    groups.commit_offsets(earlier, by, vec![at(0, 9)]).await.unwrap();
+    let (id, producer) = begin(&bench, "a").await;
+    for group in &names {
+        transactions.add_group(&id, producer, group).await.unwrap();
+        let offsets = vec![at(0, 5), at(1, 5)];
+        transactions.add_offsets(&id, producer, (group, "", -1), offsets).await.unwrap();
+    }
+    let request = GroupReset {
+        group: reset.clone(),
+        topic: source.clone(),
+        partition: Some(0),
+        to: StartPosition::Earliest,
+        dry_run: false,
+    };
+    // Both change the record of the transaction, so one has to plan again.
+    let commit = groups.commit_offsets(later, by, vec![at(0, 3)]);
+    tokio::try_join!(commit, groups.reset(&request)).unwrap();
+    groups.delete_offsets(trimmed, vec![at(0, 0).partition]).await.unwrap();
+    groups.delete(deleted).await.unwrap();
+    transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
+    for (group, expected) in [
+        (earlier, vec![at(0, 5), at(1, 5)]),
+        (later, vec![at(0, 3), at(1, 5)]),
+        (reset, vec![at(0, 0), at(1, 5)]),
+        (trimmed, vec![at(1, 5)]),
+        (deleted, vec![]),
+    ] {
+        assert_eq!(groups.committed_offsets(group, None).await.unwrap(), expected, "{group}");
+    }
     bench.engine.shutdown().await.unwrap();
 }
 
