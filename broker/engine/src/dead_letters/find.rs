@@ -91,6 +91,18 @@ impl Dlq {
             .filter(|provenance| provenance.deployment == self.name.as_str())
     }
 
+    /// Checks that no open transaction hides an offset. One may have begun before the topic became a
+    /// dead-letter topic.
+    pub(super) fn require_stable(&self, db: &Database, offset: Offset) -> Result<(), Error> {
+        match db.views.first_open(self.partition) {
+            Some(first) if first <= offset => Err(Error::LettersRejected(format!(
+                "an open transaction blocks {}/{} from offset {first}; try again when it has ended (`logmill status` names it)",
+                self.topic, self.partition.index
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Reads the dead letters at these offsets. Keeps only the result of `keep` for each, since they may be
     /// large.
     pub(super) async fn find<T>(
@@ -101,6 +113,7 @@ impl Dlq {
     ) -> Result<BTreeMap<Offset, Lookup<T>>, Error> {
         let mut found = BTreeMap::new();
         while let Some(offset) = wanted.pop_first() {
+            self.require_stable(db, offset)?;
             let stored = match db.read(self.partition, offset, 1).await {
                 Ok(batches) => batches.into_iter().next(),
                 Err(Error::OffsetOutOfRange { .. }) => None,

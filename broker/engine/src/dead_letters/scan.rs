@@ -22,8 +22,8 @@ impl DeadLetters {
     /// are limited.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::LettersRejected`] if it is not a consumer,
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`].
+    /// [`Error::UnknownDeployment`], [`Error::LettersRejected`] if it is not a consumer or an open
+    /// transaction blocks the page, [`Error::UnknownTopic`], [`Error::UnknownPartition`].
     pub async fn list(
         &self,
         name: &DeploymentName,
@@ -40,6 +40,12 @@ impl DeadLetters {
         let mut page = DeadLettersPage::default();
         let mut bytes = 0;
         while next < to && page.dead_letters.len() < max && bytes < SCAN_BYTES_MAX {
+            match dlq.require_stable(db, next) {
+                Ok(()) => {}
+                Err(error) if page.dead_letters.is_empty() => return Err(error),
+                // The next page reports it.
+                Err(_) => break,
+            }
             let batches = match db.read(dlq.partition, next, READ_BYTES_MAX).await {
                 Ok(batches) => batches,
                 // Skip corrupt offsets.

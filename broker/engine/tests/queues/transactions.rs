@@ -8,14 +8,14 @@ use logmill_engine::{
 };
 use logmill_log::storage::Storage as _;
 use logmill_model::{
-    GroupName, Offset, ProducerIdentity, ProducerStamp, Record, RecordBatch, Right, StartPosition,
-    TopicName, TopicPolicy, TransactionalId,
+    DeploymentName, DeploymentPatch, GroupName, Offset, ProducerIdentity, ProducerStamp, Record,
+    RecordBatch, Right, StartPosition, TopicName, TopicPolicy, TransactionalId,
 };
-use logmill_wire::{Disposition, GroupReset, SettleOutcome, TopicPartition};
+use logmill_wire::{DeployRequest, Disposition, GroupReset, SettleOutcome, TopicPartition};
 use tokio::time::timeout;
 
 use super::sweep::described;
-use super::{Bench, open, queue, settings};
+use super::{Bench, LEASE_MS, open, queue, settings};
 use crate::harness::topic;
 
 /// Opens a transaction with two records.
@@ -146,6 +146,43 @@ async fn a_dedupe_window_needs_confirmation_once_a_transaction_has_written_to_th
     assert!(matches!(checked, Err(Error::ConfirmationRequired { .. })), "{checked:?}");
     topics.check_policy_change(&topic(), &change, true).await.unwrap();
     bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_topic_rejects_transactions_and_reports_an_earlier_one() {
+    let bench = Bench::new(settings()).await;
+    let engine = &bench.engine;
+    let (id, producer) = begin(&bench, "a").await;
+    let source: TopicName = "source".parse().unwrap();
+    engine.topics().create(&source, 1, TopicPolicy::default()).await.unwrap();
+    let names: [DeploymentName; 2] = ["first", "second"].map(|name| name.parse().unwrap());
+    for name in &names {
+        let on = Some(vec![source.clone()]);
+        let patch = DeploymentPatch { on, dlq: Some(topic()), ..settings().patch };
+        let request = DeployRequest::queue(name.clone(), Some(LEASE_MS), patch);
+        engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+    }
+    let dead_letters = engine.dead_letters();
+    let listed = dead_letters.list(&names[0], 0, Offset(0)..Offset(2), 10).await.unwrap_err();
+    let purged = dead_letters.purge(&names[0], 0, &[Offset(1)]).await.unwrap_err();
+    for error in [listed, purged] {
+        assert!(error.to_string().contains("an open transaction blocks"), "{error}");
+    }
+    let produce = async || {
+        let batch = RecordBatch::from_records([&Record::default()]).unwrap();
+        let stamp = ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 2 };
+        let transaction = Some(id.clone());
+        let produce = Produce { producer: Some(stamp), transaction, ..Produce::new(0, batch) };
+        engine.topics().produce_all(&topic(), vec![produce]).await.unwrap().await.map(drop)
+    };
+    for name in &names {
+        let error = produce().await.unwrap_err();
+        let expected = TransactionError::Unsupported("reach a dead-letter topic");
+        assert_eq!(error.transaction_error(), Some(&expected));
+        engine.deployments().delete(name, None).await.unwrap();
+    }
+    produce().await.unwrap();
+    engine.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -98,6 +98,8 @@ impl CommitValidator {
             TransactionError::Unsupported("be copied to another shard")
         } else if catalog.dedupe_window_ms(partition.topic).is_some() {
             TransactionError::Unsupported("reach a topic with a dedupe window")
+        } else if catalog.is_dead_letter_topic(partition.topic) {
+            TransactionError::Unsupported("reach a dead-letter topic")
         } else {
             return Ok(());
         };

@@ -33,6 +33,8 @@ pub struct Catalog {
     sealed: HashSet<TopicId>,
     deployments: BTreeMap<DeploymentName, Arc<DeploymentRecord>>,
     versions: BTreeMap<(DeploymentName, u32), Arc<VersionRecord>>,
+    /// The dead-letter topics of active versions, each with the number of its deployments.
+    dead_letter_topics: HashMap<TopicName, usize>,
     /// The placement of names in other shards.
     places: BTreeMap<PlacedName, PlacementRecord>,
     /// Topics of other shards that this one writes to, or reads as tables.
@@ -52,6 +54,27 @@ pub struct GroupTopic {
 impl Catalog {
     /// Applies one record.
     pub fn apply(&mut self, record: &CatalogRecord) -> Option<LogChange> {
+        let (CatalogRecord::Deployment(name, _) | CatalogRecord::Version(name, ..)) = record else {
+            return self.store(record);
+        };
+        if let Some(topic) = self.dead_letter_topic(name)
+            && let Some(count) = self.dead_letter_topics.remove(&topic)
+            && count > 1
+        {
+            self.dead_letter_topics.insert(topic, count - 1);
+        }
+        let change = self.store(record);
+        if let Some(topic) = self.dead_letter_topic(name) {
+            *self.dead_letter_topics.entry(topic).or_default() += 1;
+        }
+        change
+    }
+
+    fn dead_letter_topic(&self, name: &DeploymentName) -> Option<TopicName> {
+        self.active_version(name)?.settings.dlq().cloned()
+    }
+
+    fn store(&mut self, record: &CatalogRecord) -> Option<LogChange> {
         match record {
             CatalogRecord::Topic(name, Some(topic)) => {
                 self.names.insert(topic.id, name.clone());
@@ -273,6 +296,11 @@ impl Catalog {
     /// keys.
     pub fn dedupe_window_ms(&self, id: TopicId) -> Option<u64> {
         self.dedupe_windows_ms.get(&id).copied()
+    }
+
+    /// Whether the active version of a deployment in this shard sends its dead letters to a topic.
+    pub(crate) fn is_dead_letter_topic(&self, id: TopicId) -> bool {
+        self.topic_name(id).is_some_and(|name| self.dead_letter_topics.contains_key(name))
     }
 
     /// Whether only the last value of each key is kept. A forwarding queue keeps all.
