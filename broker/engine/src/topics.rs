@@ -178,7 +178,6 @@ impl Topics {
                 Ok((change, ()))
             })
             .await?;
-        self.db.policies.send_replace(());
         self.describe(name)
     }
 

@@ -249,8 +249,12 @@ impl Database {
             if self.directory.needs_claims() && !is_claimed {
                 return Ok(Changed::NeedsClaim(names));
             }
+            let changes_policies = change.changes_policies(&catalog);
             match self.commit(change.into_commit(catalog.end())?).await {
                 Ok(_) => {
+                    if changes_policies {
+                        self.policies.send_replace(());
+                    }
                     // The change may have deleted lanes. It has taken effect even if this fails.
                     if let Err(error) = self.clear_orphans().await {
                         tracing::warn!(%error, "failed to discard the parked records of deleted lanes; the next change of the catalog will retry");
@@ -291,6 +295,16 @@ impl Database {
 }
 
 impl CatalogChange {
+    /// Whether maintenance must plan again: the settings of a topic change, or a new one is compacted.
+    fn changes_policies(&self, catalog: &CatalogCopy) -> bool {
+        self.catalog.iter().any(|record| {
+            let CatalogRecord::Topic(name, Some(topic)) = record else { return false };
+            catalog.topic(name).map_or(topic.policy.compact, |before| {
+                before.policy != topic.policy || before.kafka_settings != topic.kafka_settings
+            })
+        })
+    }
+
     /// Whether it changes neither the catalog nor a cursor.
     pub fn is_empty(&self) -> bool {
         self.catalog.is_empty() && self.cursors.is_empty()

@@ -2,7 +2,7 @@
 
 use bytes::{Buf as _, Bytes};
 use logmill_tests::kafka::{Api, Connection, Fields, after_partition, fields, produce, record};
-use logmill_tests::{Broker, Setup};
+use logmill_tests::{Broker, Setup, until};
 
 use crate::PROGRAM;
 
@@ -81,6 +81,16 @@ async fn settings_are_kept_until_they_are_reset() {
     assert!(reports(&mut kafka, resource(), "segment.ms", "5", 1).await);
     kafka.call(Api::AlterConfigs, 0, &resource().i32(0).raw(&[0])).await;
     assert!(reports(&mut kafka, resource(), "min.insync.replicas", "1", 5).await);
+}
+
+#[tokio::test]
+async fn a_topic_that_is_created_with_a_maximum_lag_is_compacted() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create t --compact --kafka-setting max.compaction.lag.ms=1").await.ok();
+    broker.run("produce t old --key k").await.ok();
+    broker.run("produce t new --key k").await.ok();
+    until("the old value is removed", async || (broker.values("t").await == ["new"]).then_some(()))
+        .await;
 }
 
 #[tokio::test]
