@@ -510,6 +510,7 @@ impl Engine {
             forwarding: self.shards().queues(),
             open_transactions: self.transactions().oldest_open(),
             aborted_ranges: self.transactions().high_range_usage(),
+            sealed_topics: self.topics().sealed(),
         }
     }
 
@@ -591,6 +592,7 @@ fn topics_and_deployments(
         secrets: secrets.clone(),
         topics_on_demand: options.topics_on_demand,
         create_topics: options.create_topics,
+        seals: Arc::default(),
     };
     let deployments = Deployments {
         webhook_changes: Arc::default(),

@@ -39,6 +39,8 @@ pub struct Topics {
     pub(crate) topics_on_demand: bool,
     /// Whether a protocol that creates topics on first use may do so.
     pub(crate) create_topics: bool,
+    /// Held while a moving topic is being sealed.
+    pub(crate) seals: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Topics {

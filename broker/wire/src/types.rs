@@ -32,8 +32,9 @@ pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOf
 pub use describe::{
     AbortedRangeUsage, BackupProgress, BrokerStatus, ClockJump, DeploymentDescription,
     DeploymentStatus, ExpressionFailures, ForwardingQueue, LaneDescription, LaneState, LostOffsets,
-    ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane,
-    StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,
+    ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription, SealedTopic,
+    SkippedLane, StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock,
+    WaitingReplay,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,

@@ -255,6 +255,8 @@ async fn a_move_waits_for_an_open_transaction_and_keeps_only_committed_records()
     producer.write("t", "aborted").await;
     assert_eq!(producer.abort().await, 0);
     producer.write("t", "open").await;
+    broker.run("topic move t --shard 1").await.rejected(1, "is still open");
+    broker.run("produce t plain").await.ok();
     let commit = async {
         let error = until("the topic accepts no new transaction", async || {
             let error = other.try_add("t").await;
@@ -264,6 +266,8 @@ async fn a_move_waits_for_an_open_transaction_and_keeps_only_committed_records()
             (error != 0).then_some(error)
         })
         .await;
+        let status = broker.run("status").await.ok();
+        assert!(status.stdout.contains("topic t accepts no records"), "{status}");
         assert_eq!((error, producer.commit().await), (CONCURRENT_TRANSACTIONS, 0));
     };
     let (moved, ()) = tokio::join!(broker.run("topic move t --shard 1"), commit);
@@ -271,9 +275,9 @@ async fn a_move_waits_for_an_open_transaction_and_keeps_only_committed_records()
     other.write("t", "moved").await;
     assert_eq!(other.commit().await, 0);
     wait_until_stable(&mut other.kafka, "t").await;
-    assert_eq!(broker.values("t").await, ["open", "moved"]);
+    assert_eq!(broker.values("t").await, ["open", "plain", "moved"]);
     for isolation in [COMMITTED, UNCOMMITTED] {
-        assert_eq!(fetched(&mut other.kafka, "t", isolation).await, ["open", "moved"]);
+        assert_eq!(fetched(&mut other.kafka, "t", isolation).await, ["open", "plain", "moved"]);
     }
 }
 

@@ -18,7 +18,7 @@ use logmill_state::internal::{
 };
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_state::{Append, Commit};
-use logmill_wire::{MoveStep, TopicDescription, TopicPartition};
+use logmill_wire::{MoveStep, SealedTopic, TopicDescription, TopicPartition};
 use tokio::time::timeout;
 
 use crate::Error;
@@ -49,10 +49,7 @@ impl Topics {
     ) -> Result<TopicDescription, Error> {
         match step {
             MoveStep::Begin => self.mark_moving(topic, Moving::To(shard)).await?,
-            MoveStep::Seal => {
-                self.mark_moving(topic, Moving::Sealed(shard)).await?;
-                self.wait_for_transactions(topic).await?;
-            }
+            MoveStep::Seal => self.seal(topic, shard).await?,
             MoveStep::Receive { from } => self.receive(topic, from).await?,
             MoveStep::Finish { starts } => self.finish(topic, &starts).await?,
             MoveStep::End => return self.end_move(topic, shard).await,
@@ -123,19 +120,44 @@ impl Topics {
         self.db.change_catalog(plan).await
     }
 
-    /// Waits until no transaction has records in a sealed topic, or may add some. No new one can join it.
-    async fn wait_for_transactions(&self, name: &TopicName) -> Result<(), Error> {
+    /// Closes a topic to new records and transactions, and waits for the transactions that have joined it.
+    /// If one stays open, the topic is opened again.
+    async fn seal(&self, name: &TopicName, shard: ShardId) -> Result<(), Error> {
+        // No transaction can join after a successful seal. So one that is open proves that no client has
+        // gone on to finish the move, unless the topic is opened while that client waits.
+        let _guard = self.seals.lock().await;
+        self.mark_moving(name, Moving::Sealed(shard)).await?;
         let topic = self.db.topic(name)?.id;
         let mut changes = self.db.views.watch(PartitionId::TRANSACTIONS);
         let has_ended =
             |_: &Offset| self.db.views.transactions().participants.writer_of(topic).is_none();
-        match timeout(TRANSACTIONS_WAIT, changes.wait_for(has_ended)).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(rejected(
-                name,
-                "a Kafka transaction that writes to it is still open; repeat the move to finish it once that has ended or timed out",
-            )),
+        if timeout(TRANSACTIONS_WAIT, changes.wait_for(has_ended)).await.is_ok() {
+            return Ok(());
         }
+        let unseal = |catalog: &CatalogCopy| {
+            let mut change =
+                CatalogChange { class: CommitClass::Housekeeping, ..CatalogChange::default() };
+            if let Some(sealed) = catalog.topic(name).filter(|found| found.id == topic) {
+                let open = TopicRecord { moving: Some(Moving::To(shard)), ..(**sealed).clone() };
+                change.catalog.push(CatalogRecord::Topic(name.clone(), Some(open)));
+            }
+            Ok((change, ()))
+        };
+        self.db.change_catalog(unseal).await?;
+        Err(rejected(
+            name,
+            "a Kafka transaction that writes to it is still open; repeat the move to finish it once that has ended or timed out",
+        ))
+    }
+
+    /// The topics that accept no records until their move is finished.
+    pub(crate) fn sealed(&self) -> Vec<SealedTopic> {
+        let catalog = self.db.views.catalog();
+        let sealed = catalog.topics().filter_map(|(name, topic)| match topic.moving? {
+            Moving::Sealed(to) => Some(SealedTopic { topic: name.clone(), to }),
+            Moving::To(_) | Moving::From(_) => None,
+        });
+        sealed.collect()
     }
 
     /// Creates the topic in its new shard, hidden.

@@ -333,6 +333,7 @@ fn every_response_round_trips() {
         waiting_replays: Vec::new(),
         open_transactions: Vec::new(),
         aborted_ranges: Vec::new(),
+        sealed_topics: Vec::new(),
         panics: vec![crate::TaskPanics {
             task: "cron".into(),
             deployment: None,

@@ -495,6 +495,15 @@ pub struct AbortedRangeUsage {
     pub max: u64,
 }
 
+/// A topic in the last phase of its move to another shard, in which it accepts no records.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedTopic {
+    /// The topic.
+    pub topic: TopicName,
+    /// The shard that it is moving to.
+    pub to: ShardId,
+}
+
 /// The status of the broker.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -549,6 +558,9 @@ pub struct BrokerStatus {
     /// The topics that have reached half of their limit of aborted ranges.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aborted_ranges: Vec<AbortedRangeUsage>,
+    /// The topics that accept no records until their move is finished.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sealed_topics: Vec<SealedTopic>,
     /// Number of open dead letters.
     #[serde(default)]
     pub open_dead_letters: u64,

@@ -154,6 +154,7 @@ fn status() -> BrokerStatus {
         waiting_replays: Vec::new(),
         open_transactions: Vec::new(),
         aborted_ranges: Vec::new(),
+        sealed_topics: Vec::new(),
         backup: None,
         topics: vec![topic()],
         deployments: Vec::new(),
