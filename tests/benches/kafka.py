@@ -24,6 +24,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 BACKLOG_BYTES = int(os.environ.get("LOGMILL_BENCH_MB", "1200")) * 1_000_000
 VALUE_BYTES = 1000
 MIB = 1 << 20
+ROUNDS = 40
 
 
 @contextlib.contextmanager
@@ -90,21 +91,26 @@ def produce(address, values, **settings):
     return sent[-1]
 
 
-def fill(address, partitions):
-    """Produces a backlog in batches of 16 KB, as Java's client does. Returns its records and the MB/s."""
+def sample_batch(address):
+    """Produces a first batch of 16 KB, the size that Java's client sends. Returns it and its record count."""
     produce(address, [os.urandom(VALUE_BYTES) for _ in range(16)])
+    return next(Connection(address).fetch([(0, 0)]))[1:]
+
+
+def fill(address, partitions, sample, total_bytes):
+    """Produces copies of a sample batch. Returns the number of records and the MB/s."""
     connection = Connection(address)
-    _, batch, records = next(connection.fetch([(0, 0)]))
+    batch, records = sample
     body = struct.pack(">hhiih1si", -1, -1, 30_000, 1, 1, b"t", partitions)
     body += b"".join(struct.pack(">ii", partition, len(batch)) + batch for partition in range(partitions))
-    requests, in_flight = BACKLOG_BYTES // len(body), 5
+    requests, in_flight = total_bytes // len(body), 5
     started = time.monotonic()
     for number in range(requests + in_flight):
         if number >= in_flight:
             assert not any(error for (error,) in struct.iter_unpack(">4xh16x", connection.receive()[11:-4]))
         if number < requests:
             connection.send(0, 3, body)
-    return (requests * partitions + 1) * records, requests * len(body) / 1e6 / (time.monotonic() - started)
+    return requests * partitions * records, requests * len(body) / 1e6 / (time.monotonic() - started)
 
 
 def java(address, partitions, rotates=False):
@@ -163,7 +169,7 @@ def drain(binaries):
     for partitions in [8, 64]:
         for binary in binaries:
             with broker(binary, partitions) as address:
-                records, _ = fill(address, partitions)
+                records, _ = fill(address, partitions, sample_batch(address), BACKLOG_BYTES)
                 for name, client in clients.items():
                     times = tenths(client(address, partitions), records)
                     rate, ratio = records * VALUE_BYTES / 1e6 / sum(times), max(times) / statistics.median(times)
@@ -171,16 +177,27 @@ def drain(binaries):
 
 
 def throughput(binaries):
-    rates = [[] for _ in binaries]
-    for _ in range(5):
-        for binary, rounds in zip(binaries, rates):
-            with broker(binary, 1) as address:
-                records, produced = fill(address, 1)
-                rounds.append((produced, records * VALUE_BYTES / 1e6 / sum(tenths(java(address, 1), records))))
-    medians = [[statistics.median(column) for column in zip(*rounds)] for rounds in rates]
-    for binary, (produced, fetched) in zip(binaries, medians):
-        ratios = f"{produced / medians[0][0]:.2f} and {fetched / medians[0][1]:.2f} of the first binary"
-        print(f"{binary}: produce {produced:.0f} MB/s, fetch {fetched:.0f} MB/s: {ratios}")
+    """Short rounds alternate between running brokers, so that each ratio compares measurements of the same second."""
+    with contextlib.ExitStack() as stack:
+        addresses = [stack.enter_context(broker(binary, 1)) for binary in binaries]
+        samples = {address: sample_batch(address) for address in addresses}
+        records = {address: count for address, (_, count) in samples.items()}
+
+        def produce_round(address):
+            count, rate = fill(address, 1, samples[address], BACKLOG_BYTES // ROUNDS)
+            records[address] += count
+            return rate
+
+        def fetch_round(address):
+            return records[address] * VALUE_BYTES / 1e6 / sum(tenths(java(address, 1), records[address]))
+
+        for name, measure in [("produce", produce_round), ("fetch", fetch_round)]:
+            orders = (addresses[:: (-1) ** number] for number in range(ROUNDS))
+            rounds = [{address: measure(address) for address in order} for order in orders]
+            for binary, address in zip(binaries, addresses):
+                rate = statistics.median(rates[address] for rates in rounds)
+                ratio = statistics.median(rates[address] / rates[addresses[0]] for rates in rounds)
+                print(f"{binary}: {name} {rate:.0f} MB/s, {ratio:.2f} of the first binary")
 
 
 if __name__ == "__main__":
