@@ -215,6 +215,23 @@ async fn the_copies_of_a_binding_join_the_transaction() {
 }
 
 #[tokio::test]
+async fn copies_without_a_key_stay_in_the_shard_of_their_transactional_record() {
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 1, 2).await;
+    let broker = &cluster.brokers[&0];
+    broker.run("topic create t --partitions 2").await.ok();
+    broker.run("topic create copies --partitions 2 --like t").await.ok();
+    broker.run("binding create all --on t --to copies").await.ok();
+    let mut producer = Producer::start(broker, "p").await;
+    let values: Vec<_> = (0..16).map(|number| number.to_string()).collect();
+    for value in &values {
+        producer.write("t", value).await;
+    }
+    assert_eq!(producer.commit().await, 0);
+    wait_until_stable(&mut producer.kafka, "copies").await;
+    assert_eq!(fetched(&mut producer.kafka, "copies", COMMITTED).await, values);
+}
+
+#[tokio::test]
 async fn writes_that_an_abort_could_not_undo_are_rejected() {
     let cluster = start_two_shards().await;
     let broker = &cluster.brokers[&0];

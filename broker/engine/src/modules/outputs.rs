@@ -248,6 +248,8 @@ pub(crate) struct BatchAccumulator {
     bytes: usize,
     /// The number of appends that precede these batches in their commit.
     first_append: usize,
+    /// Whether the records join a Kafka transaction, whose copies cannot be forwarded to another shard.
+    is_transactional: bool,
     /// The sources of the next records: each is stored only if one of these is. Empty for no condition.
     pub(crate) sources: Vec<RecordIndex>,
 }
@@ -267,8 +269,8 @@ pub(crate) struct TopicMissing(pub(crate) TopicName);
 
 impl BatchAccumulator {
     /// Creates an accumulator whose batches follow this number of appends in their commit.
-    pub(crate) fn after(appends: usize) -> Self {
-        Self { first_append: appends, ..Self::default() }
+    pub(crate) fn after(appends: usize, is_transactional: bool) -> Self {
+        Self { first_append: appends, is_transactional, ..Self::default() }
     }
 
     /// The place in the commit of the newest record for a partition.
@@ -297,7 +299,8 @@ impl BatchAccumulator {
         // A dead letter stays in its lane's shard, which lists and redrives it.
         let is_dead_letter = topic.layout.is_some()
             && write.record.control(logmill_model::DeadLetter::MARKER).is_some();
-        let index = if is_dead_letter { topic.local_index(index) } else { index };
+        let is_local = is_dead_letter || (self.is_transactional && write.record.key.is_none());
+        let index = if is_local { topic.local_index(index) } else { index };
         let partition = PartitionId::new(topic.id, index);
         if let Some(due) = write.deliver_at {
             self.bytes += BatchBuilder::encoded_bytes(&write.record);

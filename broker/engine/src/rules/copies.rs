@@ -49,10 +49,11 @@ impl<'a> Copier<'a> {
         on_failure: OnFailure,
     ) -> Result<BatchAccumulator, Error> {
         let routed = appends.iter().filter(|append| append.sources.is_some());
+        let is_transactional = appends.iter().any(|append| append.transaction.is_some());
         let mut copier = Self {
             table,
             on_failure,
-            copies: BatchAccumulator::after(appends.len()),
+            copies: BatchAccumulator::after(appends.len(), is_transactional),
             bytes: routed.map(|append| append.batch.bytes().len()).sum(),
             started: Instant::now(),
             has_logged: false,

@@ -176,7 +176,8 @@ impl Topics {
                 None
             };
             let append = Append::new(partition, batch.clone());
-            commit.appends.push(Append { producer: *producer, keys, ..append });
+            let transaction = transaction.map(|producer| (producer, TransactionRole::Records));
+            commit.appends.push(Append { producer: *producer, keys, transaction, ..append });
             let condition = expected_end.map(|end| Precondition::EndOffset { partition, end });
             commit.preconditions.extend(condition);
         }
@@ -203,10 +204,8 @@ impl Topics {
         }
         commit.appends.extend(others);
         let _copying = rules.apply(&table, &mut commit.appends, OnFailure::Reject).await?;
-        for (index, append) in commit.appends.iter_mut().enumerate() {
-            let role =
-                if index < count { TransactionRole::Records } else { TransactionRole::Copies };
-            append.transaction = transaction.map(|producer| (producer, role));
+        for append in &mut commit.appends[count..] {
+            append.transaction = transaction.map(|producer| (producer, TransactionRole::Copies));
         }
         if let Some(producer) = transaction {
             self.check_aborted_ranges(producer, &commit.appends)?;

@@ -95,7 +95,9 @@ impl CommitValidator {
         } else if partition.topic.is_internal() {
             TransactionError::Unsupported("be delayed")
         } else if catalog.forwarded_to(partition).is_some() {
-            TransactionError::Unsupported("be copied to another shard")
+            TransactionError::Unsupported(
+                "be copied to another shard (between co-located topics, that happens only if the producer does not partition keys with murmur2)",
+            )
         } else if catalog.dedupe_window_ms(partition.topic).is_some() {
             TransactionError::Unsupported("reach a topic with a dedupe window")
         } else if catalog.is_dead_letter_topic(partition.topic) {

@@ -42,7 +42,8 @@ impl<'a> Route<'a> {
         routers: &[Router],
         has_keys: bool,
     ) -> Result<BatchAccumulator, Error> {
-        let mut outputs = BatchAccumulator::after(batches.len());
+        let is_transactional = batches.iter().any(|produce| produce.transaction.is_some());
+        let mut outputs = BatchAccumulator::after(batches.len(), is_transactional);
         let started = Instant::now();
         for (append, Produce { partition, batch, .. }) in batches.iter().enumerate() {
             let records = batch.decompressed(BATCH_BYTES_MAX)?;
