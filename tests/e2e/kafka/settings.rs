@@ -74,6 +74,8 @@ async fn settings_are_kept_until_they_are_reset() {
     let create = create.i32(1).string("min.insync.replicas").string("2").i32(0);
     kafka.call(Api::CreateTopics, 0, &create).await;
     set(&mut kafka, "segment.ms", "5").await;
+    set(&mut kafka, "retention.ms", "0").await;
+    assert!(reports(&mut kafka, resource(), "retention.ms", "1", 1).await);
     broker.run("topic alter t --retention-time 1d --yes").await.ok();
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     let mut kafka = Connection::authenticated(&broker, "").await;

@@ -145,7 +145,11 @@ pub(super) fn apply_configs<'a>(
         };
         let limit = || match value.map(str::trim) {
             None | Some("-1") => Ok(None),
-            Some(limit) => limit.parse().map(Some).map_err(|_| invalid("a positive number or -1")),
+            // Kafka accepts 0, but the smallest limit of a policy is 1.
+            Some(limit) => match limit.parse::<u64>() {
+                Ok(limit) => Ok(Some(limit.max(1))),
+                Err(_) => Err(invalid("a number from 0 on, or -1")),
+            },
         };
         match name {
             "cleanup.policy" => {
