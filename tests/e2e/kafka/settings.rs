@@ -2,7 +2,7 @@
 
 use bytes::{Buf as _, Bytes};
 use logmill_tests::kafka::{Api, Connection, Fields, after_partition, fields, produce, record};
-use logmill_tests::{Broker, Setup, until};
+use logmill_tests::{Broker, Cluster, ObjectStore, Setup, until};
 
 use crate::PROGRAM;
 
@@ -93,6 +93,20 @@ async fn a_topic_that_is_created_with_a_maximum_lag_is_compacted() {
     broker.run("produce t new --key k").await.ok();
     until("the old value is removed", async || (broker.values("t").await == ["new"]).then_some(()))
         .await;
+}
+
+#[tokio::test]
+async fn a_topic_can_be_described_as_soon_as_a_cluster_has_created_it() {
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
+    for (number, broker) in &cluster.brokers {
+        let mut kafka = Connection::authenticated(broker, "").await;
+        for name in ["a", "b"].map(|name| format!("{name}{number}")) {
+            let create = fields().i32(1).string(&name).i32(1).i16(1).i32(0).i32(0).i32(0);
+            kafka.call(Api::CreateTopics, 0, &create).await;
+            let topic = fields().i32(1).raw(&[2]).string(&name);
+            assert!(reports(&mut kafka, topic, "min.insync.replicas", "1", 5).await, "{name}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -74,7 +74,8 @@ pub(crate) async fn create_topics(
         created.configs = created.configs.filter(|_| lists_configs);
         topics.push(created);
     }
-    if version >= 7 && !request.is_dry_run {
+    // The client may use a topic at once, although another shard has created it.
+    if !request.is_dry_run {
         let until = Instant::now() + VISIBILITY_WAIT;
         for topic in &mut topics {
             if topic.error == NONE
