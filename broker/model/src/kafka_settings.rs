@@ -116,6 +116,8 @@ mod tests {
         assert_eq!(settings.0["min.compaction.lag.ms"], "10");
         assert!(set(&settings, "max.compaction.lag.ms", "10").is_ok());
         assert!(set(&settings, "max.compaction.lag.ms", "9").is_err());
+        let error = set(&settings, "retention.ms", "9").unwrap_err().to_string();
+        assert!(error.contains("set `retention-time` instead"), "{error}");
         let replicas = ["0:1"; 1024].join(",");
         assert!(set(&settings, "leader.replication.throttled.replicas", &replicas).is_err());
     }

@@ -151,7 +151,7 @@ impl Export {
     fn add_topic(&mut self, topic: &TopicDescription, is_spreading: bool) {
         let TopicDescription { name, policy, .. } = topic;
         if policy.kafka_cleanup.is_some() {
-            self.omit(&format!("the Kafka cleanup policy of topic {name}"));
+            self.omit(&format!("the Kafka cleanup policy of topic {name}, apart from `compact` and the retention limits that are in effect"));
         }
         let kafka_settings =
             (!topic.kafka_settings.0.is_empty()).then(|| topic.kafka_settings.clone());

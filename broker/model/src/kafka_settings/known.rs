@@ -113,6 +113,8 @@ fn are_numbers((first, second): (&str, &str)) -> bool {
 pub(crate) enum SettingError {
     #[error("unknown topic setting {0:?}")]
     UnknownName(String),
+    #[error("{name} is part of the topic's policy; set `{option}` instead")]
+    PartOfPolicy { name: String, option: &'static str },
     #[error("{name} must be {expected}, got {value:?}")]
     InvalidValue { name: String, expected: String, value: String },
 }
@@ -120,7 +122,13 @@ pub(crate) enum SettingError {
 /// Checks a setting, and returns its value in the canonical form.
 pub(super) fn parse(name: &str, value: Option<&str>) -> Result<Option<String>, SettingError> {
     let Some((_, valid, _)) = SETTINGS.iter().find(|(known, ..)| *known == name) else {
-        return Err(SettingError::UnknownName(name.to_owned()));
+        let option = match name {
+            "cleanup.policy" => "compact",
+            "retention.ms" => "retention-time",
+            "retention.bytes" => "retention-bytes",
+            _ => return Err(SettingError::UnknownName(name.to_owned())),
+        };
+        return Err(SettingError::PartOfPolicy { name: name.to_owned(), option });
     };
     let Some(value) = value.map(str::trim) else { return Ok(None) };
     if !valid.contains(value) {
