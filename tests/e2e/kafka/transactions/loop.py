@@ -12,7 +12,8 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 BATCH = 20
 brokers, pause_after = sys.argv[1], int(sys.argv[2])
 common = {"bootstrap.servers": brokers, "reconnect.backoff.max.ms": 500, "topic.metadata.refresh.interval.ms": 1000}
-producer = Producer({**common, "transactional.id": "loop", "transaction.timeout.ms": 30000})
+# With the default recovery strategy, send_offsets_to_transaction can hang after a restart (librdkafka issue 5511).
+producer = Producer({**common, "transactional.id": "loop", "transaction.timeout.ms": 30000, "metadata.recovery.strategy": "none"})
 producer.init_transactions(30)
 consumer = Consumer({
     **common,
