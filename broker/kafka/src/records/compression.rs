@@ -13,9 +13,9 @@ const SNAPPY: i16 = 2;
 const LZ4: i16 = 3;
 const ZSTD: i16 = 4;
 
-/// The fastest level whose output stays within 1.2 times that of producers, which use level 6. On JSON and
-/// text, level 2 yields about 1.1 times their bytes, and level 1 up to 1.35 times.
-const GZIP_LEVEL: u32 = 2;
+/// Output must stay within 1.2 times that of producers, which use level 6. Lower levels miss distant repeats:
+/// on large JSON documents, level 5 yields 1.08 times their bytes, and level 2 yields 1.7 times.
+const GZIP_LEVEL: u32 = 5;
 
 /// Java clients prefix Snappy blocks with this magic and two 4-byte versions. Each block starts
 /// with its length.
@@ -136,6 +136,21 @@ mod tests {
             }
             _ => zstd::encode_all(bytes, 1).unwrap().into(),
         }
+    }
+
+    #[test]
+    fn gzip_output_is_close_to_that_of_producers() {
+        let path =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/data/github-webhooks.jsonl");
+        let documents = &std::fs::read(path).unwrap()[..500_000];
+        let (_, fetched) = compress(KafkaCodec::Gzip, documents).unwrap();
+        let produced = compressed(GZIP, documents);
+        assert!(
+            fetched.len() * 10 <= produced.len() * 12,
+            "{} / {}",
+            fetched.len(),
+            produced.len()
+        );
     }
 
     #[test]
