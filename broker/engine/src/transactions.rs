@@ -40,7 +40,7 @@ use crate::topics::Topics;
 use crate::{Error, Principal};
 use transitions::Registration;
 
-/// How long a request waits for the markers of the previous transaction, before its client has to retry.
+/// How long a request waits for the markers of a decided transaction in other shards.
 const COMPLETION_WAIT: Duration = Duration::from_secs(1);
 /// How often a change is planned again after a concurrent one.
 const TRIES_MAX: usize = 8;
@@ -257,7 +257,8 @@ impl Transactions {
         Ok(self.db.pending_partitions(group).into_iter().collect())
     }
 
-    /// Commits or aborts the producer's transaction. Other shards store their markers afterwards.
+    /// Commits or aborts the producer's transaction. Waits briefly for the markers in other shards, so that a
+    /// record that is produced afterwards finds the transaction's rows in a table. It also succeeds without them.
     ///
     /// # Errors
     /// [`TransactionError`].
@@ -283,7 +284,7 @@ impl Transactions {
         if self.commit(plan).await? {
             count(if result == TransactionResult::Commit { "committed" } else { "aborted" });
         }
-        Ok(())
+        self.wait_for_completion(id).await
     }
 
     /// Aborts an open transaction and fences its producer, unless the record has changed.
@@ -428,7 +429,7 @@ impl Transactions {
         commit_with(plan, |commit| self.db.commit(commit)).await
     }
 
-    /// Waits briefly until other shards have the markers of the ID's previous transaction.
+    /// Waits briefly until other shards have the markers of the ID's last decided transaction.
     async fn wait_for_completion(&self, id: &TransactionalId) -> Result<(), Error> {
         self.require_coordinator()?;
         let is_complete = |_: &Offset| {
@@ -437,7 +438,7 @@ impl Transactions {
             !matches!(state, Some(TransactionState::Prepare(_)))
         };
         let mut changes = self.db.views.watch(PartitionId::TRANSACTIONS);
-        // The caller checks the state again.
+        // A caller that depends on the state checks it again.
         let _ = timeout(COMPLETION_WAIT, changes.wait_for(is_complete)).await;
         Ok(())
     }

@@ -3,6 +3,8 @@
 mod applications;
 mod raw;
 
+use std::time::{Duration, Instant};
+
 use logmill_client::World;
 use logmill_tests::kafka::{Connection, record};
 use logmill_tests::{Broker, Cluster, DataDir, ObjectStore, guest, until};
@@ -229,6 +231,21 @@ async fn copies_without_a_key_stay_in_the_shard_of_their_transactional_record() 
     assert_eq!(producer.commit().await, 0);
     wait_until_stable(&mut producer.kafka, "copies").await;
     assert_eq!(fetched(&mut producer.kafka, "copies", COMMITTED).await, values);
+}
+
+#[tokio::test]
+async fn the_end_of_a_transaction_waits_for_the_markers_in_other_shards() {
+    const COMPLETION_WAIT: Duration = Duration::from_secs(1);
+    let cluster = start_two_shards().await;
+    let mut producer = Producer::start(&cluster.brokers[&0], "p").await;
+    for count in 1..=10 {
+        producer.write("far", "a").await;
+        let began = Instant::now();
+        assert_eq!(producer.commit().await, 0);
+        let has_given_up = began.elapsed() >= COMPLETION_WAIT;
+        let stable = latest(&mut producer.kafka, "far", COMMITTED).await;
+        assert!(stable == 2 * count || has_given_up, "{stable} after {count} transactions");
+    }
 }
 
 #[tokio::test]
