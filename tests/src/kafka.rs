@@ -127,8 +127,13 @@ pub fn frame(api: Api, version: i16, body: &Fields) -> Vec<u8> {
 
 /// A record without a key, as it appears at the end of a batch.
 pub fn record(value: &str, headers: &[(&str, Option<&str>)]) -> Fields {
+    keyed_record(None, value, headers)
+}
+
+/// Like [`record`], with an optional key.
+pub fn keyed_record(key: Option<&str>, value: &str, headers: &[(&str, Option<&str>)]) -> Fields {
     let mut record =
-        fields().raw(&[0; 3]).nullable(None).nullable(Some(value)).varint(headers.len());
+        fields().raw(&[0; 3]).nullable(key).nullable(Some(value)).varint(headers.len());
     for (name, value) in headers {
         record = record.nullable(Some(name)).nullable(*value);
     }

@@ -65,6 +65,11 @@ impl TransactionIndex {
         self.partitions.get(&partition)?.open.values().min().copied()
     }
 
+    /// The IDs of the producers whose open transactions have records in a partition.
+    pub fn open_producers(&self, partition: PartitionId) -> impl Iterator<Item = u64> + '_ {
+        self.partitions.get(&partition).into_iter().flat_map(|ranges| ranges.open.keys().copied())
+    }
+
     /// Whether a batch has records of an aborted transaction.
     pub fn is_aborted(&self, partition: PartitionId, envelope: &Envelope) -> bool {
         let has_records = envelope.transaction.is_some_and(|role| !role.is_marker());

@@ -249,6 +249,46 @@ async fn the_end_of_a_transaction_waits_for_the_markers_in_other_shards() {
 }
 
 #[tokio::test]
+async fn a_record_finds_the_rows_of_its_transaction_and_does_not_wait_for_an_open_one() {
+    let cluster = start_two_shards().await;
+    let broker = &cluster.brokers[&0];
+    for topic in ["near", "out"] {
+        broker.run(&format!("topic create {topic} --shard 0")).await.ok();
+    }
+    let flags = "--on t --out out --table near --table far --from earliest";
+    broker.deploy("s", World::Consumer, &guest("stream").await, flags).await;
+    broker.running("s").await;
+    let outputs = async |count: usize| {
+        until("the module has looked up the rows", async || {
+            Some(broker.values("out").await).filter(|values| values.len() >= count)
+        })
+        .await
+    };
+    let mut producer = Producer::start(broker, "p").await;
+    let mut expected = Vec::new();
+    for number in 0..10 {
+        for table in ["near", "far"] {
+            producer.write_keyed(table, table, &number.to_string()).await;
+            expected.push(format!("k {table}={number}"));
+        }
+        producer.write_keyed("t", "k", "lookup near near; lookup far far").await;
+        assert_eq!(producer.commit().await, 0);
+        assert_eq!(outputs(expected.len()).await, expected);
+    }
+
+    // An open transaction hides its rows, and those behind it.
+    let mut other = Producer::start(broker, "other").await;
+    for table in ["near", "far"] {
+        other.write_keyed(table, table, "open").await;
+        producer.write_keyed(table, table, "behind").await;
+        expected.push(format!("k {table}=9"));
+    }
+    producer.write_keyed("t", "k", "lookup near near; lookup far far").await;
+    assert_eq!(producer.commit().await, 0);
+    assert_eq!(outputs(expected.len()).await, expected);
+}
+
+#[tokio::test]
 async fn writes_that_an_abort_could_not_undo_are_rejected() {
     let cluster = start_two_shards().await;
     let broker = &cluster.brokers[&0];

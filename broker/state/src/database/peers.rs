@@ -99,7 +99,7 @@ pub enum PeerRequest {
 pub enum TransactionRequest {
     /// Lets the producer append to these partitions. Response: [`PeerResponse::Done`].
     Join(TransactionRef, Vec<TopicPartition>),
-    /// Stores the markers. Response: [`PeerResponse::Done`].
+    /// Stores the markers. Any shard that has a commit may pass it on. Response: [`PeerResponse::Done`].
     End(TransactionRef, TransactionResult),
     /// Whether the coordinator will still send a result. Response: [`PeerResponse::Uses`].
     IsPending(TransactionRef),
@@ -311,8 +311,10 @@ pub struct TableChunk {
     pub partition: u32,
     /// Its first offset.
     pub start: Offset,
-    /// Its durable end.
+    /// Its stable end.
     pub end: Offset,
+    /// The transactions that may hold the end back: the ID of each producer, and the transaction's number.
+    pub open: Vec<(u64, u64)>,
     /// Batches from the requested offset on. They may stop before the end.
     pub batches: Vec<SentBatch>,
 }

@@ -8,12 +8,14 @@ use logmill_model::internal::{
     CatalogRecord, PlacedName, SegmentsRecord, StartRecord, TopicRecord, Wiring,
 };
 use logmill_model::{
-    CommitClass, DeploymentName, Offset, PartitionId, RecordBatch, ShardId, TopicName,
+    CommitClass, DeploymentName, Offset, PartitionId, ProducerIdentity, RecordBatch, ShardId,
+    TopicName,
 };
 use tokio::time::{Instant, timeout};
 
-use super::peers::{PeerRequest, PeerResponse, TableChunk};
+use super::peers::{PeerRequest, PeerResponse, TableChunk, TransactionRef, TransactionRequest};
 use super::{CatalogChange, Database};
+use crate::internal::TransactionResult;
 use crate::views::catalog::CatalogCopy;
 use crate::{Append, Commit, Precondition};
 use crate::{Error, response};
@@ -246,6 +248,8 @@ impl Database {
         for (partition, from) in from.iter().copied() {
             let id = self.partition(name, partition)?;
             let start = self.log.start_offset(id);
+            // Before the end, so that it accounts for each earlier transaction that is not listed.
+            let open = self.views.transactions().open_in(id);
             let end = self.views.stable_end(id);
             if from > end {
                 return Err(Error::OffsetOutOfRange { asked: from, start, end });
@@ -260,13 +264,13 @@ impl Database {
                 }
                 batches_left -= batches.len();
             }
-            chunks.push(TableChunk { partition, start, end, batches });
+            chunks.push(TableChunk { partition, start, end, open, batches });
         }
         Ok(chunks)
     }
 
-    /// Copies all records that the remote partitions of these tables had at the time of this call. A lane
-    /// calls it after it has read its records, so that each finds the rows that were written before it.
+    /// Copies the remote partitions of these tables up to their stable ends as of this call. A lane calls it
+    /// after it has read its records, so that each finds the rows that were written before it, or in its transaction.
     ///
     /// # Errors
     /// [`Error::ShardUnavailable`]; those of a commit.
@@ -324,7 +328,11 @@ impl Database {
             let from =
                 behind.iter().map(|copy| (copy.number(), self.log.end_offset(*copy))).collect();
             let request = PeerRequest::Table(name.clone(), from);
-            let chunks = self.peers.call(shard, request, response!(Table(chunks))).await?;
+            let mut chunks =
+                self.peers.call(shard, request.clone(), response!(Table(chunks))).await?;
+            if self.pass_on_commits(shard, &chunks).await? {
+                chunks = self.peers.call(shard, request, response!(Table(chunks))).await?;
+            }
             let mut commit = Commit { class: CommitClass::Progress, ..Commit::default() };
             for (copy, chunk) in behind.iter().zip(&chunks) {
                 ends.entry(*copy).or_insert(chunk.end);
@@ -348,6 +356,29 @@ impl Database {
             behind.retain(|copy| has_batches && Some(&self.log.end_offset(*copy)) < ends.get(copy));
         }
         Ok(())
+    }
+
+    /// Makes a shard store the markers of the transactions that are open in its chunks, but committed here: a
+    /// lane may have read their records, which must find their rows. Returns whether the chunks are outdated.
+    async fn pass_on_commits(&self, shard: ShardId, chunks: &[TableChunk]) -> Result<bool, Error> {
+        let open: BTreeSet<(u64, u64)> =
+            chunks.iter().flat_map(|chunk| &chunk.open).copied().collect();
+        let mut is_outdated = false;
+        for (id, number) in open {
+            let local = self.views.transactions().participants.by_producer.get(&id).cloned();
+            let Some(local) = local else { continue };
+            // The next transaction begins only once all shards have the markers.
+            is_outdated |= local.number > number;
+            if local.number == number && local.result == Some(TransactionResult::Commit) {
+                let producer = ProducerIdentity { id, epoch: local.epoch };
+                let transaction = TransactionRef { id: local.id, producer, number };
+                let end = TransactionRequest::End(transaction, TransactionResult::Commit);
+                let request = PeerRequest::Transaction(Box::new(end));
+                self.peers.call(shard, request, response!(Done)).await?;
+                is_outdated = true;
+            }
+        }
+        Ok(is_outdated)
     }
 
     /// Moves the starts of copies to those of their originals, so that a lane notices what it has lost.

@@ -30,6 +30,12 @@ impl Transactions {
         self.active.iter().filter_map(|id| self.by_id.get_key_value(id))
     }
 
+    /// The open transactions with records in a partition: the ID of each producer, and the transaction's number.
+    pub(crate) fn open_in(&self, partition: PartitionId) -> Vec<(u64, u64)> {
+        let with_number = |id: u64| Some((id, self.participants.by_producer.get(&id)?.number));
+        self.index.open_producers(partition).filter_map(with_number).collect()
+    }
+
     /// The memory of the IDs that a token owns, in bytes.
     pub fn owned_bytes(&self, owner: &TokenName) -> usize {
         self.bytes_by_owner.get(owner).copied().unwrap_or(0)

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, Bytes};
-use logmill_tests::kafka::{Api, Connection, Fields, after_partition, fields, record};
+use logmill_tests::kafka::{
+    Api, Connection, Fields, after_partition, fields, keyed_record, record,
+};
 use logmill_tests::{Connector, until};
 
 pub(super) const UNCOMMITTED: u8 = 0;
@@ -88,10 +90,14 @@ impl Producer {
 
     /// Produces to partition 0. Also returns the response as text, which has the error message.
     pub(super) async fn produce(&mut self, topic: &str, value: &str) -> (i16, String) {
+        self.produce_record(topic, &record(value, &[])).await
+    }
+
+    async fn produce_record(&mut self, topic: &str, record: &Fields) -> (i16, String) {
         const TRANSACTIONAL: i16 = 0x10;
         let sequence = self.sequences.entry(topic.to_owned()).or_default();
         let checked = fields().i16(TRANSACTIONAL).i32(0).i64(1).i64(1).i64(self.id).i16(self.epoch);
-        let checked = checked.i32(*sequence).repeated(1, &record(value, &[]));
+        let checked = checked.i32(*sequence).repeated(1, record);
         let crc = crc32c::crc32c(&checked.0).cast_signed();
         let batch = fields().i64(0).bytes(&fields().i32(0).raw(&[2]).i32(crc).raw(&checked.0).0);
         let request = fields().string(self.name).i16(-1).i32(30_000);
@@ -106,6 +112,14 @@ impl Producer {
     pub(super) async fn write(&mut self, topic: &str, value: &str) {
         assert_eq!(self.add(topic).await, 0);
         let (error, text) = self.produce(topic, value).await;
+        assert_eq!(error, 0, "{text}");
+    }
+
+    /// Like [`write`](Self::write), with a key.
+    pub(super) async fn write_keyed(&mut self, topic: &str, key: &str, value: &str) {
+        assert_eq!(self.add(topic).await, 0);
+        let record = keyed_record(Some(key), value, &[]);
+        let (error, text) = self.produce_record(topic, &record).await;
         assert_eq!(error, 0, "{text}");
     }
 
