@@ -4,7 +4,7 @@
 //! trim the log when these are durable. Claims that are older than their deployment's window expire the same
 //! way. A start is never computed again: a restart or a new policy continues from the committed one.
 //! **Retention removes whole batches, and never a record that is younger than the time limit or within the
-//! size limit.**
+//! size limit.** It stops at the first open transaction, since no reader can get past that yet.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -82,7 +82,7 @@ impl Retention {
         if rules.is_empty() {
             return Ok(Pass::Complete);
         }
-        let starts = starts(&*db.log, &catalog, &rules).await;
+        let starts = starts(db, &catalog, &rules).await;
         if starts.is_empty() {
             return Ok(Pass::Complete);
         }
@@ -263,10 +263,11 @@ struct RetentionRule {
 
 /// The partitions to trim and their new starts, at most as many as fit one commit.
 async fn starts(
-    log: &dyn Log,
+    db: &Database,
     catalog: &Catalog,
     rules: &[RetentionRule],
 ) -> Vec<(PartitionId, Offset)> {
+    let log = &*db.log;
     let mut starts = Vec::new();
     for rule in rules {
         for index in rule.partitions.clone() {
@@ -275,7 +276,10 @@ async fn starts(
             if catalog.forwarded_to(partition).is_none()
                 && let Some(start) = rule.start(log, partition).await
             {
-                starts.push((partition, start));
+                let start = start.min(db.views.stable_end(partition));
+                if start > log.start_offset(partition) {
+                    starts.push((partition, start));
+                }
             }
             if starts.len() == STARTS_MAX {
                 return starts;

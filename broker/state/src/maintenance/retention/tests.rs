@@ -11,7 +11,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::clock::Clock;
-use crate::internal::{CatalogRecord, VersionRecord};
+use crate::internal::{CatalogRecord, TransactionResult, VersionRecord};
+use crate::testing::transactions as txn;
 use crate::testing::{Disk as _, MockClock, wait};
 
 const TOPIC: TopicId = TopicId(16);
@@ -61,6 +62,19 @@ impl Bench {
     async fn produce(&self, bytes: usize) {
         let record = Record { value: Some(vec![b'x'; bytes].into()), ..Record::default() };
         self.append(PARTITION, &[record]).await;
+    }
+
+    /// Begins a transaction with this number of batches, each of one record.
+    async fn begin(&self, producer: u64, batches: usize) {
+        let producer = txn::producer(producer);
+        self.db.commit(txn::begin(producer, 1)).await.unwrap();
+        for _ in 0..batches {
+            self.db.commit(txn::transactional(producer, 0)).await.unwrap();
+        }
+    }
+
+    async fn end(&self, producer: u64, result: TransactionResult) {
+        self.db.commit(txn::end(txn::producer(producer), result)).await.unwrap();
     }
 
     async fn pass(&self) {
@@ -417,6 +431,27 @@ fn timers_are_kept_until_their_outcome_and_for_the_state_history_and_so_are_deci
             assert_eq!(bench.ends().0, Offset(start));
             assert_eq!(bench.db.log.start_offset(decisions), Offset(start));
         }
+        bench.close().await;
+    });
+}
+
+#[test]
+fn retention_stops_at_the_first_open_transaction() {
+    run(async {
+        let mock_clock = MockClock::new();
+        let bench = Bench::open(&FaultyStorage::new(), &mock_clock);
+        bench.set(TopicPolicy { retention_time_ms: Some(10_000), ..TopicPolicy::default() }).await;
+        bench.produce(10).await;
+        bench.begin(7, 1).await;
+        bench.produce(10).await;
+        mock_clock.advance(20_000);
+        bench.pass().await;
+        assert_eq!(bench.ends(), (Offset(1), Offset(3)));
+
+        bench.end(7, TransactionResult::Abort).await;
+        mock_clock.advance(20_000);
+        bench.pass().await;
+        assert_eq!(bench.ends(), (Offset(4), Offset(4)));
         bench.close().await;
     });
 }
