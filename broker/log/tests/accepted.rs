@@ -189,7 +189,7 @@ fn offsets_before_the_start_of_a_partition_are_not_lost() {
 
     let storage = restored(&bad);
     let mut running = Running::open(&storage, settings()).unwrap();
-    let start = StartRecord { offset: last.from };
+    let start = StartRecord::at(last.from);
     let start = SegmentsRecord::Start(most, Some(start)).encode();
     append_one(&mut running, &[(PartitionId::SEGMENTS, start)]);
     running.close().unwrap();

@@ -13,6 +13,7 @@ mod remote;
 mod state_history;
 mod topics;
 pub mod transactions;
+mod trim;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

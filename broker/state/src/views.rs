@@ -22,6 +22,7 @@ pub mod transactions;
 pub mod view;
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -226,6 +227,20 @@ impl Views {
     pub fn stable_end(&self, partition: PartitionId) -> Offset {
         let ends = self.log.ends(partition);
         self.first_open(partition).map_or(ends.end, |first| first.clamp(ends.start, ends.end))
+    }
+
+    /// The offset before which a reader has lost records: the partition's start, or earlier if the last
+    /// removed offsets had only transaction markers and aborted records. Committed reads may begin there.
+    pub fn removed_end(&self, partition: PartitionId) -> Offset {
+        self.removed_empty(partition).start
+    }
+
+    /// The offsets from the [removed end](Self::removed_end) to the start of a partition.
+    pub(crate) fn removed_empty(&self, partition: PartitionId) -> Range<Offset> {
+        // In this order, since the view gets a new start before the log does.
+        let start = self.log.start_offset(partition);
+        let empty = self.views.segments.read().empty.get(&partition).cloned();
+        empty.filter(|offsets| offsets.end >= start).unwrap_or(start..start)
     }
 
     /// The open and aborted transactions, and the newest commit that they account for.

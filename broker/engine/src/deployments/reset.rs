@@ -221,7 +221,7 @@ impl Deployments {
     fn truncate_claims(&self, lane: LaneId) -> Option<SegmentsRecord> {
         let partition = PartitionId::claims_of(lane.deployment)?;
         let offset = self.db.log.end_offset(partition);
-        Some(SegmentsRecord::Start(partition, Some(StartRecord { offset })))
+        Some(SegmentsRecord::Start(partition, Some(StartRecord::at(offset))))
     }
 
     /// Moves lanes in one commit, which may also forget the claims of their deployment. Their redriven

@@ -183,7 +183,7 @@ impl Groups {
         let end = db.log.end_offset(id);
         let start = db.log.start_offset(id);
         let next = committed.unwrap_or_default().max(start);
-        let removed = removed_before(start);
+        let removed = removed_before(db.views.removed_end(id));
         let offsets = db.log.count_outside_losses(id, next..end);
         let backlog = if offsets > 0 { db.backlog(id, next).await } else { Backlog::Empty };
         let lag = if backlog == Backlog::Empty { 0 } else { offsets };

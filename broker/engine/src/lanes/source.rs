@@ -23,8 +23,9 @@ impl SourceReader {
         Self { db: Arc::clone(db), source }
     }
 
+    /// The first offset from which the source can be read without a loss.
     pub(crate) fn start(&self) -> Offset {
-        self.db.log.start_offset(self.source)
+        self.db.views.removed_end(self.source)
     }
 
     pub(crate) fn end(&self) -> Offset {

@@ -675,7 +675,7 @@ async fn a_lane_whose_record_was_removed_is_halted_until_its_cursor_is_moved() {
     let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     let lane = tokio::spawn(bench.lane(&module(later)).run());
     soon(cursors.wait_for(|end| *end == Offset(3))).await.unwrap();
-    let start = StartRecord { offset: Offset(7) };
+    let start = StartRecord::at(Offset(7));
     let start = SegmentsRecord::Start(SOURCE, Some(start));
     bench.append(PartitionId::SEGMENTS, &[start.encode()]).await;
     let lost = LostOffsets { from: Offset(0), to: Offset(7) };

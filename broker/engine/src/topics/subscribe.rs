@@ -79,7 +79,15 @@ impl Topics {
         let db = Arc::clone(&self.db);
         let partition = db.partition(&topic, partition)?;
         let ends = db.views.watch(partition);
-        let next = db.position(partition, from).await?;
+        let next = match db.position(partition, from).await {
+            // Only markers and aborted records were removed from there on.
+            Err(Error::OffsetOutOfRange { asked, start, .. })
+                if (db.views.removed_end(partition)..start).contains(&asked) =>
+            {
+                asked
+            }
+            next => next?,
+        };
         // Check again: if the topic was deleted before `watch`, its reader would never wake up.
         db.partition(&topic, partition.index)?;
         let selector = match filter {

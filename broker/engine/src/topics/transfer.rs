@@ -248,7 +248,7 @@ impl Topics {
                         .contains(*start)
                 });
                 change.segments.extend(moved.map(|(partition, start)| {
-                    SegmentsRecord::Start(partition, Some(StartRecord { offset: *start }))
+                    SegmentsRecord::Start(partition, Some(StartRecord::at(*start)))
                 }));
             }
             Ok((change, ()))

@@ -154,7 +154,7 @@ impl<'a> Selection<'a> {
             SegmentsRecord::Accepted(path, position, Some(accepted)) => {
                 self.set.gaps.accepted.add(path, position, accepted);
             }
-            SegmentsRecord::Start(partition, Some(StartRecord { offset })) => {
+            SegmentsRecord::Start(partition, Some(StartRecord { offset, .. })) => {
                 self.set.starts.insert(partition, offset);
             }
             SegmentsRecord::Time(csn, Some(TimeRecord { time })) => {

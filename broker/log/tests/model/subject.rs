@@ -185,7 +185,7 @@ impl Subject {
         }
         let start = self.reference.start(id);
         let end = self.reference.end(id);
-        let start = StartRecord { offset: Offset(start.0 + start.distance_to(end) * to / 1000) };
+        let start = StartRecord::at(Offset(start.0 + start.distance_to(end) * to / 1000));
         let record = SegmentsRecord::Start(id, Some(start)).encode();
         self.commit(vec![(PartitionId::SEGMENTS, vec![record])]);
         self.reference.trim(id, start.offset);

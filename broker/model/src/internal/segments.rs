@@ -22,6 +22,17 @@ const TIME: Kind = Kind(13, "time");
 pub struct StartRecord {
     /// The first readable offset.
     pub offset: Offset,
+    /// The removed offsets from this one on had only transaction markers and aborted records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub empty_from: Option<Offset>,
+}
+
+impl StartRecord {
+    /// A start before which any offset may have had a record.
+    #[must_use]
+    pub const fn at(offset: Offset) -> Self {
+        Self { offset, empty_from: None }
+    }
 }
 
 /// A segment, which replaces all other files whose entries are in its range.
@@ -230,7 +241,7 @@ mod tests {
     #[test]
     fn segment_records_have_golden_bytes() {
         let partition = PartitionId::new(TopicId(17), 2);
-        let start = StartRecord { offset: Offset(9) };
+        let start = StartRecord::at(Offset(9));
         let (key, value) = round_trip(&SegmentsRecord::Start(partition, Some(start)));
         assert_eq!(&key[..], b"start/17/2");
         assert_eq!(&value.unwrap()[..], b"\x05\x01\xa1\x66offset\x09");

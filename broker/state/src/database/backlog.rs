@@ -36,6 +36,10 @@ impl Backlog {
 impl Database {
     /// The backlog of a reader whose next offset is `from`. May read from disk.
     pub async fn backlog(&self, partition: PartitionId, mut from: Offset) -> Backlog {
+        let empty = self.views.removed_empty(partition);
+        if empty.contains(&from) {
+            from = empty.end;
+        }
         let end = self.log.end_offset(partition);
         if from >= end {
             return Backlog::Empty;

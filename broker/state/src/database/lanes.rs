@@ -12,14 +12,14 @@ use crate::views::catalog::Catalog;
 use crate::views::cursors::{LaneCursor, revision_precondition};
 
 impl Database {
-    /// The offsets that a lane has lost, if its cursor is before the partition's start. A cursor that may be
+    /// The offsets that a lane has lost, if its cursor is before a removed record. A cursor that may be
     /// outdated proves nothing. Only a module halts: queues and webhooks skip removed records by themselves.
     pub fn lost(&self, world: World, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
         if world != World::Consumer {
             return None;
         }
         let from = cursor.low_watermark();
-        let to = self.log.start_offset(lane.source);
+        let to = self.views.removed_end(lane.source);
         let is_lost = from < to && self.quarantine.lane(lane).is_none() && !cursor.is_unknown();
         is_lost.then_some(LostOffsets { from, to })
     }
@@ -39,7 +39,7 @@ impl Database {
         let topics = tables.iter().filter_map(|name| catalog.reachable_topic(name));
         let lost = topics.flat_map(|topic| topic.table_partitions()).filter_map(|partition| {
             let from = progress.table_position(partition);
-            let to = self.log.start_offset(partition);
+            let to = self.views.removed_end(partition);
             (Offset::ZERO < from && from < to).then_some((partition, LostOffsets { from, to }))
         });
         lost.collect()

@@ -1,10 +1,13 @@
 //! The reader that all features share.
 //!
 //! **It returns only committed records.** It stops at the first offset of the oldest open transaction, and a
-//! batch of an aborted one comes without its records, as after compaction.
+//! batch of an aborted one comes without its records, as after compaction. It passes removed offsets that had
+//! only markers and aborted records.
 
 use logmill_log::StoredBatch;
-use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch};
+use logmill_model::{
+    Compression, Csn, Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp,
+};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Database;
@@ -99,6 +102,12 @@ impl Database {
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
         let read = self.log.read(partition, from, bytes_max).await;
+        if matches!(read, Err(logmill_log::Error::OutOfRange { .. })) {
+            let empty = self.views.removed_empty(partition);
+            if empty.contains(&from) {
+                return Ok(vec![removed_batch(partition, Offset(empty.end.0 - 1))]);
+            }
+        }
         read.map_err(|error| match error {
             // The next owner of the log has the records: clients try again there.
             logmill_log::Error::Fenced { .. } => Error::ShuttingDown,
@@ -150,6 +159,25 @@ impl Database {
 fn without_records(partition: PartitionId, envelope: &Envelope, last_delta: u32) -> StoredBatch {
     let batch = RecordBatch::empty(last_delta);
     StoredBatch { partition, envelope: envelope.for_batch(&batch), batch }
+}
+
+/// A batch without records that takes a reader past a removed offset. It is older than any stored batch.
+fn removed_batch(partition: PartitionId, base_offset: Offset) -> StoredBatch {
+    let envelope = Envelope {
+        base_offset,
+        append_ts: Timestamp::ZERO,
+        csn: Csn(0),
+        producer: None,
+        last_delta: 0,
+        records: 0,
+        bytes: 0,
+        crc: 0,
+        rewritten: true,
+        compression: Compression::None,
+        hops: 0,
+        transaction: None,
+    };
+    without_records(partition, &envelope, 0)
 }
 
 #[cfg(test)]

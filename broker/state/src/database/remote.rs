@@ -4,12 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::internal::{
-    CatalogRecord, PlacedName, SegmentsRecord, StartRecord, TopicRecord, Wiring,
-};
+use logmill_model::internal::{CatalogRecord, PlacedName, TopicRecord, Wiring};
 use logmill_model::{
-    CommitClass, DeploymentName, Offset, PartitionId, ProducerIdentity, RecordBatch, ShardId,
-    TopicName,
+    CommitClass, DeploymentName, Offset, PartitionId, ProducerIdentity, ShardId, TopicName,
 };
 use tokio::time::{Instant, timeout};
 
@@ -388,25 +385,5 @@ impl Database {
             .zip(chunks)
             .map(|(copy, chunk)| (*copy, chunk.start.min(self.log.end_offset(*copy))));
         self.trim(starts).await
-    }
-
-    /// Durably moves the starts of partitions up to these offsets.
-    ///
-    /// # Errors
-    /// Those of a commit.
-    pub async fn trim(
-        &self,
-        starts: impl Iterator<Item = (PartitionId, Offset)>,
-    ) -> Result<(), Error> {
-        let moved = starts.filter(|(id, offset)| *offset > self.log.start_offset(*id));
-        let records: Vec<_> = moved
-            .map(|(id, offset)| SegmentsRecord::Start(id, Some(StartRecord { offset })).encode())
-            .collect();
-        if records.is_empty() {
-            return Ok(());
-        }
-        let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?);
-        let class = CommitClass::Housekeeping;
-        self.commit(Commit { appends: vec![append], class, ..Commit::default() }).await.map(drop)
     }
 }

@@ -12,17 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::Log;
-use logmill_model::{
-    CommitClass, LaneId, Offset, OnFull, PartitionId, Record, RecordBatch, Timestamp, TopicId,
-    TopicPolicy,
-};
+use logmill_model::{LaneId, Offset, OnFull, PartitionId, Timestamp, TopicId, TopicPolicy};
 use tokio_util::sync::CancellationToken;
 
 use crate::database::Database;
-use crate::internal::{DeploymentRecord, SegmentsRecord, StartRecord, TopicRecord};
+use crate::internal::{DeploymentRecord, TopicRecord};
 use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
 use crate::views::catalog::Catalog;
-use crate::{Append, Commit, Error, Rejection};
+use crate::{Error, Rejection};
 
 /// How many times the age of a topic's records is checked within its retention time, at most. A check may
 /// read from disk for each partition.
@@ -86,7 +83,7 @@ impl Retention {
         if starts.is_empty() {
             return Ok(Pass::Complete);
         }
-        let committed = db.commit(trim_commit(&starts)?).await;
+        let committed = db.commit(db.trim_commit(&starts).await?).await;
         if committed.is_err() || starts.len() == STARTS_MAX {
             // Some expired records remain: check all ages again in the next pass.
             self.last_checked.clear();
@@ -376,15 +373,6 @@ async fn start_from_sources(
 /// Logs why a partition keeps its start for now.
 fn report(partition: PartitionId) -> impl Fn(&logmill_log::Error) {
     move |error| tracing::warn!(%partition, %error, "failed to apply retention")
-}
-
-fn trim_commit(starts: &[(PartitionId, Offset)]) -> Result<Commit, Error> {
-    let record = |(id, offset): &(PartitionId, Offset)| {
-        SegmentsRecord::Start(*id, Some(StartRecord { offset: *offset })).encode()
-    };
-    let records: Vec<Record> = starts.iter().map(record).collect();
-    let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?);
-    Ok(Commit { appends: vec![append], class: CommitClass::Housekeeping, ..Commit::default() })
 }
 
 #[cfg(test)]

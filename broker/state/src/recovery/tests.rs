@@ -143,7 +143,7 @@ fn a_recovered_validator_decides_like_the_original() {
 fn the_end_of_a_partition_is_recovered_from_its_start_alone() {
     let partition = PartitionId::new(TopicId(16), 1);
     let start = |offset| {
-        let start = Some(StartRecord { offset: Offset(offset) });
+        let start = Some(StartRecord::at(Offset(offset)));
         to(PartitionId::SEGMENTS, &[SegmentsRecord::Start(partition, start).encode()])
     };
     let (storage, mut validator) = sequenced([topic(16, true)]);

@@ -1,15 +1,21 @@
 //! The view of `_segments`: starts of partitions, and corrections of the time. Its other records
 //! only concern the log.
 
-use logmill_model::{Error, RecordRef};
+use std::collections::HashMap;
+use std::ops::Range;
+
+use logmill_model::{Error, Offset, PartitionId, RecordRef};
 
 use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::internal::SegmentsRecord;
 
-/// Has no state of its own: the log keeps the starts.
+/// What the log does not know about the starts that it keeps.
 #[derive(Debug, Clone, Default)]
-pub struct Segments;
+pub struct Segments {
+    /// The offsets directly before a partition's start that had only markers and aborted records.
+    pub(super) empty: HashMap<PartitionId, Range<Offset>>,
+}
 
 impl View for Segments {
     type Record = SegmentsRecord;
@@ -20,8 +26,12 @@ impl View for Segments {
 
     fn fold(&mut self, _: AppendPoint, record: SegmentsRecord) -> Option<LogChange> {
         match record {
-            SegmentsRecord::Start(partition, Some(start)) => {
-                Some(LogChange::StartsAt(partition, start.offset))
+            SegmentsRecord::Start(partition, start) => {
+                match start.and_then(|start| Some(start.empty_from?..start.offset)) {
+                    Some(offsets) => self.empty.insert(partition, offsets),
+                    None => self.empty.remove(&partition),
+                };
+                start.map(|start| LogChange::StartsAt(partition, start.offset))
             }
             SegmentsRecord::Time(csn, Some(corrected)) => {
                 Some(LogChange::TimeCorrected(csn, corrected.time))

@@ -288,7 +288,7 @@ async fn a_dead_letter_that_is_removed_before_it_is_handled_is_reported_as_lost(
     bench.add_keyed(30).await;
     bench.run(&module(poisoned), 30).await;
     bench.redrive(&bench.dead_letters()).await.unwrap();
-    let start = SegmentsRecord::Start(DEAD, Some(StartRecord { offset: Offset(4) }));
+    let start = SegmentsRecord::Start(DEAD, Some(StartRecord::at(Offset(4))));
     bench.append(PartitionId::SEGMENTS, &[start.encode()]).await;
     bench.add_keyed(1).await;
     let module = module(healthy);

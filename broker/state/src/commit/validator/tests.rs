@@ -207,7 +207,7 @@ fn an_internal_topic_accepts_only_records_of_its_layout() {
 }
 
 fn start(partition: PartitionId, offset: u64) -> Commit {
-    let start = crate::internal::StartRecord { offset: Offset(offset) };
+    let start = crate::internal::StartRecord::at(Offset(offset));
     let record = SegmentsRecord::Start(partition, Some(start)).encode();
     let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records([&record]).unwrap());
     Commit { appends: vec![append], ..Commit::default() }

@@ -4,16 +4,19 @@ use logmill_log::StoredBatch;
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Idempotency, ModuleDigest,
-    ModuleLimits, PolicyChange, Record, TopicPolicy, World,
+    ModuleLimits, PolicyChange, Record, RecordBatch, TopicPolicy, World,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 use crate::clock::Clock;
+use crate::database::backlog::Backlog;
 use crate::internal::{CatalogRecord, TransactionResult, VersionRecord};
 use crate::testing::transactions as txn;
 use crate::testing::{Disk as _, MockClock, wait};
+use crate::views::cursors::LaneCursor;
+use crate::{Append, Commit};
 
 const TOPIC: TopicId = TopicId(16);
 const PARTITION: PartitionId = PartitionId::new(TOPIC, 0);
@@ -452,6 +455,56 @@ fn retention_stops_at_the_first_open_transaction() {
         mock_clock.advance(20_000);
         bench.pass().await;
         assert_eq!(bench.ends(), (Offset(4), Offset(4)));
+        bench.close().await;
+    });
+}
+
+/// Asserts that exactly the readers before `removed_end` have lost records. All records have expired.
+async fn assert_removed_end(bench: &Bench, removed_end: u64) {
+    let db = &bench.db;
+    let (start, end) = bench.ends();
+    assert_eq!(start, end);
+    let lane = LaneId { deployment: DeploymentId(3), source: PARTITION };
+    for from in (0..end.0).map(Offset) {
+        let lost = db.lost(World::Consumer, lane, &LaneCursor::new(1, from));
+        let read = db.read(PARTITION, from, 1).await;
+        if from.0 < removed_end {
+            assert_eq!(lost.map(|lost| lost.to), Some(Offset(removed_end)), "{from}");
+            assert!(matches!(read, Err(Error::OffsetOutOfRange { .. })), "{from}");
+        } else {
+            assert_eq!(lost, None, "{from}");
+            let envelope = read.unwrap()[0].envelope;
+            assert_eq!((envelope.records, envelope.end_offset()), (0, end), "{from}");
+            assert_eq!(db.backlog(PARTITION, from).await, Backlog::Empty, "{from}");
+        }
+    }
+}
+
+#[test]
+fn removed_markers_and_aborted_records_are_no_loss() {
+    run(async {
+        let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+        let bench = Bench::open(&storage, &mock_clock);
+        bench.set(TopicPolicy { retention_time_ms: Some(10_000), ..TopicPolicy::default() }).await;
+        bench.begin(7, 2).await;
+        bench.end(7, TransactionResult::Commit).await;
+        bench.begin(8, 3).await;
+        bench.end(8, TransactionResult::Abort).await;
+        mock_clock.advance(20_000);
+        bench.pass().await;
+        assert_removed_end(&bench, 2).await;
+
+        // A deletion continues the removed offsets without records, and a restart keeps them.
+        bench.begin(9, 1).await;
+        bench.end(9, TransactionResult::Abort).await;
+        bench.db.trim([(PARTITION, Offset(9))].into_iter()).await.unwrap();
+        bench.close().await;
+        let bench = Bench::open(&storage, &mock_clock);
+        assert_removed_end(&bench, 2).await;
+
+        bench.produce(10).await;
+        bench.db.trim([(PARTITION, Offset(10))].into_iter()).await.unwrap();
+        assert_removed_end(&bench, 10).await;
         bench.close().await;
     });
 }

@@ -1,0 +1,105 @@
+//! Moves the starts of partitions.
+//!
+//! A start also records whether the last removed offsets had only transaction markers and aborted records. A
+//! reader that is there has lost nothing (see [`Views::removed_end`](crate::views::Views::removed_end)).
+
+use std::ops::Range;
+
+use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch};
+
+use super::Database;
+use crate::internal::{SegmentsRecord, StartRecord};
+use crate::{Append, Commit, Error};
+
+/// The reads of a search start small, since the last batch usually has records.
+const READ_BYTES_MIN: usize = 1 << 10;
+const READ_BYTES_MAX: usize = 1 << 20;
+
+impl Database {
+    /// Durably moves the starts of partitions up to these offsets.
+    ///
+    /// # Errors
+    /// Those of a commit.
+    pub async fn trim(
+        &self,
+        starts: impl Iterator<Item = (PartitionId, Offset)>,
+    ) -> Result<(), Error> {
+        let moved: Vec<(PartitionId, Offset)> =
+            starts.filter(|(id, offset)| *offset > self.log.start_offset(*id)).collect();
+        if moved.is_empty() {
+            return Ok(());
+        }
+        let commit = self.trim_commit(&moved).await?;
+        self.commit(commit).await.map(drop)
+    }
+
+    /// The commit that moves the starts of partitions to these offsets. May read from disk.
+    pub(crate) async fn trim_commit(
+        &self,
+        starts: &[(PartitionId, Offset)],
+    ) -> Result<Commit, Error> {
+        let mut records = Vec::with_capacity(starts.len());
+        for &(partition, offset) in starts {
+            let from = Box::pin(self.empty_from(partition, offset)).await;
+            let start = StartRecord { offset, empty_from: (from < offset).then_some(from) };
+            records.push(SegmentsRecord::Start(partition, Some(start)).encode());
+        }
+        let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?);
+        Ok(Commit { appends: vec![append], class: CommitClass::Housekeeping, ..Commit::default() })
+    }
+
+    /// Where the markers and aborted records directly before `end` begin, including removed ones; `end` if
+    /// there are none. Searches backward in doubling steps, so the work is proportional to their number.
+    async fn empty_from(&self, partition: PartitionId, mut end: Offset) -> Offset {
+        if partition.topic.is_internal() || self.views.catalog().forwarded_to(partition).is_some() {
+            return end;
+        }
+        let removed = self.views.removed_empty(partition);
+        let mut step = 1_u64;
+        while end > removed.end {
+            let first = Offset(end.0.saturating_sub(step)).max(removed.end);
+            match self.empty_from_within(partition, first..end).await {
+                Ok(from) if from > first => return from,
+                Ok(_) => end = first,
+                Err(error) => {
+                    tracing::debug!(%partition, %error, "unreadable offsets count as removed records");
+                    return end;
+                }
+            }
+            step = step.saturating_mul(2);
+        }
+        removed.start
+    }
+
+    /// Where the markers and aborted records at the end of these offsets begin. An offset without a batch, or
+    /// after the stable end, may have had a record.
+    async fn empty_from_within(
+        &self,
+        partition: PartitionId,
+        offsets: Range<Offset>,
+    ) -> Result<Offset, Error> {
+        let mut from = offsets.start;
+        let mut next = offsets.start;
+        let mut bytes_max = READ_BYTES_MIN;
+        while next < offsets.end {
+            let batches = self.read(partition, next, bytes_max).await?;
+            if batches.is_empty() {
+                return Ok(offsets.end);
+            }
+            for stored in &batches {
+                let envelope = &stored.envelope;
+                if envelope.records > 0 || envelope.transaction.is_none() {
+                    from = envelope.end_offset();
+                } else if envelope.base_offset > next {
+                    from = envelope.base_offset;
+                }
+                next = envelope.end_offset();
+                if next >= offsets.end {
+                    break;
+                }
+            }
+            bytes_max = (2 * bytes_max).min(READ_BYTES_MAX);
+        }
+        Ok(from.min(offsets.end))
+    }
+}
