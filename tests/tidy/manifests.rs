@@ -98,9 +98,12 @@ const EDGES: [(&str, &[&str]); 18] = [
 /// These may depend on any package.
 const TEST_PACKAGES: [&str; 3] = ["logmill-tests", "logmill-benches", "logmill-fuzz"];
 
-/// Additional dependencies of tests: fakes in other packages.
-const TEST_EDGES: [(&str, &str); 2] =
-    [("logmill-server", "logmill-log"), ("logmill-service", "logmill-log")];
+/// Additional dependencies of tests: fakes and test data from other packages.
+const TEST_EDGES: [(&str, &str); 3] = [
+    ("logmill-kafka", "logmill-log"),
+    ("logmill-server", "logmill-log"),
+    ("logmill-service", "logmill-log"),
+];
 
 /// The allowed dependencies of packages outside of the product, by directory.
 fn edges_of_dir(dir: &str) -> &'static [&'static str] {

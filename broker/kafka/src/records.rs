@@ -27,7 +27,6 @@ use logmill_model::{
     BatchBuilder, Envelope, Error, Header, HeaderRole, Idempotency, KafkaCodec, PlainBatch,
     ProducerStamp, Record, RecordBatch, Timestamp, TransactionRole,
 };
-use logmill_service::Isolation;
 
 use compression::{compress, decompress};
 
@@ -205,13 +204,15 @@ pub(crate) struct Encoding {
     pub(crate) codec: KafkaCodec,
     /// Whether the timestamp of each record is the batch's append time.
     pub(crate) uses_append_time: bool,
-    pub(crate) isolation: Isolation,
+    /// Whether a batch without records that is not transactional is sent without a control record.
+    pub(crate) allows_empty: bool,
 }
 
 /// Translates a stored batch for consumers.
 ///
 /// A marker becomes a control batch. So does any other batch without records, such as an aborted or compacted
-/// one: librdkafka takes a response that has only empty batches for a record that is too large.
+/// one: librdkafka takes a response that has only empty batches for a record that is too large. KafkaJS and
+/// older versions of Sarama advance only past records, and aiokafka rejects a control batch without one.
 pub(crate) fn write_batch(
     to: &mut BytesMut,
     envelope: &Envelope,
@@ -222,21 +223,20 @@ pub(crate) fn write_batch(
     if records.record_count() > 0 {
         return write(to, envelope, records, encoding, flags);
     }
+    let envelope = Envelope { base_offset: envelope.last_offset(), last_delta: 0, ..*envelope };
     // The key has a version and the type. The value has a version and the coordinator's epoch.
-    let key = Bytes::from_static(match (envelope.transaction, encoding.isolation) {
-        // A client that does not know transactions would deliver the control record.
-        (None, Isolation::Uncommitted) => {
-            return write(to, envelope, records, encoding, IS_CONTROL);
+    let key = Bytes::from_static(match envelope.transaction {
+        None if encoding.allows_empty => {
+            return write(to, &envelope, records, encoding, IS_CONTROL);
         }
-        // With `read_committed`, aiokafka rejects a control batch without a record. Clients ignore commit markers.
-        (None | Some(TransactionRole::Commit), _) => &[0, 0, 0, 1],
-        (Some(_), _) => &[0; 4],
+        // Clients ignore commit markers.
+        None | Some(TransactionRole::Commit) => &[0, 0, 0, 1],
+        Some(_) => &[0; 4],
     });
     let value = Some(Bytes::from_static(&[0; 6]));
     let marker =
         Record { key: Some(key), value, headers: Vec::new(), create_ts: envelope.append_ts };
     let marker = RecordBatch::from_records([&marker]).ok().and_then(|batch| batch.plain());
-    let envelope = Envelope { base_offset: envelope.last_offset(), last_delta: 0, ..*envelope };
     let encoding = Encoding { codec: KafkaCodec::Uncompressed, ..encoding };
     write(
         to,

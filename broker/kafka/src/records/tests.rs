@@ -5,11 +5,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-const PLAIN: Encoding = Encoding {
-    codec: KafkaCodec::Uncompressed,
-    uses_append_time: false,
-    isolation: Isolation::Uncommitted,
-};
+const PLAIN: Encoding =
+    Encoding { codec: KafkaCodec::Uncompressed, uses_append_time: false, allows_empty: false };
 
 fn envelope(batch: &RecordBatch) -> Envelope {
     Envelope {
@@ -121,8 +118,8 @@ fn an_empty_batch_is_rejected() {
 
 #[test]
 fn a_batch_without_records_becomes_a_control_batch_that_ends_at_its_last_offset() {
-    for (isolation, records) in [(Isolation::Uncommitted, 0), (Isolation::Committed, 1)] {
-        let bytes = encoded(&RecordBatch::empty(5), Encoding { isolation, ..PLAIN });
+    for (allows_empty, records) in [(true, 0), (false, 1)] {
+        let bytes = encoded(&RecordBatch::empty(5), Encoding { allows_empty, ..PLAIN });
         assert_eq!(bytes.slice(21..).get_i16(), IS_CONTROL);
         assert_eq!(bytes.slice(..).get_i64() + i64::from(bytes.slice(23..).get_i32()), 45);
         assert_eq!((bytes.slice(43..).get_i64(), bytes.slice(57..).get_i32()), (-1, records));

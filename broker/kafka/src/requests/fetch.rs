@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{KafkaCodec, Offset, RecordBatch, StartPosition, Timestamp};
+use logmill_model::{
+    Envelope, KafkaCodec, Offset, RecordBatch, StartPosition, Timestamp, TransactionRole,
+};
 use logmill_service::{Caller, Isolation, PartitionChunk, TimeLookup, TimeTarget, TopicReader};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -30,6 +32,10 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const TRANSLATED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The first version of Fetch whose clients can read Zstandard.
 const ZSTD_VERSION: i16 = 10;
+/// The version of Fetch that kafka-go uses. It delivers control records to the application.
+const KAFKA_GO_VERSION: i16 = 10;
+/// The size of a read that continues after empty batches. It counts toward [`TRANSLATED_BYTES_MAX`].
+const SKIP_BYTES: usize = 1024 * 1024;
 /// The maximum time that a request scans for timestamps. The client's retry continues the scan.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The maximum time to wait for new records.
@@ -61,7 +67,12 @@ impl Format {
             KafkaCodec::Zstd if self.version < ZSTD_VERSION => KafkaCodec::Gzip,
             codec => codec,
         };
-        Encoding { codec, uses_append_time: self.uses_append_time, isolation: self.isolation }
+        Encoding { codec, uses_append_time: self.uses_append_time, allows_empty: false }
+    }
+
+    /// The offset up to which the client may read.
+    fn end(self, chunk: &PartitionChunk) -> Offset {
+        if self.isolation == Isolation::Committed { chunk.stable_end } else { chunk.end }
     }
 
     /// The work of translating a batch, in bytes of an uncompressed one.
@@ -246,14 +257,25 @@ async fn read(
     tally: &mut Tally,
 ) -> Result<Served, i16> {
     let (reader, format) = source.as_ref().map_err(|code| *code)?;
-    let (format, before) = (*format, *tally);
+    let (format, mut before) = (*format, *tally);
     let offset = Offset(u64::try_from(partition.offset).map_err(|_| OFFSET_OUT_OF_RANGE)?);
     let limit = size(partition.max_bytes).min(before.left);
     // The first batch is sent regardless of size, so that consumers always make progress.
     let bytes_max = if before.is_ready && before.sent == 0 { limit.max(1) } else { limit };
-    let chunk =
-        reader.read_isolated(index(partition.partition), offset, bytes_max, format.isolation).await;
-    let chunk = chunk.map_err(error::read_code)?;
+    let number = index(partition.partition);
+    let chunk = reader.read_isolated(number, offset, bytes_max, format.isolation).await;
+    let mut chunk = chunk.map_err(error::read_code)?;
+    while before.translated < TRANSLATED_BYTES_MAX
+        && let Some(next) = after_empty_batches(&chunk, format)
+    {
+        before.translated += SKIP_BYTES;
+        let following = reader.read_isolated(number, next, SKIP_BYTES, format.isolation).await;
+        let following = following.map_err(error::read_code)?;
+        if following.batches.is_empty() {
+            break;
+        }
+        chunk = following;
+    }
     let PartitionChunk { start, end, stable_end, .. } = chunk;
     let cost: usize = chunk.batches.iter().map(|stored| format.cost(&stored.batch)).sum();
     let is_inline = cost <= INLINE_BYTES_MAX;
@@ -274,8 +296,22 @@ async fn read(
     Ok((response, has_more))
 }
 
+/// Whether a batch only fills offsets, because its records were aborted or removed.
+fn is_empty(envelope: &Envelope, batch: &RecordBatch) -> bool {
+    batch.record_count() == 0 && !envelope.transaction.is_some_and(TransactionRole::is_marker)
+}
+
+/// The offset after a chunk that has only empty batches, if more batches follow.
+fn after_empty_batches(chunk: &PartitionChunk, format: Format) -> Option<Offset> {
+    let next = chunk.batches.last()?.envelope.end_offset();
+    let are_empty = chunk.batches.iter().all(|stored| is_empty(&stored.envelope, &stored.batch));
+    (are_empty && next < format.end(chunk)).then_some(next)
+}
+
 /// Writes the batches that fit into `limit` bytes. Returns them, whether records remain after them, and
 /// the new tally.
+///
+/// Empty batches are omitted. If there are no others, the last one is written, so that the consumer advances.
 fn translate(
     chunk: &PartitionChunk,
     format: Format,
@@ -285,8 +321,12 @@ fn translate(
     let mut bytes = BytesMut::new();
     let mut has_more = false;
     let mut is_full = false;
-    let end = if format.isolation == Isolation::Committed { chunk.stable_end } else { chunk.end };
-    for stored in &chunk.batches {
+    let end = format.end(chunk);
+    for (position, stored) in chunk.batches.iter().enumerate() {
+        let is_needed = bytes.is_empty() && position + 1 == chunk.batches.len();
+        if !is_needed && is_empty(&stored.envelope, &stored.batch) {
+            continue;
+        }
         let plain = match stored.batch.decompressed(BATCH_BYTES_MAX) {
             Ok(plain) => plain,
             // Serve the batches before the corrupt one.
@@ -294,7 +334,12 @@ fn translate(
             Err(_) => return Err(error::CORRUPT_MESSAGE),
         };
         let length = bytes.len();
-        records::write_batch(&mut bytes, &stored.envelope, &plain, format.encoding(&stored.batch));
+        // A client that stays before the partition's last batch misses no record.
+        let allows_empty = format.version == KAFKA_GO_VERSION
+            && format.isolation == Isolation::Uncommitted
+            && stored.envelope.end_offset() >= end;
+        let encoding = Encoding { allows_empty, ..format.encoding(&stored.batch) };
+        records::write_batch(&mut bytes, &stored.envelope, &plain, encoding);
         tally.translated += plain.bytes().len();
         is_full = bytes.len() >= tally.left || tally.translated >= TRANSLATED_BYTES_MAX;
         if bytes.len() > limit && tally.sent + length > 0 {
@@ -389,3 +434,6 @@ async fn find_offset(
     let found = reader.find_time(lookup).await.map_err(error::read_code)?;
     Ok(found.map_or((-1, -1), |(offset, time)| (signed(offset.0), signed(time.0))))
 }
+
+#[cfg(test)]
+mod tests;
