@@ -12,6 +12,7 @@ use logmill_model::{
 };
 use logmill_service::{Permission, ops};
 
+use super::signed;
 use super::topics::parse_topic;
 use crate::error::{ApiError, INVALID_CONFIG, INVALID_REQUEST, NONE, reject};
 use crate::messages::{
@@ -86,8 +87,8 @@ impl Cleanup {
 type Config = (&'static str, String, i8);
 
 pub(super) fn to_configs(policy: &TopicPolicy, settings: &KafkaSettings) -> Vec<Config> {
-    let unlimited =
-        |limit: Option<u64>| limit.map_or_else(|| "-1".to_owned(), |value| value.to_string());
+    // Clients parse a limit as a signed number, but other protocols can set a larger one.
+    let unlimited = |limit: Option<u64>| limit.map_or(-1, signed).to_string();
     let Cleanup { compacts, deletes, time_ms, bytes } = policy.into();
     let cleanup = match (compacts, deletes) {
         (true, true) => "compact,delete",
@@ -146,9 +147,9 @@ pub(super) fn apply_configs<'a>(
         let limit = || match value.map(str::trim) {
             None | Some("-1") => Ok(None),
             // Kafka accepts 0, but the smallest limit of a policy is 1.
-            Some(limit) => match limit.parse::<u64>() {
-                Ok(limit) => Ok(Some(limit.max(1))),
-                Err(_) => Err(invalid("a number from 0 on, or -1")),
+            Some(limit) => match limit.parse::<i64>() {
+                Ok(limit @ 0..) => Ok(Some(limit.unsigned_abs().max(1))),
+                _ => Err(invalid("a number from 0 to 9223372036854775807, or -1")),
             },
         };
         match name {
@@ -328,6 +329,25 @@ fn policy_change(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retention_limits_fit_a_signed_number() {
+        let policy = TopicPolicy {
+            retention_time_ms: Some(u64::MAX),
+            retention_bytes: Some(u64::MAX),
+            ..TopicPolicy::default()
+        };
+        let reported = to_configs(&policy, &KafkaSettings::default());
+        for name in ["retention.ms", "retention.bytes"] {
+            let set = |value: &str| {
+                let configs = [(name, SET, Some(value))];
+                apply_configs(TopicPolicy::default(), &mut KafkaChange::new(), configs)
+            };
+            assert!(set("9223372036854775807").is_ok());
+            assert_eq!(set("9223372036854775808").unwrap_err().0, INVALID_CONFIG);
+            assert!(reported.contains(&(name, i64::MAX.to_string(), FROM_TOPIC)));
+        }
+    }
 
     #[test]
     fn a_change_from_an_outdated_policy_keeps_concurrent_changes() {
