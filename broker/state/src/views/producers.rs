@@ -30,6 +30,10 @@ const SEQUENCES_BYTES: usize = 192;
 const BATCH_BYTES: usize = size_of::<SequencedBatch>();
 /// A full table frees one `EVICTED_PART`th of its memory at once.
 const EVICTED_PART: usize = 16;
+/// The batches that a Kafka producer may have in flight. Each is one commit, of several parts if it is large.
+const KAFKA_BATCHES_MAX: usize = 5;
+/// The most parts of a Kafka batch: all but the last have about 1 MiB or more each, and at most 16 MiB in total.
+const KAFKA_PARTS_MAX: usize = 17;
 
 /// The state of all producers.
 #[derive(Debug, Clone)]
@@ -375,10 +379,20 @@ impl Sequences {
     }
 
     fn push(&mut self, batch: SequencedBatch) {
-        if self.batches.len() == PRODUCER_BATCHES_MAX {
+        while self.batches.len() >= PRODUCER_BATCHES_MAX && !self.needs_oldest(batch.csn) {
             self.batches.pop_front();
         }
         self.batches.push_back(batch);
+    }
+
+    /// Whether the oldest batch is part of one that a Kafka producer may still retry after the commit `next`.
+    fn needs_oldest(&self, next: Csn) -> bool {
+        let commits = self.batches.iter().map(|batch| batch.csn);
+        let following = commits.clone().skip(1).chain([next]);
+        let newer = commits.zip(following).filter(|(csn, following)| csn != following);
+        self.epoch >= KAFKA_EPOCHS
+            && self.batches.len() < KAFKA_BATCHES_MAX * KAFKA_PARTS_MAX
+            && newer.take(KAFKA_BATCHES_MAX).count() < KAFKA_BATCHES_MAX
     }
 
     fn bytes(&self) -> usize {

@@ -51,6 +51,24 @@ fn with_batches(numbers: std::ops::Range<u64>) -> (Producers, ProducerIdentity) 
 }
 
 #[test]
+fn all_parts_of_the_last_five_kafka_batches_are_known() {
+    for (parts, remembered) in [(1, 16), (4, 20), (17, 85), (100, 85)] {
+        let (mut table, identity) = with_batches(0..0);
+        let part = |number: u64| stamp(identity.id, KAFKA_EPOCHS, number);
+        let total = 20 * parts;
+        for number in 0..total {
+            let envelope = envelope(part(number), 1, 1 + number / parts, 0);
+            table.append(partition(0), part(number), sequenced(part(number), &envelope));
+        }
+        for number in 0..total {
+            let check = table.check_sequence(part(number), 1, partition(0), Timestamp(0));
+            let is_known = matches!(check, Ok(SequenceCheck::Known(_)));
+            assert_eq!(is_known, number >= total - remembered, "{number} of {total}");
+        }
+    }
+}
+
+#[test]
 fn the_last_sixteen_batches_are_known_with_their_offsets() {
     let (table, identity) = with_batches(0..20);
     let check = |n: u64| {
