@@ -52,6 +52,8 @@ pub struct Session {
     pub(crate) home: Arc<Shard>,
     /// None until the client has authenticated.
     pub(crate) caller: watch::Sender<Option<Caller>>,
+    /// Whether the client has authenticated with a token. Its principal then cannot change.
+    pub(crate) has_token: bool,
     /// The host and port at which clients reach the broker.
     pub(crate) address: (String, u16),
     /// The client ID from the latest request.
@@ -76,6 +78,7 @@ impl Session {
     pub fn new(peer: Peer, home: Arc<Shard>, address: (String, u16)) -> Self {
         Self {
             caller: watch::Sender::new(peer.anonymous(&home)),
+            has_token: false,
             peer,
             home,
             address,

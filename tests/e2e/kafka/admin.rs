@@ -66,6 +66,20 @@ pub(crate) async fn scram(
 }
 
 #[tokio::test]
+async fn reauthentication_cannot_change_the_principal() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("token create anonymous --allow consume").await.ok();
+    let mut kafka = Connection::open(&broker).await;
+    let anonymous = "\0anonymous\0";
+    let operator = format!("\0\0{}", broker.token());
+    for message in [anonymous, operator.as_str(), operator.as_str()] {
+        assert_eq!(exchange(&mut kafka, 1, message).await, Ok(String::new()));
+    }
+    let error = exchange(&mut kafka, 1, anonymous).await.unwrap_err();
+    assert!(error.contains("from operator to anonymous"), "{error}");
+}
+
+#[tokio::test]
 async fn scram_accepts_only_valid_tokens_and_does_not_reveal_their_names() {
     let broker = Broker::start(PROGRAM).await;
     let (unknown_salt, unknown) = scram(&broker, 1, "app", "secret").await;

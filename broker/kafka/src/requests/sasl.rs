@@ -1,7 +1,9 @@
 //! Authenticates clients with SASL PLAIN (RFC 4616) or SCRAM, using a token's name and secret.
 
+use std::mem::discriminant;
+
 use bytes::Bytes;
-use logmill_service::{Fault, ScramHash};
+use logmill_service::{Caller, Fault, ScramHash};
 
 use crate::codec::Malformed;
 use crate::error::{NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM};
@@ -23,6 +25,10 @@ enum SaslError {
     Plain,
     #[error("{}", .0.text)]
     Scram(Fault),
+    #[error(
+        "cannot change the principal from {from} to {to} during reauthentication; open a new connection"
+    )]
+    OtherPrincipal { from: String, to: String },
 }
 
 pub(crate) async fn sasl_handshake(
@@ -68,7 +74,7 @@ pub(crate) async fn raw_credentials(
 async fn step(session: &mut Session, message: &[u8]) -> Result<String, SaslError> {
     let message = std::str::from_utf8(message).unwrap_or_default();
     let Some(hash) = session.scram else {
-        return plain(session, message).await.then(String::new).ok_or(SaslError::Plain);
+        return plain(session, message).await.map(|()| String::new());
     };
     // A challenge allows one attempt.
     let Some(exchange) = session.scram_exchange.take() else {
@@ -84,21 +90,40 @@ async fn step(session: &mut Session, message: &[u8]) -> Result<String, SaslError
         tracing::info!(name, "a Kafka client has an unknown, revoked or PLAIN-only token");
         SaslError::Scram(fault)
     })?;
-    session.caller.send_replace(Some(caller));
+    set_caller(session, caller)?;
+    session.has_token = true;
     Ok(reply)
 }
 
+/// Makes `caller` the connection's caller. As in Kafka (KIP-368), reauthentication must keep the principal.
+fn set_caller(session: &Session, caller: Caller) -> Result<(), SaslError> {
+    if session.has_token {
+        let previous = session.caller();
+        let (from, to) = (previous.principal(), caller.principal());
+        // A named token may have the same name as the operator.
+        if discriminant(from) != discriminant(to) || from.name() != to.name() {
+            session.peer.authentication_failed(&session.home);
+            let (from, to) = (from.name().to_owned(), to.name().to_owned());
+            return Err(SaslError::OtherPrincipal { from, to });
+        }
+    }
+    session.caller.send_replace(Some(caller));
+    Ok(())
+}
+
 /// Verifies an optional authorization identity, a name and a secret, separated by NUL bytes.
-async fn plain(session: &mut Session, message: &str) -> bool {
+async fn plain(session: &mut Session, message: &str) -> Result<(), SaslError> {
     let mut parts = message.split('\0').skip(1);
     let (Some(name), Some(token)) = (parts.next(), parts.next()) else {
         session.peer.authentication_failed(&session.home);
-        return false;
+        return Err(SaslError::Plain);
     };
     let Ok(caller) = session.peer.authenticate(&session.home, Some(name), token).await else {
         tracing::info!(name, "a Kafka client has an unknown or revoked token");
-        return false;
+        return Err(SaslError::Plain);
     };
-    session.caller.send_replace(Some(caller));
-    true
+    set_caller(session, caller)?;
+    // An empty secret selects anonymous access.
+    session.has_token |= !token.is_empty();
+    Ok(())
 }
