@@ -77,7 +77,7 @@ pub(crate) const KEYS_MAX: usize = 2 << 20;
 /// Duplicate records of a batch that are reported again when the batch is sent again.
 pub(crate) const KEPT_DUPLICATES_MAX: usize = 64;
 
-/// Records of `_producers` that a checkpoint writes in one commit: they fit one batch.
+/// The most records of `_producers` that a checkpoint writes in one commit.
 pub(crate) const CHECKPOINT_RECORDS_MAX: usize = 1024;
 
 /// How much the log grows from one checkpoint of the producers to the next, in bytes.

@@ -1,7 +1,8 @@
 //! Producer checkpoints. A checkpoint holds the changes since the previous one, in chunks that fit
 //! a commit. The last chunk names the entry up to which the checkpoint is complete.
 
-use logmill_model::{Csn, PartitionId, Timestamp};
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{BatchBuilder, Csn, PartitionId, Timestamp};
 
 use super::{Key, Producer, Producers, SEQUENCES_BYTES};
 use crate::internal::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
@@ -40,19 +41,24 @@ impl Producers {
         if self.pending.is_none() {
             self.expire(time);
         }
-        let changed = &mut self.changed;
-        let pending = self.pending.get_or_insert_with(|| Pending {
-            keys: std::mem::take(changed).into_iter().rev().collect(),
+        let Pending { mut keys, csn } = self.pending.take().unwrap_or_else(|| Pending {
+            keys: std::mem::take(&mut self.changed).into_iter().rev().collect(),
             csn,
         });
-        let csn = pending.csn;
-        let rest = pending.keys.len().saturating_sub(CHECKPOINT_RECORDS_MAX);
-        let keys = pending.keys.split_off(rest);
-        let is_last = pending.keys.is_empty();
-        let mut records: Vec<ProducersRecord> =
-            keys.into_iter().rev().map(|key| self.record(key)).collect();
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        // The other half of the batch has room for the record that exceeds this limit.
+        while bytes < BATCH_BYTES_MAX / 2
+            && records.len() < CHECKPOINT_RECORDS_MAX
+            && let Some(key) = keys.pop()
+        {
+            let record = self.record(key);
+            bytes += BatchBuilder::encoded_bytes(&record.encode());
+            records.push(record);
+        }
+        let is_last = keys.is_empty();
+        self.pending = (!is_last).then_some(Pending { keys, csn });
         if is_last {
-            self.pending = None;
             self.checkpoint = csn;
             records.push(ProducersRecord::Checkpoint(CheckpointRecord { csn }));
         }

@@ -69,6 +69,30 @@ fn all_parts_of_the_last_five_kafka_batches_are_known() {
 }
 
 #[test]
+fn each_chunk_of_a_checkpoint_fits_a_batch() {
+    const LARGE: u64 = 1 << 40;
+    let (mut table, identity) = with_batches(0..0);
+    for index in 0..1024 {
+        for number in 0..85 {
+            let part = stamp(identity.id, KAFKA_EPOCHS, number);
+            let batch = sequenced(part, &envelope(part, 1, LARGE, LARGE));
+            table.append(partition(index), part, batch);
+        }
+    }
+    let mut total = 0;
+    loop {
+        let chunk = table.next_chunk(Csn(LARGE), Timestamp(LARGE));
+        let records: Vec<_> = chunk.records.iter().map(ProducersRecord::encode).collect();
+        assert!(logmill_model::RecordBatch::from_records(&records).is_ok());
+        total += records.len();
+        if chunk.is_last {
+            break;
+        }
+    }
+    assert!(total > 1024, "{total}");
+}
+
+#[test]
 fn the_last_sixteen_batches_are_known_with_their_offsets() {
     let (table, identity) = with_batches(0..20);
     let check = |n: u64| {
