@@ -245,6 +245,9 @@ mod tests {
         let (key, value) = round_trip(&SegmentsRecord::Start(partition, Some(start)));
         assert_eq!(&key[..], b"start/17/2");
         assert_eq!(&value.unwrap()[..], b"\x05\x01\xa1\x66offset\x09");
+        let start = StartRecord { empty_from: Some(Offset(7)), ..start };
+        let (_, value) = round_trip(&SegmentsRecord::Start(partition, Some(start)));
+        assert_eq!(&value.unwrap()[..], b"\x05\x01\xa2\x66offset\x09\x6aempty_from\x07");
 
         let segment =
             SegmentRecord { first: Csn(1), last: Csn(8), replaces: vec!["a.journal".to_owned()] };

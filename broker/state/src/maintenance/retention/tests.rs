@@ -416,7 +416,7 @@ fn timers_are_kept_until_their_outcome_and_for_the_state_history_and_so_are_deci
         bench.append(PartitionId::CATALOG, &deployment(name, settings)).await;
         let lane = LaneId { deployment: DeploymentId(3), source: PARTITION };
         let cursor = |revision, next| {
-            let mut cursor = crate::views::cursors::LaneCursor::new(1, Offset(next)).record;
+            let mut cursor = LaneCursor::new(1, Offset(next)).record;
             cursor.revision = revision;
             [crate::internal::CursorsRecord::Cursor(lane, Some(cursor)).encode()]
         };
