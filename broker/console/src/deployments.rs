@@ -7,7 +7,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentKind, DeploymentName, World};
+use logmill_model::{DeliverySpec, DeploymentKind, DeploymentName, TopicName, World};
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, ErrorCode, LaneState, ModuleLogLine,
     VersionDescription, ops,
@@ -156,10 +156,12 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         ),
     ];
     if let Some(delivery) = settings.delivery() {
+        let attempts = DeliverySpec::format_attempts(delivery.max_attempts);
+        let dlq = settings.dlq().map_or("none, failed records are dropped", TopicName::as_str);
         all.extend([
-            ("attempts", format!("{}, backoff {:#}", delivery.max_attempts, delivery.backoff)),
+            ("attempts", format!("{attempts}, backoff {:#}", delivery.backoff)),
             ("order", delivery.order.to_string()),
-            ("dead letters", delivery.dlq.to_string()),
+            ("dead letters", dlq.to_owned()),
         ]);
     }
     if let Some(consumer) = settings.consumer().filter(|consumer| !consumer.idempotency.is_none()) {

@@ -151,6 +151,7 @@ impl ResolvedSettings {
             )));
         }
         change_config(&mut settings.config, request)?;
+        clear_unused_dlq(&mut settings, request)?;
         if let Some(active) = active.filter(|_| request.complete) {
             settings.inherit_history(active);
         }
@@ -292,6 +293,23 @@ fn unchanged(request: &DeployRequest, world: World, before: Option<World>) -> Re
     }
 }
 
+/// Resets the dead-letter topic of a queue that drops failed records, and rejects a request for one.
+fn clear_unused_dlq(settings: &mut DeploymentSpec, request: &DeployRequest) -> Result<(), Error> {
+    if !settings.drops_failed() {
+        return Ok(());
+    }
+    let name = &request.name;
+    if request.patch.dlq.is_some() {
+        return Err(rejected(format!(
+            "{name} drops failed records, so it has no dead-letter topic; remove --dlq, or use --on-failure dead-letter"
+        )));
+    }
+    if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {
+        delivery.dlq = name.dead_letter_topic();
+    }
+    Ok(())
+}
+
 /// Sets and unsets single entries of the module's config. The others stay.
 fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) -> Result<(), Error> {
     for name in &request.config_unset {
@@ -389,8 +407,10 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
 }
 
 fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<(), Error> {
-    let DeliverySpec { max_attempts, max_parked, order, dlq, .. } = delivery;
-    if !(1..=ATTEMPTS_MAX).contains(max_attempts) {
+    let DeliverySpec { max_attempts, max_parked, order, .. } = delivery;
+    let world = settings.world();
+    let is_unlimited = world == World::Queue && *max_attempts == DeliverySpec::UNLIMITED_ATTEMPTS;
+    if !is_unlimited && !(1..=ATTEMPTS_MAX).contains(max_attempts) {
         return Err(rejected(format!(
             "max attempts must be between 1 and {ATTEMPTS_MAX}, got {max_attempts}"
         )));
@@ -400,7 +420,6 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
             "max parked must be between 1 and {PARKED_RECORDS_MAX}, got {max_parked}"
         )));
     }
-    let world = settings.world();
     let (unsupported, orders) = match world == World::Queue {
         true => (Order::Partition, "key or none"),
         false => (Order::None, "partition or key"),
@@ -408,7 +427,7 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
     if *order == unsupported {
         return Err(rejected(format!("the order of a {world} must be {orders}, got {order}")));
     }
-    if settings.on.contains(dlq) {
+    if let Some(dlq) = settings.dlq().filter(|dlq| settings.on.contains(dlq)) {
         return Err(rejected(format!("{dlq} is both a source and its dead-letter topic")));
     }
     Ok(())

@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use crate::harness::{options, topic};
 
 mod chains;
+mod dropping;
 mod key_runs;
 mod late;
 mod recreated;

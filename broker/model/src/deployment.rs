@@ -33,6 +33,18 @@ named_enum! {
     }
 }
 
+named_enum! {
+    /// What happens to a record that is rejected, or whose last attempt fails.
+    #[derive(Default)]
+    FailureAction as "action" {
+        /// It is written to the dead-letter topic.
+        #[default]
+        DeadLetter = "dead-letter",
+        /// It is dropped and counted, and there is no dead-letter topic. Queues only.
+        Drop = "drop",
+    }
+}
+
 /// A topic that a module may write to, and the module's name for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputGrant {

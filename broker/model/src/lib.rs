@@ -59,8 +59,8 @@ pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, Corruptio
 pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
 pub use deployment::{
     Backoff, BuiltIn, ConsumerSpec, Counts, DeliverySpec, DeploymentKind, DeploymentPatch,
-    DeploymentSpec, DesiredState, InapplicableSetting, LimitsChange, ModuleLimits, Order,
-    OutputGrant, Unrouted, optional_digest,
+    DeploymentSpec, DesiredState, FailureAction, InapplicableSetting, LimitsChange, ModuleLimits,
+    Order, OutputGrant, Unrouted, optional_digest,
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{as_ms, format_duration, parse_duration};

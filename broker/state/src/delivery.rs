@@ -24,7 +24,9 @@ mod skip;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use logmill_model::{Backoff, DeliverySpec, Offset, Order, Timestamp};
+use logmill_model::{
+    Backoff, DeliverySpec, FailureAction, FailureReason, Offset, Order, Timestamp,
+};
 
 use crate::internal::{CursorRecord, ParkedRecord};
 use crate::limits::PARKED_BYTES_MAX;
@@ -46,6 +48,7 @@ pub use redrive::{RedriveCandidate, RedriveOutcome};
 #[derive(Debug, Clone, Default)]
 pub struct DeliveryPolicy {
     pub max_attempts: u32,
+    pub on_failure: FailureAction,
     pub backoff: Backoff,
     /// For the jitter of the backoff.
     pub seed: u64,
@@ -118,11 +121,16 @@ impl Default for Delivery {
 
 impl DeliveryPolicy {
     pub fn new(spec: &DeliverySpec, seed: u64) -> Self {
-        let DeliverySpec { max_attempts, ref backoff, order, max_parked, .. } = *spec;
+        let DeliverySpec { max_attempts, on_failure, ref backoff, order, max_parked, .. } = *spec;
         // Without ordering, only records awaiting a retry are parked.
         let bytes = if order == Order::None { u64::MAX } else { PARKED_BYTES_MAX };
         let limits = ParkedLimits { records: max_parked.into(), bytes };
-        Self { max_attempts, backoff: backoff.clone(), seed, order, limits }
+        Self { max_attempts, on_failure, backoff: backoff.clone(), seed, order, limits }
+    }
+
+    /// Whether a record is dropped instead of dead-lettered.
+    pub fn drops_failed(&self) -> bool {
+        self.on_failure == FailureAction::Drop
     }
 }
 
@@ -226,6 +234,17 @@ impl Delivery {
         result: AttemptResult,
     ) -> Settlement {
         if let Some((failed, is_last)) = self.policy.fail(offset, Some(&record), result) {
+            if is_last && self.policy.drops_failed() {
+                let is_expired =
+                    matches!(result, AttemptResult::Failed { reason: FailureReason::Expired, .. });
+                let outcome =
+                    if is_expired { AttemptResult::Expired } else { AttemptResult::Dropped };
+                outcome.count(&mut self.cursor.counts);
+                if is_expired && record.place.is_none() {
+                    self.note_skipped(offset);
+                }
+                return Settlement::Final;
+            }
             if is_last {
                 self.cursor.counts.dead_lettered += 1;
                 return Settlement::DeadLetter(failed);
@@ -243,7 +262,7 @@ impl Delivery {
     /// Whether this result would dead-letter the record.
     pub fn is_last(&self, offset: Offset, result: AttemptResult) -> bool {
         let failed = self.policy.fail(offset, self.parked.get(offset), result);
-        failed.is_some_and(|(_, is_last)| is_last)
+        failed.is_some_and(|(_, is_last)| is_last) && !self.policy.drops_failed()
     }
 
     /// The parked records to read now, in order: those that are due, and those that will be as soon as the

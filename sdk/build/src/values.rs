@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use derive_more::Display;
-use logmill_model::{DedupeWindow, Order, RetentionLimit, UnknownName, Unrouted, WebhookScheme};
+use logmill_model::{
+    DedupeWindow, DeliverySpec, Order, RetentionLimit, UnknownName, Unrouted, WebhookScheme,
+};
 
 use crate::{InvalidQuantity, parse_bytes, parse_ms};
 
@@ -25,6 +27,9 @@ pub enum InvalidValue {
     /// An idle timeout is zero.
     #[error("the idle timeout must be positive, or `never`")]
     ZeroIdle,
+    /// It is not a number of attempts.
+    #[error("must be a whole number or `unlimited`, got {0:?}")]
+    Attempts(String),
     /// It is not a policy for unrouted records.
     #[error("invalid value {0:?}; use keep or refuse")]
     Unrouted(String),
@@ -66,6 +71,14 @@ pub fn parse_idle(text: &str) -> Result<u64, InvalidValue> {
     match parse_ms(text).map_err(|why| InvalidValue::Limit(why, "never"))? {
         0 => Err(InvalidValue::ZeroIdle),
         ms => Ok(ms),
+    }
+}
+
+/// Parses a queue's number of attempts, or `unlimited` to [`DeliverySpec::UNLIMITED_ATTEMPTS`].
+pub fn parse_attempts(text: &str) -> Result<u32, InvalidValue> {
+    match text {
+        "unlimited" => Ok(DeliverySpec::UNLIMITED_ATTEMPTS),
+        _ => text.parse().map_err(|_| InvalidValue::Attempts(text.to_owned())),
     }
 }
 

@@ -5,10 +5,11 @@ mod seek;
 mod work;
 
 use clap::Subcommand;
+use logmill_build::values::parse_attempts;
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, Offset, Order, RecordSelection, StartPosition,
-    Timestamp, TopicName, World,
+    Backoff, DeploymentName, DeploymentPatch, FailureAction, Offset, Order, RecordSelection,
+    StartPosition, Timestamp, TopicName, World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
 use logmill_wire::{
@@ -121,8 +122,8 @@ pub(crate) struct Create {
     /// Lease duration [default: 30s]
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     lease: Option<u64>,
-    /// Failed attempts before a record is dead-lettered [default: 5]
-    #[arg(long, value_name = "N")]
+    /// Failed attempts before a record is dead-lettered, or unlimited [default: 5]
+    #[arg(long, value_name = "N", value_parser = parse_attempts)]
     max_attempts: Option<u32>,
     /// Delay before a retry: fixed:D, exp:D..D or list:D,D,…
     #[arg(long, value_name = "BACKOFF")]
@@ -130,6 +131,10 @@ pub(crate) struct Create {
     /// With key, only one record of each key is leased at a time, in order [default: none]
     #[arg(long, value_name = "key|none")]
     order: Option<Order>,
+    /// With drop, failed records are dropped and counted, and the queue has no dead-letter topic
+    /// [default: dead-letter]
+    #[arg(long, value_name = "dead-letter|drop")]
+    on_failure: Option<FailureAction>,
     /// Dead-letter topic [default: QUEUE.dlq]; created if missing
     #[arg(long, value_name = "TOPIC")]
     dlq: Option<TopicName>,
@@ -283,6 +288,7 @@ impl Create {
             max_attempts,
             backoff,
             order,
+            on_failure: self.on_failure,
             dlq,
             selection,
             ..Default::default()

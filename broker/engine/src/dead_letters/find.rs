@@ -53,7 +53,11 @@ impl DeadLetters {
             );
             return Err(Error::LettersRejected(what));
         };
-        let topic = delivery.dlq.clone();
+        let Some(topic) = version.settings.dlq().cloned() else {
+            return Err(Error::LettersRejected(format!(
+                "queue {name} drops failed records, so it has no dead letters; change that with `logmill queue create {name} --on-failure dead-letter`"
+            )));
+        };
         let partition = self.db.partition(&topic, partition)?;
         Ok(Dlq { name: name.clone(), deployment, delivery, topic, partition })
     }

@@ -91,6 +91,10 @@ impl Deployments {
                 "leave open dead letters ({open}) in the previous dead-letter topic of {name}, where they cannot be listed or redriven"
             ));
         }
+        if settings.drops_failed() && !active.settings.drops_failed() {
+            losses
+                .push(format!("drop the failed records of {name} instead of dead-lettering them"));
+        }
         let selection = settings.selection();
         if !selection.selects_all() && selection != active.settings.selection() {
             losses.push(format!(

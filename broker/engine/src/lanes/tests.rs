@@ -321,7 +321,14 @@ impl Bench {
         let order = self.order;
         let limits = self.parked_limits;
         let backoff = Backoff::Fixed(0);
-        DeliveryPolicy { max_attempts: MAX_ATTEMPTS, backoff, seed: 1, order, limits }
+        DeliveryPolicy {
+            max_attempts: MAX_ATTEMPTS,
+            backoff,
+            seed: 1,
+            order,
+            limits,
+            ..DeliveryPolicy::default()
+        }
     }
 
     /// Runs a lane until its cursor is at `until`, or the journal has failed.

@@ -256,6 +256,13 @@ impl QueueLane {
                     dead_letter =
                         stored.map(|stored| self.dead_letter(offset, &stored, failure, failed));
                     Decision::DeadLettered(reason)
+                } else if settlement == Some(Settlement::Final) {
+                    // The queue drops failed records.
+                    if reason == FailureReason::Expired {
+                        Decision::Expired
+                    } else {
+                        Decision::Dropped
+                    }
                 } else {
                     self.last_failures.insert(offset, &failure.to_string());
                     Decision::Retried(reason)
@@ -284,6 +291,9 @@ impl QueueLane {
 
     /// Whether to try writing a dead letter now. Reports why not, and when that reason has ended.
     pub(super) fn may_dead_letter(&mut self) -> bool {
+        if self.driver.spec.policy.drops_failed() {
+            return true;
+        }
         if self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now()) {
             return false;
         }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    DeploymentKind, DeploymentSpec, DesiredState, HttpGrants, ModuleDigest, ModuleLimits,
-    SealedSecret, WebhookSettings,
+    DeliverySpec, DeploymentKind, DeploymentSpec, DesiredState, HttpGrants, ModuleDigest,
+    ModuleLimits, SealedSecret, WebhookSettings,
 };
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_wire::SettingChange;
@@ -83,6 +83,10 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
             Value::String(text) => (name, text),
             other => (name, other.to_string()),
         }));
+    }
+    if let Some(delivery) = settings.delivery() {
+        let attempts = DeliverySpec::format_attempts(delivery.max_attempts);
+        named.insert("max_attempts".to_owned(), attempts);
     }
     if !settings.http().is_empty() {
         named.remove("http");

@@ -197,6 +197,7 @@ impl<'a> Launcher<'a> {
         lane.spec.digest = None;
         lane.spec.policy = DeliveryPolicy {
             max_attempts: REQUEST_ATTEMPTS_MAX,
+            on_failure: lane.spec.policy.on_failure,
             backoff: Backoff::Exponential { first_ms, max_ms },
             seed: lane.spec.policy.seed,
             order: Order::Key,

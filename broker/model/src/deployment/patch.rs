@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Backoff, BuiltIn, DeploymentKind, DeploymentName, DeploymentSpec, EventTime, Idempotency,
-    MisplacedKeys, ModuleLimits, Order, OutputGrant, RecordSelection, StartPosition, TopicName,
-    Unrouted, World,
+    Backoff, BuiltIn, DeploymentKind, DeploymentName, DeploymentSpec, EventTime, FailureAction,
+    Idempotency, MisplacedKeys, ModuleLimits, Order, OutputGrant, RecordSelection, StartPosition,
+    TopicName, Unrouted, World,
 };
 
 /// A setting that a kind of deployment does not have.
@@ -123,6 +123,9 @@ settings! {
     order: Order, "--order" => self.spec.delivery_mut()?.order;
     /// Maximum number of parked records per lane under [`Order::Key`].
     max_parked: u32, "--max-parked" => self.spec.delivery_mut()?.max_parked;
+    /// Whether a queue dead-letters or drops a failed record.
+    on_failure: FailureAction, "`logmill queue create --on-failure`"
+        => self.spec.queue_delivery_mut()?.on_failure;
     /// The dead-letter topic.
     dlq: TopicName, "--dlq" => self.spec.delivery_mut()?.dlq;
     /// The records that a queue delivers. It replaces both the expression and the filter.
@@ -297,6 +300,7 @@ mod tests {
         let lease = Some(BuiltIn::Queue { lease_ms: 1 });
         for (patch, fits) in [
             (DeploymentPatch { max_attempts: Some(1), ..none() }, &[Consumer, Queue, Webhook][..]),
+            (DeploymentPatch { on_failure: Some(FailureAction::Drop), ..none() }, &[Queue]),
             (DeploymentPatch { allow_private: Some(true), ..none() }, &[Consumer]),
             (DeploymentPatch { unrouted: Some(Unrouted::Refuse), ..none() }, &[Router, Binding]),
             (DeploymentPatch { built_in: lease, ..none() }, &[Queue]),

@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::stored::StoredSpec;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
-    Backoff, DeploymentName, EventTime, HttpGrants, Idempotency, MisplacedKeys, Order, OutputGrant,
-    RecordConditions, RecordSelection, StartPosition, StreamSpec, Timestamp, TopicName, Unrouted,
-    WebhookSettings, World,
+    Backoff, DeploymentName, EventTime, FailureAction, HttpGrants, Idempotency, MisplacedKeys,
+    Order, OutputGrant, RecordConditions, RecordSelection, StartPosition, StreamSpec, Timestamp,
+    TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -86,7 +86,8 @@ pub struct ConsumerSpec {
 pub struct DeliverySpec {
     /// Where the first version starts.
     pub from: StartPosition,
-    /// Failed attempts until a record is dead-lettered, at least 1.
+    /// Failed attempts until a record is dead-lettered, at least 1. A queue may have
+    /// [`UNLIMITED_ATTEMPTS`](Self::UNLIMITED_ATTEMPTS).
     pub max_attempts: u32,
     /// How long a failed record waits for its next attempt.
     pub backoff: Backoff,
@@ -94,13 +95,25 @@ pub struct DeliverySpec {
     pub order: Order,
     /// Maximum number of parked records per lane under [`Order::Key`], at least 1.
     pub max_parked: u32,
-    /// The dead-letter topic.
+    /// Whether a failed record is dead-lettered or dropped.
+    pub on_failure: FailureAction,
+    /// The dead-letter topic, unless failed records are dropped; see [`DeploymentSpec::dlq`].
     pub dlq: TopicName,
 }
 
 impl DeliverySpec {
     /// The default of [`max_parked`](Self::max_parked).
     pub const MAX_PARKED: u32 = 10_000;
+    /// The value of [`max_attempts`](Self::max_attempts) for `unlimited`.
+    pub const UNLIMITED_ATTEMPTS: u32 = u32::MAX;
+
+    /// Formats a value of [`max_attempts`](Self::max_attempts) as a number, or as `unlimited`.
+    pub fn format_attempts(max_attempts: u32) -> String {
+        match max_attempts {
+            Self::UNLIMITED_ATTEMPTS => "unlimited".to_owned(),
+            limit => limit.to_string(),
+        }
+    }
 
     /// A consumer's defaults.
     pub(super) fn new(dlq: TopicName) -> Self {
@@ -110,6 +123,7 @@ impl DeliverySpec {
             backoff: Backoff::default(),
             order: Order::default(),
             max_parked: Self::MAX_PARKED,
+            on_failure: FailureAction::default(),
             dlq,
         }
     }
@@ -319,6 +333,11 @@ impl DeploymentSpec {
         }
     }
 
+    pub(super) fn queue_delivery_mut(&mut self) -> Option<&mut DeliverySpec> {
+        let is_queue = self.world() == World::Queue;
+        self.delivery_mut().filter(|_| is_queue)
+    }
+
     /// The policy of a router or binding for records without a route.
     pub fn unrouted(&self) -> Option<&Unrouted> {
         use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
@@ -347,9 +366,14 @@ impl DeploymentSpec {
         self.consumer().map_or(&EMPTY, |consumer| &consumer.http)
     }
 
-    /// The dead-letter topic of a deployment that has lanes.
+    /// The dead-letter topic of a deployment that has lanes, unless it drops failed records.
     pub fn dlq(&self) -> Option<&TopicName> {
-        self.delivery().map(|delivery| &delivery.dlq)
+        self.delivery().filter(|_| !self.drops_failed()).map(|delivery| &delivery.dlq)
+    }
+
+    /// Whether it is a queue that drops failed records, and so has no dead-letter topic.
+    pub fn drops_failed(&self) -> bool {
+        self.delivery().is_some_and(|delivery| delivery.on_failure == FailureAction::Drop)
     }
 
     /// The output topics, without the dead-letter topic.

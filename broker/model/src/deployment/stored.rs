@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentName, DeploymentSpec,
-    HttpGrants, Idempotency, InapplicableSetting, Order, OutputGrant, RecordConditions,
-    RecordSelection, StartPosition, StreamSpec, TopicName, Unrouted, WebhookSettings, World,
+    FailureAction, HttpGrants, Idempotency, InapplicableSetting, Order, OutputGrant,
+    RecordConditions, RecordSelection, StartPosition, StreamSpec, TopicName, Unrouted,
+    WebhookSettings, World,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -24,6 +25,8 @@ pub(super) struct StoredSpec {
     order: Order,
     #[serde(default = "default_max_parked")]
     max_parked: u32,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    on_failure: FailureAction,
     dlq: TopicName,
     #[serde(default)]
     idempotency: Idempotency,
@@ -73,7 +76,7 @@ impl From<DeploymentSpec> for StoredSpec {
         let RecordSelection { expression, filter } =
             spec.queue_selection_mut().map(std::mem::take).unwrap_or_default();
         let unused = || DeliverySpec::new(spec.placeholder_dlq.clone());
-        let DeliverySpec { from, max_attempts, backoff, order, max_parked, dlq } =
+        let DeliverySpec { from, max_attempts, backoff, order, max_parked, on_failure, dlq } =
             spec.delivery().cloned().unwrap_or_else(unused);
         let consumer = spec.consumer();
         Self {
@@ -83,6 +86,7 @@ impl From<DeploymentSpec> for StoredSpec {
             backoff,
             order,
             max_parked,
+            on_failure,
             dlq,
             idempotency: consumer.map(|consumer| consumer.idempotency.clone()).unwrap_or_default(),
             idempotency_window_ms: consumer
@@ -112,10 +116,12 @@ impl TryFrom<StoredSpec> for DeploymentSpec {
     type Error = InapplicableSetting;
 
     fn try_from(stored: StoredSpec) -> Result<Self, InapplicableSetting> {
-        let StoredSpec { from, max_attempts, backoff, order, max_parked, dlq, .. } = stored;
+        let StoredSpec { from, max_attempts, backoff, order, max_parked, on_failure, dlq, .. } =
+            stored;
         let StoredSpec { idempotency, idempotency_window_ms, http, unrouted, .. } = stored;
         let placeholder_dlq = dlq.clone();
-        let delivery = DeliverySpec { from, max_attempts, backoff, order, max_parked, dlq };
+        let delivery =
+            DeliverySpec { from, max_attempts, backoff, order, max_parked, on_failure, dlq };
         let kind = match (stored.world, stored.built_in) {
             (World::Consumer, None) => DeploymentKind::Consumer(ConsumerSpec {
                 delivery,

@@ -454,6 +454,22 @@ mod tests {
     }
 
     #[test]
+    fn a_queue_that_drops_failed_records_has_golden_bytes() {
+        let mut spec = DeploymentSpec::new(&"q".parse().unwrap(), World::Queue);
+        let stores = |spec: &DeploymentSpec, golden: &[u8]| {
+            let bytes = minicbor_serde::to_vec(spec).unwrap();
+            assert_eq!(&minicbor_serde::from_slice::<DeploymentSpec>(&bytes).unwrap(), spec);
+            bytes.windows(golden.len()).any(|window| window == golden)
+        };
+        assert!(!stores(&spec, b"on_failure"));
+        let crate::DeploymentKind::Queue { delivery, .. } = &mut spec.kind else { unreachable!() };
+        delivery.on_failure = crate::FailureAction::Drop;
+        delivery.max_attempts = crate::DeliverySpec::UNLIMITED_ATTEMPTS;
+        assert!(stores(&spec, b"\x6aon_failure\x64drop\x63dlq\x65q.dlq"));
+        assert!(stores(&spec, b"\x6cmax_attempts\x1a\xff\xff\xff\xff"));
+    }
+
+    #[test]
     fn records_of_another_kind_or_a_newer_version_are_rejected() {
         let key = Some(&b"topic/t"[..]);
         for (key, value) in [

@@ -216,7 +216,7 @@ impl Delivery {
     /// Whether this result would dead-letter a leased record.
     pub fn is_last_leased(&self, id: u64, offset: Offset, result: AttemptResult) -> bool {
         let failed = self.policy.fail(offset, self.leased_record(id, offset), result);
-        failed.is_some_and(|(_, is_last)| is_last)
+        failed.is_some_and(|(_, is_last)| is_last) && !self.policy.drops_failed()
     }
 
     /// Extends a record's lease to `until`. Returns `false` if the lease is lost.

@@ -24,7 +24,7 @@ fn policy(order: Order, records: u64) -> DeliveryPolicy {
     let limits = ParkedLimits { records, bytes: 1 << 20 };
     let max_attempts = MAX_ATTEMPTS;
     let backoff = Backoff::Fixed(BACKOFF_MS);
-    DeliveryPolicy { max_attempts, backoff, seed: 1, order, limits }
+    DeliveryPolicy { max_attempts, backoff, seed: 1, order, limits, ..DeliveryPolicy::default() }
 }
 
 fn new_cursors(next: u64) -> Cursors {

@@ -59,6 +59,7 @@ impl Queue {
             max_attempts: queue.max_attempts,
             backoff: queue.backoff,
             order: queue.order,
+            on_failure: queue.on_failure,
             dlq: queue.dlq,
             selection: Some(RecordSelection { expression: queue.expression, filter: queue.filter }),
             built_in: queue.lease_ms.map(|lease_ms| BuiltIn::Queue { lease_ms }),
@@ -166,6 +167,7 @@ impl Deploy {
             backoff: deploy.backoff,
             order: deploy.order,
             max_parked: deploy.max_parked,
+            on_failure: None,
             dlq: deploy.dlq,
             idempotency: deploy.idempotency,
             idempotency_window_ms: deploy.idempotency_window_ms,
@@ -270,6 +272,7 @@ impl Declarations {
                     DeploymentKind::Queue { lease_ms, .. } => lease_ms,
                     _ => 0,
                 });
+                let delivery = [spec.delivery(), default.delivery()];
                 let config = spec.config.clone();
                 let queue = Queue {
                     name,
@@ -281,6 +284,7 @@ impl Declarations {
                     max_attempts,
                     backoff,
                     order,
+                    on_failure: changed(delivery, |delivery| delivery.on_failure),
                     dlq,
                     paused,
                     config,

@@ -8,10 +8,10 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
-    Backoff, CronName, DedupeWindow, DeploymentName, EventTime, Grant, Idempotency, KafkaChange,
-    KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Pointer, ProjectName,
-    RetentionLimit, ShardId, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
-    format_duration, limits,
+    Backoff, CronName, DedupeWindow, DeliverySpec, DeploymentName, EventTime, FailureAction, Grant,
+    Idempotency, KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant,
+    Pointer, ProjectName, RetentionLimit, ShardId, StartPosition, TokenName, TopicName, Unrouted,
+    WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -72,6 +72,7 @@ scalars! {
     Order, TEXT, "partition, key or none";
     OnFull, TEXT, "drop-oldest or reject";
     OnExpired, TEXT, "drop or dead-letter";
+    FailureAction, TEXT, "dead-letter or drop";
     Unrouted, TEXT, "keep or refuse", values::parse_unrouted;
     Backoff, TEXT, "a backoff such as fixed:1s", str::parse, |backoff| format!("{backoff:#}");
     Grant, TEXT, "RIGHT:KIND:PATTERN";
@@ -85,6 +86,8 @@ scalars! {
     TopicText => String, TEXT, "a topic name", checked::<TopicName>;
     PointerText => String, TEXT, "a JSON pointer such as /id", checked::<Pointer>;
     Partitions => u32, INTEGER, "a number of partitions", |text| number(text, 1, limits::PARTITIONS_MAX);
+    Attempts => u32, INTEGER, "a whole number, or unlimited",
+        values::parse_attempts, |attempts| DeliverySpec::format_attempts(*attempts);
     Millis => u64, TEXT, "a duration such as 30s", parse_ms, |ms| format_duration(*ms);
     Size => u64, INTEGER, "a size such as 64MiB", parse_bytes, |bytes| format_size(*bytes);
     ByteRate => NonZeroU64, INTEGER, "a positive size such as 10MiB",

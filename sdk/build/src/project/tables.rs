@@ -5,15 +5,16 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use logmill_model::{
-    Backoff, CronName, DeploymentName, EventTime, Grant, Idempotency, KafkaSettings, MisplacedKeys,
-    OnExpired, OnFull, Order, OutputGrant, ShardId, StartPosition, TokenName, TopicName, Unrouted,
-    WebhookScheme, World,
+    Backoff, CronName, DeploymentName, EventTime, FailureAction, Grant, Idempotency, KafkaSettings,
+    MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, ShardId, StartPosition, TokenName,
+    TopicName, Unrouted, WebhookScheme, World,
 };
 
 use super::form::{self, Form, Located, or, table};
 use super::scalars::{
-    Binary, ByteRate, Command, ConfigValue, Idle, Millis, ModuleSecret, Partitions, PointerText,
-    ProjectText, Size, SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret, Window,
+    Attempts, Binary, ByteRate, Command, ConfigValue, Idle, Millis, ModuleSecret, Partitions,
+    PointerText, ProjectText, Size, SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret,
+    Window,
 };
 use super::tree::{Invalid, Node};
 use super::variables::Variables;
@@ -129,12 +130,15 @@ table! {
         "from" from: Option<StartPosition> = None;
         /// The duration of a lease, `"1s"` to `"12h"`. Default: `"30s"`.
         "lease" lease_ms: Option<u64> as Option<Millis> = None;
-        /// The number of failed attempts before a record is dead-lettered. Default: `5`.
-        "max_attempts" max_attempts: Option<u32> = None;
+        /// The number of failed attempts before a record is dead-lettered, or `"unlimited"`. Default: `5`.
+        "max_attempts" max_attempts: Option<u32> as Option<Attempts> = None;
         /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:100ms..30s"`.
         "backoff" backoff: Option<Backoff> = None;
         /// With `"key"`, only one record of each key is leased at a time, in order. Default: `"none"`.
         "order" order: Option<Order> = None;
+        /// With `"drop"`, failed records are dropped and counted, and the queue has no dead-letter topic.
+        /// Default: `"dead-letter"`.
+        "on_failure" on_failure: Option<FailureAction> = None;
         /// The dead-letter topic. It is created if it is missing. Default: `"NAME.dlq"`.
         "dlq" dlq: Option<TopicName> = None;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.

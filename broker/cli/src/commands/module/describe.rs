@@ -4,7 +4,8 @@ use std::fmt::Display;
 
 use itertools::Itertools as _;
 use logmill_model::{
-    Counts, DeploymentKind, Order, OutputGrant, StreamSpec, Timestamp, World, format_duration,
+    Counts, DeliverySpec, DeploymentKind, Order, OutputGrant, StreamSpec, Timestamp, World,
+    format_duration,
 };
 use logmill_wire::{
     DeploymentDescription, LaneDescription, RequestsDescription, StreamLaneDescription,
@@ -133,10 +134,13 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             Order::Key => format!("key, at most {} parked", delivery.max_parked),
         };
         all.extend([
-            ("max-attempts", delivery.max_attempts.to_string()),
+            ("max-attempts", DeliverySpec::format_attempts(delivery.max_attempts)),
             ("backoff", format!("{:#}", delivery.backoff)),
             ("order", order),
-            ("dlq", delivery.dlq.to_string()),
+            match settings.dlq() {
+                Some(dlq) => ("dlq", dlq.to_string()),
+                None => ("on-failure", delivery.on_failure.to_string()),
+            },
         ]);
     }
     all.extend(settings.unrouted().map(|unrouted| ("unrouted", unrouted.to_string())));

@@ -100,6 +100,20 @@ fn the_settings_of_a_broker_are_declared_as_they_were_applied() {
 }
 
 #[test]
+fn a_queue_is_exported_with_unlimited_attempts_and_its_failure_action() {
+    let all = declared(
+        "[[queue]]\nname = 'q'\non = ['t']\nmax_attempts = 'unlimited'\non_failure = 'drop'",
+    );
+    let queue = &all.queues[0];
+    let (spec, limits) = resolve(&queue.name, World::Queue, &queue.patch());
+    assert_eq!(spec.dlq(), None);
+    let mut exported = Declarations::default();
+    export(&mut exported, &queue.name, &spec, limits);
+    let text = exported.to_toml();
+    assert!(text.contains("max_attempts = \"unlimited\"\non_failure = \"drop\"\n"), "{text}");
+}
+
+#[test]
 fn a_webhook_is_exported_without_defaults_and_with_placeholders_for_secrets() {
     let name: DeploymentName = "w".parse().unwrap();
     let mut spec = DeploymentSpec::new(&name, World::Webhook);

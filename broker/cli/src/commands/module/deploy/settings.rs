@@ -175,6 +175,7 @@ impl Flags {
             backoff: flags.backoff,
             order: flags.order,
             max_parked: flags.max_parked,
+            on_failure: None,
             dlq: flags.dlq,
             idempotency: flags.idempotency,
             idempotency_window_ms: flags.idempotency_window,
