@@ -94,7 +94,8 @@ impl Deployments {
         .await
     }
 
-    /// Serializes changes under a quota, so that concurrent ones cannot exceed it together.
+    /// Serializes changes under a quota, so that concurrent ones cannot exceed it together. The default
+    /// limit of deployments is approximate instead, so that deploys do not wait for each other to compile.
     async fn lock_quota(&self, principal: &Principal) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         principal.quotas.deployments.or(principal.quotas.module_memory_bytes)?;
         Some(self.supervisor.control.quota.lock().await)

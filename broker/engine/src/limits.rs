@@ -23,6 +23,9 @@ pub(crate) const GROUP_MEMBERS_MAX: usize = 2000;
 pub(crate) const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Maximum number of such groups that are deleted at once.
 pub(crate) const GROUPS_EXPIRED_MAX: usize = 1000;
+/// Maximum number of deployments per shard that a token may manage, unless it is an administrator or has a
+/// quota of its own.
+pub(crate) const TOKEN_DEPLOYMENTS_DEFAULT: u64 = 10_000;
 /// Maximum number of tokens.
 pub(crate) const TOKENS_MAX: usize = 1000;
 /// Cached instances use at most 1/N of the machine's memory.

@@ -19,6 +19,7 @@ use logmill_wire::CronEntry;
 
 use crate::Error;
 use crate::egress::access::HttpAccess;
+use crate::limits::TOKEN_DEPLOYMENTS_DEFAULT;
 
 /// An authenticated client.
 #[derive(Debug, Clone)]
@@ -175,6 +176,12 @@ impl Principal {
         managed.map(CronEntry::bytes_per_minute).sum()
     }
 
+    /// The number of deployments that it may manage in a shard; None for an administrator.
+    fn deployment_quota(&self) -> Option<u64> {
+        let default = (!self.is_administrator()).then_some(TOKEN_DEPLOYMENTS_DEFAULT);
+        self.quotas.deployments.or(default)
+    }
+
     /// Checks the quotas for a deployment that is created, or gets this memory limit.
     pub(crate) fn check_quotas(
         &self,
@@ -182,7 +189,9 @@ impl Principal {
         name: &DeploymentName,
         memory_bytes: u64,
     ) -> Result<(), Error> {
-        if self.quotas.is_unlimited() {
+        // Counting matches each deployment against the grants, so skip it while the default cannot apply.
+        let is_small = || (catalog.deployments().count() as u64) < TOKEN_DEPLOYMENTS_DEFAULT;
+        if self.is_administrator() || (self.quotas.is_unlimited() && is_small()) {
             return Ok(());
         }
         let (others, used) = self.deployment_usage(catalog, Some(name));
@@ -195,7 +204,7 @@ impl Principal {
         // A token above its quota can still make changes that need no more.
         let before = catalog.deployment(name).map(|record| record.limits.memory_bytes);
         if before.is_none() {
-            check("deployments", self.quotas.deployments, others + 1)?;
+            check("deployments", self.deployment_quota(), others + 1)?;
         }
         if memory_bytes > before.unwrap_or(0) {
             check("bytes of module memory", self.quotas.module_memory_bytes, used + memory_bytes)?;
@@ -452,5 +461,75 @@ impl Token {
     #[must_use]
     pub fn rights(&self) -> &Rights {
         &self.token.rights
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::internal::FormerInputs;
+    use logmill_model::{DeploymentId, DesiredState, ModuleLimits, World};
+    use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
+
+    use super::*;
+
+    fn add_queue(catalog: &mut Catalog, number: u64) {
+        let name: DeploymentName = format!("q{number}").parse().unwrap();
+        let mut settings = DeploymentSpec::new(&name, World::Queue);
+        settings.on = vec!["a.jobs".parse().unwrap()];
+        let record = DeploymentRecord {
+            id: DeploymentId(number),
+            world: World::Queue,
+            active_version: 1,
+            state: DesiredState::Running,
+            limits: ModuleLimits::default(),
+            records_before: 0,
+            lease_key: None,
+            secret: None,
+            upgrade: None,
+            declared: BTreeSet::new(),
+            owner: None,
+            former_inputs: FormerInputs::default(),
+        };
+        let version = VersionRecord {
+            digest: None,
+            settings,
+            created_ts: Timestamp(0),
+            note: None,
+            records: 0,
+        };
+        catalog.apply(&CatalogRecord::Deployment(name.clone(), Some(record)));
+        catalog.apply(&CatalogRecord::Version(name, 1, Some(version)));
+    }
+
+    fn token(right: Right, topics: &str, deployments: Option<u64>) -> Principal {
+        let mut rights = Rights::new([right], topics.parse().unwrap());
+        rights.quotas.deployments = deployments;
+        Principal::Token(Token::transient("app".parse().unwrap(), rights))
+    }
+
+    #[test]
+    fn a_token_without_a_quota_has_a_default_limit_of_deployments() {
+        let mut catalog = Catalog::default();
+        for number in 1..TOKEN_DEPLOYMENTS_DEFAULT {
+            add_queue(&mut catalog, number);
+        }
+        let new: DeploymentName = "new".parse().unwrap();
+        let tenant = token(Right::Deploy, "a.*", None);
+        tenant.check_quotas(&catalog, &new, 0).unwrap();
+        add_queue(&mut catalog, TOKEN_DEPLOYMENTS_DEFAULT);
+        tenant.check_quotas(&catalog, &"q1".parse().unwrap(), 0).unwrap();
+        for limited in [tenant, token(Right::Deploy, "*", None)] {
+            let error = limited.check_quotas(&catalog, &new, 0).unwrap_err().to_string();
+            assert!(error.contains("a quota of 10000 deployments"), "{error}");
+            assert!(error.contains("logmill token alter"), "{error}");
+        }
+        for allowed in [
+            Principal::Operator,
+            token(Right::Admin, "*", None),
+            token(Right::Deploy, "b.*", None),
+            token(Right::Deploy, "a.*", Some(TOKEN_DEPLOYMENTS_DEFAULT + 1)),
+        ] {
+            allowed.check_quotas(&catalog, &new, 0).unwrap();
+        }
     }
 }

@@ -203,7 +203,9 @@ pub enum Error {
         resource: String,
     },
     /// The change would exceed a quota of the client's token. Nothing was changed.
-    #[error("token {token} has a quota of {max} {quota}, but this request requires {needed}")]
+    #[error(
+        "token {token} has a quota of {max} {quota}, but this request requires {needed}; delete unused resources, or have an administrator raise the quota with `logmill token alter`"
+    )]
     QuotaExceeded {
         /// The token's name.
         token: String,
