@@ -66,6 +66,12 @@ fn transactions_are_atomic_across_shards() {
     assert!(report.is_empty(), "{report}");
 }
 
+#[test]
+fn a_queue_drops_exactly_its_rejected_records() {
+    let report = shards::dropping::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
 /// Runs the lists in `tests/simulation/regressions`, or only the file `LOGMILL_OPERATIONS`.
 #[test]
 fn saved_operations_keep_the_guarantees() {
