@@ -60,6 +60,21 @@ async fn outputs_delayed_outputs_and_live_replays_pass_bindings() {
 }
 
 #[tokio::test]
+async fn a_route_only_topic_passes_on_outputs_and_delayed_outputs() {
+    let broker = with_module().await;
+    broker.run("topic alter out --route-only").await.ok();
+    assert!(broker.run("topic describe out").await.ok().stdout.contains("route-only"));
+    broker.produce("out", &["unrouted"]).await;
+    broker.run("binding create b --on out --to copies").await.ok();
+    broker.produce("in", &["1 done", "2 later 50"]).await;
+    assert_eq!(wait_for(&broker, "copies", 2).await, ["1 done", "2 later 50"]);
+    let consumed = broker.run("consume out").await.ok();
+    assert!(consumed.stdout.is_empty(), "{consumed}");
+    assert!(consumed.stderr.contains("stores no records"), "{consumed}");
+    assert!(scrape(&broker).await.contains("logmill_unrouted_records_total 1"));
+}
+
+#[tokio::test]
 async fn duplicate_outputs_are_dropped_with_their_copies_counted_and_traced() {
     let broker = with_module().await;
     run_all(

@@ -1,4 +1,4 @@
-//! Applies the rules of topics to every write: their bindings and dedupe windows.
+//! Applies the rules of topics to every write: their bindings, dedupe windows and route-only policies.
 //!
 //! Each commit that appends to a user's topic passes [`Rules::apply`]: those of producers, delayed records,
 //! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
@@ -7,6 +7,7 @@
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
 mod copies;
+pub(crate) mod route_only;
 pub(crate) mod routers;
 pub(crate) mod table;
 mod unapplied;
@@ -15,7 +16,7 @@ pub(crate) mod wait;
 use std::sync::Arc;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch};
+use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch, RecordIndex};
 use logmill_state::commit::fingerprints;
 use logmill_state::database::Database;
 use logmill_state::database::peers::Definitions;
@@ -119,6 +120,7 @@ impl Rules {
     }
 
     /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
+    /// Removes the records of route-only topics, and counts those that reach no storing topic.
     /// Returns the permit that limits how many batches of copies are in memory, if there are bindings.
     ///
     /// # Errors
@@ -130,6 +132,20 @@ impl Rules {
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
     ) -> Result<Option<OwnedSemaphorePermit>, Error> {
+        let (permit, unrouted) = self.route(table, appends, on_failure, Vec::new()).await?;
+        route_only::count_unrouted(&unrouted);
+        Ok(permit)
+    }
+
+    /// Like [`apply`](Self::apply), but returns the records that reach no storing topic, in ascending order,
+    /// instead of counting them. `passed_on` are the records for which a router has delayed an output.
+    pub(crate) async fn route(
+        &self,
+        table: &Arc<RoutingTable>,
+        appends: &mut Vec<Append>,
+        on_failure: OnFailure,
+        mut passed_on: Vec<RecordIndex>,
+    ) -> Result<(Option<OwnedSemaphorePermit>, Vec<RecordIndex>), Error> {
         for append in &*appends {
             if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
                 table.catalog.require_ordinary(topic)?;
@@ -140,6 +156,21 @@ impl Rules {
             }
         }
         add_keys(table, appends).await?;
+        let count = appends.len();
+        let permit = self.add_copies(table, appends, on_failure, &mut passed_on).await?;
+        let unrouted = route_only::find_unrouted(&table.catalog, &appends[..count], passed_on);
+        route_only::omit_records(&table.catalog, appends);
+        Ok((permit, unrouted))
+    }
+
+    /// Adds the copies and their keys. Adds the records of route-only topics that have copies to `passed_on`.
+    async fn add_copies(
+        &self,
+        table: &Arc<RoutingTable>,
+        appends: &mut Vec<Append>,
+        on_failure: OnFailure,
+        passed_on: &mut Vec<RecordIndex>,
+    ) -> Result<Option<OwnedSemaphorePermit>, Error> {
         let Some((name, binding)) = table.first_binding(appends)? else { return Ok(None) };
         let permit = Arc::clone(&binding.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::ShuttingDown)?;
@@ -147,12 +178,14 @@ impl Rules {
         let mut all = std::mem::take(appends);
         let db = Arc::clone(&self.db);
         let shared = Arc::clone(table);
-        let copy = move || -> Result<Vec<Append>, Error> {
-            let copies = Copier::copy_all(&shared, &all, on_failure)?;
+        let copy = move || -> Result<(Vec<Append>, Vec<RecordIndex>), Error> {
+            let (copies, copied) = Copier::copy_all(&shared, &all, on_failure)?;
             all.extend(copies.into_appends(&db.schedule_ids));
-            Ok(all)
+            Ok((all, copied))
         };
-        *appends = self.pool.run(Some(name.clone()), copy).await??;
+        let (all, copied) = self.pool.run(Some(name.clone()), copy).await??;
+        *appends = all;
+        passed_on.extend(copied);
         add_keys(table, &mut appends[count..]).await?;
         Ok(Some(permit))
     }

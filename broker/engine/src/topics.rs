@@ -25,6 +25,7 @@ use logmill_state::secrets_key::Secrets;
 use logmill_wire::TopicDescription;
 
 use crate::limits::TRANSACTIONAL_PRODUCER;
+use crate::rules::route_only;
 use crate::settings::{check_owner, require_owner};
 use crate::supervisor::Supervisor;
 use crate::{Error, Principal};
@@ -162,6 +163,7 @@ impl Topics {
         kafka: &KafkaChange,
         owner: Option<&Owner>,
     ) -> Result<TopicDescription, Error> {
+        Box::pin(self.check_route_only(name, requested)).await?;
         self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
@@ -169,6 +171,9 @@ impl Topics {
                 catalog.require_ordinary(name)?;
                 let policy = topic.policy.changed(requested)?;
                 placement::check_policy(name, topic.shards(), &policy)?;
+                if policy.route_only && !topic.policy.route_only {
+                    route_only::check_unread(catalog, name)?;
+                }
                 // Allowed on a full disk, since a shorter retention frees space.
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
@@ -218,6 +223,7 @@ impl Topics {
         db.views.catalog().require_ordinary(name)?;
         let policy = topic.policy.changed(change)?;
         placement::check_policy(name, topic.shards(), &policy)?;
+        Box::pin(self.check_route_only(name, change)).await?;
         if confirmed || policy == topic.policy {
             return Ok(());
         }
@@ -242,6 +248,30 @@ impl Topics {
         Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
     }
 
+    /// Rejects a change that makes a topic route-only while it has readers, or users in other shards.
+    async fn check_route_only(&self, name: &TopicName, change: &PolicyChange) -> Result<(), Error> {
+        // A replica redirects to the first shard, which asks the others.
+        let is_stored = |topic: Arc<TopicRecord>| !topic.policy.route_only && !topic.is_replica();
+        if change.route_only != Some(true) || !self.db.topic(name).is_ok_and(is_stored) {
+            return Ok(());
+        }
+        route_only::check_unread(&self.db.views.catalog(), name)?;
+        let id = self.db.topic(name)?.id;
+        let has_group = (self.db.views.groups().by_name.values())
+            .any(|offsets| offsets.keys().any(|partition| partition.topic == id));
+        if has_group {
+            return Err(Error::InvalidParameter(format!(
+                "topic {name} cannot become route-only while a consumer group has offsets in it; delete the group first"
+            )));
+        }
+        if self.db.is_used_remotely(name).await? {
+            return Err(Error::InvalidParameter(format!(
+                "topic {name} cannot become route-only while another shard uses it; change or delete the deployments there first"
+            )));
+        }
+        Ok(())
+    }
+
     /// Describes what this shard's partitions of a topic would lose with a policy.
     pub(crate) async fn policy_loss(
         &self,
@@ -251,6 +281,9 @@ impl Topics {
         let db = &self.db;
         let topic = db.topic(name)?;
         let has_records = topic.local_partitions().any(|id| !db.log.ends(id).is_empty());
+        if policy.route_only && !topic.policy.route_only {
+            return Ok(has_records.then(|| plan::route_only_loss(name)));
+        }
         let consequence = match retention::removed_by(db, &topic, &policy).await {
             0 if policy.compact && !topic.policy.compact && has_records => {
                 plan::compaction_loss(name)

@@ -8,6 +8,7 @@ mod harness;
 mod plans;
 mod producers;
 mod queues;
+mod route_only;
 mod rules;
 mod startup;
 mod visible;

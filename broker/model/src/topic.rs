@@ -5,6 +5,9 @@ use serde_with::skip_serializing_none;
 
 use crate::{Error, named_enum};
 
+/// How long a route-only topic keeps the empty batches that stand for its records, in ms.
+const ROUTE_ONLY_RETENTION_MS: u64 = 60_000;
+
 /// A topic's policy. The default keeps everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -15,6 +18,10 @@ pub struct TopicPolicy {
     pub retention_bytes: Option<u64>,
     /// Whether to keep only the newest record of each key.
     pub compact: bool,
+    /// Whether records only pass the topic's routers and bindings, and are not stored in it. They still
+    /// take offsets.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub route_only: bool,
     /// The policy for a partition that reaches `retention_bytes`.
     pub on_full: OnFull,
     /// Does not store a record if one with the same idempotency key was appended less than this
@@ -86,6 +93,11 @@ impl TopicPolicy {
         *self == Self::default()
     }
 
+    /// The age at which retention removes a batch, in ms; None if it never does.
+    pub fn removed_after_ms(&self) -> Option<u64> {
+        if self.route_only { Some(ROUTE_ONLY_RETENTION_MS) } else { self.retention_time_ms }
+    }
+
     /// The size at which a partition rejects new records; None if it never does.
     pub fn full_at_bytes(&self) -> Option<u64> {
         self.retention_bytes.filter(|_| self.on_full == OnFull::Reject)
@@ -99,6 +111,19 @@ impl TopicPolicy {
         let what = match self {
             Self { retention_time_ms: Some(0), .. } | Self { retention_bytes: Some(0), .. } => {
                 "retention limits must be greater than 0, or `unlimited`"
+            }
+            Self { route_only: true, compact: true, .. } => {
+                "route-only cannot be combined with compact: the topic stores no records"
+            }
+            Self { route_only: true, dedupe_window_ms: Some(_), .. } => {
+                "route-only cannot be combined with dedupe-window, which needs stored records; set the \
+                 window on the topics that store the copies"
+            }
+            Self { route_only: true, retention_time_ms: Some(_), .. }
+            | Self { route_only: true, retention_bytes: Some(_), .. }
+            | Self { route_only: true, ttl_ms: Some(_), .. } => {
+                "route-only cannot be combined with retention-time, retention-bytes or ttl: the topic \
+                 stores no records; set them to `unlimited`"
             }
             Self { on_full: OnFull::Reject, retention_bytes: None, .. } => {
                 "on-full reject requires retention-bytes: set a limit with `--retention-bytes`, or add \
@@ -141,6 +166,7 @@ impl TopicPolicy {
             retention_time_ms: limit(change.retention_time_ms, self.retention_time_ms),
             retention_bytes: limit(change.retention_bytes, self.retention_bytes),
             compact: change.compact.unwrap_or(self.compact),
+            route_only: change.route_only.unwrap_or(self.route_only),
             on_full: change.on_full.unwrap_or(self.on_full),
             dedupe_window_ms: change
                 .dedupe_window_ms
@@ -162,6 +188,7 @@ impl TopicPolicy {
             retention_time_ms: Some(limit(self.retention_time_ms)),
             retention_bytes: Some(limit(self.retention_bytes)),
             compact: Some(self.compact),
+            route_only: Some(self.route_only),
             on_full: Some(self.on_full),
             dedupe_window_ms: Some(
                 self.dedupe_window_ms.map_or(DedupeWindow::Off, DedupeWindow::Of),
@@ -188,6 +215,8 @@ pub struct PolicyChange {
     pub retention_bytes: Option<RetentionLimit>,
     /// See [`TopicPolicy::compact`].
     pub compact: Option<bool>,
+    /// See [`TopicPolicy::route_only`].
+    pub route_only: Option<bool>,
     /// See [`TopicPolicy::on_full`].
     pub on_full: Option<OnFull>,
     /// See [`TopicPolicy::dedupe_window_ms`].
@@ -244,6 +273,7 @@ mod tests {
         retention_time_ms: Some(1000),
         retention_bytes: Some(1 << 20),
         compact: false,
+        route_only: false,
         on_full: OnFull::DropOldest,
         dedupe_window_ms: None,
         ttl_ms: None,
@@ -284,6 +314,30 @@ mod tests {
         let unlimited =
             PolicyChange { retention_bytes: Some(RetentionLimit::Unlimited), ..Default::default() };
         assert!(reject.changed(&unlimited).is_err());
+    }
+
+    #[test]
+    fn route_only_excludes_the_settings_for_stored_records() {
+        let routing = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+        assert_eq!(TopicPolicy::default().changed(&routing.as_change()), Ok(routing));
+        for bad in [
+            TopicPolicy { compact: true, ..routing },
+            TopicPolicy { dedupe_window_ms: Some(5), ..routing },
+            TopicPolicy { retention_time_ms: Some(5), ..routing },
+            TopicPolicy { retention_bytes: Some(5), ..routing },
+            TopicPolicy { ttl_ms: Some(5), ..routing },
+        ] {
+            assert!(bad.check().unwrap_err().to_string().contains("route-only"), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn route_only_has_golden_bytes() {
+        let routing = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+        let bytes = &b"\xa5\x71retention_time_ms\xf6\x6fretention_bytes\xf6\x67compact\xf4\
+                       \x6aroute_only\xf5\x67on_full\x6bdrop-oldest"[..];
+        assert_eq!(minicbor_serde::to_vec(routing).unwrap(), bytes);
+        assert_eq!(minicbor_serde::from_slice::<TopicPolicy>(bytes).unwrap(), routing);
     }
 
     #[test]

@@ -167,7 +167,7 @@ impl Args {
                 }
                 None => {
                     output.flush()?;
-                    if let Some(note) = self.transaction_note(client).await {
+                    if let Some(note) = self.topic_note(client).await {
                         terminal::note(&note);
                     }
                     break;
@@ -179,12 +179,12 @@ impl Args {
         Ok(())
     }
 
-    /// Reports open transactions while no record arrives.
+    /// Reports the topic's note while no record arrives.
     async fn watch_transactions(&self, client: &Client) -> Infallible {
         let mut reported = None;
         loop {
             sleep(BLOCKED_TIME).await;
-            if let Some(note) = self.transaction_note(client).await
+            if let Some(note) = self.topic_note(client).await
                 && reported.as_ref() != Some(&note)
             {
                 terminal::note(&note);
@@ -193,13 +193,20 @@ impl Args {
         }
     }
 
-    /// Names a requested partition in which an open transaction holds records back. The note is only a
-    /// hint, so a failure to describe the topic does not fail the command.
-    async fn transaction_note(&self, client: &Client) -> Option<String> {
+    /// Explains missing records: the topic is route-only, or an open transaction holds them back in a
+    /// requested partition. The note is only a hint, so a failure to describe the topic does not fail the
+    /// command.
+    async fn topic_note(&self, client: &Client) -> Option<String> {
         let topic = &self.topic;
         let admin = client.admin();
         let described = timeout(BLOCKED_TIME, Box::pin(admin.topic(topic.clone()))).await;
-        let partitions = described.ok()?.ok()?.partitions;
+        let described = described.ok()?.ok()?;
+        if described.policy.route_only {
+            return Some(format!(
+                "topic {topic} is route-only and stores no records; consume a topic that its bindings or routers write to"
+            ));
+        }
+        let partitions = described.partitions;
         let is_requested = |partition: u32, first: Offset| {
             self.partition.is_none_or(|only| only == partition)
                 && !matches!(self.to, Some(StartPosition::Offset(to)) if to <= first)

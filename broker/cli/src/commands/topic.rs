@@ -146,7 +146,7 @@ impl Commands {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
                          --compact, --on-full, --dedupe-window, --ttl, --on-expired, --kafka-setting, \
-                         --reset-kafka-setting or --webhook-secret",
+                         --reset-kafka-setting, --route-only or --webhook-secret",
                     ));
                 }
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;

@@ -18,7 +18,7 @@ use crate::Error;
 use crate::deployments::Deployments;
 use crate::deployments::webhooks::check_filter_users;
 use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
-use crate::rules::routers;
+use crate::rules::{route_only, routers};
 use crate::settings::{ResolvedSettings, stream};
 
 impl Deployments {
@@ -68,6 +68,7 @@ impl Deployments {
             self.replays.writes_to(topic)
         })?;
         stream::check_deploy(catalog, name, &plan.settings)?;
+        route_only::check_deploy(catalog, &plan.settings)?;
         let existing = catalog.deployment(name);
         let id =
             existing.map_or_else(|| DeploymentId(change.next_offset(catalog)), |record| record.id);

@@ -12,7 +12,7 @@ use logmill_wire::{DeployRequest, Plan};
 use crate::deployments::Deployments;
 use crate::deployments::cleanup::replacement;
 use crate::deployments::webhooks::{check_filter_users, secret_header_effects};
-use crate::rules::routers;
+use crate::rules::{route_only, routers};
 use crate::settings::{ResolvedSettings, stream};
 use crate::{Error, Principal};
 
@@ -91,6 +91,7 @@ impl Deployments {
                 })
             });
             let checked = checked.and_then(|()| stream::check_deploy(&catalog, name, settings));
+            let checked = checked.and_then(|()| route_only::check_deploy(&catalog, settings));
             let checked = checked.and_then(|()| self.plan_rewiring(&catalog, name, settings));
             conflict = checked.err().or(conflict);
             confirmation = self.destructive_effects(name, &resolved, &catalog).await?;

@@ -11,7 +11,7 @@ use logmill_wire::{Deployed, SettingChange, VersionDescription};
 
 use crate::deployments::Deployments;
 use crate::deployments::webhooks::{check_filter_users, rollback_effects};
-use crate::rules::routers;
+use crate::rules::{route_only, routers};
 use crate::settings::previous::{by_name, changes};
 use crate::settings::{check_limits, rejected, require_complete_reset, stream, unknown_version};
 use crate::{Error, Principal};
@@ -152,6 +152,7 @@ impl Deployments {
             self.replays.writes_to(topic)
         })?;
         stream::check_deploy(catalog, name, &target.settings)?;
+        route_only::check_deploy(catalog, &target.settings)?;
         let mut read = on.iter().chain(target.settings.tables());
         if let Some(missing) = read.find(|topic| catalog.reachable_topic(topic).is_none()) {
             return Err(Error::UnknownTopic(missing.clone()));

@@ -245,6 +245,8 @@ pub(crate) struct BatchAccumulator {
     /// The newest batch of each partition. Only that one grows, to preserve order.
     open: HashMap<PartitionId, usize>,
     delayed: Vec<(ScheduleRecord, Record)>,
+    /// The sources of the delayed records.
+    pub(crate) delayed_sources: Vec<RecordIndex>,
     bytes: usize,
     /// The number of appends that precede these batches in their commit.
     first_append: usize,
@@ -308,6 +310,7 @@ impl BatchAccumulator {
             let partition = write.record.key.is_none().then_some(index);
             let schedule = ScheduleRecord { due, topic: topic.id, partition, hops: write.hops };
             self.delayed.push((schedule, write.record.clone()));
+            self.delayed_sources.extend_from_slice(&self.sources);
             return Ok(PartitionId::SCHEDULES);
         }
         self.add_to(partition, write);

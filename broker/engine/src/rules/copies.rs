@@ -10,6 +10,7 @@ use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 
 use super::OnFailure;
+use super::route_only::is_route_only;
 use super::table::RoutingTable;
 use crate::Error;
 use crate::limits::{HOPS_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
@@ -23,6 +24,8 @@ pub(super) struct Copier<'a> {
     table: &'a RoutingTable,
     on_failure: OnFailure,
     copies: BatchAccumulator,
+    /// The records of route-only topics that have a copy.
+    copied: Vec<RecordIndex>,
     /// Size of the outputs of routers, and of the copies of records that may be rejected, in bytes.
     bytes: usize,
     started: Instant,
@@ -42,18 +45,20 @@ struct Source<'a> {
 }
 
 impl<'a> Copier<'a> {
-    /// The copies of all records, to follow these appends in their commit.
+    /// The copies of all records, to follow these appends in their commit, and the records of route-only
+    /// topics that have any.
     pub(super) fn copy_all(
         table: &'a RoutingTable,
         appends: &[Append],
         on_failure: OnFailure,
-    ) -> Result<BatchAccumulator, Error> {
+    ) -> Result<(BatchAccumulator, Vec<RecordIndex>), Error> {
         let routed = appends.iter().filter(|append| append.sources.is_some());
         let is_transactional = appends.iter().any(|append| append.transaction.is_some());
         let mut copier = Self {
             table,
             on_failure,
             copies: BatchAccumulator::after(appends.len(), is_transactional),
+            copied: Vec::new(),
             bytes: routed.map(|append| append.batch.bytes().len()).sum(),
             started: Instant::now(),
             has_logged: false,
@@ -69,7 +74,7 @@ impl<'a> Copier<'a> {
                 copier.copy(&source, record)?;
             }
         }
-        Ok(copier.copies)
+        Ok((copier.copies, copier.copied))
     }
 
     fn copy(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> Result<(), Error> {
@@ -87,7 +92,9 @@ impl<'a> Copier<'a> {
         }
         let table = self.table;
         let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
-        let bytes = record.encoded().len() * (destinations.found.len() - 1);
+        let others = destinations.found[1..].iter();
+        let copies = others.filter(|to| !is_route_only(&table.catalog, to.topic)).count();
+        let bytes = record.encoded().len() * copies;
         let too_large =
             || failure("output-limit", format!("more than {ROUTE_BYTES_MAX} bytes for one batch"));
         if self.on_failure == OnFailure::Store || record.control(DeadLetter::MARKER).is_some() {
@@ -113,6 +120,9 @@ impl<'a> Copier<'a> {
                 let reason = reason.to_owned();
                 return Err(Error::RouterRejected { deployment: binding, index, reason, detail });
             }
+        }
+        if copies > 0 && is_route_only(&table.catalog, source.topic) {
+            self.copied.push(RecordIndex { append: source.number, index: record.offset_delta });
         }
         self.add(source, record, &destinations)
     }
@@ -145,6 +155,10 @@ impl<'a> Copier<'a> {
             let destination = &destinations.found[at];
             let before = destination.from.iter().filter_map(|from| conditions[*from].as_ref());
             self.copies.sources = any_of(before);
+            if is_route_only(catalog, destination.topic) {
+                conditions[at] = Some(std::mem::take(&mut self.copies.sources));
+                continue;
+            }
             write.topic.clone_from(destination.topic);
             write.hops = append.hops + destination.hops;
             // Records without a key are spread by batch checksum, so retries are deterministic.

@@ -20,7 +20,7 @@ use logmill_state::{Append, Commit, Rejection};
 
 use crate::Error;
 use crate::limits::ROUTE_BYTES_MAX;
-use crate::rules::{OnFailure, Rules, count_duplicates};
+use crate::rules::{OnFailure, Rules, count_duplicates, route_only};
 
 /// A commit that appends the first records of a request.
 #[derive(Default)]
@@ -58,7 +58,10 @@ pub(super) async fn receive(
         }
         // Their writer has committed them, so a binding that fails on one cannot reject it.
         let _copying = match forward.has_copies {
-            true => None,
+            true => {
+                route_only::omit_records(&table.catalog, &mut commit.appends);
+                None
+            }
             false => rules.apply(&table, &mut commit.appends, OnFailure::Store).await?,
         };
         let cursors = RecordBatch::pack(cursors.iter().map(CursorsRecord::encode))?;

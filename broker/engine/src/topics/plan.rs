@@ -107,6 +107,7 @@ fn by_name(
         retention_time_ms,
         retention_bytes,
         compact,
+        route_only,
         on_full,
         dedupe_window_ms,
         ttl_ms,
@@ -119,6 +120,7 @@ fn by_name(
         ("retention_time_ms", text(retention_time_ms)),
         ("retention_bytes", text(retention_bytes)),
         ("compact", Some(compact.to_string())),
+        ("route_only", Some(route_only.to_string())),
         ("on_full", Some(on_full.as_str().to_owned())),
         ("dedupe_window_ms", text(dedupe_window_ms)),
         ("ttl_ms", text(ttl_ms)),
@@ -162,6 +164,9 @@ fn losses(name: &TopicName, policy: &TopicPolicy, before: &TopicPolicy) -> Vec<S
     if policy.compact && !before.compact {
         effects.push(compaction_loss(name));
     }
+    if policy.route_only && !before.route_only {
+        effects.push(route_only_loss(name));
+    }
     effects
 }
 
@@ -178,6 +183,11 @@ pub(super) fn ttl_loss(name: &TopicName) -> String {
 /// The consequence of a shorter dedupe window.
 pub(super) fn dedupe_loss(name: &TopicName) -> String {
     format!("shorten the dedupe window of topic {name} and forget its older keys")
+}
+
+/// The consequence of making a topic route-only.
+pub(super) fn route_only_loss(name: &TopicName) -> String {
+    format!("delete the records of topic {name} and store no new ones")
 }
 
 /// The consequence of enabling compaction.

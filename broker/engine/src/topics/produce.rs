@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use logmill_model::{
     BatchKeys, Compression, Csn, DuplicateRecord, Epoch, Offset, ProducerIdentity, ProducerName,
-    ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicName, TransactionRole,
+    ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicName, TransactionRole,
     TransactionalId,
 };
 use logmill_state::commit::{Registrant, fingerprints};
@@ -19,7 +19,7 @@ use logmill_state::{
 
 use crate::Error;
 use crate::limits::{ABORTED_RANGES_MAX, TRANSACTIONAL_PRODUCER};
-use crate::rules::{OnFailure, count_duplicates, with_records};
+use crate::rules::{OnFailure, count_duplicates, route_only, with_records};
 use crate::topics::Topics;
 use route::Route;
 use traced::TracedProduce;
@@ -66,6 +66,10 @@ pub struct Ack {
     /// Records that were not stored, because the topic already had a record with their idempotency key. The
     /// others have consecutive offsets, starting at the base offset.
     pub duplicates: Vec<DuplicateRecord>,
+    /// The ascending indices of the records that reached no storing topic; empty unless the topic is
+    /// route-only. A delayed output, a copy that a dedupe window drops, and a copy for a topic of another
+    /// shard count as stored. For a duplicate batch, the current routers and bindings decide.
+    pub unrouted: Vec<u32>,
 }
 
 impl Topics {
@@ -193,17 +197,20 @@ impl Topics {
             Some(router) => Some(router.permits.acquire().await.map_err(|_| Error::ShuttingDown)?),
             None => None,
         };
+        let mut delayed = Vec::new();
         if let Some(first) = routers.first() {
             let db = Arc::clone(&self.db);
             let topic = topic.clone();
             let payer = Some(first.deployment.clone());
             let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
             let route = move || Route::all(&db, &topic, &batches, &routers, has_keys);
-            let routed = self.supervisor.workers.front_pool.run(payer, route).await??;
+            let mut routed = self.supervisor.workers.front_pool.run(payer, route).await??;
+            delayed = std::mem::take(&mut routed.delayed_sources);
             commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         }
         commit.appends.extend(others);
-        let _copying = rules.apply(&table, &mut commit.appends, OnFailure::Reject).await?;
+        let (_copying, unrouted) =
+            rules.route(&table, &mut commit.appends, OnFailure::Reject, delayed).await?;
         for append in &mut commit.appends[count..] {
             append.transaction = transaction.map(|producer| (producer, TransactionRole::Copies));
         }
@@ -216,6 +223,7 @@ impl Topics {
         let epoch = self.db.epoch();
         Ok(async move {
             let result = outcome_to_acks(handle.await, count, &views, epoch);
+            let result = result.map(|acks| with_unrouted(acks, &unrouted));
             traced.into_iter().for_each(|traced| traced.end(&result));
             result
         })
@@ -289,6 +297,20 @@ fn outcome_to_acks(
     }
 }
 
+/// Adds the records that reached no storing topic to the acks of a commit, and counts them once.
+fn with_unrouted(mut acks: Vec<Ack>, unrouted: &[RecordIndex]) -> Vec<Ack> {
+    if !acks.iter().any(|ack| ack.is_duplicate) {
+        route_only::count_unrouted(unrouted);
+    }
+    for record in unrouted {
+        // The other appends are the outputs of routers.
+        if let Some(ack) = acks.get_mut(record.append) {
+            ack.unrouted.push(record.index);
+        }
+    }
+    acks
+}
+
 /// The idempotency keys of a client's batch, which must not be empty.
 async fn keys_of(batch: RecordBatch) -> Result<BatchKeys, Error> {
     let keys = |records| {
@@ -307,6 +329,7 @@ fn acks(committed: &Committed, count: usize) -> Vec<Ack> {
     };
     let ack = |(number, base_offset): (usize, &Offset)| Ack {
         duplicates: duplicates_of(number),
+        unrouted: Vec::new(),
         base_offset: *base_offset,
         append_ts: *time,
         csn: *csn,
@@ -328,7 +351,8 @@ impl Ack {
 
     fn from_original(original: SequencedBatch, epoch: Epoch) -> Self {
         let SequencedBatch { base_offset, append_ts, csn, duplicates, .. } = original;
-        Self { base_offset, append_ts, csn, epoch, is_duplicate: true, duplicates }
+        let unrouted = Vec::new();
+        Self { base_offset, append_ts, csn, epoch, is_duplicate: true, duplicates, unrouted }
     }
 }
 

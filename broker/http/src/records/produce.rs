@@ -97,7 +97,7 @@ pub(super) async fn produce(
 fn respond(topic: &str, stored: Stored, is_list: bool) -> Response {
     let published = match stored {
         Stored::At(published) => published,
-        Stored::Forwarded { records, has_arrived } => {
+        Stored::Forwarded { records, has_arrived, .. } => {
             let status = if has_arrived { StatusCode::OK } else { StatusCode::ACCEPTED };
             return (status, Json(Produced { topic, records, duplicates: 0 })).into_response();
         }

@@ -336,6 +336,7 @@ mod tests {
             retention_time_ms: Some(1000),
             retention_bytes: None,
             compact: true,
+            route_only: false,
             on_full: OnFull::Reject,
             dedupe_window_ms: None,
             ttl_ms: None,

@@ -155,7 +155,9 @@ async fn append(
 }
 
 fn ack_frame(ack: logmill_service::Ack, request: u64, partition: u32, shard: ShardId) -> Frame {
-    let logmill_service::Ack { base_offset, append_ts, csn, epoch, is_duplicate, duplicates } = ack;
+    let logmill_service::Ack {
+        base_offset, append_ts, csn, epoch, is_duplicate, duplicates, ..
+    } = ack;
     Frame::Ack(Ack {
         request,
         base_offset,

@@ -54,6 +54,9 @@ pub struct Published {
     pub offset: Offset,
     /// When it was appended; None for a duplicate, which has the position of the original.
     pub append_ts: Option<Timestamp>,
+    /// Whether its topic is route-only, and it reached no storing topic: see [`Ack::unrouted`].
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub is_unrouted: bool,
 }
 
 /// The outcome for durable records.
@@ -67,6 +70,8 @@ pub enum Stored {
         records: usize,
         /// Whether all are in their partitions. The others will arrive, and must not be sent again.
         has_arrived: bool,
+        /// The ascending indexes in the input of those that reached no storing topic.
+        unrouted: Vec<usize>,
     },
 }
 
@@ -212,9 +217,11 @@ impl TopicWriter {
         let received = self.admit(&batches).await?;
         self.check_forwarding(&shards)?;
         let count = batches.len();
-        let has_arrived = Box::pin(self.commit_across(batches)).await?;
+        let (has_arrived, queued) = Box::pin(self.commit_across(batches)).await?;
         metrics::acked(self.cx.caller.peer().protocol, count, received.elapsed());
-        Ok(Stored::Forwarded { records: indexes.len(), has_arrived })
+        let (_, queued) = in_input_order(indexes, queued);
+        let unrouted = (0..queued.len()).filter(|index| queued[*index].is_unrouted).collect();
+        Ok(Stored::Forwarded { records: queued.len(), has_arrived, unrouted })
     }
 
     /// Appends records in one commit per shard. For each commit, returns the ascending indexes of its records
@@ -317,8 +324,9 @@ impl TopicWriter {
         Err(forwarding_fault(topic, shard, code, &reason, cx.principal().is_administrator()))
     }
 
-    /// Commits batches through the forwarding queues. Returns whether their shards have received them in time.
-    async fn commit_across(&self, batches: Vec<Produce>) -> Result<bool> {
+    /// Commits batches through the forwarding queues. Returns whether their shards have received them in time,
+    /// and the positions of the records in this shard.
+    async fn commit_across(&self, batches: Vec<Produce>) -> Result<(bool, Vec<Published>)> {
         let Self { cx, topic } = self;
         let sizes = sizes_of(&batches);
         let durable = cx.engine().topics().produce_across(topic, batches).await;
@@ -333,7 +341,7 @@ impl TopicWriter {
         }
         let forwarded = cx.engine().shards().wait_until_forwarded(topic, &ends);
         let waited = timeout(limits::FORWARDED_WAIT, cx.shard.unless_stopping(forwarded)).await;
-        Ok(matches!(waited, Ok(Ok(()))))
+        Ok((matches!(waited, Ok(Ok(()))), positions(&acks, &sizes)))
     }
 
     /// When a published record or its original was appended; None if retention has removed it.
@@ -396,9 +404,12 @@ fn positions(acks: &[Ack], sizes: &[(u32, u32)]) -> Vec<Published> {
                     partition: original.partition,
                     offset: original.offset,
                     append_ts: None,
+                    is_unrouted: false,
                 });
             } else {
-                published.push(Published { partition, offset, append_ts: Some(ack.append_ts) });
+                let append_ts = Some(ack.append_ts);
+                let is_unrouted = ack.unrouted.binary_search(&in_batch).is_ok();
+                published.push(Published { partition, offset, append_ts, is_unrouted });
                 offset = offset.next();
             }
         }
@@ -449,6 +460,22 @@ impl Batches {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_position_reports_whether_its_record_is_unrouted() {
+        let ack = Ack {
+            base_offset: Offset(7),
+            append_ts: Timestamp(1),
+            csn: logmill_model::Csn(1),
+            epoch: logmill_model::Epoch(1),
+            is_duplicate: false,
+            duplicates: Vec::new(),
+            unrouted: vec![0, 2],
+        };
+        let published = positions(&[ack], &[(0, 3)]);
+        let unrouted: Vec<bool> = published.iter().map(|record| record.is_unrouted).collect();
+        assert_eq!(unrouted, [true, false, true]);
+    }
 
     #[test]
     fn only_an_administrator_learns_why_forwarding_fails() {

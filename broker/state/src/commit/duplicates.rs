@@ -37,7 +37,8 @@ impl CommitValidator {
                 continue;
             }
             let classified = self.classify(append, &[], end, time);
-            stored += append.batch.record_count() as usize - classified.duplicates.len();
+            // Counts offsets, since the batch of a route-only topic has outputs but no records.
+            stored += append.batch.last_delta() as usize + 1 - classified.duplicates.len();
             stored += usize::from(append.producer.is_some());
             duplicates
                 .extend(classified.duplicates.into_iter().map(|duplicate| (number, duplicate)));

@@ -133,7 +133,7 @@ impl Retention {
 
     fn topic_rule(&mut self, topic: &TopicRecord, now: Timestamp) -> RetentionRule {
         let cutoff =
-            self.cutoff(PartitionId::new(topic.id, 0), topic.policy.retention_time_ms, now);
+            self.cutoff(PartitionId::new(topic.id, 0), topic.policy.removed_after_ms(), now);
         RetentionRule { cutoff, ..RetentionRule::new(topic, &topic.policy, now) }
     }
 
@@ -307,7 +307,7 @@ impl RetentionRule {
         Self {
             topic: topic.id,
             partitions: 0..topic.partitions,
-            cutoff: policy.retention_time_ms.map(|ms| now.minus_ms(ms)),
+            cutoff: policy.removed_after_ms().map(|ms| now.minus_ms(ms)),
             bytes: policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
             sources: None,
             before: None,

@@ -89,6 +89,8 @@ table! {
         "retention_bytes" retention_bytes: Option<u64> as SizeLimit = None;
         /// Whether to keep only the newest record of each key. Default: `false`.
         "compact" compact: bool = false;
+        /// Whether records only pass the topic's routers and bindings, and are not stored in it. Default: `false`.
+        "route_only" route_only: bool = false;
         /// The action when a partition reaches `retention_bytes`: `"drop-oldest"`, or `"reject"` new records.
         /// Default: `"drop-oldest"`.
         "on_full" on_full: OnFull = OnFull::default();

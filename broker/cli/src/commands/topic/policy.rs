@@ -24,6 +24,16 @@ pub(crate) struct Flags {
         default_missing_value = "true"
     )]
     compact: Option<bool>,
+    /// Pass records to the topic's routers and bindings without storing them; `--route-only=false`
+    /// turns it off
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    route_only: Option<bool>,
     /// When a partition reaches retention-bytes: drop-oldest, or reject new records
     #[arg(long, value_name = "drop-oldest|reject")]
     on_full: Option<OnFull>,
@@ -47,6 +57,7 @@ impl Flags {
             retention_time_ms: retention_time,
             retention_bytes,
             compact,
+            route_only: self.route_only,
             on_full,
             dedupe_window_ms: dedupe_window,
             ttl_ms: self.ttl,
@@ -58,6 +69,10 @@ impl Flags {
 
 /// Prints a policy, one setting per line.
 pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<()> {
+    if policy.route_only {
+        // It excludes the other settings.
+        return output.text(format_args!("  {:<17}yes (stores no records)", "route-only"));
+    }
     let unlimited = || "unlimited".to_owned();
     let bytes = |bytes| format!("{} per partition", format_bytes(bytes));
     let window = policy.dedupe_window_ms.map_or_else(|| "off".to_owned(), format_duration);
@@ -102,6 +117,8 @@ mod tests {
             ),
             ("--compact", PolicyChange { compact: Some(true), ..none }),
             ("--compact=false", PolicyChange { compact: Some(false), ..none }),
+            ("--route-only", PolicyChange { route_only: Some(true), ..none }),
+            ("--route-only=false", PolicyChange { route_only: Some(false), ..none }),
             (
                 "--dedupe-window 5m",
                 PolicyChange { dedupe_window_ms: Some(DedupeWindow::Of(300_000)), ..none },

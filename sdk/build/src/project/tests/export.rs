@@ -134,3 +134,12 @@ max_attempts = 5
 "#;
     assert_eq!(exported.to_toml(), expected);
 }
+
+#[test]
+fn a_route_only_topic_is_exported() {
+    let mut all = declared("[[topic]]\nname = 't'\nroute_only = true");
+    let policy = all.topics[0].policy();
+    assert!(policy.route_only);
+    all.topics[0].declaration = Topic::new("t".parse().unwrap(), 1, &policy);
+    assert!(all.to_toml().contains("route_only = true"));
+}

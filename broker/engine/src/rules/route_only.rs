@@ -1,0 +1,113 @@
+//! Topics that route records without storing them. Pure, except for the metric.
+//!
+//! Once its routers and bindings have run, an append to such a topic becomes a batch without records that
+//! spans the same offsets, as compaction leaves. Its envelope still has the producer's sequence and the
+//! transaction, so retries, recovery and markers work as for any topic. Retention removes these batches.
+
+use std::collections::BTreeSet;
+
+use logmill_model::{DeploymentSpec, RecordBatch, RecordIndex, TopicName, World};
+use logmill_state::Append;
+use logmill_state::views::catalog::Catalog;
+
+use crate::Error;
+
+/// Whether a topic of this shard is route-only. A proxy is not, because only the topic's own shard knows
+/// its bindings.
+pub(super) fn is_route_only(catalog: &Catalog, topic: &TopicName) -> bool {
+    catalog.topic(topic).is_some_and(|topic| topic.policy.route_only)
+}
+
+fn is_stored(catalog: &Catalog, append: &Append) -> bool {
+    catalog.topic_name(append.partition.topic).is_none_or(|topic| !is_route_only(catalog, topic))
+}
+
+/// Removes the records from the appends to route-only topics. A forwarding queue keeps them, and the shard
+/// that receives them removes them.
+pub(crate) fn omit_records(catalog: &Catalog, appends: &mut [Append]) {
+    for append in appends {
+        if is_stored(catalog, append) || catalog.forwarded_to(append.partition).is_some() {
+            continue;
+        }
+        append.batch = RecordBatch::empty(append.batch.last_delta());
+        // The sequencer rebuilds a batch from these records if a source is a duplicate.
+        if let Some(outputs) = &mut append.sources
+            && let Some(records) = append.batch.plain()
+        {
+            outputs.records = records;
+        }
+    }
+}
+
+/// The records of these appends that reach no storing topic, in ascending order. `passed_on` are those
+/// with a stored copy or a delayed output.
+pub(super) fn find_unrouted(
+    catalog: &Catalog,
+    appends: &[Append],
+    passed_on: Vec<RecordIndex>,
+) -> Vec<RecordIndex> {
+    if appends.iter().all(|append| is_stored(catalog, append)) {
+        return Vec::new();
+    }
+    let mut reached = BTreeSet::from_iter(passed_on);
+    let mut unrouted = Vec::new();
+    for (number, append) in appends.iter().enumerate() {
+        let stores = is_stored(catalog, append);
+        let own = |index: u32| RecordIndex { append: number, index };
+        for (index, source) in append.sources.iter().flat_map(|outputs| &outputs.sources) {
+            if stores || reached.contains(&own(*index)) {
+                reached.insert(*source);
+            }
+        }
+        if !stores {
+            unrouted.extend((0..append.batch.record_count()).map(own));
+        }
+    }
+    unrouted.retain(|record| !reached.contains(record));
+    unrouted
+}
+
+/// Counts records that reached no storing topic.
+pub(crate) fn count_unrouted(unrouted: &[RecordIndex]) {
+    if !unrouted.is_empty() {
+        metrics::counter!("logmill_unrouted_records_total").increment(unrouted.len() as u64);
+    }
+}
+
+/// The topics whose stored records a deployment needs, each with its use.
+fn needed_topics(settings: &DeploymentSpec) -> impl Iterator<Item = (&TopicName, &'static str)> {
+    let reads = !matches!(settings.world(), World::Router | World::Binding);
+    let sources = settings.inputs().filter(move |_| reads).map(|topic| (topic, "a source"));
+    let tables = settings.tables().iter().map(|topic| (topic, "a table"));
+    sources.chain(tables).chain(settings.dlq().map(|topic| (topic, "a dead-letter topic")))
+}
+
+/// Checks the settings that a deploy or rollback activates.
+///
+/// # Errors
+/// [`Error::DeploymentRejected`] if they need the records of a route-only topic.
+pub(crate) fn check_deploy(catalog: &Catalog, settings: &DeploymentSpec) -> Result<(), Error> {
+    for (topic, role) in needed_topics(settings) {
+        if catalog.reachable_topic(topic).is_some_and(|record| record.policy.route_only) {
+            return Err(Error::DeploymentRejected(format!(
+                "topic {topic} is route-only and stores no records, so it cannot be {role}; bind it to another topic, and use that one"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a topic can become route-only.
+///
+/// # Errors
+/// [`Error::InvalidParameter`], which does not name the deployment, since the caller may not see it.
+pub(crate) fn check_unread(catalog: &Catalog, topic: &TopicName) -> Result<(), Error> {
+    let versions = catalog.deployments().filter_map(|(name, _)| catalog.active_version(name));
+    let mut needed = versions.flat_map(|version| needed_topics(&version.settings));
+    match needed.find(|(used, _)| *used == topic) {
+        Some((_, role)) => Err(Error::InvalidParameter(format!(
+            "topic {topic} cannot become route-only while a deployment uses it as {role}; change or delete the deployment first"
+        ))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,224 @@
+//! Tests topics that route their records without storing them.
+
+use std::time::Duration;
+
+use logmill_engine::clock::Clock;
+use logmill_engine::{
+    Ack, Engine, Error, Isolation, Options, Principal, Produce, ScanQuota, TransactionResult,
+};
+use logmill_log::faulty::FaultyStorage;
+use logmill_model::{
+    DeploymentPatch, Header, Offset, OutputGrant, ProducerIdentity, ProducerStamp, Record,
+    RecordBatch, RecordConditions, TopicName, TopicPolicy, TransactionalId, Unrouted,
+};
+use logmill_state::testing::MockClock;
+use logmill_wire::{DeployRequest, TopicPartition};
+use tokio::time::timeout;
+
+use crate::harness::{options, topic};
+
+fn name(text: &str) -> TopicName {
+    text.parse().unwrap()
+}
+
+fn route_only() -> TopicPolicy {
+    TopicPolicy { route_only: true, ..TopicPolicy::default() }
+}
+
+/// Opens an engine with the route-only topic `t` and the ordinary topic `copies`.
+async fn open(options: Options) -> Engine {
+    let engine = Engine::open(Options { create_topics: true, ..options }).await.unwrap();
+    engine.topics().create(&topic(), 1, route_only()).await.unwrap();
+    engine.topics().create(&name("copies"), 1, TopicPolicy::default()).await.unwrap();
+    engine
+}
+
+fn reading(source: &str) -> DeploymentPatch {
+    DeploymentPatch { on: Some(vec![name(source)]), ..DeploymentPatch::default() }
+}
+
+async fn deploy(engine: &Engine, request: DeployRequest) -> Result<(), Error> {
+    Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await.map(drop)
+}
+
+async fn bind(engine: &Engine, on: &str, pattern: &str, to: &str, unrouted: Option<Unrouted>) {
+    let out = Some(vec![OutputGrant { alias: None, topic: name(to) }]);
+    let patch = DeploymentPatch { out, unrouted, ..reading(on) };
+    let pattern = Some(pattern.to_owned());
+    let conditions = RecordConditions { pattern, ..RecordConditions::default() };
+    let request = DeployRequest::binding(format!("{on}-{to}").parse().unwrap(), conditions, patch);
+    deploy(engine, request).await.unwrap();
+}
+
+/// A batch whose records have these keys, also as idempotency keys.
+fn batch(keys: &[&str]) -> Produce {
+    let record = |key: &&str| Record {
+        key: Some((*key).to_owned().into()),
+        headers: vec![Header::new("idempotency-key", (*key).to_owned())],
+        ..Record::default()
+    };
+    let records: Vec<Record> = keys.iter().map(record).collect();
+    Produce::new(0, RecordBatch::from_records(&records).unwrap())
+}
+
+fn stamped(identity: ProducerIdentity, keys: &[&str]) -> Produce {
+    let stamp = ProducerStamp { id: identity.id, epoch: identity.epoch, first_sequence: 0 };
+    Produce { producer: Some(stamp), ..batch(keys) }
+}
+
+async fn send(engine: &Engine, to: &str, produce: Produce) -> Result<Ack, Error> {
+    Ok(engine.topics().produce_all(&name(to), vec![produce]).await?.await?.remove(0))
+}
+
+/// The keys of a topic's committed records, separated by spaces.
+async fn keys(engine: &Engine, topic: &str) -> String {
+    let topics = engine.topics();
+    let topic = name(topic);
+    let mut next = Offset(0);
+    let mut keys = Vec::new();
+    loop {
+        let read = topics.read_partition(&topic, 0, next, 1 << 20, Isolation::Committed);
+        let chunk = Box::pin(read).await.unwrap();
+        let Some(last) = chunk.batches.last() else { return keys.join(" ") };
+        next = last.envelope.end_offset();
+        for stored in &chunk.batches {
+            let records = stored.batch.decompressed(1 << 20).unwrap();
+            for (_, record) in records.to_records() {
+                keys.push(String::from_utf8(record.key.unwrap().to_vec()).unwrap());
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_copies_are_stored_and_the_ack_lists_records_without_any() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    assert_eq!(send(&engine, "t", batch(&["a", "b"])).await.unwrap().unrouted, [0, 1]);
+
+    engine.topics().create(&name("via"), 1, route_only()).await.unwrap();
+    bind(&engine, "t", "a.*", "via", None).await;
+    bind(&engine, "via", "a.b", "copies", None).await;
+    let ack = send(&engine, "t", batch(&["x", "a.b", "a.c"])).await.unwrap();
+    assert_eq!((ack.base_offset, ack.unrouted), (Offset(2), vec![0, 2]));
+    for (topic, expected) in [("t", ""), ("via", ""), ("copies", "a.b")] {
+        assert_eq!(keys(&engine, topic).await, expected, "{topic}");
+    }
+    assert!(send(&engine, "copies", batch(&["x"])).await.unwrap().unrouted.is_empty());
+
+    let copies = name("copies");
+    let quota = ScanQuota::unlimited();
+    let traced = Box::pin(engine.traces().trace(&copies, 0, Offset(0), |_| true, &quota)).await;
+    assert!(traced.unwrap().sources.is_empty());
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unmatched_record_still_fails_its_batch_if_a_binding_rejects_it() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    bind(&engine, "t", "a", "copies", Some(Unrouted::Refuse)).await;
+    let sent = send(&engine, "t", batch(&["a", "b"])).await;
+    assert!(matches!(sent, Err(Error::RouterRejected { index: 1, .. })), "{sent:?}");
+    assert_eq!(keys(&engine, "copies").await, "");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_duplicate_has_no_copies_behind_a_route_only_topic() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    let policy = TopicPolicy { dedupe_window_ms: Some(3_600_000), ..TopicPolicy::default() };
+    engine.topics().create(&name("unique"), 1, policy).await.unwrap();
+    bind(&engine, "unique", "#", "t", None).await;
+    bind(&engine, "t", "#", "copies", None).await;
+    send(&engine, "unique", batch(&["a", "a", "b"])).await.unwrap();
+    assert_eq!(keys(&engine, "copies").await, "a b");
+    assert_eq!(keys(&engine, "t").await, "");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_is_copied_once_after_a_power_cut() {
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&storage, modules.path())).await;
+    bind(&engine, "t", "a", "copies", None).await;
+    let producer = engine.topics().register_producer(None).await.unwrap();
+    assert!(!send(&engine, "t", stamped(producer, &["a", "b"])).await.unwrap().is_duplicate);
+    drop(engine);
+    storage.power_cut(7);
+    let engine = Engine::open(options(&storage, modules.path())).await.unwrap();
+    let ack = send(&engine, "t", stamped(producer, &["a", "b"])).await.unwrap();
+    assert_eq!((ack.is_duplicate, ack.unrouted), (true, vec![1]));
+    assert_eq!(keys(&engine, "copies").await, "a");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_a_transaction_share_its_result() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    bind(&engine, "t", "#", "copies", None).await;
+    let transactions = engine.transactions();
+    for (key, result) in [("a", TransactionResult::Abort), ("b", TransactionResult::Commit)] {
+        let id: TransactionalId = key.parse().unwrap();
+        let producer =
+            transactions.register(&Principal::Operator, &id, 60_000, None).await.unwrap();
+        let partitions = [TopicPartition { topic: topic(), partition: 0 }];
+        transactions.add_partitions(&id, producer, &partitions).await.unwrap();
+        for is_retry in [false, true] {
+            let produce = Produce { transaction: Some(id.clone()), ..stamped(producer, &[key]) };
+            assert_eq!(send(&engine, "t", produce).await.unwrap().is_duplicate, is_retry);
+        }
+        assert_eq!(keys(&engine, "copies").await, "");
+        transactions.end(&id, producer, result).await.unwrap();
+    }
+    assert_eq!(keys(&engine, "copies").await, "b");
+    assert_eq!(keys(&engine, "t").await, "");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retention_removes_the_empty_batches() {
+    let modules = tempfile::tempdir().unwrap();
+    let mock_clock = MockClock::new();
+    let clock = Clock::new(Box::new(mock_clock.clone()));
+    let engine = open(Options { clock, ..options(&FaultyStorage::new(), modules.path()) }).await;
+    send(&engine, "t", batch(&["a", "b"])).await.unwrap();
+    mock_clock.advance(120_000);
+    let removed = timeout(Duration::from_secs(30), async {
+        while engine.topics().describe(&topic()).unwrap().partitions[0].start < Offset(2) {
+            tokio::task::yield_now().await;
+        }
+    });
+    removed.await.expect("the start moves");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_whose_records_are_needed_cannot_be_route_only() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    let queue =
+        |patch: DeploymentPatch| DeployRequest::queue("q".parse().unwrap(), Some(30_000), patch);
+    let dead_letters = DeploymentPatch { dlq: Some(topic()), ..reading("copies") };
+    for (patch, role) in [(reading("t"), "a source"), (dead_letters, "a dead-letter topic")] {
+        let error = deploy(&engine, queue(patch)).await.unwrap_err().to_string();
+        assert!(error.contains("is route-only") && error.contains(role), "{error}");
+    }
+
+    let topics = engine.topics();
+    let copies = name("copies");
+    let change = route_only().as_change();
+    topics.check_policy_change(&copies, &change, false).await.unwrap();
+    send(&engine, "copies", batch(&["a"])).await.unwrap();
+    let unconfirmed = topics.check_policy_change(&copies, &change, false).await;
+    assert!(matches!(unconfirmed, Err(Error::ConfirmationRequired { .. })), "{unconfirmed:?}");
+    deploy(&engine, queue(reading("copies"))).await.unwrap();
+    for used in [copies, name("q.dlq")] {
+        let error = topics.alter(&used, &change, None).await.unwrap_err().to_string();
+        assert!(error.contains("cannot become route-only"), "{error}");
+    }
+    engine.shutdown().await.unwrap();
+}
