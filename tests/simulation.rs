@@ -55,6 +55,12 @@ fn a_shard_shuts_down_while_it_stops_outdated_replicas() {
 }
 
 #[test]
+fn a_route_only_topic_stores_only_copies_through_outages() {
+    let report = shards::route_only::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn transactions_are_atomic_on_one_shard() {
     let report = shards::transactions::run(1).err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

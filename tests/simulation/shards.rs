@@ -12,6 +12,7 @@
 
 pub(crate) mod dropping;
 mod model;
+pub(crate) mod route_only;
 pub(crate) mod transactions;
 
 use std::future::poll_fn;
