@@ -177,6 +177,18 @@ async fn a_full_topic_rejects_records_until_it_has_room() {
     broker.run("produce t more").await.ok();
 }
 
+#[tokio::test]
+async fn processed_records_are_removed_in_the_background() {
+    let broker = start().await;
+    let created = broker.json::<Value>("topic create t --remove-processed").await;
+    assert_eq!(created["policy"]["remove_processed"], true);
+    broker.produce("t", &["a", "b"]).await;
+    broker.run("group reset g --topic t --from latest --yes").await.ok();
+    starts_at(&broker, "t", 2).await;
+    let altered = broker.json::<Value>("topic alter t --remove-processed=false").await;
+    assert_eq!(altered["policy"].get("remove_processed"), None);
+}
+
 /// Removes all records of the topic `t`, which ends at this offset.
 async fn remove_all(broker: &Broker, end: u64) {
     broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;

@@ -16,7 +16,7 @@ use logmill_state::database::directory::follow;
 use logmill_state::database::{Database, Started};
 use logmill_state::internal::UpgradePoint;
 use logmill_state::maintenance::snapshots::SnapshotTask;
-use logmill_state::maintenance::{expired, retention};
+use logmill_state::maintenance::{expired, processed, retention};
 use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::store::StateTask;
@@ -200,7 +200,12 @@ impl Engine {
         let tasks = &self.0.background;
         let snapshots = self.0.snapshot_task.clone();
         self.supervise("snapshots", move |_, stop| snapshots.clone().run(read_bytes, stop));
-        self.supervise("retention", move |db, stop| retention::run(db, interval, stop));
+        let readers = Arc::clone(&self.0.groups);
+        let subscriptions: Arc<processed::Subscriptions> =
+            Arc::new(move || readers.all_subscriptions());
+        self.supervise("retention", move |db, stop| {
+            retention::run(db, Arc::clone(&subscriptions), interval, stop)
+        });
         self.supervise("expiry", move |db, stop| expired::run(db, interval, stop));
         self.supervise("shard directory", follow::run);
         let shards = self.shards().clone();

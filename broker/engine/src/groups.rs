@@ -213,6 +213,8 @@ impl Groups {
         };
         // Wait for the in-flight commits of previous owners.
         drop(group.commits.write().await);
+        // A new member must not resolve its position during a removal that has not seen it.
+        self.db.wait_for_removal().await;
         let catalog = self.db.views.catalog();
         let views = &self.db.views;
         if let Some(why) = self.db.quarantine.groups() {
@@ -332,6 +334,8 @@ impl Groups {
             return Err(Error::Quarantined(why.to_owned()));
         }
         self.wait_for_commits(name).await?;
+        // A Kafka member that has just joined resolves its position next.
+        self.db.wait_for_removal().await;
         let catalog = self.db.views.catalog();
         let ids: Option<Vec<PartitionId>> = partitions
             .map(|all| all.iter().filter_map(|partition| self.find_partition(partition)).collect());

@@ -14,6 +14,8 @@ use tempfile::TempDir;
 
 use crate::{Ack, Engine, Options};
 
+mod processed;
+
 const MINUTE: u64 = 60_000;
 const DAY: u64 = 24 * 60 * MINUTE;
 

@@ -69,6 +69,7 @@ impl Topics {
         shards: &[ShardId],
     ) -> Result<TopicDescription, Error> {
         check_settings(partitions, policy)?;
+        placement::check_removal(name, self.db.shard(), shards, &policy)?;
         let kafka_settings = KafkaSettings::default().changed(kafka)?;
         self.db
             .change_catalog(|catalog| {
@@ -174,6 +175,7 @@ impl Topics {
                 if policy.route_only && !topic.policy.route_only {
                     route_only::check_unread(catalog, name)?;
                 }
+                self.check_removal(name, topic, &policy)?;
                 // Allowed on a full disk, since a shorter retention frees space.
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
@@ -224,6 +226,16 @@ impl Topics {
         let policy = topic.policy.changed(change)?;
         placement::check_policy(name, topic.shards(), &policy)?;
         Box::pin(self.check_route_only(name, change)).await?;
+        self.check_removal(name, &topic, &policy)?;
+        // A table in another shard cannot hold the start.
+        if policy.remove_processed
+            && !topic.policy.remove_processed
+            && Box::pin(db.is_used_remotely(name)).await?
+        {
+            return Err(Error::InvalidParameter(format!(
+                "cannot enable remove-processed while a deployment in another shard uses topic {name}, since it may read it as a table; delete that deployment first"
+            )));
+        }
         if confirmed || policy == topic.policy {
             return Ok(());
         }
@@ -272,6 +284,21 @@ impl Topics {
         Ok(())
     }
 
+    /// Rejects `remove_processed` unless the topic is in the first shard, and stays there.
+    fn check_removal(
+        &self,
+        name: &TopicName,
+        topic: &TopicRecord,
+        policy: &TopicPolicy,
+    ) -> Result<(), Error> {
+        if policy.remove_processed && topic.moving.is_some() {
+            return Err(Error::InvalidParameter(format!(
+                "cannot enable remove-processed while topic {name} is moving; finish the move first"
+            )));
+        }
+        placement::check_removal(name, self.db.shard(), topic.shards(), policy)
+    }
+
     /// Describes what this shard's partitions of a topic would lose with a policy.
     pub(crate) async fn policy_loss(
         &self,
@@ -287,6 +314,9 @@ impl Topics {
         let consequence = match retention::removed_by(db, &topic, &policy).await {
             0 if policy.compact && !topic.policy.compact && has_records => {
                 plan::compaction_loss(name)
+            }
+            0 if policy.remove_processed && !topic.policy.remove_processed && has_records => {
+                plan::processed_loss(name)
             }
             0 if has_records && policy.dedupe_window_ms < topic.policy.dedupe_window_ms => {
                 plan::dedupe_loss(name)

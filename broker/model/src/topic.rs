@@ -24,6 +24,10 @@ pub struct TopicPolicy {
     pub route_only: bool,
     /// The policy for a partition that reaches `retention_bytes`.
     pub on_full: OnFull,
+    /// Whether to also remove the records that all deployments and consumer groups of the topic have
+    /// processed. A topic without such readers keeps its records.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub remove_processed: bool,
     /// Does not store a record if one with the same idempotency key was appended less than this
     /// long ago, in ms. None: no deduplication.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -133,6 +137,14 @@ impl TopicPolicy {
                 "compact cannot be combined with on-full reject: a full topic would also reject the \
                  tombstones that free space"
             }
+            Self { remove_processed: true, compact: true, .. } => {
+                "remove-processed cannot be combined with compact: it would also remove the newest record \
+                 of each key"
+            }
+            Self { remove_processed: true, dedupe_window_ms: Some(_), .. } => {
+                "remove-processed cannot be combined with dedupe-window: keys of removed records would be \
+                 forgotten within the window"
+            }
             Self { ttl_ms: Some(0), .. } => "ttl must be greater than 0, or `unlimited`",
             Self { dedupe_window_ms: Some(0), .. } => {
                 "dedupe-window must be greater than 0, or `off`"
@@ -168,6 +180,7 @@ impl TopicPolicy {
             compact: change.compact.unwrap_or(self.compact),
             route_only: change.route_only.unwrap_or(self.route_only),
             on_full: change.on_full.unwrap_or(self.on_full),
+            remove_processed: change.remove_processed.unwrap_or(self.remove_processed),
             dedupe_window_ms: change
                 .dedupe_window_ms
                 .map_or(self.dedupe_window_ms, DedupeWindow::value),
@@ -190,6 +203,7 @@ impl TopicPolicy {
             compact: Some(self.compact),
             route_only: Some(self.route_only),
             on_full: Some(self.on_full),
+            remove_processed: Some(self.remove_processed),
             dedupe_window_ms: Some(
                 self.dedupe_window_ms.map_or(DedupeWindow::Off, DedupeWindow::Of),
             ),
@@ -219,6 +233,8 @@ pub struct PolicyChange {
     pub route_only: Option<bool>,
     /// See [`TopicPolicy::on_full`].
     pub on_full: Option<OnFull>,
+    /// See [`TopicPolicy::remove_processed`].
+    pub remove_processed: Option<bool>,
     /// See [`TopicPolicy::dedupe_window_ms`].
     pub dedupe_window_ms: Option<DedupeWindow>,
     /// See [`TopicPolicy::ttl_ms`].
@@ -275,6 +291,7 @@ mod tests {
         compact: false,
         route_only: false,
         on_full: OnFull::DropOldest,
+        remove_processed: false,
         dedupe_window_ms: None,
         ttl_ms: None,
         on_expired: OnExpired::Drop,
@@ -304,6 +321,8 @@ mod tests {
             TopicPolicy { retention_bytes: Some(0), ..LIMITED },
             TopicPolicy { retention_bytes: None, ..reject },
             TopicPolicy { compact: true, ..reject },
+            TopicPolicy { remove_processed: true, compact: true, ..LIMITED },
+            TopicPolicy { remove_processed: true, dedupe_window_ms: Some(5), ..LIMITED },
             TopicPolicy { dedupe_window_ms: Some(0), ..LIMITED },
             TopicPolicy { ttl_ms: Some(0), ..LIMITED },
             TopicPolicy { dedupe_window_ms: Some(1001), ..LIMITED },
@@ -349,6 +368,15 @@ mod tests {
             let before = TopicPolicy { dedupe_window_ms: Some(7), ..LIMITED };
             assert_eq!(before.changed(&change).unwrap().dedupe_window_ms, value);
         }
+    }
+
+    #[test]
+    fn removing_processed_records_has_golden_bytes() {
+        let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
+        let bytes = b"\xa5\x71retention_time_ms\xf6\x6fretention_bytes\xf6\x67compact\xf4\
+                      \x67on_full\x6bdrop-oldest\x70remove_processed\xf5";
+        assert_eq!(minicbor_serde::to_vec(policy).unwrap(), bytes);
+        assert_eq!(minicbor_serde::from_slice::<TopicPolicy>(bytes).unwrap(), policy);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 pub mod backlog;
 pub mod directory;
 mod groups;
+mod holds;
 pub mod lanes;
 pub mod panics;
 pub mod peers;
@@ -42,6 +43,7 @@ use crate::views::dead_letters::Marking;
 use crate::views::quarantine::Quarantine;
 use crate::{Append, Commit, Committed, Error, Outcome, Precondition, Rejection};
 
+pub use holds::StartHold;
 pub use read::Isolation;
 
 /// A shard's log, views and sequencer.
@@ -66,6 +68,8 @@ pub struct Database {
     pub(crate) space: watch::Receiver<DiskLevel>,
     /// Serializes catalog changes: each depends on the one before.
     catalog_changes: tokio::sync::Mutex<()>,
+    /// Suspends the removal of processed records.
+    holds: holds::StartHolds,
     /// Tracks which shard owns which name.
     pub directory: Directory,
     /// The links to the other shards.
@@ -142,6 +146,7 @@ impl Database {
             policies: watch::Sender::new(()),
             space,
             catalog_changes: tokio::sync::Mutex::default(),
+            holds: holds::StartHolds::default(),
             peers: peers::Peers::default(),
             directory: Directory::new(recovered.shard, epoch, cluster),
             schedule_ids: ScheduleIds::new(recovered.shard, epoch),

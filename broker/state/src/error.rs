@@ -384,7 +384,7 @@ pub enum Error {
     /// The partition is full and rejects new records. Nothing was written.
     #[error(
         "topic full: partition {partition} of {topic} has {bytes} bytes, and its limit is {max}; {wait}raise the limit with `logmill topic alter {topic} --retention-bytes SIZE`, or remove the oldest records with `logmill topic alter {topic} --on-full drop-oldest`",
-        wait = .retention_time_ms.map_or("it has no retention time, so it stays full: ", |_| "produce again after retention has removed records, ")
+        wait = advice_when_full(.frees_space)
     )]
     TopicFull {
         /// The topic.
@@ -395,8 +395,8 @@ pub enum Error {
         bytes: u64,
         /// Its limit.
         max: u64,
-        /// The topic's retention time. Without one, waiting frees no space.
-        retention_time_ms: Option<u64>,
+        /// Whether waiting may free space: the topic has a retention time, or removes processed records.
+        frees_space: bool,
     },
     /// The commit was rejected. Nothing was written.
     #[error(transparent)]
@@ -484,6 +484,13 @@ pub enum MemberError {
     /// The group has too many members.
     #[error("the group is full")]
     Full,
+}
+
+fn advice_when_full(frees_space: &bool) -> &'static str {
+    match *frees_space {
+        true => "produce again after retention has removed records, ",
+        false => "it has no retention time, so it stays full: ",
+    }
 }
 
 impl From<logmill_log::Error> for Error {

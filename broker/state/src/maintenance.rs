@@ -3,5 +3,6 @@
 pub mod aborted;
 pub mod expired;
 mod log_host;
+pub mod processed;
 pub mod retention;
 pub mod snapshots;

@@ -136,9 +136,9 @@ impl Views {
         let Some(topic) = catalog.topic_name(partition.topic).cloned() else {
             return Rejection::NoSuchPartition(partition).into();
         };
-        let retention_time_ms =
-            catalog.topic(&topic).and_then(|record| record.policy.retention_time_ms);
-        Error::TopicFull { topic, partition: partition.index, bytes, max, retention_time_ms }
+        let policy = catalog.topic(&topic).map(|record| record.policy).unwrap_or_default();
+        let frees_space = policy.retention_time_ms.is_some() || policy.remove_processed;
+        Error::TopicFull { topic, partition: partition.index, bytes, max, frees_space }
     }
 
     /// The newest entry whose information about producers is also in `_producers`. The files of

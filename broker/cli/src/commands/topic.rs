@@ -145,8 +145,8 @@ impl Commands {
                 if !has_settings && partitions.is_none() && webhook_secret.is_none() {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
-                         --compact, --on-full, --dedupe-window, --ttl, --on-expired, --kafka-setting, \
-                         --reset-kafka-setting, --route-only or --webhook-secret",
+                         --compact, --on-full, --remove-processed, --dedupe-window, --ttl, --on-expired, \
+                         --kafka-setting, --reset-kafka-setting, --route-only or --webhook-secret",
                     ));
                 }
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;

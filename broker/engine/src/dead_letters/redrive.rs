@@ -60,6 +60,7 @@ impl DeadLetters {
     ) -> Result<DeadLettersMarked, Error> {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
+        let _hold = self.db.hold_starts(vec![dlq.topic.clone()]).await;
         let found = dlq.find(&self.db, wanted, RedriveInfo::from).await?;
         let mut marked = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();

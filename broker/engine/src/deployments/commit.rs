@@ -27,6 +27,7 @@ impl Deployments {
         request: &DeployRequest,
         plan: &ResolvedSettings,
     ) -> Result<Deployed, Error> {
+        let _hold = self.db.hold_starts(plan.settings.on.clone()).await;
         let starts = self.timed_starts(plan).await?;
         let _replays = self.replays.lock_for(plan.settings.world()).await;
         self.db.change_catalog(|catalog| self.plan_deploy(request, plan, &starts, catalog)).await

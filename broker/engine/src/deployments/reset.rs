@@ -140,6 +140,9 @@ impl Deployments {
     }
 
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
+        let catalog = self.db.views.catalog();
+        let sources = catalog.active_version(&request.name).map(|version| &version.settings.on);
+        let _hold = self.db.hold_starts(sources.cloned().unwrap_or_default()).await;
         let moves = self.plan_moves(request).await?;
         self.confirm_resending(request, &moves)?;
         if request.forget_state {

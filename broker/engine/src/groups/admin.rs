@@ -237,6 +237,7 @@ impl Groups {
             return Err(Error::AmbiguousOffset { topic: topic.clone(), partitions: count });
         }
         let indexes: Vec<u32> = only.map_or_else(|| (0..count).collect(), |only| vec![only]);
+        let _hold = db.hold_starts(vec![topic.clone()]).await;
         let remote = self.remote_offsets(topic, &indexes, *to).await?;
         let mut moved = Vec::new();
         let mut records = Vec::new();
@@ -345,6 +346,17 @@ impl Groups {
         };
         let done = commit_records(&self.db, name, &group, records, check).await;
         if is_in_use { Err(in_use()) } else { done.map(|()| kept) }
+    }
+
+    /// The topics that the members of each group subscribe to.
+    pub(crate) fn all_subscriptions(&self) -> Vec<(GroupName, TopicName)> {
+        let mut all = Vec::new();
+        for name in self.active_names() {
+            let Some(group) = self.find(&name) else { continue };
+            let topics = self.subscriptions(&mut group.members()).unwrap_or_default();
+            all.extend(topics.into_iter().map(|topic| (name.clone(), topic)));
+        }
+        all
     }
 
     /// The topics that members subscribe to; None if their protocol does not reveal that.

@@ -51,6 +51,9 @@ async fn execute_reporting_panics(
 }
 
 async fn execute(rebuild: &Arc<Rebuild>, supervisor: &Supervisor) -> Result<(), Error> {
+    let former = rebuild.record.former_inputs.topics.iter();
+    let sources = rebuild.version.settings.on.iter().chain(former).cloned().collect();
+    let _hold = rebuild.db.hold_starts(sources).await;
     let digest = rebuild.version.digest.ok_or_else(|| rejected("the version has no module"))?;
     let module = supervisor.modules.get(digest).await?;
     let store = recovered_store(rebuild, supervisor).await?;

@@ -82,6 +82,7 @@ impl Replays {
             on.extend_from_slice(&former);
         }
         let settings = &version.version.settings;
+        let _hold = db.hold_starts(settings.on.clone()).await;
         let ranges = self.ranges(&request, deployment.id, settings, &catalog).await?;
         let order = order::plan(db, &request, deployment.id, settings, &former, &ranges).await?;
         let mode = request.mode;

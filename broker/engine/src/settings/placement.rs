@@ -66,6 +66,14 @@ pub(crate) fn check_deploy(
             "topic {topic} is in another shard and is named like the timers of a stream module, so it cannot be an output or a table of {name}"
         )));
     }
+    for table in settings.tables() {
+        let removes = catalog.reachable_topic(table).is_some_and(|at| at.policy.remove_processed);
+        if removes && (catalog.topic(table).is_none() || !shards.is_empty()) {
+            return Err(rejected(format!(
+                "topic {table} removes processed records, so it cannot be a table of {name}, which runs in another shard"
+            )));
+        }
+    }
     if !shards.is_empty() {
         check_spread(name, settings, shards.len(), catalog.deployment(name).is_none())?;
     }

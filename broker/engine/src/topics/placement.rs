@@ -24,6 +24,9 @@ pub(super) fn choose(
             ))),
         };
     }
+    if policy.remove_processed {
+        return Ok(vec![ShardId::FIRST]);
+    }
     let shards = shards_for(partitions, shard_count);
     if shards.len() > 1 && policy.dedupe_window_ms.is_none() {
         return Ok(shards);
@@ -54,6 +57,22 @@ pub(super) fn check_partitions(
     )))
 }
 
+/// Rejects `remove_processed` unless the whole topic is in the first shard, which has the consumer groups.
+/// `shards` is empty if the topic is only in `home`.
+pub(super) fn check_removal(
+    name: &TopicName,
+    home: ShardId,
+    shards: &[ShardId],
+    policy: &TopicPolicy,
+) -> Result<(), Error> {
+    if !policy.remove_processed || (home == ShardId::FIRST && shards.len() <= 1) {
+        return Ok(());
+    }
+    Err(Error::InvalidParameter(format!(
+        "remove-processed requires all partitions of topic {name} to be in shard 0, which has the offsets of consumer groups; a topic that is created with `logmill topic create --remove-processed` is placed there"
+    )))
+}
+
 /// Rejects a dedupe window on a spread topic: a duplicate could reach another shard than its original.
 pub(super) fn check_policy(
     name: &TopicName,
@@ -66,4 +85,21 @@ pub(super) fn check_policy(
     Err(Error::InvalidParameter(format!(
         "topic {name} is spread over shards, which cannot detect each other's duplicates; a topic that is created with `logmill topic create --dedupe-window` stays in one shard"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_that_removes_processed_records_is_in_the_first_shard() {
+        let name: TopicName = "t".parse().unwrap();
+        let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
+        assert_eq!(choose(&Catalog::default(), 3, None, 6, &policy).unwrap(), [ShardId::FIRST]);
+        let spread = [ShardId::FIRST, ShardId(1)];
+        assert!(check_removal(&name, ShardId::FIRST, &[], &policy).is_ok());
+        assert!(check_removal(&name, ShardId::FIRST, &spread, &policy).is_err());
+        assert!(check_removal(&name, ShardId(1), &[], &policy).is_err());
+        assert!(check_removal(&name, ShardId(1), &spread, &TopicPolicy::default()).is_ok());
+    }
 }

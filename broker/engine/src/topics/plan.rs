@@ -29,6 +29,7 @@ impl Topics {
         self.seal_webhook(name, webhook.as_ref())?;
         self.require_shard(name, None)?;
         let own = self.db.shard();
+        super::placement::check_removal(name, shard.unwrap_or(own), &[], policy)?;
         let other_shard = shard.filter(|shard| *shard != own);
         if let Some(shard) = other_shard {
             self.db.directory.check_shard(shard)?;
@@ -109,6 +110,7 @@ fn by_name(
         compact,
         route_only,
         on_full,
+        remove_processed,
         dedupe_window_ms,
         ttl_ms,
         on_expired,
@@ -122,6 +124,7 @@ fn by_name(
         ("compact", Some(compact.to_string())),
         ("route_only", Some(route_only.to_string())),
         ("on_full", Some(on_full.as_str().to_owned())),
+        ("remove_processed", Some(remove_processed.to_string())),
         ("dedupe_window_ms", text(dedupe_window_ms)),
         ("ttl_ms", text(ttl_ms)),
         ("on_expired", Some(on_expired.as_str().to_owned())),
@@ -155,6 +158,9 @@ fn losses(name: &TopicName, policy: &TopicPolicy, before: &TopicPolicy) -> Vec<S
     if is_lower(|policy| policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest)) {
         effects.push(format!("retain fewer bytes of topic {name}"));
     }
+    if policy.remove_processed && !before.remove_processed {
+        effects.push(processed_loss(name));
+    }
     if is_lower(|policy| policy.ttl_ms.filter(|_| policy.on_expired == OnExpired::Drop)) {
         effects.push(ttl_loss(name));
     }
@@ -173,6 +179,11 @@ fn losses(name: &TopicName, policy: &TopicPolicy, before: &TopicPolicy) -> Vec<S
 /// The consequence of more partitions.
 pub(super) fn key_remapping(name: &TopicName) -> String {
     format!("remap the keys of topic {name} to other partitions")
+}
+
+/// The consequence of enabling `remove_processed`.
+pub(super) fn processed_loss(name: &TopicName) -> String {
+    format!("delete the records of topic {name} that all its readers have processed")
 }
 
 /// The consequence of a shorter ttl that drops records.

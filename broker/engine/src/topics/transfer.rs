@@ -78,6 +78,12 @@ impl Topics {
             if shard == self.db.shard() {
                 return Err(rejected(name, format!("it is already in shard {shard}")));
             }
+            if topic.policy.remove_processed {
+                return Err(rejected(
+                    name,
+                    "it removes processed records, which requires shard 0; run `logmill topic alter` with `--remove-processed=false` first",
+                ));
+            }
             if let Some(user) = catalog.users_of(name).first() {
                 let deployment = (*user).clone();
                 return Err(Error::TopicInUse { topic: name.clone(), deployment });

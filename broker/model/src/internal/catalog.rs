@@ -338,6 +338,7 @@ mod tests {
             compact: true,
             route_only: false,
             on_full: OnFull::Reject,
+            remove_processed: false,
             dedupe_window_ms: None,
             ttl_ms: None,
             on_expired: crate::OnExpired::Drop,

@@ -84,10 +84,11 @@ impl TopicRecord {
     pub fn to_proxy(&self, home: ShardId) -> Self {
         let shards =
             self.layout.as_ref().map_or_else(|| vec![home], |layout| layout.shards.clone());
-        // Table copies are compacted like their originals. A route-only topic cannot be a table. All other
-        // rules apply in the topic's shards.
-        let crate::TopicPolicy { compact, route_only, .. } = self.policy;
-        let policy = crate::TopicPolicy { compact, route_only, ..Default::default() };
+        // Table copies are compacted like their originals. A topic that only routes, or removes processed
+        // records, cannot be a table here. All other rules apply in the topic's shards.
+        let crate::TopicPolicy { compact, remove_processed, route_only, .. } = self.policy;
+        let policy =
+            crate::TopicPolicy { compact, remove_processed, route_only, ..Default::default() };
         Self {
             policy,
             identity: Some(self.identity()),

@@ -239,6 +239,12 @@ impl Database {
         name: &TopicName,
         from: &[(u32, Offset)],
     ) -> Result<Vec<TableChunk>, Error> {
+        // The policy may have been enabled during the deploy.
+        if self.views.catalog().topic(name).is_some_and(|topic| topic.policy.remove_processed) {
+            return Err(Error::InvalidParameter(format!(
+                "topic {name} removes processed records, so another shard cannot read it as a table"
+            )));
+        }
         let mut chunks = Vec::new();
         let mut bytes_left = TABLE_BYTES_MAX;
         let mut batches_left = TABLE_BATCHES_MAX;

@@ -38,12 +38,29 @@ impl Database {
         &self,
         starts: &[(PartitionId, Offset)],
     ) -> Result<Commit, Error> {
+        Self::starts_commit(self.start_records(starts).await)
+    }
+
+    /// The records of these starts. May read from disk.
+    pub(crate) async fn start_records(
+        &self,
+        starts: &[(PartitionId, Offset)],
+    ) -> Vec<(PartitionId, StartRecord)> {
         let mut records = Vec::with_capacity(starts.len());
         for &(partition, offset) in starts {
             let from = Box::pin(self.empty_from(partition, offset)).await;
             let start = StartRecord { offset, empty_from: (from < offset).then_some(from) };
-            records.push(SegmentsRecord::Start(partition, Some(start)).encode());
+            records.push((partition, start));
         }
+        records
+    }
+
+    /// The commit that stores these starts.
+    pub(crate) fn starts_commit(starts: Vec<(PartitionId, StartRecord)>) -> Result<Commit, Error> {
+        let records: Vec<_> = starts
+            .into_iter()
+            .map(|(partition, start)| SegmentsRecord::Start(partition, Some(start)).encode())
+            .collect();
         let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?);
         Ok(Commit { appends: vec![append], class: CommitClass::Housekeeping, ..Commit::default() })
     }

@@ -15,6 +15,7 @@ use logmill_log::Log;
 use logmill_model::{LaneId, Offset, OnFull, PartitionId, Timestamp, TopicId, TopicPolicy};
 use tokio_util::sync::CancellationToken;
 
+use super::processed::{self, Subscriptions};
 use crate::database::Database;
 use crate::internal::{DeploymentRecord, TopicRecord};
 use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
@@ -28,22 +29,30 @@ const AGE_CHECKS: u64 = 20;
 /// Limits checks of decisions to once a minute, since each takes one read per source.
 const DECISIONS_CHECK_MS: u64 = AGE_CHECK_MS_MAX * AGE_CHECKS;
 
-/// Applies the policies until the engine stops.
-pub async fn run(db: Arc<Database>, interval: Duration, stop: CancellationToken) {
+/// Applies the policies until the engine stops. It also removes [processed] records, so that the starts of
+/// the two are committed in order.
+pub async fn run(
+    db: Arc<Database>,
+    subscriptions: Arc<Subscriptions>,
+    interval: Duration,
+    stop: CancellationToken,
+) {
     let mut retention = Retention::default();
     let mut policies = db.policies.subscribe();
     loop {
         policies.mark_unchanged();
         db.clock.save_boot_time();
-        let wait = match retention.pass(&db).await {
-            Ok(Pass::Complete) => interval,
-            Ok(Pass::Partial) => Duration::ZERO,
-            Err(Error::ShuttingDown | Error::Unknown) => return,
-            Err(error) => {
-                tracing::warn!(%error, "retention failed; will retry");
-                interval
+        let by_limits = retention.pass(&db).await;
+        let by_readers = Box::pin(processed::pass(&db, &*subscriptions)).await;
+        let mut wait = interval;
+        for pass in [by_limits, by_readers] {
+            match pass {
+                Ok(Pass::Complete) => {}
+                Ok(Pass::Partial) => wait = Duration::ZERO,
+                Err(Error::ShuttingDown | Error::Unknown) => return,
+                Err(error) => tracing::warn!(%error, "retention failed; will retry"),
             }
-        };
+        }
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             // An error cannot happen: `services` keeps the sender alive.

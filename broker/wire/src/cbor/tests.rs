@@ -74,6 +74,7 @@ fn policy() -> TopicPolicy {
         compact: true,
         route_only: false,
         on_full: OnFull::Reject,
+        remove_processed: false,
         ttl_ms: Some(9),
         on_expired: OnExpired::DeadLetter,
     }
@@ -200,6 +201,7 @@ fn every_request_round_trips() {
             compact: Some(false),
             route_only: None,
             on_full: Some(OnFull::DropOldest),
+            remove_processed: None,
             dedupe_window_ms: Some(DedupeWindow::Of(5)),
             ttl_ms: Some(RetentionLimit::Unlimited),
             on_expired: Some(OnExpired::Drop),

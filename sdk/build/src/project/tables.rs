@@ -94,6 +94,9 @@ table! {
         /// The action when a partition reaches `retention_bytes`: `"drop-oldest"`, or `"reject"` new records.
         /// Default: `"drop-oldest"`.
         "on_full" on_full: OnFull = OnFull::default();
+        /// Whether to remove the records that all deployments and consumer groups of the topic have processed.
+        /// Default: `false`.
+        "remove_processed" remove_processed: bool = false;
         /// Stores records with the same `idempotency-key` header only once within this duration, such as
         /// `"5m"`. Default: `"off"`.
         "dedupe_window" dedupe_window_ms: Option<u64> as Window = None;

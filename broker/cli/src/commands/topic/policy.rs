@@ -37,6 +37,16 @@ pub(crate) struct Flags {
     /// When a partition reaches retention-bytes: drop-oldest, or reject new records
     #[arg(long, value_name = "drop-oldest|reject")]
     on_full: Option<OnFull>,
+    /// Remove records once all deployments and groups of the topic have processed them;
+    /// `--remove-processed=false` turns it off
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    remove_processed: Option<bool>,
     /// Store records with the same idempotency-key header only once within this time, e.g. 5m; or
     /// `off`
     #[arg(long, value_name = "D", value_parser = parse_window, allow_hyphen_values = true)]
@@ -59,6 +69,7 @@ impl Flags {
             compact,
             route_only: self.route_only,
             on_full,
+            remove_processed: self.remove_processed,
             dedupe_window_ms: dedupe_window,
             ttl_ms: self.ttl,
             on_expired: self.on_expired,
@@ -86,7 +97,13 @@ pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<(
         ("on-expired", policy.on_expired.as_str().to_owned()),
     ]
     .iter()
-    .try_for_each(|(name, value)| output.text(format_args!("  {name:<17}{value}")))
+    .try_for_each(|(name, value)| output.text(format_args!("  {name:<17}{value}")))?;
+    if policy.remove_processed {
+        output.text(format_args!(
+            "  remove-processed yes (an unprocessed record retains all later ones; processed ones cannot be replayed)"
+        ))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -116,6 +133,7 @@ mod tests {
                 PolicyChange { retention_time_ms: Some(RetentionLimit::Unlimited), ..none },
             ),
             ("--compact", PolicyChange { compact: Some(true), ..none }),
+            ("--remove-processed", PolicyChange { remove_processed: Some(true), ..none }),
             ("--compact=false", PolicyChange { compact: Some(false), ..none }),
             ("--route-only", PolicyChange { route_only: Some(true), ..none }),
             ("--route-only=false", PolicyChange { route_only: Some(false), ..none }),

@@ -1,0 +1,201 @@
+//! Tests that a topic removes the records that all its readers have processed, and no others.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use logmill_model::{
+    DeploymentName, DeploymentPatch, GroupName, Offset, OnFull, PartitionId, PolicyChange, Record,
+    RecordBatch, StartPosition, TopicName, TopicPolicy,
+};
+use logmill_state::maintenance::processed;
+use logmill_wire::{DeployRequest, Disposition, GroupPoll, GroupReset, LeaseId, QueuePoll};
+
+use super::{Machine, create, send, topic};
+use crate::{Engine, Error, Polled, Principal, WaitReason};
+
+fn policy() -> TopicPolicy {
+    TopicPolicy { remove_processed: true, ..TopicPolicy::default() }
+}
+
+fn group() -> GroupName {
+    "g".parse().unwrap()
+}
+
+/// Starts an engine whose topic has three records.
+async fn start_with(machine: &Machine, policy: TopicPolicy) -> Engine {
+    let engine = Box::pin(machine.start()).await;
+    create(&engine, policy).await;
+    for key in ["a", "b", "c"] {
+        send(&engine, key).await;
+    }
+    engine
+}
+
+async fn add_queue(engine: &Engine, name: &str) -> DeploymentName {
+    let dlq: TopicName = format!("{name}.dlq").parse().unwrap();
+    engine.topics().create(&dlq, 1, TopicPolicy::default()).await.unwrap();
+    let patch = DeploymentPatch {
+        on: Some(vec![topic()]),
+        from: Some(StartPosition::Earliest),
+        ..DeploymentPatch::default()
+    };
+    let queue: DeploymentName = name.parse().unwrap();
+    let request = DeployRequest::queue(queue.clone(), Some(30_000), patch);
+    let request = DeployRequest { confirmed: true, ..request };
+    Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await.unwrap();
+    queue
+}
+
+async fn poll(engine: &Engine, poll: QueuePoll) -> Polled {
+    let queues = engine.queues();
+    Box::pin(queues.poll(&Principal::Operator, poll, &WaitReason::to_string)).await.unwrap()
+}
+
+/// Leases the three records.
+async fn receive(engine: &Engine, queue: &DeploymentName) -> Vec<LeaseId> {
+    let mut leases = Vec::<LeaseId>::new();
+    while leases.len() < 3 {
+        let request = QueuePoll { max: 3, wait_ms: 10_000, ..QueuePoll::new(queue.clone()) };
+        let records = poll(engine, request).await.records;
+        assert!(!records.is_empty());
+        leases.extend(records.into_iter().map(|(id, _)| id));
+    }
+    leases
+}
+
+async fn ack(engine: &Engine, queue: &DeploymentName, leases: &[LeaseId]) {
+    let answers = leases.iter().map(|id| (*id, Disposition::Ack)).collect();
+    poll(engine, QueuePoll { max: 0, answers, ..QueuePoll::new(queue.clone()) }).await;
+}
+
+async fn reset_group(engine: &Engine, to: StartPosition) {
+    let reset = GroupReset { group: group(), topic: topic(), partition: None, to, dry_run: false };
+    Box::pin(engine.groups().reset(&reset)).await.unwrap();
+}
+
+fn start(engine: &Engine) -> u64 {
+    engine.topics().describe(&topic()).unwrap().partitions[0].start.0
+}
+
+/// Removes the processed records, and returns the topic's start.
+async fn pass(engine: &Engine) -> u64 {
+    let shared = engine.clone();
+    let subscriptions = move || shared.groups().all_subscriptions();
+    Box::pin(processed::pass(&engine.topics().db, &subscriptions)).await.unwrap();
+    start(engine)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_start_follows_the_first_record_without_an_outcome_in_any_deployment() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, policy()).await;
+    assert_eq!(pass(&engine).await, 0, "a topic without readers keeps everything");
+    let queue = add_queue(&engine, "q").await;
+    let paused = add_queue(&engine, "paused").await;
+    let held = receive(&engine, &paused).await;
+    Box::pin(engine.deployments().pause(&paused)).await.unwrap();
+    let leases = receive(&engine, &queue).await;
+    ack(&engine, &queue, &[leases[0], leases[2]]).await;
+    assert_eq!(pass(&engine).await, 0);
+    Box::pin(engine.deployments().resume(&paused, None)).await.unwrap();
+    ack(&engine, &paused, &held).await;
+    assert_eq!(pass(&engine).await, 1);
+
+    let log = Arc::clone(&engine.topics().db.log);
+    let before = log.end_offset(PartitionId::SEGMENTS);
+    assert_eq!(pass(&engine).await, 1);
+    assert_eq!(log.end_offset(PartitionId::SEGMENTS), before, "an idle pass commits nothing");
+
+    ack(&engine, &queue, &[leases[1]]).await;
+    assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_holds_the_start_at_its_committed_offset() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, policy()).await;
+    let queue = add_queue(&engine, "q").await;
+    reset_group(&engine, StartPosition::Offset(Offset(1))).await;
+    let leases = receive(&engine, &queue).await;
+    ack(&engine, &queue, &leases).await;
+    assert_eq!(pass(&engine).await, 1);
+    reset_group(&engine, StartPosition::Latest).await;
+    assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_without_an_offset_holds_the_start() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, policy()).await;
+    let hold = engine.topics().db.hold_starts(vec![topic()]).await;
+    reset_group(&engine, StartPosition::Latest).await;
+    let join = GroupPoll {
+        group: "other".parse().unwrap(),
+        member: "m".to_owned(),
+        client: "c".to_owned(),
+        topics: vec![topic()],
+        owned: Vec::new(),
+        wait_ms: 0,
+    };
+    engine.groups().poll(&join).await.unwrap();
+    drop(hold);
+    assert_eq!(pass(&engine).await, 0);
+    engine.groups().leave(&join.group, "m").unwrap();
+    assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hold_and_a_reader_that_arrives_during_a_pass_lose_nothing() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, policy()).await;
+    let hold = engine.topics().db.hold_starts(vec![topic()]).await;
+    reset_group(&engine, StartPosition::Latest).await;
+    assert_eq!(pass(&engine).await, 0);
+    drop(hold);
+
+    let has_joined = AtomicBool::new(false);
+    let subscriptions = move || -> Vec<(GroupName, TopicName)> {
+        let member = ("late".parse().unwrap(), topic());
+        Vec::from_iter(has_joined.swap(true, Ordering::Relaxed).then_some(member))
+    };
+    Box::pin(processed::pass(&engine.topics().db, &subscriptions)).await.unwrap();
+    assert_eq!(start(&engine), 0);
+    assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_topic_accepts_records_once_its_own_are_processed() {
+    let machine = Machine::new();
+    let engine = Box::pin(machine.start()).await;
+    let bounded = TopicPolicy { retention_bytes: Some(1), on_full: OnFull::Reject, ..policy() };
+    create(&engine, bounded).await;
+    send(&engine, "a").await;
+    let batch = RecordBatch::from_records([&Record::default()]).unwrap();
+    let name = topic();
+    let more = async { engine.topics().produce(&name, 0, batch).await?.await };
+    let more = Box::pin(more).await;
+    assert!(matches!(more, Err(Error::TopicFull { frees_space: true, .. })), "{more:?}");
+    reset_group(&engine, StartPosition::Latest).await;
+    assert_eq!(pass(&engine).await, 1);
+    send(&engine, "b").await;
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn enabling_the_policy_requires_confirmation() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, TopicPolicy::default()).await;
+    reset_group(&engine, StartPosition::Latest).await;
+    assert_eq!(pass(&engine).await, 0);
+    let name = topic();
+    let change = PolicyChange { remove_processed: Some(true), ..PolicyChange::default() };
+    let checked = Box::pin(engine.topics().check_policy_change(&name, &change, false)).await;
+    assert!(matches!(checked, Err(Error::ConfirmationRequired { .. })), "{checked:?}");
+    engine.topics().alter(&name, &change, None).await.unwrap();
+    assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}

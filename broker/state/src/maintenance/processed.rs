@@ -1,0 +1,179 @@
+//! Removes the records that all readers of a topic have processed, if its policy has `remove_processed`.
+//!
+//! The readers are lanes and consumer groups. Tables, replays and redrives also retain records, but do not cause a
+//! removal. **No reader is left before the new start**: a pass checks the starts again while it excludes
+//! [new holds](Database::hold_starts) and changes of the catalog, and commits them before it admits either.
+
+use std::collections::{HashMap, HashSet};
+
+use logmill_model::{GroupName, Offset, PartitionId, ShardId, TopicId, TopicName};
+
+use super::retention::Pass;
+use crate::Error;
+use crate::database::Database;
+use crate::database::transactions::pending_partition;
+use crate::limits::STARTS_MAX;
+use crate::views::catalog::Catalog;
+
+/// Returns the topics that the members of each group subscribe to.
+pub type Subscriptions = dyn Fn() -> Vec<(GroupName, TopicName)> + Send + Sync;
+
+/// Moves the start of each partition that has processed records. Commits nothing if there is none.
+pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, Error> {
+    let mut planned = Vec::from_iter(starts(db, subscriptions, &HashSet::new()));
+    if planned.is_empty() {
+        return Ok(Pass::Complete);
+    }
+    let is_partial = planned.len() > STARTS_MAX;
+    planned.truncate(STARTS_MAX);
+    // This may read from disk, for which changes of the catalog must not wait.
+    let mut records = db.start_records(&planned).await;
+    let (_exclusive, held) = db.begin_removal().await;
+    let allowed = starts(db, subscriptions, &held);
+    records.retain(|(partition, start)| {
+        start.offset > db.log.start_offset(*partition)
+            && allowed.get(partition).is_some_and(|limit| start.offset <= *limit)
+    });
+    if records.is_empty() {
+        return Ok(Pass::Complete);
+    }
+    db.commit(Database::starts_commit(records)?).await?;
+    Ok(if is_partial { Pass::Partial } else { Pass::Complete })
+}
+
+/// The first offset of a partition that is still needed.
+struct Needed {
+    from: Offset,
+    has_reader: bool,
+}
+
+/// The partitions that may lose records.
+struct Candidates(HashMap<PartitionId, Needed>);
+
+impl Candidates {
+    fn read_from(&mut self, partition: PartitionId, offset: Offset) {
+        if let Some(needed) = self.0.get_mut(&partition) {
+            needed.from = needed.from.min(offset);
+            needed.has_reader = true;
+        }
+    }
+
+    fn keep_from(&mut self, partition: PartitionId, offset: Offset) {
+        if let Some(needed) = self.0.get_mut(&partition) {
+            needed.from = needed.from.min(offset);
+        }
+    }
+
+    fn add_deployments(&mut self, db: &Database, catalog: &Catalog) {
+        for (name, deployment) in catalog.deployments() {
+            let lanes = db.views.lanes_of(deployment.id).into_iter();
+            for (lane, cursor) in lanes.chain(db.views.requests_lane(deployment.id)) {
+                let is_known = db.quarantine.lane(lane).is_none() && !cursor.is_unknown();
+                let from = if is_known { cursor.low_watermark() } else { Offset::ZERO };
+                self.read_from(lane.source, from);
+                for redriven in cursor.dead_letters() {
+                    self.keep_from(redriven.partition, redriven.offset);
+                }
+            }
+            // A lane that is reset copies its tables again.
+            let Some(version) = catalog.active_version(name) else { continue };
+            for table in version.settings.tables().iter().filter_map(|table| catalog.topic(table)) {
+                for partition in table.partition_ids() {
+                    self.keep_from(partition, Offset::ZERO);
+                }
+            }
+        }
+    }
+
+    fn add_replays(&mut self, db: &Database) {
+        let replays = db.views.replays();
+        for (_, replay, _) in replays.all().filter(|(_, replay, _)| !replay.state.has_ended()) {
+            let lanes = replay.order.iter().flat_map(|order| &order.lanes);
+            let inputs = lanes.flat_map(|lane| &lane.inputs).map(|input| input.source);
+            // From the start, since the decisions of a deployment expire with its sources.
+            for source in replay.ranges.iter().map(|range| range.source).chain(inputs) {
+                self.keep_from(source, Offset::ZERO);
+            }
+        }
+    }
+
+    /// A group reads all partitions of a topic in which it has a member or an offset.
+    fn add_groups(
+        &mut self,
+        db: &Database,
+        catalog: &Catalog,
+        members: Vec<(GroupName, TopicName)>,
+    ) {
+        let mut readers: HashSet<(GroupName, TopicId)> = members
+            .into_iter()
+            .filter_map(|(group, topic)| Some((group, catalog.topic(&topic)?.id)))
+            .collect();
+        // Before the committed offsets, so that a transaction that commits in between is not missed.
+        for (_, transaction) in db.views.transactions().active() {
+            for (group, offsets) in &transaction.groups {
+                for pending in offsets {
+                    if let Some(partition) = pending_partition(catalog, pending) {
+                        self.keep_from(partition, pending.offset.unwrap_or_default());
+                        readers.insert((group.clone(), partition.topic));
+                    }
+                }
+            }
+        }
+        let topics: HashSet<TopicId> = self.0.keys().map(|partition| partition.topic).collect();
+        let groups = db.views.groups();
+        for (group, offsets) in &groups.by_name {
+            let read = offsets.keys().filter(|partition| topics.contains(&partition.topic));
+            readers.extend(read.map(|partition| (group.clone(), partition.topic)));
+        }
+        for (group, topic) in readers.iter().filter(|(_, topic)| topics.contains(topic)) {
+            let Some(topic) = catalog.topic_name(*topic).and_then(|name| catalog.topic(name))
+            else {
+                continue;
+            };
+            for partition in topic.partition_ids() {
+                let committed = groups.committed(group, partition);
+                self.read_from(partition, committed.map_or(Offset::ZERO, |next| next.offset));
+            }
+        }
+    }
+}
+
+/// The partitions whose start can move, except those of `held` topics, and their new starts. Reads only memory, and
+/// visits each topic, lane and committed offset once.
+fn starts(
+    db: &Database,
+    subscriptions: &Subscriptions,
+    held: &HashSet<TopicName>,
+) -> HashMap<PartitionId, Offset> {
+    // Only the first shard knows the groups, and only if their offsets are intact.
+    if db.shard() != ShardId::FIRST
+        || db.quarantine.everything().is_some()
+        || db.quarantine.groups().is_some()
+        || db.quarantine.require_transactions().is_err()
+    {
+        return HashMap::new();
+    }
+    let catalog = db.views.catalog();
+    let mut candidates = Candidates(HashMap::new());
+    for (name, topic) in catalog.topics() {
+        if !topic.policy.remove_processed || topic.moving.is_some() || held.contains(name) {
+            continue;
+        }
+        for partition in topic.local_partitions() {
+            let from = db.views.stable_end(partition);
+            if from > db.log.start_offset(partition) {
+                candidates.0.insert(partition, Needed { from, has_reader: false });
+            }
+        }
+    }
+    if candidates.0.is_empty() {
+        return HashMap::new();
+    }
+    candidates.add_deployments(db, &catalog);
+    candidates.add_replays(db);
+    candidates.add_groups(db, &catalog, subscriptions());
+    let movable = candidates.0.into_iter().filter(|(partition, needed)| {
+        needed.has_reader && needed.from > db.log.start_offset(*partition)
+    });
+    movable.map(|(partition, needed)| (partition, needed.from)).collect()
+}
