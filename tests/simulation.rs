@@ -78,6 +78,12 @@ fn a_queue_drops_exactly_its_rejected_records() {
     assert!(report.is_empty(), "{report}");
 }
 
+#[test]
+fn removing_processed_records_passes_no_reader() {
+    let report = shards::processed::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
 /// Runs the lists in `tests/simulation/regressions`, or only the file `LOGMILL_OPERATIONS`.
 #[test]
 fn saved_operations_keep_the_guarantees() {

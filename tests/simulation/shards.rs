@@ -12,6 +12,7 @@
 
 pub(crate) mod dropping;
 mod model;
+pub(crate) mod processed;
 pub(crate) mod route_only;
 pub(crate) mod transactions;
 
