@@ -57,6 +57,7 @@ pub use crate::audit::AuditLog;
 pub use crate::backup::Backups;
 pub use crate::backward::ScanQuota;
 pub use crate::dead_letters::DeadLetters;
+pub use crate::deployments::queues::session::{Credit, Session};
 pub use crate::deployments::queues::{Polled, Queues};
 pub use crate::deployments::{Deployments, Lag};
 pub use crate::engine::{Engine, Unavailable};

@@ -13,6 +13,7 @@ mod last_failures;
 mod records;
 mod selected;
 pub(crate) mod selection;
+pub(crate) mod sessions;
 mod settle;
 mod sweep;
 
@@ -25,6 +26,7 @@ use ring::hmac;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::sessions::Sessions;
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
 use crate::rules::wait::{FormatReason, WaitReason};
 
@@ -33,6 +35,7 @@ pub(crate) struct Queue {
     pub(crate) lanes: Vec<(LaneId, mpsc::Sender<QueueRequest>)>,
     /// Notified when a lane that could not satisfy a worker has records again.
     pub(crate) available: watch::Sender<()>,
+    pub(crate) sessions: Sessions,
     /// Round-robin index of the lane to poll first.
     first: AtomicUsize,
     /// When a worker last polled, or when the queue started.
@@ -43,6 +46,8 @@ pub(crate) struct Queue {
 /// A request to a lane. The reply fails if the lane stops first.
 pub(crate) enum QueueRequest {
     Receive(Receive),
+    /// Returns the records of a receive that was canceled after the lane had replied.
+    Release(Leased),
     /// Asks for a notification once a record may be available, which may be at once.
     Watch,
     /// Workers' verdicts on leased records.
@@ -97,6 +102,8 @@ pub(crate) struct Receive {
     pub(crate) mode: ReceiveMode,
     /// Stored with the lease, for operators.
     pub(crate) worker: Option<String>,
+    /// The ID of the session with which the lease ends, instead of after `lease_ms`. Requires `worker`.
+    pub(crate) session: Option<u64>,
     /// Receives an empty lease if no records are available.
     pub(crate) reply: oneshot::Sender<Leased>,
 }
@@ -157,6 +164,7 @@ pub(crate) struct Leasing {
     pub(crate) is_paused: bool,
     /// Notified when a lane that could not satisfy a worker has records again.
     pub(crate) available: watch::Sender<()>,
+    pub(crate) sessions: Sessions,
 }
 
 /// The kind of worker that holds a lane's leases.
@@ -170,12 +178,14 @@ pub(crate) enum LeaseHolder {
 }
 
 impl Queue {
-    pub(crate) fn new(key: [u64; 2], available: watch::Sender<()>, now: Timestamp) -> Self {
+    pub(crate) fn new(key: [u64; 2], leasing: &Leasing, now: Timestamp) -> Self {
         let key = key.map(u64::to_be_bytes).concat();
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
         let first = AtomicUsize::new(0);
         let last_polled = AtomicU64::new(now.0);
-        Self { lanes: Vec::new(), available, first, last_polled, key }
+        let available = leasing.available.clone();
+        let sessions = leasing.sessions.clone();
+        Self { lanes: Vec::new(), available, sessions, first, last_polled, key }
     }
 
     /// Returns the lanes in round-robin polling order.
@@ -188,9 +198,11 @@ impl Queue {
         self.lanes[first..].iter().chain(&self.lanes[..first])
     }
 
-    /// Whether no worker has polled recently.
+    /// Whether it has no session, and no worker has polled recently.
     pub(crate) fn is_abandoned(&self, now: Timestamp) -> bool {
-        Timestamp(self.last_polled.load(Ordering::Relaxed)).ms_until(now) > QUEUE_ABANDONED_AFTER_MS
+        self.sessions.count() == 0
+            && Timestamp(self.last_polled.load(Ordering::Relaxed)).ms_until(now)
+                > QUEUE_ABANDONED_AFTER_MS
     }
 
     /// Builds the authenticated ID of a record's lease.

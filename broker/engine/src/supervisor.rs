@@ -130,7 +130,10 @@ impl Supervisor {
     }
 
     pub(crate) fn remove(&self, name: &DeploymentName) {
-        self.by_name.write().remove(name);
+        let removed = self.by_name.write().remove(name);
+        if let Some(deployment) = removed {
+            deployment.sessions.mark_deleted();
+        }
     }
 
     /// Compiles and starts all deployments in the background, so that producers do not wait for a

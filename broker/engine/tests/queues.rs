@@ -20,6 +20,7 @@ mod dropping;
 mod key_runs;
 mod late;
 mod recreated;
+mod sessions;
 mod sweep;
 mod transactions;
 

@@ -5,6 +5,7 @@ pub(crate) mod metadata;
 pub(crate) mod queue;
 pub(crate) mod reader;
 pub(crate) mod scan;
+pub(crate) mod session;
 pub(crate) mod times;
 pub(crate) mod transaction;
 pub(crate) mod writer;

@@ -693,7 +693,7 @@ pub struct PendingLease {
     pub age_ms: Option<u64>,
     /// 1 for the first attempt.
     pub attempt: u32,
-    /// When the lease expires.
+    /// When the lease expires; the end of the year 9999 if it lasts as long as a session.
     pub until_ts: Timestamp,
 }
 

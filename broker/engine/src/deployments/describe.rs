@@ -174,6 +174,7 @@ impl Deployments {
                 .settings
                 .dlq()
                 .map_or(0, |dlq| self.dead_letters.count_open_of(catalog, name, dlq)),
+            sessions: running.as_ref().map_or(0, |running| running.sessions.count()),
             requests: self.describe_requests(record.id, running.as_deref(), format),
             expression_failures: running
                 .and_then(|running| running.expression_failures.get())

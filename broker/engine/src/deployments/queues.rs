@@ -1,5 +1,7 @@
 //! Leases queue records to workers, and settles the leases.
 
+pub(crate) mod session;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +16,10 @@ use logmill_wire::ops::{
     LeaseFilter, PendingLease, PendingPage, QueuePending, QueueRelease, ReleasedLeases,
 };
 use logmill_wire::{Disposition, LeaseId, QueuePoll, TopicPartition};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use self::session::Session;
 use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
 use crate::queues::{Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome};
 use crate::rules::wait::FormatReason;
@@ -39,6 +42,7 @@ pub struct Polled {
 }
 
 /// Leases the records of queues to workers, and settles them.
+#[derive(Clone)]
 pub struct Queues {
     pub(crate) db: Arc<Database>,
     pub(crate) supervisor: Arc<Supervisor>,
@@ -68,21 +72,24 @@ impl Queues {
         let received = async {
             match poll.max {
                 0 => Ok(None),
-                _ => self.lease_records(principal, &poll, until).await,
+                _ => self.lease_records(principal, &poll, None, until).await,
             }
         };
         // Run concurrently, so that they can share a commit.
         let (outcomes, received) = tokio::join!(answers, received);
         let outcomes: Result<Vec<_>, Error> =
             outcomes.map(|all| all.iter().map(|outcome| outcome.to_wire(format)).collect());
-        let Some((queue, lane, Leased { id, until, records })) = received? else {
-            return Ok(Polled { outcomes: outcomes?, ..Polled::default() });
-        };
+        let polled = received?.unwrap_or_default();
+        Ok(Polled { outcomes: outcomes?, ..polled })
+    }
+
+    fn to_polled(&self, queue: &Queue, lane: LaneId, leased: Leased) -> Polled {
+        let Leased { id, until, records } = leased;
         let records =
             records.into_iter().map(|record| (queue.lease_id(lane, id, &record), record)).collect();
         let topic = self.db.views.catalog().display_topic(lane.source.topic);
         let partition = lane.source.index;
-        Ok(Polled { outcomes: outcomes?, topic, partition, until, records })
+        Polled { outcomes: Vec::new(), topic, partition, until, records }
     }
 
     /// Checks the limits of a poll, before it is divided among shards.
@@ -217,13 +224,18 @@ impl Queues {
         &self,
         principal: &Principal,
         poll: &QueuePoll,
+        session: Option<&Session>,
         until: Instant,
-    ) -> Result<Option<(Arc<Queue>, LaneId, Leased)>, Error> {
+    ) -> Result<Option<Polled>, Error> {
         loop {
             if self.supervisor.stopping.is_canceled() {
                 return Ok(None);
             }
             let queue = self.queue(&poll.queue).await?;
+            match session {
+                Some(session) => session.check_queue()?,
+                None => queue.sessions.admit_poll(&poll.queue)?,
+            }
             let mut available = queue.available.subscribe();
             let mut has_stopped = false;
             let catalog = self.db.views.catalog();
@@ -243,12 +255,14 @@ impl Queues {
                     lease_ms: poll.lease_ms,
                     mode: if poll.key_runs { ReceiveMode::KeyRuns } else { ReceiveMode::Default },
                     worker: poll.worker.clone(),
+                    session: session.map(Session::id),
                     reply,
                 };
+                let mut pending = PendingReceive { replied, release_to: session.map(|_| requests) };
                 let _ = requests.send(QueueRequest::Receive(receive)).await;
-                match replied.await {
+                match (&mut pending.replied).await {
                     Ok(leased) if !leased.records.is_empty() => {
-                        return Ok(Some((Arc::clone(&queue), *lane, leased)));
+                        return Ok(Some(self.to_polled(&queue, *lane, leased)));
                     }
                     Ok(_) => {}
                     Err(_) => has_stopped = true,
@@ -262,6 +276,25 @@ impl Queues {
                 Ok(Ok(())) => {}
                 _ => return Ok(None),
             }
+        }
+    }
+}
+
+/// Awaits a lane's reply to a receive.
+struct PendingReceive<'a> {
+    replied: oneshot::Receiver<Leased>,
+    /// The lane, if the lease has no timeout, and must be released when its reply is never read.
+    release_to: Option<&'a mpsc::Sender<QueueRequest>>,
+}
+
+impl Drop for PendingReceive<'_> {
+    fn drop(&mut self) {
+        let Some(requests) = self.release_to else { return };
+        // The lane itself releases what it cannot send from now on.
+        self.replied.close();
+        if let Ok(unread) = self.replied.try_recv() {
+            // If the lane is overloaded or has stopped, the lease ends with its session.
+            let _ = requests.try_send(QueueRequest::Release(unread));
         }
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use logmill_model::{BatchBuilder, CommitClass, Offset, Order, Timestamp};
 use logmill_state::delivery::{Admission, AttemptResult, RecordInfo};
 use logmill_state::internal::{DecisionsRecord, Lessee};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::commits::Replies;
@@ -22,6 +22,7 @@ use super::last_failures::LastFailures;
 use super::records::DecodedBatch;
 use super::selected::Selector;
 use super::selection::Selection;
+use super::sessions::SessionsState;
 use super::{
     LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord,
 };
@@ -70,6 +71,7 @@ pub(crate) struct QueueLane {
     /// Whether that error was corruption. It stays in the status until a poll succeeds.
     is_corrupt: bool,
     requests: mpsc::Receiver<QueueRequest>,
+    sessions: watch::Receiver<SessionsState>,
     /// No new record is leased before this time, because of the queue's delay.
     delayed_until: Option<Timestamp>,
     /// Whether a worker polled and got no record.
@@ -89,6 +91,7 @@ impl QueueLane {
         if leasing.holder == LeaseHolder::Sender {
             driver.delivery.release_all();
         }
+        let sessions = leasing.sessions.subscribe();
         Self {
             commits: CommitPipeline::new(&driver.db, rules, driver.id, &driver.spec.deployment),
             driver,
@@ -109,6 +112,7 @@ impl QueueLane {
             paused_until: None,
             is_corrupt: false,
             requests,
+            sessions,
             delayed_until: None,
             is_awaited: true,
             start: Offset::ZERO,
@@ -125,10 +129,18 @@ impl QueueLane {
         self.expiries = ExpiryIndex::default();
         self.sweep_at = Instant::now() + LANE_RETRY_WAIT;
         self.start = Offset::ZERO;
+        self.expire_sessions();
+    }
+
+    /// Makes the leases of sessions that are not open expire.
+    fn expire_sessions(&mut self) {
+        let sessions = self.sessions.borrow_and_update();
+        self.driver.delivery.expire_sessions(|id| sessions.is_open(id));
     }
 
     /// Runs until the lane is stopped. Earlier requests are committed first.
     pub(crate) async fn run(mut self) {
+        self.expire_sessions();
         while self.handle_event().await.is_continue() {}
     }
 
@@ -191,6 +203,10 @@ impl QueueLane {
                         }
                     }
                 }
+                QueueRequest::Release(unsent) => {
+                    done += 1 + unsent.records.len();
+                    self.release(unsent);
+                }
                 QueueRequest::Watch => {
                     self.is_awaited = true;
                     done += 1;
@@ -233,7 +249,10 @@ impl QueueLane {
             self.skip_removed();
         }
         let now = self.driver.db.clock.now();
-        let until = now.plus_ms(wanted.lease_ms.unwrap_or(self.leasing.lease_ms));
+        let until = match wanted.session {
+            Some(_) => Lessee::NO_DEADLINE,
+            None => now.plus_ms(wanted.lease_ms.unwrap_or(self.leasing.lease_ms)),
+        };
         let Some(id) = self.driver.delivery.new_lease(now) else {
             self.must_commit = true;
             return Leased::default();
@@ -250,7 +269,9 @@ impl QueueLane {
             }
         }
         if let Some(worker) = wanted.worker.clone() {
-            self.driver.delivery.set_lessee(id, Lessee { worker, since: now });
+            self.driver
+                .delivery
+                .set_lessee(id, Lessee { worker, since: now, session: wanted.session });
         }
         if self.paused_until.is_none() && std::mem::take(&mut self.is_corrupt) {
             self.driver.status.report(None);
@@ -406,14 +427,23 @@ impl QueueLane {
             }
             pending().await
         };
+        let mut has_session_ended = false;
         let own = async {
             tokio::select! {
                 biased;
+                Ok(()) = self.sessions.changed() => {
+                    has_session_ended = true;
+                    None
+                }
                 () = self.commits.ready() => None,
                 request = request => Some(request),
             }
         };
-        self.driver.next_event(wants_records, timer, own).await
+        let event = self.driver.next_event(wants_records, timer, own).await;
+        if has_session_ended {
+            self.expire_sessions();
+        }
+        event
     }
 
     /// Time until the lane's next timer.

@@ -19,6 +19,7 @@ use crate::rules::to_rejection;
 use crate::rules::wait::WaitReason;
 
 const LEASE_EXPIRED: &str = "the lease expired before the worker settled the record";
+const SESSION_ENDED: &str = "the session ended before the worker settled the record";
 
 impl QueueLane {
     pub(super) async fn answer(
@@ -149,7 +150,7 @@ impl QueueLane {
         AttemptResult::Failed { reason, at, after_ms: Some(ms.max(backoff_ms)) }
     }
 
-    /// Settles each expired lease as a failed attempt. Breaks at shutdown.
+    /// Settles each expired lease as a failed attempt, without backoff if its session has ended. Breaks at shutdown.
     pub(super) async fn expire(&mut self) -> ControlFlow<()> {
         let now = self.driver.db.clock.now();
         let is_held = self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now());
@@ -159,15 +160,18 @@ impl QueueLane {
         self.undeliverable = None;
         // A lease that expires during its commit reaches no worker, and is released instead.
         self.outcomes().await?;
-        let result =
-            AttemptResult::Failed { reason: FailureReason::Deadline, at: now, after_ms: None };
         let expired = self.driver.delivery.expired_leases(now, usize::MAX);
         for (count, (lease, offset)) in expired.into_iter().enumerate() {
             let mut rest = self.rest_of_run(lease, offset);
             // Those that have expired as well are failed attempts.
             rest.retain(|(_, later)| self.driver.delivery.lease_end(lease, *later) > Some(now));
+            let (reason, after_ms, detail) = match self.driver.delivery.session_of(lease) {
+                Some(_) => (FailureReason::Retry, Some(0), SESSION_ENDED),
+                None => (FailureReason::Deadline, None, LEASE_EXPIRED),
+            };
+            let result = AttemptResult::Failed { reason, at: now, after_ms };
             // On error, the record keeps its lease until its dead letter can be written.
-            let outcome = self.settle(lease, offset, result, LEASE_EXPIRED.to_owned()).await;
+            let outcome = self.settle(lease, offset, result, detail.to_owned()).await;
             if outcome == SettleOutcome::Done {
                 self.release_rest(rest);
             }

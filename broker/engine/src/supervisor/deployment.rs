@@ -20,6 +20,7 @@ use crate::matching::FailureCounter;
 use crate::modules::active_version::ActiveVersion;
 use crate::modules::log::ModuleLog;
 use crate::queues::Queue;
+use crate::queues::sessions::Sessions;
 
 /// The status of a deployment's module.
 #[derive(Clone)]
@@ -36,6 +37,8 @@ pub(crate) struct Deployment {
     pub(crate) name: DeploymentName,
     pub(crate) log: Arc<ModuleLog>,
     pub(crate) expression_failures: Arc<FailureCounter>,
+    /// Only a queue has any.
+    pub(crate) sessions: Sessions,
     /// Whether it is a replica that was stopped because its definition could not be applied.
     pub(crate) is_held: std::sync::atomic::AtomicBool,
     module_status: Mutex<ModuleStatus>,
@@ -77,6 +80,7 @@ impl Deployment {
             name,
             log: Arc::new(ModuleLog::starting_at(now)),
             module_status: Mutex::new(ModuleStatus::Compiling),
+            sessions: Sessions::new(),
             is_held: false.into(),
             lanes: Mutex::default(),
             deployment_store: Mutex::default(),

@@ -167,7 +167,7 @@ impl<'a> Launcher<'a> {
     fn start_queue(&mut self, lease_ms: u64) -> Result<(), SetupError> {
         let Some(key) = self.record.lease_key else { return Ok(()) };
         let leasing = self.leasing(LeaseHolder::Clients, lease_ms);
-        let mut queue = Queue::new(key, leasing.available.clone(), self.supervisor.db.clock.now());
+        let mut queue = Queue::new(key, &leasing, self.supervisor.db.clock.now());
         for lane in self.plan_sources() {
             let selection = self.selection(&lane)?;
             let requests = self.start_leased(&lane, leasing.clone(), selection);
@@ -342,7 +342,15 @@ impl<'a> Launcher<'a> {
     fn leasing(&self, holder: LeaseHolder, lease_ms: u64) -> Leasing {
         let is_paused = self.record.state != DesiredState::Running;
         let delay_ms = self.version.settings.queue_delay_ms();
-        Leasing { holder, lease_ms, delay_ms, is_paused, available: watch::Sender::new(()) }
+        let sessions = self.deployment.sessions.clone();
+        Leasing {
+            holder,
+            lease_ms,
+            delay_ms,
+            is_paused,
+            available: watch::Sender::new(()),
+            sessions,
+        }
     }
 
     fn sender(&self, requests: Requests) -> Result<Arc<Sender>, SetupError> {

@@ -21,14 +21,24 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
         cx.caller.ready_to_read().await;
     }
     skip_leasing_over_quota(&cx.caller, &mut poll);
-    let peer = cx.caller.peer();
-    poll.worker.get_or_insert_with(|| format!("{}://{}", peer.protocol, peer.address));
+    poll.worker.get_or_insert_with(|| default_worker(&cx.caller));
     let format = |reason: &WaitReason| cx.format_wait_reason(reason);
     let polled = cx.engine().queues().poll(cx.principal(), poll, &format).await?;
+    record_sent(&cx.caller, &polled);
+    Ok(polled)
+}
+
+/// The name of a worker that gives none.
+pub(crate) fn default_worker(caller: &Caller) -> String {
+    let peer = caller.peer();
+    format!("{}://{}", peer.protocol, peer.address)
+}
+
+/// Counts leased records, also against the caller's quota.
+pub(crate) fn record_sent(caller: &Caller, polled: &Polled) {
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
-    cx.caller.record_sent(polled.records.len(), bytes);
-    Ok(polled)
+    caller.record_sent(polled.records.len(), bytes);
 }
 
 /// Makes a poll with answers lease nothing while the caller's quota is used up. Delaying the

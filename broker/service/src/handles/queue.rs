@@ -260,7 +260,7 @@ impl Queue {
         self.cx.caller.parts(&PlacedName::Deployment(self.name.clone()))
     }
 
-    fn consumer(&self) -> Result<Context> {
+    pub(super) fn consumer(&self) -> Result<Context> {
         self.cx.clone().open("queue.poll", &Permission::Queue(Right::Consume, &self.name))
     }
 }

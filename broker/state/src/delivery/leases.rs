@@ -144,6 +144,25 @@ impl Delivery {
         }
     }
 
+    /// The ID of the session that holds a lease, if any.
+    pub fn session_of(&self, id: u64) -> Option<u64> {
+        self.leases.records_of(id).first()?.lessee.as_ref()?.session
+    }
+
+    /// Makes the leases of sessions that have ended [expire](Self::expired_leases) at once. This alone
+    /// needs no commit, so repeat it after each [load](Self::load).
+    pub fn expire_sessions(&mut self, is_open: impl Fn(u64) -> bool) {
+        let has_ended = |id: &u64| self.session_of(*id).is_some_and(|session| !is_open(session));
+        let ended: Vec<u64> = self.leases.ids().filter(has_ended).collect();
+        for id in ended {
+            self.leases.update(id, |lease| {
+                for leased in &mut lease.0 {
+                    leased.until = Timestamp::ZERO;
+                }
+            });
+        }
+    }
+
     /// Releases all leased records because their workers are gone. Does not count as an attempt.
     pub fn release_all(&mut self) {
         let leased: Vec<_> =

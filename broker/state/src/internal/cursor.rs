@@ -226,6 +226,14 @@ pub struct Lessee {
     pub worker: String,
     /// When it leased the records. Extending the lease does not change this.
     pub since: Timestamp,
+    /// The ID of the session with which the lease ends, if it has no timeout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<u64>,
+}
+
+impl Lessee {
+    /// The deadline of a session's leases: the last millisecond of the year 9999.
+    pub const NO_DEADLINE: Timestamp = Timestamp(253_402_300_799_999);
 }
 
 /// The layout of a [`Lease`]: most records have the same deadline and no history.

@@ -110,6 +110,7 @@ fn deployment() -> DeploymentDescription {
     consumer.idempotency = name("json:/id");
     consumer.idempotency_window_ms = 1000;
     DeploymentDescription {
+        sessions: 0,
         expression_failures: None,
         name: name("triage"),
         world: World::Consumer,

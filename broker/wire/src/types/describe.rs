@@ -124,6 +124,9 @@ pub struct DeploymentDescription {
     /// those that the broker has not indexed yet.
     #[serde(default)]
     pub open_dead_letters: u64,
+    /// The number of open sessions of a queue; absent if 0.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub sessions: u64,
     /// The HTTP requests of its module; absent if it may send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestsDescription>,

@@ -181,6 +181,9 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if deployment.world.has_lanes() {
         all.push(("counts", counts(&deployment.counts)));
     }
+    if deployment.sessions > 0 {
+        all.push(("sessions", deployment.sessions.to_string()));
+    }
     if deployment.world == World::Consumer {
         all.push(("max state", format_bytes(deployment.limits.max_state_bytes)));
     }

@@ -1,0 +1,215 @@
+//! Sessions: handles that a connection holds on a queue, and whose leases have no timeout.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use logmill_model::{BatchBuilder, DeploymentName, LaneId, Offset};
+use logmill_state::seed::random_bytes;
+use logmill_wire::{Disposition, LeaseId, QueuePoll};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout_at};
+
+use super::{Polled, Queues, check};
+use crate::queues::SettleOutcome;
+use crate::queues::sessions::Sessions;
+use crate::rules::wait::FormatReason;
+use crate::{Error, Principal};
+
+/// Limits the records that a session has received and not settled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Credit {
+    /// Their number.
+    pub records: u32,
+    /// Their total size in bytes. The last record may exceed it.
+    pub bytes: u64,
+}
+
+/// A consumer of a queue. Its leases end when it is dropped, or when its shard restarts or fails over.
+/// That counts as a failed attempt, and the records are redelivered without backoff.
+pub struct Session {
+    queues: Queues,
+    name: DeploymentName,
+    worker: String,
+    /// Random, so that it does not recur after a start or a restore.
+    id: u64,
+    sessions: Sessions,
+    unsettled: watch::Sender<Unsettled>,
+    /// Held by a receive, so that two cannot spend the same credit.
+    receiving: Mutex<()>,
+}
+
+/// The records that count against a session's credit.
+#[derive(Default)]
+struct Unsettled {
+    sizes: BTreeMap<(LaneId, Offset, u64), u64>,
+    bytes: u64,
+}
+
+impl Unsettled {
+    fn insert(&mut self, id: &LeaseId, bytes: u64) {
+        self.bytes += bytes;
+        self.sizes.insert((id.lane, id.offset, id.lease), bytes);
+    }
+
+    fn remove(&mut self, id: &LeaseId) -> Option<u64> {
+        let bytes = self.sizes.remove(&(id.lane, id.offset, id.lease))?;
+        self.bytes -= bytes;
+        Some(bytes)
+    }
+
+    /// The unused part of `credit`; `None` if it allows no further record.
+    fn remaining(&self, credit: Credit) -> Option<Credit> {
+        let records = credit.records.saturating_sub(u32::try_from(self.sizes.len()).ok()?);
+        let bytes = credit.bytes.saturating_sub(self.bytes);
+        (records > 0 && bytes > 0).then_some(Credit { records, bytes })
+    }
+}
+
+impl Queues {
+    /// Opens a session under the name `worker`, of 1 to 128 bytes. While an exclusive one is open,
+    /// the queue rejects other sessions and leases nothing to polls.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`], [`Error::NotAQueue`]; [`Error::QueueRejected`] if the queue is
+    /// spread over shards, or the session conflicts with another one.
+    pub async fn open_session(
+        &self,
+        name: &DeploymentName,
+        worker: String,
+        is_exclusive: bool,
+    ) -> Result<Session, Error> {
+        check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
+        self.require_one_shard(name)?;
+        let sessions = self.queue(name).await?.sessions.clone();
+        let id = u64::from_be_bytes(random_bytes()?);
+        sessions.open(name, id, is_exclusive)?;
+        Ok(Session {
+            queues: self.clone(),
+            name: name.clone(),
+            worker,
+            id,
+            sessions,
+            unsettled: watch::Sender::new(Unsettled::default()),
+            receiving: Mutex::new(()),
+        })
+    }
+
+    fn require_one_shard(&self, name: &DeploymentName) -> Result<(), Error> {
+        if self.db.views.catalog().is_replica(name) {
+            return Err(Error::QueueRejected(format!(
+                "queue {name} is spread over shards, and cannot have sessions; poll it instead"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl Session {
+    /// Leases records of one partition within `credit`, at most 100 and 1 MiB. Waits up to `wait_ms`, at
+    /// most 30 s, for credit and for a record, and returns no records after that. It may be canceled: the
+    /// records of such a call return to the queue.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`] once its queue is deleted; [`Error::QueueRejected`],
+    /// [`Error::Forbidden`], [`Error::ShuttingDown`].
+    pub async fn receive(
+        &self,
+        principal: &Principal,
+        credit: Credit,
+        wait_ms: u64,
+    ) -> Result<Polled, Error> {
+        let worker = Some(self.worker.clone());
+        let mut poll = QueuePoll { wait_ms, worker, ..QueuePoll::new(self.name.clone()) };
+        check(&poll)?;
+        self.check_queue()?;
+        let until = Instant::now() + Duration::from_millis(wait_ms);
+        let ready = async {
+            let receiving = self.receiving.lock().await;
+            let mut unsettled = self.unsettled.subscribe();
+            // The session keeps the channel open.
+            let _ = unsettled.wait_for(|unsettled| unsettled.remaining(credit).is_some()).await;
+            receiving
+        };
+        let ready = tokio::select! {
+            biased;
+            () = self.deleted() => return Err(Error::UnknownDeployment(self.name.clone())),
+            ready = timeout_at(until, ready) => ready,
+        };
+        let remaining = self.unsettled.borrow().remaining(credit);
+        let (Ok(_receiving), Some(remaining)) = (ready, remaining) else {
+            return Ok(Polled::default());
+        };
+        poll.max = remaining.records;
+        poll.bytes_max = u32::try_from(remaining.bytes).unwrap_or(u32::MAX);
+        let leased = self.queues.lease_records(principal, &poll, Some(self), until).await?;
+        let Some(polled) = leased else {
+            return match self.queues.supervisor.stopping.is_canceled() {
+                true => Err(Error::ShuttingDown),
+                false => Ok(Polled::default()),
+            };
+        };
+        self.unsettled.send_modify(|unsettled| {
+            for (id, queued) in &polled.records {
+                unsettled.insert(id, BatchBuilder::encoded_bytes(&queued.record) as u64);
+            }
+        });
+        Ok(polled)
+    }
+
+    /// Settles up to 1,000 leases, and returns their outcomes once they are durable. Their credit is free
+    /// at once, unless they fail. A lease that an operator has ended uses credit until it is settled.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`]; [`Error::QueueRejected`], also for [`Disposition::Extend`].
+    /// Nothing has changed then.
+    pub async fn settle(
+        &self,
+        answers: Vec<(LeaseId, Disposition)>,
+        format: FormatReason<'_>,
+    ) -> Result<Vec<logmill_wire::SettleOutcome>, Error> {
+        if answers.iter().any(|(_, answer)| matches!(answer, Disposition::Extend { .. })) {
+            let why = "the leases of a session have no timeout, and cannot be extended";
+            return Err(Error::QueueRejected(why.to_owned()));
+        }
+        let poll = QueuePoll { answers, ..QueuePoll::new(self.name.clone()) };
+        check(&poll)?;
+        self.check_queue()?;
+        // Freed first, so that the next receive can share the commit.
+        let mut sizes = Vec::new();
+        self.unsettled.send_modify(|unsettled| {
+            sizes.extend(poll.answers.iter().map(|(id, _)| unsettled.remove(id)));
+        });
+        let outcomes = self.queues.settle_leased(&self.name, &poll.answers).await;
+        for (at, ((id, _), bytes)) in poll.answers.iter().zip(sizes).enumerate() {
+            let is_settled =
+                outcomes.as_ref().is_ok_and(|all| !matches!(all[at], SettleOutcome::Failed(_)));
+            if let Some(bytes) = bytes.filter(|_| !is_settled) {
+                self.unsettled.send_modify(|unsettled| unsettled.insert(id, bytes));
+            }
+        }
+        Ok(outcomes?.iter().map(|outcome| outcome.to_wire(format)).collect())
+    }
+
+    /// Waits until its queue is deleted. A later queue of the same name is another queue.
+    pub async fn deleted(&self) {
+        self.sessions.deleted().await;
+    }
+
+    pub(super) fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Checks that the name still belongs to its queue, and that the queue can have sessions.
+    pub(super) fn check_queue(&self) -> Result<(), Error> {
+        if self.sessions.is_deleted() {
+            return Err(Error::UnknownDeployment(self.name.clone()));
+        }
+        self.queues.require_one_shard(&self.name)
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.sessions.close(self.id);
+    }
+}

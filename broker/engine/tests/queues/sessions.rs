@@ -1,0 +1,126 @@
+//! Sessions, whose leases end with them instead of after a timeout.
+
+use logmill_engine::{Credit, Error, Principal, Session, WaitReason};
+use logmill_model::Backoff;
+use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
+
+use super::{Bench, LEASE_MS, queue, settings};
+
+const CREDIT: Credit = Credit { records: 10, bytes: 1 << 20 };
+
+async fn open(bench: &Bench, is_exclusive: bool) -> Result<Session, Error> {
+    bench.engine.queues().open_session(&queue(), "worker".to_owned(), is_exclusive).await
+}
+
+/// The lease, offset and attempt of each received record.
+async fn receive(session: &Session, credit: Credit, wait_ms: u64) -> Vec<(LeaseId, u64, u32)> {
+    let polled = session.receive(&Principal::Operator, credit, wait_ms).await.unwrap();
+    polled.records.into_iter().map(|(id, record)| (id, record.offset.0, record.attempt)).collect()
+}
+
+async fn attempts(session: &Session) -> Vec<(u64, u32)> {
+    let received = receive(session, CREDIT, 30_000).await;
+    received.into_iter().map(|(_, offset, attempt)| (offset, attempt)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_end_of_a_session_is_an_attempt_without_backoff() {
+    let mut request = settings();
+    request.patch.backoff = Some(Backoff::Fixed(3_600_000));
+    let bench = Bench::new(request).await;
+    bench.produce(&[""]).await;
+    let first = open(&bench, false).await.unwrap();
+    assert_eq!(attempts(&first).await, [(0, 1)]);
+    bench.produce(&[""]).await;
+    drop(first);
+    let second = open(&bench, false).await.unwrap();
+    assert_eq!(attempts(&second).await, [(0, 2), (1, 1)]);
+    drop(second);
+    let third = open(&bench, false).await.unwrap();
+    assert_eq!(attempts(&third).await, [(1, 2)]);
+    assert_eq!(bench.dead_letters(), 1);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_of_a_session_outlasts_time_and_a_redeploy_but_not_a_start() {
+    let mut bench = Bench::new(settings()).await;
+    bench.produce(&[""]).await;
+    let before = open(&bench, false).await.unwrap();
+    assert_eq!(attempts(&before).await, [(0, 1)]);
+    bench.mock_clock.advance(2 * LEASE_MS);
+    let mut request = settings();
+    request.patch.max_attempts = Some(3);
+    bench.engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+    assert_eq!(bench.receive(1).await, []);
+    bench.restart().await;
+    let after = open(&bench, false).await.unwrap();
+    assert_eq!(attempts(&after).await, [(0, 2)]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsettled_records_use_credit() {
+    let bench = Bench::new(settings()).await;
+    bench.produce(&["", "", "", ""]).await;
+    let session = open(&bench, false).await.unwrap();
+    let two = Credit { records: 2, ..CREDIT };
+    let first = receive(&session, two, 0).await;
+    assert_eq!(first.len(), 2);
+    assert_eq!(receive(&session, two, 0).await, []);
+    assert_eq!(receive(&session, Credit { bytes: 1, ..CREDIT }, 0).await, []);
+    let ack = vec![(first[0].0, Disposition::Ack)];
+    let outcomes = session.settle(ack, &WaitReason::to_string).await.unwrap();
+    assert_eq!(outcomes, [SettleOutcome::Done]);
+    assert_eq!(receive(&session, two, 0).await.len(), 1);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canceled_receive_returns_its_records() {
+    let bench = Bench::new(settings()).await;
+    bench.produce(&[""]).await;
+    let session = open(&bench, false).await.unwrap();
+    // Polled once, which sends the request to the lane.
+    bench.storage.hold_syncs();
+    let mut canceled = Box::pin(receive(&session, CREDIT, 30_000));
+    tokio::select! {
+        biased;
+        _ = &mut canceled => unreachable!("its lease is not durable"),
+        () = std::future::ready(()) => {}
+    }
+    bench.storage.wait_for_held_sync();
+    bench.storage.release_syncs();
+    drop(canceled);
+    assert_eq!(attempts(&session).await, [(0, 1)]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exclusive_session_is_the_only_consumer() {
+    let bench = Bench::new(settings()).await;
+    let count = || bench.engine.deployments().describe(&queue()).unwrap().sessions;
+    let shared = open(&bench, false).await.unwrap();
+    assert!(matches!(open(&bench, true).await, Err(Error::QueueRejected(_))));
+    assert_eq!(count(), 1);
+    drop(shared);
+    let exclusive = open(&bench, true).await.unwrap();
+    assert!(matches!(open(&bench, false).await, Err(Error::QueueRejected(_))));
+    assert!(matches!(bench.send(QueuePoll::new(queue())).await, Err(Error::QueueRejected(_))));
+    drop(exclusive);
+    assert_eq!(count(), 0);
+    assert_eq!(bench.receive(1).await, []);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_ends_with_its_queue_although_the_name_is_reused() {
+    let bench = Bench::new(settings()).await;
+    let session = open(&bench, false).await.unwrap();
+    bench.engine.deployments().delete(&queue(), None).await.unwrap();
+    session.deleted().await;
+    bench.engine.deployments().deploy(&Principal::Operator, settings()).await.unwrap();
+    let received = session.receive(&Principal::Operator, CREDIT, 0).await;
+    assert!(matches!(received, Err(Error::UnknownDeployment(_))));
+    bench.engine.shutdown().await.unwrap();
+}

@@ -1,0 +1,78 @@
+//! Sessions on queues, for protocols whose leases last as long as a connection.
+
+use logmill_engine::{Credit, Polled, Session, WaitReason};
+use logmill_wire::{Disposition, LeaseId, SettleOutcome};
+
+use super::queue::Queue;
+use crate::Result;
+use crate::caller::Context;
+use crate::handlers::queues::{default_worker, record_sent, wait_for_response_memory};
+
+/// A consumer of a queue, whose leases have no timeout. Dropping it closes it: each unsettled record
+/// then has a failed attempt, and is redelivered at once. Drop it when its connection ends.
+pub struct QueueSession {
+    cx: Context,
+    queue: Queue,
+    session: Session,
+}
+
+impl Queue {
+    /// Opens a session. While an exclusive one is open, no other worker receives records.
+    ///
+    /// # Errors
+    /// Forbidden without the right to consume; unknown deployment; bad request if the queue is spread
+    /// over shards or leases key runs, or the session conflicts with another one.
+    pub async fn open_session(&self, is_exclusive: bool) -> Result<QueueSession> {
+        let cx = self.consumer()?;
+        if self.key_runs {
+            return Err(crate::Fault::bad_request("a session cannot lease key runs".to_owned()));
+        }
+        let worker = self.worker.clone().unwrap_or_else(|| default_worker(&cx.caller));
+        let opened = cx.engine().queues().open_session(&self.name, worker, is_exclusive).await;
+        let session = cx.confirmed(opened).await?;
+        Ok(QueueSession { cx, queue: self.clone(), session })
+    }
+}
+
+impl QueueSession {
+    /// Leases records, as far as `credit` exceeds the unsettled ones. Waits up to `wait_ms`, at most 30 s,
+    /// for credit and for a record. It may be canceled, for example to change the credit.
+    ///
+    /// # Errors
+    /// Unknown deployment once the queue is deleted; forbidden; unauthenticated or shutting down, also
+    /// while it waits.
+    pub async fn receive(&self, credit: Credit, wait_ms: u64) -> Result<Polled> {
+        let cx = self.queue.consumer()?;
+        wait_for_response_memory(&cx.caller).await;
+        cx.caller.ready_to_read().await;
+        let receive = Box::pin(self.session.receive(cx.principal(), credit, wait_ms));
+        match cx.interruptible(receive).await? {
+            // The commit of the lease has confirmed ownership. A cancellation during a further wait
+            // would strand the records.
+            Ok(polled) if !polled.records.is_empty() => {
+                record_sent(&cx.caller, &polled);
+                Ok(polled)
+            }
+            other => cx.confirmed(other).await,
+        }
+    }
+
+    /// Settles up to 1,000 leases, which frees their credit, and returns the outcome of each.
+    ///
+    /// # Errors
+    /// Forbidden, unknown deployment; bad request for [`Disposition::Extend`].
+    pub async fn settle(&self, answers: Vec<(LeaseId, Disposition)>) -> Result<Vec<SettleOutcome>> {
+        let cx = self.queue.consumer()?;
+        let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+        let outcomes = self.session.settle(answers, &format).await;
+        cx.confirmed(outcomes).await
+    }
+
+    /// Waits until its queue is deleted.
+    ///
+    /// # Errors
+    /// Unauthenticated or shutting down, if the token is revoked or the shard stops first.
+    pub async fn deleted(&self) -> Result<()> {
+        self.cx.interruptible(self.session.deleted()).await
+    }
+}
