@@ -5,6 +5,7 @@ mod cleanup;
 mod commit;
 mod describe;
 mod lag;
+pub(crate) mod lifetimes;
 pub(crate) mod lost;
 pub(crate) mod modules;
 mod plan;
@@ -35,6 +36,7 @@ use logmill_wire::{DeployRequest, Deployed};
 use crate::backup::Backups;
 use crate::dead_letters::DeadLetters;
 use crate::dependencies::keeps_selection;
+use crate::groups::Groups;
 use crate::matching::Expression;
 use crate::modules::handler::Guest;
 use crate::modules::seed::SeedKey;
@@ -61,6 +63,7 @@ pub struct Deployments {
     pub(crate) secrets: Secrets,
     pub(crate) replays: Arc<Replays>,
     pub(crate) dead_letters: DeadLetters,
+    pub(crate) groups: Arc<Groups>,
     pub(crate) backups: Arc<Backups>,
     /// Held while a webhook's settings are read and replaced, so that no change undoes a concurrent one.
     pub(crate) webhook_changes: Arc<tokio::sync::Mutex<()>>,
@@ -225,6 +228,9 @@ impl Deployments {
         name: &DeploymentName,
         plan: ResolvedSettings,
     ) -> Result<Deployed, Error> {
+        if let Some(running) = self.supervisor.get(name) {
+            running.sessions.touch(self.db.clock.now());
+        }
         let condition = self.supervisor.get(name).map(|running| running.module_status());
         let is_changed =
             plan.previous.as_ref().is_some_and(|previous| !previous.changed.is_empty());
@@ -350,7 +356,8 @@ impl Deployments {
             .await
     }
 
-    /// Deletes a deployment with its versions, its cursors and its timers topic. Its other topics remain.
+    /// Deletes a deployment with its versions, its cursors and its timers topic. Its other topics remain,
+    /// except the unused own topics of a temporary queue.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook;
@@ -382,6 +389,9 @@ impl Deployments {
             .catalog()
             .deployment(name)
             .map_or(Ok(()), |record| check(record.owner.as_ref()))?;
+        if lifetimes::is_temporary(&self.db.views.catalog(), name) {
+            return Box::pin(self.delete_with_topics(name)).await;
+        }
         self.supervisor.stop_lanes(name).await;
         let deleted = self
             .db

@@ -136,7 +136,7 @@ impl Engine {
         let lanes = LaneServices::new(&options, in_flight, pause);
         let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
         let (topics, deployments) = topics_and_deployments(&supervisor, &options);
-        let groups = Arc::new(Groups::new(Arc::clone(&db)));
+        let groups = Arc::clone(&deployments.groups);
         let transactions =
             Transactions::new(topics.clone(), Arc::clone(&groups), recovered.cluster);
         let engine = Self(Arc::new(Inner {
@@ -223,6 +223,10 @@ impl Engine {
         let owner = self.deployments().clone();
         self.supervise("unused modules", move |_, stop| {
             deployments::modules::run(owner.clone(), stop)
+        });
+        let owner = self.deployments().clone();
+        self.supervise_cancelable("queue lifetimes", move || {
+            deployments::lifetimes::run(owner.clone(), interval)
         });
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));
@@ -611,6 +615,7 @@ fn topics_and_deployments(
             supervisor: Arc::clone(supervisor),
             shared: Arc::default(),
         },
+        groups: Arc::new(Groups::new(db())),
         backups: Arc::new(Backups::new(db(), supervisor.stopping.clone())),
         create_topics: options.create_topics,
     };

@@ -80,6 +80,7 @@ pub use crate::rules::wait::{BlockedBy, FormatReason, WaitReason};
 pub use crate::schedules::Schedules;
 pub use crate::shards::Shards;
 pub use crate::spans::{Span, Tracer, Work};
+pub use crate::supervisor::holders::QueueHolder;
 pub use crate::tokens::{AccessKey, NewToken, Tokens};
 pub use crate::topics::Topics;
 pub use crate::topics::produce::{Ack, Produce};

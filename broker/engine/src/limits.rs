@@ -51,6 +51,8 @@ pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
 pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
 /// How long a worker's request waits for a queue that is being changed.
 pub(crate) const QUEUE_RESTART_WAIT: Duration = Duration::from_secs(5);
+/// The longest time between two checks for queues whose lifetime has ended.
+pub(crate) const QUEUE_LIFETIME_CHECK: Duration = Duration::from_secs(1);
 /// Valid lease durations, in milliseconds.
 pub(crate) const LEASE_MS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=12 * 3_600_000;
 

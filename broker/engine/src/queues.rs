@@ -185,6 +185,7 @@ impl Queue {
         let last_polled = AtomicU64::new(now.0);
         let available = leasing.available.clone();
         let sessions = leasing.sessions.clone();
+        sessions.touch(now);
         Self { lanes: Vec::new(), available, sessions, first, last_polled, key }
     }
 

@@ -33,6 +33,7 @@ pub(crate) const RESET_PAUSE_REASON: &str =
 const SOURCES_MAX: usize = 64;
 const OUTPUTS_MAX: usize = 64;
 const CONFIG_BYTES_MAX: usize = 64 * 1024;
+const EXPIRES_MS_MIN: u64 = 1000;
 const ATTEMPTS_MAX: u32 = 10_000;
 const MEMORY_BYTES: std::ops::RangeInclusive<u64> = 1 << 16..=4 << 30;
 const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
@@ -386,7 +387,12 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     }
     check_kind(settings)?;
     stream::check(settings)?;
-    let numeric = [DeploymentSpec::QUEUE_DELAY, DeploymentSpec::QUEUE_PREDECESSOR_DELETED];
+    check_lifetime(settings)?;
+    let numeric = [
+        DeploymentSpec::QUEUE_DELAY,
+        DeploymentSpec::QUEUE_EXPIRES,
+        DeploymentSpec::QUEUE_PREDECESSOR_DELETED,
+    ];
     let mut numbers = config.iter().filter(|(name, _)| numeric.contains(&name.as_str()));
     if let Some((name, value)) = numbers.find(|(_, value)| value.parse::<u64>().is_err()) {
         return Err(rejected(format!("{name} must be a number of milliseconds, got {value:?}")));
@@ -404,6 +410,24 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
         return Err(rejected(format!("output {name} is specified twice")));
     }
     Ok(())
+}
+
+fn check_lifetime(settings: &DeploymentSpec) -> Result<(), Error> {
+    if settings.world() != World::Queue {
+        return Ok(());
+    }
+    let lifetime = settings.queue_lifetime();
+    if let Some(ms) = lifetime.expires_ms.filter(|ms| *ms < EXPIRES_MS_MIN) {
+        return Err(rejected(format!("expires must be at least 1s, got {}", format_duration(ms))));
+    }
+    let is_invalid = |(name, value): &&(String, String)| {
+        (name == DeploymentSpec::QUEUE_AUTO_DELETE && value != "true")
+            || (name == DeploymentSpec::QUEUE_HOLDER && lifetime.holder.is_none())
+    };
+    match settings.config.iter().find(is_invalid) {
+        Some((name, value)) => Err(rejected(format!("{name} cannot be {value:?}; remove it"))),
+        None => Ok(()),
+    }
 }
 
 fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<(), Error> {

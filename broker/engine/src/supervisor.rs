@@ -7,6 +7,7 @@
 mod bindings;
 pub(crate) mod control;
 pub(crate) mod deployment;
+pub(crate) mod holders;
 mod launcher;
 mod restart;
 
@@ -36,6 +37,7 @@ use crate::rules::table::RoutingTable;
 use crate::spans::Tracer;
 use crate::supervisor::control::Control;
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
+use crate::supervisor::holders::Holders;
 use crate::supervisor::launcher::Launcher;
 use crate::{Error, Options};
 
@@ -52,6 +54,7 @@ pub(crate) struct Supervisor {
     by_name: RwLock<BTreeMap<DeploymentName, Arc<Deployment>>>,
     /// Locks a deployment while it is deployed, paused, resumed, reset or deleted.
     pub(crate) control: Control,
+    pub(crate) holders: Arc<Holders>,
     /// Permits to try the `init` of modules that are being deployed.
     pub(crate) inits: Semaphore,
     /// Handle for tasks that need other deployments.
@@ -109,6 +112,7 @@ impl Supervisor {
                 lane_services,
                 by_name,
                 control,
+                holders: Arc::default(),
                 inits,
                 this,
             }

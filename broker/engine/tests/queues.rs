@@ -19,6 +19,7 @@ mod chains;
 mod dropping;
 mod key_runs;
 mod late;
+mod lifetimes;
 mod recreated;
 mod sessions;
 mod sweep;

@@ -16,7 +16,7 @@ use crate::duration::{format_duration, parse_duration};
 use crate::{Error, TopicName, named_enum};
 
 pub use patch::{DeploymentPatch, InapplicableSetting};
-pub use spec::{ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec};
+pub use spec::{ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec, QueueLifetime};
 pub use stored::BuiltIn;
 
 named_enum! {

@@ -60,7 +60,7 @@ pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
 pub use deployment::{
     Backoff, BuiltIn, ConsumerSpec, Counts, DeliverySpec, DeploymentKind, DeploymentPatch,
     DeploymentSpec, DesiredState, FailureAction, InapplicableSetting, LimitsChange, ModuleLimits,
-    Order, OutputGrant, Unrouted, optional_digest,
+    Order, OutputGrant, QueueLifetime, Unrouted, optional_digest,
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{as_ms, format_duration, parse_duration};

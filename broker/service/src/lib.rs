@@ -38,7 +38,7 @@ pub use handles::metadata::TopicPlacement;
 pub use handles::queue::{Queue, QueueStats};
 pub use handles::reader::{FetchFormat, Subscription, TopicReader};
 pub use handles::scan::Scan;
-pub use handles::session::QueueSession;
+pub use handles::session::{HeldQueue, QueueSession};
 pub use handles::times::{TimeLookup, TimeTarget};
 pub use handles::transaction::Transaction;
 pub use handles::writer::{Batches, Published, Stored, TopicWriter};

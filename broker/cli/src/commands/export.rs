@@ -44,7 +44,8 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let admin = session.admin().await?;
-        let live = Box::pin(Live::read(&admin)).await?;
+        let mut live = Box::pin(Live::read(&admin)).await?;
+        remove_temporary(&mut live);
         let mut export = Export::default();
         let text = export.file(&live, self.project, Clock::machine().now())?;
         let modules = live.deployments.iter().filter_map(|module| Some((module, module.digest?)));
@@ -76,6 +77,25 @@ impl Args {
         }
         export.notes.iter().for_each(|note| terminal::note(note));
         Ok(())
+    }
+}
+
+/// Removes the temporary queues, with the topics and bindings that end with them.
+fn remove_temporary(live: &mut Live) {
+    let temporary =
+        live.deployments.extract_if(.., |queue| queue.settings.queue_lifetime().is_temporary());
+    let own: Vec<_> = temporary.flat_map(|queue| queue.own_topics).collect();
+    for topic in own {
+        let uses = |user: &DeploymentDescription| user.settings.topics().any(|used| *used == topic);
+        let ends_too = |user: &DeploymentDescription| {
+            user.world == World::Binding
+                && !user.sources.contains(&topic)
+                && user.settings.outputs().all(|output| *output == topic)
+        };
+        if live.deployments.iter().all(|user| !uses(user) || ends_too(user)) {
+            live.deployments.retain(|user| !uses(user));
+            live.topics.retain(|other| other.name != topic);
+        }
     }
 }
 

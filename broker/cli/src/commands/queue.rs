@@ -8,8 +8,8 @@ use clap::Subcommand;
 use logmill_build::values::parse_attempts;
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, FailureAction, Offset, Order, RecordSelection,
-    StartPosition, Timestamp, TopicName, World,
+    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, Offset, Order,
+    RecordSelection, StartPosition, Timestamp, TopicName, World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
 use logmill_wire::{
@@ -138,6 +138,9 @@ pub(crate) struct Create {
     /// Dead-letter topic [default: QUEUE.dlq]; created if missing
     #[arg(long, value_name = "TOPIC")]
     dlq: Option<TopicName>,
+    /// Delete the queue, and the topics that this command creates, after this time without workers
+    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    expires: Option<u64>,
     #[command(flatten)]
     confirm: ConfirmFlag,
 }
@@ -293,7 +296,12 @@ impl Create {
             selection,
             ..Default::default()
         };
-        DeployRequest::queue(queue, lease, patch)
+        let expires =
+            self.expires.map(|ms| (DeploymentSpec::QUEUE_EXPIRES.to_owned(), ms.to_string()));
+        DeployRequest {
+            config_set: Vec::from_iter(expires),
+            ..DeployRequest::queue(queue, lease, patch)
+        }
     }
 }
 

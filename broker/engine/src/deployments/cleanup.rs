@@ -100,6 +100,15 @@ impl Deployments {
             losses.push(format!(
                 "replace the selection of {name}, and drop the waiting records that the new one does not match, as they become due" ));
         }
+        let lifetime = settings.queue_lifetime();
+        let before = active.settings.queue_lifetime();
+        if (lifetime.auto_delete && !before.auto_delete)
+            || lifetime.expires_ms.unwrap_or(u64::MAX) < before.expires_ms.unwrap_or(u64::MAX)
+        {
+            losses.push(format!(
+                "shorten the lifetime of queue {name}, so that it is deleted with its unprocessed records when it is unused"
+            ));
+        }
         let is_new = |loss: &String| !losses.iter().any(|own| loss.starts_with(own.as_str()));
         let mut more = self.replica_losses(name, Some(settings), max_state_bytes).await?;
         more.retain(is_new);

@@ -5,7 +5,7 @@ use logmill_model::DeploymentName;
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    DeploymentId, DeploymentSpec, HttpGrants, LaneId, Offset, PartitionId, StartPosition,
+    DeploymentId, DeploymentSpec, HttpGrants, LaneId, Offset, PartitionId, StartPosition, TopicId,
     TopicName, TopicPolicy,
 };
 use logmill_state::database::CatalogChange;
@@ -63,6 +63,7 @@ impl Deployments {
     ) -> Result<(CatalogChange, Deployed), Error> {
         let mut change = CatalogChange::default();
         let name = &request.name;
+        self.check_lifetime(catalog, name, &plan.settings)?;
         let created = self.create_missing(name, &plan.settings, catalog, &mut change)?;
         check_filter_users(catalog, name, &plan.settings.on)?;
         routers::check_deploy(catalog, name, &plan.settings, |topic| {
@@ -90,6 +91,7 @@ impl Deployments {
             // A replay takes each of these for a former source, so omit the tables that remain.
             former_inputs.add(&removed.settings, plan.settings.tables());
         }
+        let own_topics = plan_own_topics(catalog, name, &plan.settings, &change);
         let records_before = existing.map_or(0, |record| {
             self.end_version(name, record, catalog, &plan.settings, &mut change)
         });
@@ -108,6 +110,8 @@ impl Deployments {
                 upgrade: existing.and_then(|record| record.upgrade),
                 declared: plan.declared.clone(),
                 owner: existing.map_or(&request.owner, |record| &record.owner).clone(),
+                own_topics,
+                had_session: existing.is_some_and(|record| record.had_session),
                 former_inputs,
             }),
         ));
@@ -210,6 +214,27 @@ impl Deployments {
         }
         Ok(created)
     }
+}
+
+/// The topics that end with a queue: those that `change` creates for it, and its earlier ones that exist.
+fn plan_own_topics(
+    catalog: &CatalogCopy,
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+    change: &CatalogChange,
+) -> Vec<TopicId> {
+    if !settings.queue_lifetime().is_limited() {
+        return Vec::new();
+    }
+    let mut own =
+        catalog.deployment(name).map(|record| record.own_topics.clone()).unwrap_or_default();
+    own.retain(|id| catalog.topic_name(*id).is_some());
+    for record in &change.catalog {
+        if let CatalogRecord::Topic(_, Some(topic)) = record {
+            own.push(topic.id);
+        }
+    }
+    own
 }
 
 fn new_lease_key() -> Result<[u64; 2], Error> {

@@ -5,6 +5,7 @@ use logmill_state::database::backlog::Backlog;
 use logmill_wire::{DeploymentDescription, DeploymentStatus};
 
 use crate::deployments::Deployments;
+use crate::deployments::lifetimes::is_temporary;
 use crate::rules::wait::WaitReason;
 
 /// The lag of a consumer, over all its lanes.
@@ -40,13 +41,16 @@ impl Lag {
 }
 
 impl Deployments {
-    /// The lag of each consumer. May read from disk for each lane.
+    /// The lag of each consumer, except temporary queues. May read from disk for each lane.
     pub async fn lags(&self) -> Vec<Lag> {
         let db = &self.db;
         let mut lags = Vec::new();
         let catalog = db.views.catalog();
         let now = db.clock.now();
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
+            if is_temporary(&catalog, name) {
+                continue;
+            }
             let runs = record.state == DesiredState::Running;
             let records = 0;
             let parked = 0;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use logmill_model::{
     Backoff, DeploymentName, DeploymentSpec, LaneId, Right, StartPosition, Timestamp, TopicName,
-    World,
+    World, as_ms,
 };
 use logmill_state::database::Database;
 use logmill_state::views::cursors::LaneCursor;
@@ -189,6 +189,7 @@ impl Queues {
         answers: &[(LeaseId, Disposition)],
     ) -> Result<Vec<SettleOutcome>, Error> {
         let queue = self.queue(name).await?;
+        queue.sessions.touch(self.db.clock.now());
         let mut outcomes = vec![SettleOutcome::LeaseLost; answers.len()];
         let mut by_lane = BTreeMap::<LaneId, Vec<usize>>::new();
         for (at, (id, _)) in answers.iter().enumerate() {
@@ -234,7 +235,12 @@ impl Queues {
             let queue = self.queue(&poll.queue).await?;
             match session {
                 Some(session) => session.check_queue()?,
-                None => queue.sessions.admit_poll(&poll.queue)?,
+                None => {
+                    let wait_ms = as_ms(until.saturating_duration_since(Instant::now()));
+                    self.require_holder(&poll.queue, None)?;
+                    queue.sessions.touch(self.db.clock.now().plus_ms(wait_ms));
+                    queue.sessions.admit_poll(&poll.queue)?;
+                }
             }
             let mut available = queue.available.subscribe();
             let mut has_stopped = false;

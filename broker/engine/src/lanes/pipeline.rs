@@ -26,6 +26,8 @@ pub(crate) struct CommitPipeline<T> {
     pub(crate) rules: Arc<Rules>,
     lane: LaneId,
     deployment: DeploymentName,
+    /// The deployment in metrics. Temporary queues share one label, since their names do not recur.
+    label: String,
     in_flight: VecDeque<InFlight<T>>,
 }
 
@@ -76,6 +78,7 @@ impl<T> CommitPipeline<T> {
             rules,
             lane,
             deployment: deployment.clone(),
+            label: metric_label(db, deployment),
             in_flight: VecDeque::new(),
         }
     }
@@ -187,7 +190,7 @@ impl<T> CommitPipeline<T> {
         }
         let [before, after] = &commit.counts;
         let too_many_hops = commit.too_many_hops;
-        let deployment = || self.deployment.to_string();
+        let deployment = || self.label.clone();
         for (outcome, count) in [
             ("done", after.done - before.done),
             ("dropped", after.dropped - before.dropped - too_many_hops),
@@ -232,4 +235,13 @@ pub(super) fn append_cursors(
     let batches = RecordBatch::pack(records.map(|record| record.encode()));
     let batches = batches.expect("cursors, parked records and leases are small");
     batches.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch))
+}
+
+fn metric_label(db: &Database, name: &DeploymentName) -> String {
+    let catalog = db.views.catalog();
+    let active = catalog.active_version(name);
+    match active.is_some_and(|version| version.settings.queue_lifetime().is_temporary()) {
+        true => "(temporary)".to_owned(),
+        false => name.to_string(),
+    }
 }

@@ -194,6 +194,8 @@ impl Bench {
             upgrade: None,
             declared: Default::default(),
             owner: None,
+            own_topics: Vec::new(),
+            had_session: false,
             former_inputs: logmill_model::internal::FormerInputs::default(),
         };
         let deployment = CatalogRecord::Deployment("scripted".parse().unwrap(), Some(deployment));

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::DeploymentName;
+use logmill_model::{DeploymentName, Timestamp};
 use tokio::sync::watch;
 
 use crate::Error;
@@ -20,6 +20,10 @@ pub(crate) struct SessionsState {
     open: BTreeSet<u64>,
     /// Whether the one open session is exclusive.
     is_exclusive: bool,
+    /// Until when it is known to be in use, apart from open sessions.
+    used_ts: Timestamp,
+    /// Whether its lifetime has ended, so that it admits no worker.
+    is_ending: bool,
     is_deleted: bool,
 }
 
@@ -28,7 +32,14 @@ impl SessionsState {
         self.open.contains(&id)
     }
 
+    fn idle_since(&self) -> Option<Timestamp> {
+        self.open.is_empty().then_some(self.used_ts)
+    }
+
     fn check_access(&self, name: &DeploymentName) -> Result<(), Error> {
+        if self.is_deleted || self.is_ending {
+            return Err(Error::UnknownDeployment(name.clone()));
+        }
         if self.is_exclusive {
             return Err(Error::QueueRejected(format!(
                 "queue {name} has an exclusive session; try again after it has ended"
@@ -38,9 +49,6 @@ impl SessionsState {
     }
 
     fn add(&mut self, name: &DeploymentName, id: u64, is_exclusive: bool) -> Result<(), Error> {
-        if self.is_deleted {
-            return Err(Error::UnknownDeployment(name.clone()));
-        }
         self.check_access(name)?;
         if is_exclusive && !self.open.is_empty() {
             return Err(Error::QueueRejected(format!(
@@ -67,11 +75,45 @@ impl Sessions {
         is_exclusive: bool,
     ) -> Result<(), Error> {
         let mut result = Ok(());
+        self.update(|state| result = state.add(name, id, is_exclusive));
+        result
+    }
+
+    /// Changes the state without notifying its watchers.
+    fn update(&self, change: impl FnOnce(&mut SessionsState)) {
         self.0.send_if_modified(|state| {
-            result = state.add(name, id, is_exclusive);
+            change(state);
             false
         });
-        result
+    }
+
+    /// Notes that the queue is in use until this time.
+    pub(crate) fn touch(&self, until: Timestamp) {
+        self.update(|state| state.used_ts = state.used_ts.max(until));
+    }
+
+    /// Since when the queue is unused; `None` while it has a session.
+    pub(crate) fn idle_since(&self) -> Option<Timestamp> {
+        self.0.borrow().idle_since()
+    }
+
+    /// Stops admitting workers if `decide` finds a reason, given [`idle_since`](Self::idle_since). No
+    /// session can open in between.
+    pub(crate) fn end_if<T>(
+        &self,
+        decide: impl FnOnce(Option<Timestamp>) -> Option<T>,
+    ) -> Option<T> {
+        let mut reason = None;
+        self.update(|state| {
+            reason = decide(state.idle_since());
+            state.is_ending = reason.is_some();
+        });
+        reason
+    }
+
+    /// Admits workers again, because the queue could not be deleted.
+    pub(crate) fn cancel_end(&self) {
+        self.update(|state| state.is_ending = false);
     }
 
     pub(crate) fn close(&self, id: u64) {

@@ -117,6 +117,8 @@ mod tests {
             upgrade: None,
             declared: BTreeSet::new(),
             owner: None,
+            own_topics: Vec::new(),
+            had_session: false,
             former_inputs: logmill_model::internal::FormerInputs::default(),
         };
         let version = VersionRecord {

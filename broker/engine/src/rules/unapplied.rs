@@ -56,6 +56,8 @@ mod tests {
                 upgrade: None,
                 declared: BTreeSet::new(),
                 owner: None,
+                own_topics: Vec::new(),
+                had_session: false,
                 former_inputs: FormerInputs::default(),
             };
             let created_ts = Timestamp(0);

@@ -242,6 +242,8 @@ mod tests {
             upgrade: None,
             declared,
             owner: None,
+            own_topics: Vec::new(),
+            had_session: false,
             former_inputs: logmill_model::internal::FormerInputs::default(),
         };
         let version = VersionRecord {

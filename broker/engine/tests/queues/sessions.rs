@@ -9,7 +9,7 @@ use super::{Bench, LEASE_MS, queue, settings};
 const CREDIT: Credit = Credit { records: 10, bytes: 1 << 20 };
 
 async fn open(bench: &Bench, is_exclusive: bool) -> Result<Session, Error> {
-    bench.engine.queues().open_session(&queue(), "worker".to_owned(), is_exclusive).await
+    bench.engine.queues().open_session(&queue(), "worker".to_owned(), is_exclusive, None).await
 }
 
 /// The lease, offset and attempt of each received record.

@@ -63,6 +63,29 @@ pub enum DeploymentKind {
     },
 }
 
+/// The conditions under which the broker deletes a queue. Any one of them suffices.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct QueueLifetime {
+    /// The handle with this ID was dropped.
+    pub holder: Option<u64>,
+    /// It has had a session, and has none left.
+    pub auto_delete: bool,
+    /// It has had no session or poll for this many milliseconds.
+    pub expires_ms: Option<u64>,
+}
+
+impl QueueLifetime {
+    /// Whether it has any condition.
+    pub fn is_limited(self) -> bool {
+        self != Self::default()
+    }
+
+    /// Whether the queue ends with a connection.
+    pub fn is_temporary(self) -> bool {
+        self.holder.is_some() || self.auto_delete
+    }
+}
+
 /// The settings that only a consumer has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsumerSpec {
@@ -132,6 +155,14 @@ impl DeliverySpec {
 impl DeploymentSpec {
     /// The [`config`](Self::config) entry with a queue's delay, in milliseconds.
     pub const QUEUE_DELAY: &str = "queue.delay-ms";
+    /// The [`config`](Self::config) entry with the time after which a queue without sessions or polls is
+    /// deleted, in milliseconds.
+    pub const QUEUE_EXPIRES: &str = "queue.expires-ms";
+    /// The [`config`](Self::config) entry that is `true` if a queue is deleted after its last session.
+    pub const QUEUE_AUTO_DELETE: &str = "queue.auto-delete";
+    /// The [`config`](Self::config) entry with the ID of the handle with which a queue is deleted. Only the
+    /// broker sets it.
+    pub const QUEUE_HOLDER: &str = "queue.holder";
     /// The [`config`](Self::config) entry with the time at which an earlier SQS queue on the same topic
     /// was deleted, in milliseconds since 1970. The queue drops the delayed messages of that one.
     pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
@@ -287,6 +318,17 @@ impl DeploymentSpec {
     /// The value of [`QUEUE_PREDECESSOR_DELETED`](Self::QUEUE_PREDECESSOR_DELETED); `None` for other kinds.
     pub fn queue_predecessor_deleted_ts(&self) -> Option<Timestamp> {
         self.queue_number(Self::QUEUE_PREDECESSOR_DELETED).map(Timestamp)
+    }
+
+    /// The conditions under which a queue is deleted. Other kinds have none.
+    pub fn queue_lifetime(&self) -> QueueLifetime {
+        let is_set =
+            |(name, value): &(String, String)| name == Self::QUEUE_AUTO_DELETE && value == "true";
+        QueueLifetime {
+            holder: self.queue_number(Self::QUEUE_HOLDER),
+            auto_delete: self.world() == World::Queue && self.config.iter().any(is_set),
+            expires_ms: self.queue_number(Self::QUEUE_EXPIRES),
+        }
     }
 
     fn queue_number(&self, key: &str) -> Option<u64> {

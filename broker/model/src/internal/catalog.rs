@@ -144,6 +144,12 @@ pub struct DeploymentRecord {
     pub declared: BTreeSet<String>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
+    /// The topics that were created with a queue that has a lifetime, and that end with it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own_topics: Vec<TopicId>,
+    /// Whether an auto-delete queue has had a session.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub had_session: bool,
     /// The sources and tables of a stream module's versions that are no longer stored. A table may be absent
     /// while a stored version has it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -404,9 +410,15 @@ mod tests {
             upgrade: None,
             declared: Default::default(),
             owner: None,
+            own_topics: Vec::new(),
+            had_session: false,
             former_inputs: FormerInputs::default(),
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment.clone())));
+        let own_topics = vec![TopicId(20)];
+        let temporary = DeploymentRecord { own_topics, had_session: true, ..deployment.clone() };
+        let record = round_trip(&CatalogRecord::Deployment(name.clone(), Some(temporary)));
+        assert!(record.value.unwrap().ends_with(b"\x6aown_topics\x81\x14\x6bhad_session\xf5"));
         check_old_state_limit(&name, deployment);
         let mut settings = DeploymentSpec::new(&name, World::Consumer);
         let patch = DeploymentPatch {

@@ -119,6 +119,7 @@ fn visible_queue(cx: &Context, mut queue: DeploymentDescription) -> Option<Deplo
             delivery.dlq = queue.name.dead_letter_topic();
         }
     }
+    queue.own_topics.retain(|topic| cx.principal().sees(topic));
     queue.reason = None;
     for lane in &mut queue.lanes {
         lane.waiting = None;

@@ -208,6 +208,8 @@ catalog! {
             "Records awaiting retry, or blocked by one that is.";
         OPEN_DEAD_LETTERS = "logmill_open_dead_letters", Gauge, "records", [],
             "Dead letters that are neither redriven nor purged.";
+        QUEUES_ENDED = "logmill_queues_ended_total", Counter, "queues", [],
+            "Queues that were deleted because their lifetime had ended.";
         LANE_RECORDS = "logmill_lane_records_total", Counter, "records", [DEPLOYMENT, OUTCOME, DROP_REASON],
             "Handled records, by deployment and outcome.";
         LANE_FAILED_ATTEMPTS = "logmill_lane_failed_attempts_total", Counter, "attempts", [DEPLOYMENT, CAUSE],

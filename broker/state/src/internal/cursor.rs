@@ -431,6 +431,15 @@ mod tests {
     }
 
     #[test]
+    fn the_lessee_of_a_session_has_golden_bytes() {
+        let lessee = Lessee { worker: "w".to_owned(), since: Timestamp(9), session: Some(7) };
+        assert_eq!(
+            &LEASE.encode(&lessee)[..],
+            &b"\x20\x01\xa3\x66worker\x61w\x65since\x09\x67session\x07"[..]
+        );
+    }
+
+    #[test]
     fn a_cursor_without_a_count_of_lost_records_is_read() {
         let value = b"\x04\x01\xa4\x6ageneration\x01\x68revision\x02\x64next\x03\x66counts\xa9\
             \x64done\x05\x67outputs\x00\x67retried\x00\x6ddead_lettered\x00\x67dropped\x00\

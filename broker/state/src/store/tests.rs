@@ -127,6 +127,8 @@ impl Site {
                 upgrade: None,
                 declared: Default::default(),
                 owner: None,
+                own_topics: Vec::new(),
+                had_session: false,
                 former_inputs: logmill_model::internal::FormerInputs::default(),
             };
             broker.append(PartitionId::CATALOG, &deployment(Some(record))).await;

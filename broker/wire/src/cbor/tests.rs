@@ -111,6 +111,7 @@ fn deployment() -> DeploymentDescription {
     consumer.idempotency_window_ms = 1000;
     DeploymentDescription {
         sessions: 0,
+        own_topics: Vec::new(),
         expression_failures: None,
         name: name("triage"),
         world: World::Consumer,

@@ -127,6 +127,9 @@ pub struct DeploymentDescription {
     /// The number of open sessions of a queue; absent if 0.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub sessions: u64,
+    /// The topics that end with a queue that has a lifetime, unless something else uses them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own_topics: Vec<TopicName>,
     /// The HTTP requests of its module; absent if it may send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestsDescription>,

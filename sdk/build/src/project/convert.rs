@@ -55,7 +55,10 @@ impl Topic {
 impl Queue {
     /// Its settings, relative to the defaults of [`DeploymentSpec::new`].
     pub fn patch(&self) -> DeploymentPatch {
-        let queue = self.clone();
+        let mut queue = self.clone();
+        if let Some(ms) = queue.expires_ms {
+            queue.config.push((DeploymentSpec::QUEUE_EXPIRES.to_owned(), ms.to_string()));
+        }
         DeploymentPatch {
             on: Some(queue.on),
             config: Some(queue.config),
@@ -277,7 +280,8 @@ impl Declarations {
                     _ => 0,
                 });
                 let delivery = [spec.delivery(), default.delivery()];
-                let config = spec.config.clone();
+                let mut config = spec.config.clone();
+                config.retain(|(key, _)| key != DeploymentSpec::QUEUE_EXPIRES);
                 let queue = Queue {
                     name,
                     on,
@@ -290,6 +294,7 @@ impl Declarations {
                     order,
                     on_failure: changed(delivery, |delivery| delivery.on_failure),
                     dlq,
+                    expires_ms: spec.queue_lifetime().expires_ms,
                     paused,
                     config,
                 };

@@ -146,6 +146,8 @@ table! {
         "on_failure" on_failure: Option<FailureAction> = None;
         /// The dead-letter topic. It is created if it is missing. Default: `"NAME.dlq"`.
         "dlq" dlq: Option<TopicName> = None;
+        /// Deletes the queue after this time without workers, at least `"1s"`. Default: never.
+        "expires" expires_ms: Option<u64> as Option<Millis> = None;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.
         "paused" paused: Option<bool> = None;
         /// The attributes of a queue that was created through the SQS API, as `logmill export` writes them.

@@ -181,6 +181,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if deployment.world.has_lanes() {
         all.push(("counts", counts(&deployment.counts)));
     }
+    all.extend(settings.queue_lifetime().expires_ms.map(|ms| ("expires", format_duration(ms))));
     if deployment.sessions > 0 {
         all.push(("sessions", deployment.sessions.to_string()));
     }

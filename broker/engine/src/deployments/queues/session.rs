@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logmill_model::{BatchBuilder, DeploymentName, LaneId, Offset};
+use logmill_state::database::CatalogChange;
+use logmill_state::internal::{CatalogRecord, DeploymentRecord};
 use logmill_state::seed::random_bytes;
+use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
@@ -13,7 +16,7 @@ use super::{Polled, Queues, check};
 use crate::queues::SettleOutcome;
 use crate::queues::sessions::Sessions;
 use crate::rules::wait::FormatReason;
-use crate::{Error, Principal};
+use crate::{Error, Principal, QueueHolder};
 
 /// Limits the records that a session has received and not settled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +70,8 @@ impl Unsettled {
 
 impl Queues {
     /// Opens a session under the name `worker`, of 1 to 128 bytes. While an exclusive one is open,
-    /// the queue rejects other sessions and leases nothing to polls.
+    /// the queue rejects other sessions and leases nothing to polls. A queue that has a holder
+    /// requires that `holder`.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::NotAQueue`]; [`Error::QueueRejected`] if the queue is
@@ -77,13 +81,15 @@ impl Queues {
         name: &DeploymentName,
         worker: String,
         is_exclusive: bool,
+        holder: Option<&QueueHolder>,
     ) -> Result<Session, Error> {
         check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
         self.require_one_shard(name)?;
         let sessions = self.queue(name).await?.sessions.clone();
+        self.require_holder(name, holder)?;
         let id = u64::from_be_bytes(random_bytes()?);
         sessions.open(name, id, is_exclusive)?;
-        Ok(Session {
+        let session = Session {
             queues: self.clone(),
             name: name.clone(),
             worker,
@@ -91,7 +97,58 @@ impl Queues {
             sessions,
             unsettled: watch::Sender::new(Unsettled::default()),
             receiving: Mutex::new(()),
-        })
+        };
+        Box::pin(self.note_first_session(&session)).await?;
+        Ok(session)
+    }
+
+    /// Creates a handle with which queues of this shard can end.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if no random ID is available.
+    pub fn new_holder(&self) -> Result<QueueHolder, Error> {
+        self.supervisor.holders.add()
+    }
+
+    /// Rejects the consumers of a queue that has another holder.
+    pub(super) fn require_holder(
+        &self,
+        name: &DeploymentName,
+        holder: Option<&QueueHolder>,
+    ) -> Result<(), Error> {
+        let catalog = self.db.views.catalog();
+        let active = catalog.active_version(name);
+        let required = active.and_then(|version| version.settings.queue_lifetime().holder);
+        if required.is_some() && required != holder.map(QueueHolder::id) {
+            return Err(Error::QueueRejected(format!(
+                "queue {name} is exclusive to the connection that created it"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Stores that an auto-delete queue has had a session, so that it also ends after a crash.
+    async fn note_first_session(&self, session: &Session) -> Result<(), Error> {
+        let name = &session.name;
+        let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, ()), Error> {
+            session.check_queue()?;
+            let record = catalog.existing(name)?;
+            let active = catalog.active_version(name);
+            let mut change = CatalogChange::default();
+            if !record.had_session
+                && active.is_some_and(|version| version.settings.queue_lifetime().auto_delete)
+            {
+                let record = DeploymentRecord { had_session: true, ..(**record).clone() };
+                change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(record)));
+            }
+            Ok((change, ()))
+        };
+        // Most sessions need not wait for other changes of the catalog.
+        let catalog = self.db.views.catalog();
+        if plan(&catalog)?.0.catalog.is_empty() {
+            return Ok(());
+        }
+        self.db.change_catalog(plan).await
     }
 
     fn require_one_shard(&self, name: &DeploymentName) -> Result<(), Error> {
@@ -210,6 +267,8 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
+        self.sessions.touch(self.queues.db.clock.now());
         self.sessions.close(self.id);
+        self.queues.supervisor.holders.released.notify_one();
     }
 }

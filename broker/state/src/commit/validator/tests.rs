@@ -238,6 +238,8 @@ fn deployment(name: &str, id: u64, world: World, exists: bool) -> Commit {
         upgrade: None,
         declared: Default::default(),
         owner: None,
+        own_topics: Vec::new(),
+        had_session: false,
         former_inputs: logmill_model::internal::FormerInputs::default(),
     };
     catalog(&[CatalogRecord::Deployment(name.parse().unwrap(), exists.then_some(record))])

@@ -338,6 +338,8 @@ fn deployment(name: DeploymentName, settings: DeploymentSpec) -> [Record; 2] {
         upgrade: None,
         declared: Default::default(),
         owner: None,
+        own_topics: Vec::new(),
+        had_session: false,
         former_inputs: logmill_model::internal::FormerInputs::default(),
     };
     [

@@ -1,0 +1,104 @@
+//! Queues that the broker deletes.
+
+use logmill_engine::{Error, Principal, QueueHolder, Session};
+use logmill_model::{DeploymentName, DeploymentPatch, DeploymentSpec, RecordConditions};
+use logmill_wire::{DeployRequest, QueuePoll};
+
+use super::{Bench, settings};
+use crate::harness::topic;
+
+fn name() -> DeploymentName {
+    "short".parse().unwrap()
+}
+
+/// A queue on `source` with one configuration entry.
+fn request(source: &str, key: &str, value: &str) -> DeployRequest {
+    let patch = DeploymentPatch {
+        on: Some(vec![source.parse().unwrap()]),
+        config: Some(vec![(key.to_owned(), value.to_owned())]),
+        ..DeploymentPatch::default()
+    };
+    DeployRequest::queue(name(), None, patch)
+}
+
+async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
+    bench.engine.deployments().deploy(&Principal::Operator, request).await.map(drop)
+}
+
+async fn open(bench: &Bench, holder: Option<&QueueHolder>) -> Result<Session, Error> {
+    bench.engine.queues().open_session(&name(), "worker".to_owned(), false, holder).await
+}
+
+async fn wait_for_deletion(bench: &Bench) {
+    while bench.engine.deployments().describe(&name()).is_ok() {
+        tokio::task::yield_now().await;
+    }
+}
+
+fn has_topic(bench: &Bench, name: &str) -> bool {
+    bench.engine.topics().describe(&name.parse().unwrap()).is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_held_queue_is_exclusive_and_ends_with_its_topics_and_bindings() {
+    let bench = Bench::new(settings()).await;
+    let holder = bench.engine.queues().new_holder().unwrap();
+    let held = request("own", DeploymentSpec::QUEUE_HOLDER, &holder.id().to_string());
+    deploy(&bench, held.clone()).await.unwrap();
+    let binding: DeploymentName = "to-own".parse().unwrap();
+    let patch = DeploymentPatch {
+        on: Some(vec![topic()]),
+        out: Some(vec!["own".parse().unwrap()]),
+        ..DeploymentPatch::default()
+    };
+    let copy = DeployRequest::binding(binding.clone(), RecordConditions::default(), patch);
+    deploy(&bench, copy).await.unwrap();
+    assert!(matches!(open(&bench, None).await, Err(Error::QueueRejected(_))));
+    assert!(matches!(bench.send(QueuePoll::new(name())).await, Err(Error::QueueRejected(_))));
+    let session = open(&bench, Some(&holder)).await.unwrap();
+    drop(holder);
+    session.deleted().await;
+    assert!(!has_topic(&bench, "own") && !has_topic(&bench, "short.dlq"));
+    assert!(bench.engine.deployments().describe(&binding).is_err());
+    assert!(matches!(deploy(&bench, held).await, Err(Error::DeploymentRejected(_))));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_auto_delete_queue_survives_a_start_only_until_it_has_had_a_session() {
+    let mut bench = Bench::new(settings()).await;
+    deploy(&bench, request("own", DeploymentSpec::QUEUE_AUTO_DELETE, "true")).await.unwrap();
+    bench.restart().await;
+    let _session = open(&bench, None).await.unwrap();
+    bench.restart().await;
+    wait_for_deletion(&bench).await;
+    assert!(!has_topic(&bench, "own"));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_that_another_queue_reads_outlives_the_last_session() {
+    let bench = Bench::new(settings()).await;
+    deploy(&bench, request("own", DeploymentSpec::QUEUE_AUTO_DELETE, "true")).await.unwrap();
+    let patch = DeploymentPatch { on: Some(vec!["own".parse().unwrap()]), ..settings().patch };
+    deploy(&bench, DeployRequest::queue("other".parse().unwrap(), None, patch)).await.unwrap();
+    drop(open(&bench, None).await.unwrap());
+    wait_for_deletion(&bench).await;
+    assert!(has_topic(&bench, "own"));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_queue_expires_without_the_topic_that_existed_before() {
+    let bench = Bench::new(settings()).await;
+    let earlier = "earlier".parse().unwrap();
+    let policy = logmill_model::TopicPolicy::default();
+    bench.engine.topics().create(&earlier, 1, policy).await.unwrap();
+    deploy(&bench, request("earlier", DeploymentSpec::QUEUE_EXPIRES, "10000")).await.unwrap();
+    let shorter = deploy(&bench, request("earlier", DeploymentSpec::QUEUE_EXPIRES, "5000")).await;
+    assert!(matches!(shorter, Err(Error::ConfirmationRequired { .. })));
+    bench.mock_clock.advance(20_000);
+    wait_for_deletion(&bench).await;
+    assert!(has_topic(&bench, "earlier") && !has_topic(&bench, "short.dlq"));
+    bench.engine.shutdown().await.unwrap();
+}
