@@ -42,6 +42,8 @@ impl Conditions {
 /// Deletes the queues that have ended, at least once per `interval`. Never returns.
 pub(crate) async fn run(deployments: Deployments, interval: Duration) {
     loop {
+        // Exposes the counter before the first deletion.
+        metrics::counter!("logmill_queues_ended_total").increment(0);
         for name in deployments.ended_queues() {
             let this = deployments.clone();
             let queue = name.clone();

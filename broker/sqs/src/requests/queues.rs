@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, PolicyChange, Right, StartPosition, TopicName,
-    TopicPolicy,
+    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, PolicyChange, Right, StartPosition,
+    TopicName, TopicPolicy,
 };
 use logmill_service::{ErrorCode, Fault, TopicPlacement, ops};
 use logmill_wire::DeployRequest;
@@ -236,6 +236,9 @@ fn dead_letter_topic(
 pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) -> Result<(), Error> {
     let mut request = deploy_request(client, &queue.name, &queue.attributes, sets_redrive)?;
     (request.patch.backoff, request.patch.order) = (None, None);
+    let lifetime = DeploymentSpec::QUEUE_LIFETIME;
+    let kept = queue.settings.config.iter().filter(|(name, _)| lifetime.contains(&name.as_str()));
+    request.config_set.extend(kept.cloned());
     // SQS has no confirmations, and the messages of a previous dead-letter queue stay readable.
     request.confirmed = true;
     client.caller.call(ops::ModuleDeploy(request.into())).await?;
