@@ -61,6 +61,12 @@ fn a_route_only_topic_stores_only_copies_through_outages() {
 }
 
 #[test]
+fn the_leases_and_queues_of_sessions_end_with_them() {
+    let report = shards::sessions::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn transactions_are_atomic_on_one_shard() {
     let report = shards::transactions::run(1).err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");
