@@ -1,0 +1,197 @@
+//! Maps the names that the clients of other protocols choose to those of topics and deployments.
+//!
+//! The results are stored, so this mapping must never change.
+//!
+//! | Resource | Name |
+//! |---|---|
+//! | A queue with a plain name, in the default namespace | `NAME` |
+//! | Any other in the default namespace | `KIND..NAME` |
+//! | Any in another namespace | `KIND..NAMESPACE..NAME` |
+//!
+//! A plain name is a deployment name of at most 96 bytes that neither contains `..` nor ends with
+//! `.timers`. It may end with `.dlq`: such a queue reads the dead letters of another in any protocol.
+//!
+//! In the other forms, `_` and two hexadecimal digits replace each byte other than `A-Z a-z 0-9 - .`,
+//! each dot that could be mistaken for a separator, and the last byte of a final `.dlq` or `.timers`.
+//! A longer result than 96 bytes is truncated, and ends with `_h` and 128 bits of a SHA-256 hash. The
+//! `NAME` of a binding or subscription is only such a hash.
+
+use sha2::{Digest as _, Sha256};
+
+use crate::{DeploymentName, TopicName, limits};
+
+/// Leaves room for a queue on the dead-letter topic.
+const BYTES_MAX: usize = limits::DEPLOYMENT_NAME_BYTES_MAX - ".dlq".len();
+const SEPARATOR: &str = "..";
+/// No escape looks like this, because `h` is not a hexadecimal digit.
+const HASH_MARKER: &str = "_h";
+const HASH_BYTES: usize = 16;
+
+/// A resource as the client of another protocol identifies it. Any text of any length is valid.
+///
+/// Resources that differ in kind, namespace or name get different names. The empty namespace is the
+/// default one. A hash is not reversible, so keep the original in a [label](crate::TopicLabels).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForeignName<'a> {
+    /// A queue, by its name.
+    Queue(&'a str),
+    /// An exchange, by its name.
+    Exchange(&'a str),
+    /// A topic that fans out to subscriptions, by its name.
+    Topic(&'a str),
+    /// A binding, by the values that identify it, such as source, destination and key. Their order matters.
+    Binding(&'a [&'a [u8]]),
+    /// A subscription, by the values that identify it, such as topic and endpoint. Their order matters.
+    Subscription(&'a [&'a [u8]]),
+}
+
+impl ForeignName<'_> {
+    /// The name of its deployment: at most 96 bytes.
+    pub fn deployment(self, namespace: &str) -> DeploymentName {
+        self.encode(namespace).parse().expect("an encoded name is valid")
+    }
+
+    /// The name of its topic, which is the same text. It is never that of an internal or timers topic.
+    pub fn topic(self, namespace: &str) -> TopicName {
+        self.encode(namespace).parse().expect("an encoded name is valid")
+    }
+
+    fn encode(self, namespace: &str) -> String {
+        match self {
+            Self::Queue(name) if namespace.is_empty() && is_plain(name) => name.to_owned(),
+            Self::Queue(name) => named("queue", namespace, name),
+            Self::Exchange(name) => named("exchange", namespace, name),
+            Self::Topic(name) => named("topic", namespace, name),
+            Self::Binding(identity) => hashed("binding", namespace, "", identity),
+            Self::Subscription(identity) => hashed("subscription", namespace, "", identity),
+        }
+    }
+}
+
+fn is_plain(name: &str) -> bool {
+    name.len() <= BYTES_MAX
+        && name.parse::<DeploymentName>().is_ok()
+        && !name.contains(SEPARATOR)
+        && !name.ends_with(".timers")
+}
+
+fn named(kind: &str, namespace: &str, name: &str) -> String {
+    let mut text = join(kind, namespace, name);
+    if (text.ends_with(".dlq") || text.ends_with(".timers"))
+        && let Some(last) = text.pop()
+    {
+        text.push_str(&format!("_{:02x}", u32::from(last)));
+    }
+    if text.len() <= BYTES_MAX { text } else { hashed(kind, namespace, name, &[name.as_bytes()]) }
+}
+
+/// As much of the escaped name as fits before the hash of the identity.
+fn hashed(kind: &str, namespace: &str, name: &str, identity: &[&[u8]]) -> String {
+    let mut hash = Sha256::new();
+    for part in [kind.as_bytes(), namespace.as_bytes()].iter().chain(identity) {
+        hash.update((part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    let mut text = join(kind, namespace, name);
+    text.truncate(BYTES_MAX - HASH_MARKER.len() - 2 * HASH_BYTES);
+    format!("{text}{HASH_MARKER}{}", hex::encode(&hash.finalize()[..HASH_BYTES]))
+}
+
+fn join(kind: &str, namespace: &str, name: &str) -> String {
+    match namespace {
+        "" => [kind, escape(name).as_str()].join(SEPARATOR),
+        _ => [kind, escape(namespace).as_str(), escape(name).as_str()].join(SEPARATOR),
+    }
+}
+
+/// The result is ASCII, and has no dot at either end or next to another.
+fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    for (at, byte) in text.bytes().enumerate() {
+        let is_inner = at > 0 && at + 1 < text.len();
+        let is_safe_dot = byte == b'.' && is_inner && !escaped.ends_with('.');
+        if byte.is_ascii_alphanumeric() || byte == b'-' || is_safe_dot {
+            escaped.push(char::from(byte));
+        } else {
+            escaped.push_str(&format!("_{byte:02x}"));
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use proptest::prelude::*;
+
+    use super::ForeignName::{Binding, Exchange, Queue, Subscription, Topic};
+    use super::*;
+
+    #[test]
+    fn foreign_names_are_golden() {
+        let long = "n".repeat(97);
+        let identity: [&[u8]; 2] = [b"a", b"b"];
+        for (name, namespace, expected) in [
+            (Queue("my_orders.fifo"), "", "my_orders.fifo"),
+            (Queue("orders.dlq"), "", "orders.dlq"),
+            (Queue(&long[1..]), "", &long[1..]),
+            (Queue("w@host.celery.pidbox"), "", "queue..w_40host.celery.pidbox"),
+            (Queue("_catalog"), "", "queue.._5fcatalog"),
+            (Queue("a.timers"), "", "queue..a.timer_73"),
+            (Queue("exchange..a"), "", "queue..exchange._2ea"),
+            (Queue("dlq"), "/eu", "queue.._2feu..dl_71"),
+            (Exchange("celery"), "", "exchange..celery"),
+            (Exchange(""), "", "exchange.."),
+            (Topic(".é."), "eu", "topic..eu.._2e_c3_a9_2e"),
+            (
+                Queue(&long),
+                "",
+                "queue..nnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnn_h8d18923d7f1f94adebc3369b8cf99ffe",
+            ),
+            (Binding(&identity), "", "binding.._hc4fc90833e2e6d9098de26c2e67f1e8d"),
+            (Subscription(&identity), "eu", "subscription..eu.._h424c555da0b7e25e55269555f6318ba5"),
+        ] {
+            assert_eq!(name.deployment(namespace).as_str(), expected);
+        }
+    }
+
+    /// Texts from the fragments that have a meaning in encoded names.
+    fn texts() -> impl Strategy<Value = String> {
+        let long = "nnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnn";
+        let all = vec![".", "..", "_", "_2e", "_h", "a", "é", "queue", "dlq", "timers", long];
+        prop::collection::vec(prop::sample::select(all), 0..5).prop_map(|parts| parts.concat())
+    }
+
+    proptest! {
+        #[test]
+        fn foreign_names_are_valid_and_distinct(
+            pairs in prop::collection::btree_set((texts(), texts()), 1..40),
+        ) {
+            let mut seen = HashMap::new();
+            for (first, second) in &pairs {
+                let both = [first.as_bytes(), second.as_bytes()];
+                for (name, namespace) in [
+                    (Queue(second), first.as_str()),
+                    (Exchange(second), first.as_str()),
+                    (Topic(second), first.as_str()),
+                    (Binding(&both), ""),
+                    (Binding(&both[1..]), first.as_str()),
+                    (Subscription(&both), ""),
+                ] {
+                    let topic = name.topic(namespace);
+                    let deployment = name.deployment(namespace);
+                    prop_assert_eq!(topic.as_str(), deployment.as_str());
+                    prop_assert!(topic.as_str().len() <= BYTES_MAX);
+                    prop_assert!(!topic.as_str().ends_with(".timers"));
+                    prop_assert!(topic.as_str() == second || !topic.as_str().ends_with(".dlq"));
+                    let resource = format!("{name:?} in {namespace:?}");
+                    prop_assert_eq!(seen.insert(topic, resource), None);
+                    // No client can reach the resource by using its encoded name.
+                    let again = Queue(deployment.as_str()).deployment("");
+                    prop_assert!(again != deployment || deployment.as_str() == second);
+                }
+            }
+        }
+    }
+}
