@@ -903,6 +903,7 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         confirmed: true,
         owner: owner(),
         kafka_settings: Default::default(),
+        labels: Default::default(),
     };
     let webhook =
         ops::TopicWebhook { topic: events(), webhook: None, confirmed: true, owner: owner() };

@@ -15,8 +15,8 @@ use logmill_state::response;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, KafkaChange, KafkaSettings, OnExpired, Owner, PolicyChange,
-    ShardId, Timestamp, TopicName, TopicPolicy, limits,
+    CommitClass, DeploymentName, KafkaSettings, OnExpired, Owner, PolicyChange, ShardId, Timestamp,
+    TopicExtras, TopicLabels, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
@@ -56,7 +56,7 @@ impl Topics {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        self.create_owned(name, partitions, policy, &KafkaChange::new(), None, &[]).await
+        self.create_owned(name, partitions, policy, &TopicExtras::default(), None, &[]).await
     }
 
     async fn create_owned(
@@ -64,13 +64,14 @@ impl Topics {
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
-        kafka: &KafkaChange,
+        extras: &TopicExtras,
         owner: Option<Owner>,
         shards: &[ShardId],
     ) -> Result<TopicDescription, Error> {
         check_settings(partitions, policy)?;
         placement::check_removal(name, self.db.shard(), shards, &policy)?;
-        let kafka_settings = KafkaSettings::default().changed(kafka)?;
+        let kafka_settings = KafkaSettings::default().changed(&extras.kafka_settings)?;
+        let labels = TopicLabels::default().changed(&extras.labels)?;
         self.db
             .change_catalog(|catalog| {
                 if catalog.topic(name).is_some() {
@@ -78,7 +79,7 @@ impl Topics {
                 }
                 let mut change = CatalogChange::default();
                 change.create_topic(catalog, name, partitions, policy, owner.clone());
-                change.configure_topic(&kafka_settings);
+                change.configure_topic(&kafka_settings, &labels);
                 change.spread_topic(shards);
                 Ok((change, ()))
             })
@@ -97,11 +98,11 @@ impl Topics {
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
-        kafka: &KafkaChange,
+        extras: &TopicExtras,
         owner: Option<Owner>,
     ) -> Result<TopicDescription, Error> {
         self.require_shard(name, shard)?;
-        self.create_owned(name, partitions, policy, kafka, owner, &[]).await
+        self.create_owned(name, partitions, policy, extras, owner, &[]).await
     }
 
     /// Creates a topic in the shards of the topic that it is `like`, or else in those that suit it.
@@ -115,7 +116,7 @@ impl Topics {
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
-        kafka: &KafkaChange,
+        extras: &TopicExtras,
         owner: Option<Owner>,
     ) -> Result<TopicDescription, Error> {
         check_settings(partitions, policy)?;
@@ -136,7 +137,7 @@ impl Topics {
         if let [shard] = shards[..] {
             self.require_shard(name, Some(shard))?;
         }
-        self.create_owned(name, partitions, policy, kafka, owner, &shards).await
+        self.create_owned(name, partitions, policy, extras, owner, &shards).await
     }
 
     /// Durably changes the policy of a topic. Settings absent from `requested` are kept.
@@ -150,10 +151,10 @@ impl Topics {
         requested: &PolicyChange,
         owner: Option<&Owner>,
     ) -> Result<TopicDescription, Error> {
-        self.configure(name, requested, &KafkaChange::new(), owner).await
+        self.configure(name, requested, &TopicExtras::default(), owner).await
     }
 
-    /// Like [`alter`](Self::alter), and changes the topic's Kafka settings in the same commit.
+    /// Like [`alter`](Self::alter), and changes the topic's Kafka settings and labels in the same commit.
     ///
     /// # Errors
     /// As [`alter`](Self::alter).
@@ -161,7 +162,7 @@ impl Topics {
         &self,
         name: &TopicName,
         requested: &PolicyChange,
-        kafka: &KafkaChange,
+        extras: &TopicExtras,
         owner: Option<&Owner>,
     ) -> Result<TopicDescription, Error> {
         Box::pin(self.check_route_only(name, requested)).await?;
@@ -179,9 +180,13 @@ impl Topics {
                 // Allowed on a full disk, since a shorter retention frees space.
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
-                let kafka_settings = topic.kafka_settings.changed(kafka)?;
-                if policy != topic.policy || kafka_settings != topic.kafka_settings {
-                    let topic = TopicRecord { policy, kafka_settings, ..(**topic).clone() };
+                let kafka_settings = topic.kafka_settings.changed(&extras.kafka_settings)?;
+                let labels = topic.labels.changed(&extras.labels)?;
+                if policy != topic.policy
+                    || kafka_settings != topic.kafka_settings
+                    || labels != topic.labels
+                {
+                    let topic = TopicRecord { policy, kafka_settings, labels, ..(**topic).clone() };
                     change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
                 }
                 Ok((change, ()))

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use logmill_engine::{AccessKey, Engine, Error, NewToken, Options, Principal, SecretsKey};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    DeploymentName, DeploymentPatch, ModuleDigest, Owner, Record, RecordBatch, RecordConditions,
-    RecordSelection, Right, Rights, Secret, ShardId, StartPosition, TopicPolicy, WebhookScheme,
-    World,
+    DeploymentName, DeploymentPatch, LabelChange, ModuleDigest, Owner, Record, RecordBatch,
+    RecordConditions, RecordSelection, Right, Rights, Secret, ShardId, StartPosition, TopicExtras,
+    TopicLabels, TopicPolicy, WebhookScheme, World,
 };
 use logmill_wire::ops::{TokenPlan, TopicPlan};
 use logmill_wire::{DeployRequest, Deployed, DeploymentStatus, Plan};
@@ -193,6 +193,7 @@ async fn a_topic_is_compared_with_its_specification() {
         partitions: 2,
         policy,
         kafka_settings: Default::default(),
+        labels: Default::default(),
         shard: None,
         webhook: secret("first"),
         owner: Some(owner("prod")),
@@ -263,4 +264,40 @@ async fn a_token_is_compared_by_its_grants_and_changed_in_place() {
     assert!(tokens.grant(Some(&[1; 32])).is_some() && tokens.access_key("id").unwrap().is_none());
     assert_eq!(tokens.list()[0].owner, Some(owner("prod")));
     assert!(tokens.plan(&desired("consume:topic:a", true)).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn labels_are_stored_planned_and_changed() {
+    let mut bench = Bench::new().await;
+    let policy = TopicPolicy::default();
+    let only = |name: &str| TopicLabels([(name.to_owned(), "1".to_owned())].into());
+    let extras =
+        |name: &str| TopicExtras { labels: only(name).into_change(), ..Default::default() };
+    let created = bench
+        .engine
+        .topics()
+        .create_in(None, &topic(), 1, policy, &extras("a"), None)
+        .await
+        .unwrap();
+    assert_eq!(created.labels, only("a"));
+    let desired = |labels| TopicPlan {
+        topic: topic(),
+        partitions: 1,
+        policy,
+        kafka_settings: Default::default(),
+        labels,
+        shard: None,
+        webhook: None,
+        owner: None,
+    };
+    assert!(bench.plan_topic(&desired(LabelChange::default())).await.unwrap().changed.is_empty());
+    let plan = bench.plan_topic(&desired(only("b").into_change())).await.unwrap();
+    assert_eq!(plan.changed.len(), 2);
+    assert!(plan.confirmation.unwrap().starts_with("remove a from the labels"));
+    let unchanged = policy.as_change();
+    let kept = bench.engine.topics().alter(&topic(), &unchanged, None).await.unwrap();
+    assert_eq!(kept.labels, only("a"));
+    let altered =
+        bench.engine.topics().configure(&topic(), &unchanged, &extras("b"), None).await.unwrap();
+    assert_eq!(altered.labels, only("b"));
 }

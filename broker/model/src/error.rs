@@ -68,6 +68,9 @@ pub enum Error {
     /// The settings of a topic's policy contradict each other.
     #[error("invalid topic policy: {0}")]
     TopicPolicy(String),
+    /// The labels of a topic have an invalid name or exceed a limit.
+    #[error("invalid topic labels: {0}")]
+    TopicLabels(String),
     /// A backoff has none of the supported forms.
     #[error("invalid backoff {0:?}; use fixed:1s, exp:100ms..30s or list:1s,10s,1m")]
     Backoff(String),

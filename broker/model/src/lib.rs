@@ -28,6 +28,7 @@ mod ids;
 pub mod internal;
 mod kafka_settings;
 mod key_text;
+mod labels;
 mod later_failure;
 pub mod limits;
 mod module;
@@ -80,6 +81,7 @@ pub use ids::{
 };
 pub use kafka_settings::{KafkaChange, KafkaCodec, KafkaSettings};
 pub use key_text::{InvalidKey, format_key, parse_binary_key, parse_key};
+pub use labels::{LabelChange, TopicExtras, TopicLabels};
 pub use later_failure::LaterFailure;
 pub use module::{
     Failure, FailureReason, LogLevel, Message, ModuleDescription, Output, RetryRequest, Verdict,

@@ -125,6 +125,7 @@ fn openings() -> Vec<(&'static str, Frame)> {
         owner: None,
         like: None,
         kafka_settings: Default::default(),
+        labels: Default::default(),
     });
     let produce = ProduceOpen { topic: topic(), partition: None, producer: None };
     let identity = ProducerIdentity { id: 7, epoch: 1 };

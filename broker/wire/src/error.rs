@@ -81,6 +81,7 @@ impl From<ModelError> for Fault {
             | ModelError::ModuleDigest(_)
             | ModelError::Position(_)
             | ModelError::TopicPolicy(_)
+            | ModelError::TopicLabels(_)
             | ModelError::Backoff(_)
             | ModelError::OutputGrant(_)
             | ModelError::Idempotency(_)

@@ -2,9 +2,10 @@
 //! [`Effect`]. The broker does not compile until each row has a handler.
 
 use logmill_model::{
-    BackupReport, CronName, DeploymentName, GroupName, Idempotency, KafkaChange, ModuleDescription,
-    ModuleDigest, Offset, Owner, PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId,
-    Secret, ShardId, Timestamp, TokenDescription, TokenName, TopicName, TopicPolicy, WebhookScheme,
+    BackupReport, CronName, DeploymentName, GroupName, Idempotency, KafkaChange, LabelChange,
+    ModuleDescription, ModuleDigest, Offset, Owner, PolicyChange, ProducerIdentity, ProducerName,
+    Rights, ScheduleId, Secret, ShardId, Timestamp, TokenDescription, TokenName, TopicLabels,
+    TopicName, TopicPolicy, WebhookScheme,
 };
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,9 @@ operations! {
         /// Topic settings by Kafka's names, apart from those that the policy expresses.
         #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
         pub kafka_settings: KafkaChange,
+        /// Its labels.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub labels: TopicLabels,
         /// The shard of a cluster to create all partitions in. By default, the cluster chooses.
         pub shard: Option<ShardId>,
         /// A topic whose shards it gets. Conflicts with `shard`.
@@ -50,6 +54,9 @@ operations! {
         /// The changes of the settings that have Kafka's names.
         #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
         pub kafka_settings: KafkaChange,
+        /// The change of its labels.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub labels: LabelChange,
         /// The new number of partitions; it can only grow.
         pub partitions: Option<u32>,
         /// Whether to add partitions even though deployments need a key's records in one partition.
@@ -85,6 +92,9 @@ operations! {
         /// The changes of the settings that have Kafka's names, as in [`TopicAlter`].
         #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
         pub kafka_settings: KafkaChange,
+        /// The change of its labels, as in [`TopicAlter`].
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub labels: LabelChange,
         /// Its shard; another than that of the topic is an error. Absent accepts any.
         pub shard: Option<ShardId>,
         /// The scheme and the secret of incoming webhooks; absent if it has none.

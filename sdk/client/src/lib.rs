@@ -80,13 +80,13 @@ pub use logmill_model::{
     DeliverySpec, DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
     DiskLevel, DiskUsage, Envelope, EnvironmentName, Epoch, EventTime, FailureReason, Grant,
     GroupName, Header, HeaderRole, HttpGrants, Idempotency, KafkaChange, KafkaCleanup,
-    KafkaSettings, LaneId, LimitsChange, LogLevel, MisplacedKeys, ModuleDescription, ModuleDigest,
-    ModuleLimits, Offset, OnExpired, OnFull, Order, OutputGrant, Owner, PartitionId, PlainBatch,
-    Pointer, PolicyChange, ProducerName, ProducerStamp, ProjectName, Quotas, Record, RecordBatch,
-    RecordConditions, RecordSelection, RecordSource, ResourceKind, RetentionLimit, Right, Rights,
-    ScheduleId, SealedSecret, Secret, SecretHeader, ShardId, StartPosition, StreamSpec, Timestamp,
-    TokenDescription, TokenName, TopicId, TopicName, TopicPattern, TopicPolicy, Unrouted,
-    WebhookKey, WebhookScheme, WebhookSettings, World,
+    KafkaSettings, LabelChange, LaneId, LimitsChange, LogLevel, MisplacedKeys, ModuleDescription,
+    ModuleDigest, ModuleLimits, Offset, OnExpired, OnFull, Order, OutputGrant, Owner, PartitionId,
+    PlainBatch, Pointer, PolicyChange, ProducerName, ProducerStamp, ProjectName, Quotas, Record,
+    RecordBatch, RecordConditions, RecordSelection, RecordSource, ResourceKind, RetentionLimit,
+    Right, Rights, ScheduleId, SealedSecret, Secret, SecretHeader, ShardId, StartPosition,
+    StreamSpec, Timestamp, TokenDescription, TokenName, TopicId, TopicLabels, TopicName,
+    TopicPattern, TopicPolicy, Unrouted, WebhookKey, WebhookScheme, WebhookSettings, World,
 };
 /// All types of the protocol. The commonly used ones are also at the root of this crate.
 pub use logmill_wire as wire;

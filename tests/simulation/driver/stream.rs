@@ -186,6 +186,7 @@ impl Driver {
                 confirmed: false,
                 owner: None,
                 kafka_settings: Default::default(),
+                labels: Default::default(),
             };
             self.broker.call(alter).await?;
             self.mark_stream(Feature::Partitions);

@@ -109,6 +109,7 @@ impl Driver {
             owner: None,
             like: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         }
     }
 
@@ -302,6 +303,7 @@ impl Driver {
             partitions,
             policy: settings(policy),
             kafka_settings: Default::default(),
+            labels: Default::default(),
             shard: None,
             webhook: None,
             owner,
@@ -357,6 +359,7 @@ impl Driver {
             confirmed,
             owner: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         };
         self.broker.call(alter).await?;
         Ok(())

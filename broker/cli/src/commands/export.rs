@@ -175,6 +175,7 @@ impl Export {
         }
         let kafka_settings =
             (!topic.kafka_settings.0.is_empty()).then(|| topic.kafka_settings.clone());
+        let labels = (!topic.labels.0.is_empty()).then(|| topic.labels.0.clone());
         let webhook_secret = topic.webhook.map(|scheme| {
             (scheme, self.variable(name.as_str(), format!("the webhook secret of topic {name}")))
         });
@@ -184,7 +185,7 @@ impl Export {
         let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
         self.declarations
             .topics
-            .push(Topic { kafka_settings, shard, webhook_secret, ..declared }.into());
+            .push(Topic { kafka_settings, labels, shard, webhook_secret, ..declared }.into());
     }
 
     fn add_deployment(&mut self, deployment: &DeploymentDescription) -> Result<()> {

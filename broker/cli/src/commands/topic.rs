@@ -1,13 +1,14 @@
 //! `logmill topic`: creates, lists, alters and deletes topics.
 
 mod kafka;
+mod labels;
 mod policy;
 mod webhook;
 
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use logmill_client::Admin;
-use logmill_model::{PolicyChange, ShardId, TopicName, TopicPolicy};
+use logmill_model::{LabelChange, PolicyChange, ShardId, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, ops};
 
 use crate::confirm::ConfirmFlag;
@@ -15,6 +16,7 @@ use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time};
 use crate::{Output, Result, Session, terminal, usage};
 use kafka::KafkaFlags;
+use labels::LabelFlags;
 use policy::{Flags, show_policy};
 use webhook::WebhookFlag;
 
@@ -37,6 +39,8 @@ pub(crate) enum Commands {
         policy: Flags,
         #[command(flatten)]
         kafka: KafkaFlags,
+        #[command(flatten)]
+        labels: LabelFlags,
         /// Shard of the cluster, 0 to 63; each has its own log and owner
         #[arg(long, value_name = "S")]
         shard: Option<u16>,
@@ -65,6 +69,11 @@ pub(crate) enum Commands {
         /// Reset a Kafka topic setting to its default; repeatable
         #[arg(long, value_name = "NAME")]
         reset_kafka_setting: Vec<String>,
+        #[command(flatten)]
+        labels: LabelFlags,
+        /// Remove a label; repeatable
+        #[arg(long, value_name = "NAME")]
+        remove_label: Vec<String>,
         /// New number of partitions; it can only grow
         #[arg(long, value_name = "N")]
         partitions: Option<u32>,
@@ -114,7 +123,7 @@ pub(crate) enum Commands {
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Create { topic, partitions, policy, kafka, shard, like } => {
+            Self::Create { topic, partitions, policy, kafka, labels, shard, like } => {
                 let policy = TopicPolicy::default().changed(&policy.change()).map_err(usage)?;
                 let create = ops::TopicCreate {
                     topic,
@@ -124,6 +133,7 @@ impl Commands {
                     owner: None,
                     like,
                     kafka_settings: kafka.change(Vec::new())?,
+                    labels: labels.change(Vec::new())?.set,
                 };
                 let topic = session.admin().await?.call(create).await?;
                 let partitions = counted(topic.partitions.len() as u64, "partition");
@@ -135,18 +145,24 @@ impl Commands {
                 policy,
                 kafka,
                 reset_kafka_setting,
+                labels,
+                remove_label,
                 partitions,
                 yes,
                 webhook_secret,
             } => {
                 let change = policy.change();
                 let kafka_settings = kafka.change(reset_kafka_setting)?;
-                let has_settings = change != PolicyChange::default() || !kafka_settings.is_empty();
+                let labels = labels.change(remove_label)?;
+                let has_settings = change != PolicyChange::default()
+                    || !kafka_settings.is_empty()
+                    || labels != LabelChange::default();
                 if !has_settings && partitions.is_none() && webhook_secret.is_none() {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
                          --compact, --on-full, --remove-processed, --dedupe-window, --ttl, --on-expired, \
-                         --kafka-setting, --reset-kafka-setting, --route-only or --webhook-secret",
+                         --kafka-setting, --reset-kafka-setting, --route-only, --label, --remove-label \
+                         or --webhook-secret",
                     ));
                 }
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
@@ -157,6 +173,7 @@ impl Commands {
                         topic: topic.clone(),
                         change,
                         kafka_settings: kafka_settings.clone(),
+                        labels: labels.clone(),
                         partitions,
                         accepts_moved_keys: confirmed,
                         confirmed,
@@ -249,6 +266,9 @@ fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     }
     for (name, value) in &topic.kafka_settings.0 {
         output.text(format_args!("  kafka-setting    {name}={value}"))?;
+    }
+    for (name, value) in &topic.labels.0 {
+        output.text(format_args!("  label            {name}={value}"))?;
     }
     Ok(())
 }

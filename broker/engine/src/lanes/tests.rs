@@ -223,6 +223,7 @@ impl Bench {
             webhook: None,
             queue_deleted_ts: None,
             kafka_settings: logmill_model::KafkaSettings::default(),
+            labels: Default::default(),
             owner: None,
             layout: None,
         };

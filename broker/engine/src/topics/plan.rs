@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{DeploymentName, KafkaSettings, OnExpired, OnFull, TopicName, TopicPolicy};
+use logmill_model::{
+    DeploymentName, KafkaSettings, OnExpired, OnFull, TopicLabels, TopicName, TopicPolicy,
+};
 use logmill_wire::ops::TopicPlan;
 use logmill_wire::{Plan, SettingChange};
 
@@ -22,10 +24,19 @@ impl Topics {
         request: &TopicPlan,
         visible: impl Fn(&DeploymentName) -> bool,
     ) -> Result<Plan, Error> {
-        let TopicPlan { topic: name, partitions, policy, kafka_settings, shard, webhook, owner } =
-            request;
+        let TopicPlan {
+            topic: name,
+            partitions,
+            policy,
+            kafka_settings,
+            labels,
+            shard,
+            webhook,
+            owner,
+        } = request;
         check_settings(*partitions, *policy)?;
         KafkaSettings::default().changed(kafka_settings)?;
+        TopicLabels::default().changed(labels)?;
         self.seal_webhook(name, webhook.as_ref())?;
         self.require_shard(name, None)?;
         let own = self.db.shard();
@@ -79,9 +90,11 @@ impl Topics {
         effects.extend(remapping.or_else(|| moves_keys.then(|| key_remapping(name))));
         let kafka_settings = topic.kafka_settings.changed(kafka_settings)?;
         effects.extend(kafka_loss(name, &kafka_settings, &topic.kafka_settings));
+        let labels = topic.labels.changed(labels)?;
+        effects.extend(label_loss(name, &labels, &topic.labels));
         let mut changed = changes(
-            &by_name(topic.partitions, &topic.policy, &topic.kafka_settings),
-            &by_name(*partitions, policy, &kafka_settings),
+            &by_name(topic.partitions, &topic.policy, &topic.kafka_settings, &topic.labels),
+            &by_name(*partitions, policy, &kafka_settings, &labels),
         );
         let loss = self.webhook_loss(name, &topic, webhook.as_ref());
         if loss.is_some() || (topic.webhook.is_none() && webhook.is_some()) {
@@ -102,6 +115,7 @@ fn by_name(
     partitions: u32,
     policy: &TopicPolicy,
     kafka: &KafkaSettings,
+    labels: &TopicLabels,
 ) -> BTreeMap<String, String> {
     // Without `..`, so that a new setting does not compile here.
     let TopicPolicy {
@@ -132,7 +146,18 @@ fn by_name(
     for (name, value) in &kafka.0 {
         all.insert(format!("kafka_settings.{name}"), value.clone());
     }
+    for (name, value) in &labels.0 {
+        all.insert(format!("labels.{name}"), value.clone());
+    }
     all
+}
+
+/// The consequence of removing labels, on which the client that set them may rely.
+fn label_loss(name: &TopicName, labels: &TopicLabels, before: &TopicLabels) -> Option<String> {
+    let removed = before.0.keys().filter(|label| !labels.0.contains_key(*label));
+    let removed: Vec<&str> = removed.map(String::as_str).collect();
+    (!removed.is_empty())
+        .then(|| format!("remove {} from the labels of topic {name}", removed.join(", ")))
 }
 
 /// The consequence of resetting Kafka settings, on which the client that set them may rely.

@@ -297,6 +297,7 @@ async fn alter(
         topic,
         change,
         kafka_settings,
+        labels: Default::default(),
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,

@@ -46,6 +46,9 @@ pub struct TopicRecord {
     /// Its settings that have Kafka's names, apart from the policy.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub kafka_settings: KafkaSettings,
+    /// Its labels.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub labels: crate::TopicLabels,
 }
 
 /// The signature settings of a webhook sender.
@@ -327,6 +330,7 @@ mod tests {
             webhook: None,
             queue_deleted_ts: None,
             kafka_settings: KafkaSettings::default(),
+            labels: Default::default(),
             owner: None,
             layout: None,
         };
@@ -360,6 +364,16 @@ mod tests {
                    \x67on_full\x66reject"[..]
             )
         );
+    }
+
+    #[test]
+    fn labels_have_golden_bytes() {
+        let value =
+            b"\x01\x01\xa4\x62id\x10\x6apartitions\x04\x6acreated_ts\x01\x66labels\xa1\x61k\x61v";
+        let record = CatalogRecord::decode(Some(&b"topic/t"[..]), Some(&value[..])).unwrap();
+        assert_eq!(round_trip(&record).value.as_deref(), Some(&value[..]));
+        let CatalogRecord::Topic(_, Some(topic)) = record else { panic!("not a topic") };
+        assert_eq!(topic.labels.0["k"], "v");
     }
 
     #[test]

@@ -95,6 +95,7 @@ impl TopicRecord {
             webhook: None,
             queue_deleted_ts: None,
             kafka_settings: crate::KafkaSettings::default(),
+            labels: Default::default(),
             owner: None,
             layout: Some(TopicLayout { shards, here: None }),
             ..self.clone()

@@ -54,6 +54,7 @@ fn create(name: &str, partitions: u32) -> Request {
         owner: None,
         like: None,
         kafka_settings: Default::default(),
+        labels: Default::default(),
     })
 }
 
@@ -66,6 +67,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         confirmed: true,
         owner: None,
         kafka_settings: Default::default(),
+        labels: Default::default(),
     })
 }
 

@@ -51,6 +51,7 @@ impl Fixture {
             owner: None,
             like: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         };
         operator.call(create).await.unwrap();
         let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
@@ -127,6 +128,7 @@ async fn a_former_owner_does_not_invite_the_retry_of_a_change_that_it_may_have_c
             owner: None,
             like: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         })
     };
     assert_eq!(create("new".parse().unwrap()).await.unwrap_err().code, ErrorCode::Unknown);

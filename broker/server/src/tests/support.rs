@@ -207,6 +207,7 @@ impl Client {
             owner: None,
             like: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         });
         match self.call(request).await {
             Ok(Response::Topic(topic)) => topic,

@@ -25,6 +25,7 @@ fn altered(change: PolicyChange) -> Request {
         confirmed: true,
         owner: None,
         kafka_settings: Default::default(),
+        labels: Default::default(),
     })
 }
 

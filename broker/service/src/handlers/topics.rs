@@ -1,7 +1,10 @@
 //! Topics and producers.
 
 use logmill_engine::Error;
-use logmill_model::{DeploymentName, Envelope, Offset, RecordBatch, Right, ShardId, TopicName};
+use logmill_model::{
+    DeploymentName, Envelope, Offset, RecordBatch, Right, ShardId, TopicExtras, TopicLabels,
+    TopicName,
+};
 use logmill_wire::{TopicPartition, ops};
 use serde_json::json;
 
@@ -19,6 +22,11 @@ fn authorize_shard(cx: &Context, shard: Option<ShardId>) -> Result<()> {
     }
 }
 
+/// Labels are logged without their values, which may be long.
+fn label_names(labels: &TopicLabels) -> Option<Vec<&String>> {
+    (!labels.0.is_empty()).then(|| labels.0.keys().collect())
+}
+
 impl Handler for ops::TopicCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -29,11 +37,13 @@ impl Handler for ops::TopicCreate {
             json!({"partitions": self.partitions, "shard": self.shard, "like": self.like, "owner": self.owner}),
             json!(self.policy),
             json!(self.kafka_settings),
+            json!({"labels": label_names(&self.labels)}),
         ])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { topic, partitions, policy, kafka_settings: kafka, shard, like, owner } = self;
+        let Self { topic, partitions, policy, kafka_settings, labels, shard, like, owner } = self;
+        let extras = TopicExtras { kafka_settings, labels: labels.into_change() };
         let topics = cx.engine().topics();
         authorize_shard(cx, shard)?;
         if let Some(like) = &like {
@@ -45,9 +55,11 @@ impl Handler for ops::TopicCreate {
                     .to_owned(),
             )),
             (None, like) if like.is_some() || cx.service().is_spreading() => {
-                topics.create_placed(like.as_ref(), &topic, partitions, policy, &kafka, owner).await
+                topics
+                    .create_placed(like.as_ref(), &topic, partitions, policy, &extras, owner)
+                    .await
             }
-            _ => topics.create_in(shard, &topic, partitions, policy, &kafka, owner).await,
+            _ => topics.create_in(shard, &topic, partitions, policy, &extras, owner).await,
         }
     }
 }
@@ -63,6 +75,8 @@ impl Handler for ops::TopicAlter {
             json!({"partitions": self.partitions, "confirmed": confirmed}),
             json!(self.change),
             json!(self.kafka_settings),
+            json!({"labels": label_names(&self.labels.set), "replace_labels": self.labels.replace.then_some(true)}),
+            json!({"remove_labels": (!self.labels.remove.is_empty()).then_some(&self.labels.remove)}),
         ])
     }
 
@@ -80,7 +94,9 @@ impl Handler for ops::TopicAlter {
             *consequence = format!("{consequence}, and {remapping}");
         }
         checked?;
-        topics.record(&self.topic)?.kafka_settings.changed(&self.kafka_settings)?;
+        let extras = TopicExtras { kafka_settings: self.kafka_settings, labels: self.labels };
+        topics.record(&self.topic)?.kafka_settings.changed(&extras.kafka_settings)?;
+        topics.record(&self.topic)?.labels.changed(&extras.labels)?;
         if let Some(partitions) = self.partitions {
             topics
                 .add_partitions(
@@ -92,9 +108,8 @@ impl Handler for ops::TopicAlter {
                 )
                 .await?;
         }
-        let altered = topics
-            .configure(&self.topic, &self.change, &self.kafka_settings, self.owner.as_ref())
-            .await?;
+        let altered =
+            topics.configure(&self.topic, &self.change, &extras, self.owner.as_ref()).await?;
         if self.partitions.is_some() {
             Box::pin(topics.announce_partitions(&self.topic)).await?;
         }

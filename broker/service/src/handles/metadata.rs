@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use logmill_engine::Error;
 use logmill_model::internal::TopicRecord;
-use logmill_model::{KafkaSettings, Right, ShardId, Timestamp, TopicName, TopicPolicy};
+use logmill_model::{
+    KafkaSettings, Right, ShardId, Timestamp, TopicLabels, TopicName, TopicPolicy,
+};
 use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
 
@@ -98,6 +100,17 @@ impl Caller {
     pub fn topic_settings(&self, topic: &TopicName) -> Result<(TopicPolicy, KafkaSettings)> {
         self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
             self.read_topic(topic, |_, record| (record.policy, record.kafka_settings.clone()))
+                .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
+        })
+    }
+
+    /// Looks up the labels of a topic.
+    ///
+    /// # Errors
+    /// As [`topic`](Self::topic).
+    pub fn topic_labels(&self, topic: &TopicName) -> Result<TopicLabels> {
+        self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
+            self.read_topic(topic, |_, record| record.labels.clone())
                 .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
         })
     }

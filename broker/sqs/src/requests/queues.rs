@@ -93,6 +93,7 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
         owner: None,
         like: None,
         kafka_settings: Default::default(),
+        labels: Default::default(),
     };
     let created = caller.call(create).await;
     let is_created = created.is_ok();
@@ -274,6 +275,7 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
             confirmed: true,
             owner: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         };
         client.caller.call(alter).await?;
     }

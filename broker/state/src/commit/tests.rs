@@ -24,6 +24,7 @@ fn first_topic(id: u64) -> Commit {
         webhook: None,
         queue_deleted_ts: None,
         kafka_settings: logmill_model::KafkaSettings::default(),
+        labels: Default::default(),
         owner: None,
         layout: None,
     };

@@ -102,6 +102,7 @@ impl Database {
             created_ts: topic.created_ts,
             policy: topic.policy,
             kafka_settings: topic.kafka_settings.clone(),
+            labels: topic.labels.clone(),
             partitions: partitions.collect(),
             shard: topic.shards().first().copied().or_else(|| self.directory.cluster_shard()),
             shards: topic.shards().to_vec(),
@@ -133,16 +134,22 @@ impl CatalogChange {
             webhook: None,
             queue_deleted_ts: None,
             kafka_settings: logmill_model::KafkaSettings::default(),
+            labels: Default::default(),
             owner,
             layout: None,
         };
         self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
     }
 
-    /// Sets the Kafka settings of the topic that was [added](Self::create_topic) last.
-    pub fn configure_topic(&mut self, settings: &logmill_model::KafkaSettings) {
+    /// Sets the Kafka settings and labels of the topic that was [added](Self::create_topic) last.
+    pub fn configure_topic(
+        &mut self,
+        settings: &logmill_model::KafkaSettings,
+        labels: &logmill_model::TopicLabels,
+    ) {
         if let Some(CatalogRecord::Topic(_, Some(topic))) = self.catalog.last_mut() {
             topic.kafka_settings.clone_from(settings);
+            topic.labels.clone_from(labels);
         }
     }
 

@@ -58,6 +58,7 @@ fn topic(id: u64, there: bool) -> Commit {
         webhook: None,
         queue_deleted_ts: None,
         kafka_settings: logmill_model::KafkaSettings::default(),
+        labels: Default::default(),
         owner: None,
         layout: None,
     };

@@ -99,6 +99,7 @@ fn topic() -> TopicDescription {
         owner: None,
         shards: Vec::new(),
         kafka_settings: Default::default(),
+        labels: Default::default(),
     }
 }
 
@@ -158,6 +159,7 @@ fn alter(change: PolicyChange) -> Request {
         confirmed: true,
         owner: None,
         kafka_settings: Default::default(),
+        labels: Default::default(),
     })
 }
 
@@ -185,6 +187,7 @@ fn every_request_round_trips() {
             owner: None,
             like: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         }),
         Request::TopicCreate(ops::TopicCreate {
             topic: name("t"),
@@ -194,6 +197,7 @@ fn every_request_round_trips() {
             owner: None,
             like: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         }),
         alter(PolicyChange::default()),
         alter(PolicyChange {

@@ -27,6 +27,9 @@ pub struct TopicDescription {
     /// Its settings that have Kafka's names, apart from the policy.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub kafka_settings: logmill_model::KafkaSettings,
+    /// Its labels.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub labels: logmill_model::TopicLabels,
     /// Its partitions, in order.
     pub partitions: Vec<PartitionDescription>,
     /// Its shard, in a cluster. The shard of a spread topic's definition is 0.

@@ -15,7 +15,7 @@ use super::{Module, Source};
 use crate::values::{SecretSource, WebhookHeaderValue};
 
 impl Topic {
-    /// Declares a topic without Kafka settings, a shard or a webhook secret. The policy's `kafka_cleanup` has no key.
+    /// Declares a topic without Kafka settings, labels, a shard or a webhook secret. The policy's `kafka_cleanup` has no key.
     pub fn new(name: TopicName, partitions: u32, policy: &TopicPolicy) -> Self {
         Self {
             name,
@@ -30,6 +30,7 @@ impl Topic {
             ttl_ms: policy.ttl_ms,
             on_expired: policy.on_expired,
             kafka_settings: None,
+            labels: None,
             shard: None,
             webhook_secret: None,
         }

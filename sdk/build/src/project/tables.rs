@@ -107,6 +107,9 @@ table! {
         /// Topic settings by Kafka's names, such as `{ "max.message.bytes" = 1048576 }`, except for retention
         /// and compaction. Those that the table omits are reset. Default: the topic keeps its settings.
         "kafka_settings" kafka_settings: Option<KafkaSettings> = None;
+        /// Labels, such as `{ team = "billing" }`. Those that the table omits are removed. Default: the topic keeps
+        /// its labels.
+        "labels" labels: Option<BTreeMap<String, String>> = None;
         /// The shard of a cluster in which the topic is created, 0 to 63. Only `logmill topic move` moves an
         /// existing topic. By default, the cluster places it.
         "shard" shard: Option<ShardId> = None;

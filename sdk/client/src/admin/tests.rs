@@ -44,6 +44,7 @@ fn topic() -> TopicDescription {
         owner: None,
         shards: Vec::new(),
         kafka_settings: Default::default(),
+        labels: Default::default(),
     }
 }
 
@@ -91,7 +92,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
             shard: None,
             owner: None,
             like: None,
-            kafka_settings: Default::default()
+            kafka_settings: Default::default(),
+            labels: Default::default(),
         })
     );
 
@@ -112,7 +114,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 accepts_moved_keys: false,
                 confirmed: false,
                 owner: None,
-                kafka_settings: Default::default()
+                kafka_settings: Default::default(),
+                labels: Default::default(),
             })
         )
     );

@@ -50,6 +50,7 @@ impl Admin {
             owner: None,
             like: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         })
         .await
     }
@@ -74,6 +75,7 @@ impl Admin {
             owner: None,
             like: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         })
         .await
     }
@@ -97,6 +99,7 @@ impl Admin {
             confirmed,
             owner: None,
             kafka_settings: Default::default(),
+            labels: Default::default(),
         };
         self.call(request).await
     }

@@ -280,6 +280,7 @@ async fn describe_with(peer: &Peer, partitions: u32, stable_end: Option<Offset>)
         owner: None,
         shards: Vec::new(),
         kafka_settings: Default::default(),
+        labels: Default::default(),
     };
     stream.reply(&Response::Topic(topic)).await;
     stream.writer.finish();

@@ -187,7 +187,7 @@ async fn send(
 /// Sets the secret last, so that a topic accepts webhooks only once it has its dedupe window.
 async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> Result<()> {
     let plan = &step.plan;
-    let ops::TopicPlan { topic, partitions, policy, kafka_settings, shard, webhook, owner } =
+    let ops::TopicPlan { topic, partitions, policy, kafka_settings, labels, shard, webhook, owner } =
         request;
     let confirmed = plan.confirmation.is_some();
     let is_secret = plan.changed.iter().map(|change| change.setting == "webhook_secret");
@@ -208,6 +208,7 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> 
                 owner,
                 like,
                 kafka_settings,
+                labels: labels.set,
             })
             .await?;
     } else if is_secret.contains(&false) {
@@ -227,6 +228,7 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> 
             accepts_moved_keys: confirmed,
             confirmed,
             kafka_settings,
+            labels,
         };
         admin.call(change).await?;
     }

@@ -10,7 +10,8 @@ use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::Admin;
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, EnvironmentName, KafkaSettings, ModuleLimits, Owner,
-    ProjectName, RecordConditions, Secret, TokenDescription, TopicName, WebhookSettings, World,
+    ProjectName, RecordConditions, Secret, TokenDescription, TopicLabels, TopicName,
+    WebhookSettings, World,
 };
 use logmill_wire::{
     CreateWebhook, CronEntry, DeployRequest, DeploymentDescription, Plan, TopicDescription, ops,
@@ -234,6 +235,7 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
             .as_ref()
             .map(KafkaSettings::as_change)
             .unwrap_or_default(),
+        labels: topic.labels.clone().map(|all| TopicLabels(all).into_change()).unwrap_or_default(),
         shard: topic.shard,
         webhook,
         owner: None,

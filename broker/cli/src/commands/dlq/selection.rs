@@ -171,6 +171,7 @@ mod tests {
             owner: None,
             shards: Vec::new(),
             kafka_settings: Default::default(),
+            labels: Default::default(),
         }
     }
 

@@ -114,6 +114,7 @@ mod tests {
             webhook: None,
             queue_deleted_ts: None,
             kafka_settings: logmill_model::KafkaSettings::default(),
+            labels: Default::default(),
             owner: None,
             layout: None,
         };

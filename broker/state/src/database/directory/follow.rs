@@ -241,6 +241,7 @@ mod tests {
             webhook: None,
             queue_deleted_ts: None,
             kafka_settings: logmill_model::KafkaSettings::default(),
+            labels: Default::default(),
             owner: None,
             layout: None,
         };

@@ -87,6 +87,7 @@ fn the_settings_of_a_broker_are_declared_as_they_were_applied() {
             exported,
             Topic {
                 kafka_settings: None,
+                labels: None,
                 shard: None,
                 webhook_secret: None,
                 ..topic.declaration.clone()
