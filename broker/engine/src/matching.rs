@@ -1,6 +1,7 @@
 //! Decides which records match, and where bindings send them. Pure.
 
 pub(crate) mod bindings;
+pub(crate) mod constant_headers;
 mod expression;
 mod failures;
 mod input;
@@ -16,6 +17,8 @@ use key_pattern::{KeyPattern, WORDS_MAX};
 
 /// Headers that a binding may name.
 const HEADERS_MAX: usize = 64;
+/// The size of a literal key.
+const KEY_BYTES_MAX: usize = 1024;
 
 /// Why the conditions or topics of a binding are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +27,10 @@ pub(crate) enum InvalidBinding {
     TooManyHeaders(usize),
     #[error("matching any header requires at least one header")]
     NoHeaders,
+    #[error("key must have at most {KEY_BYTES_MAX} bytes, got {0}")]
+    LongKey(usize),
+    #[error(transparent)]
+    ConstantHeaders(#[from] constant_headers::InvalidHeaders),
     #[error("pattern must have at most {WORDS_MAX} words")]
     TooManyWords,
     #[error("* and # must be whole words, as in a.*.b, got {0:?}")]
@@ -39,6 +46,7 @@ pub(crate) enum InvalidBinding {
 /// Compiled conditions.
 #[derive(Debug)]
 pub(crate) struct Matcher {
+    key: Option<String>,
     pattern: Option<KeyPattern>,
     headers: Vec<(String, String)>,
     /// Whether one of the headers is enough.
@@ -49,7 +57,11 @@ pub(crate) struct Matcher {
 impl Matcher {
     /// Compiles conditions, or returns why they are invalid.
     pub(crate) fn new(conditions: &RecordConditions) -> Result<Self, InvalidBinding> {
-        let RecordConditions { pattern, headers, any, expression } = conditions;
+        let RecordConditions { key, pattern, headers, any, expression, set_headers: _ } =
+            conditions;
+        if let Some(key) = key.as_ref().filter(|key| key.len() > KEY_BYTES_MAX) {
+            return Err(InvalidBinding::LongKey(key.len()));
+        }
         if headers.len() > HEADERS_MAX {
             return Err(InvalidBinding::TooManyHeaders(headers.len()));
         }
@@ -58,13 +70,14 @@ impl Matcher {
         }
         let pattern = pattern.as_deref().map(KeyPattern::new).transpose()?;
         let expression = expression.as_deref().map(Expression::new).transpose()?;
-        Ok(Self { pattern, headers: headers.clone(), any: *any, expression })
+        Ok(Self { key: key.clone(), pattern, headers: headers.clone(), any: *any, expression })
     }
 
     /// Whether all conditions hold for a record of this topic.
     pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooSlow> {
         let key = input.record.key;
-        if self.pattern.as_ref().is_some_and(|pattern| !pattern.matches(key))
+        if self.key.as_ref().is_some_and(|wanted| wanted.as_bytes() != key.unwrap_or_default())
+            || self.pattern.as_ref().is_some_and(|pattern| !pattern.matches(key))
             || !self.has_headers(input)
         {
             return Ok(false);

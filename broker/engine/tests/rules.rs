@@ -7,13 +7,13 @@ use bytes::Bytes;
 use logmill_engine::clock::Clock;
 use logmill_engine::{
     Ack, BoxError, Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Polled,
-    Principal, WaitReason,
+    Principal, Subscribe, WaitReason,
 };
 use logmill_log::TaskFuture;
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Backoff, DeploymentPatch, Header, Offset, OnExpired, OutputGrant, Record, RecordBatch,
-    RecordConditions, Secret, TopicName, TopicPolicy, World,
+    RecordConditions, Secret, StartPosition, TopicName, TopicPolicy, World,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{
@@ -251,4 +251,50 @@ async fn the_rules_of_a_topic_apply_to_edited_dead_letters() {
     bench.mock_clock.advance(WINDOW_MS / 2);
     bench.expect_values("q.dlq", &["original", "produced", "edited"]).await;
     bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_get_the_constant_headers_of_the_first_path_to_them() {
+    let bench = Bench::new().await;
+    let pairs = |text: &str| -> Vec<(String, String)> {
+        let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
+        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    };
+    for topic in ["middle", "last", "sibling"] {
+        bench.engine.topics().create(&name(topic), 1, TopicPolicy::default()).await.unwrap();
+    }
+    for (binding, on, to, required, set) in [
+        ("b1", "in", "middle", "", "x=1 y=1"),
+        ("b2", "in", "middle", "", "x=2 z=2"),
+        ("b3", "middle", "last", "x=1", "y=3"),
+        ("b4", "in", "sibling", "", ""),
+    ] {
+        let conditions = RecordConditions {
+            headers: pairs(required),
+            set_headers: pairs(set),
+            ..Default::default()
+        };
+        bench
+            .deploy(DeployRequest::binding(binding.parse().unwrap(), conditions, piping(on, to)))
+            .await;
+    }
+    let headers = |text: &str| -> Vec<Header> {
+        pairs(text).into_iter().map(|(name, value)| Header::new(name, value)).collect()
+    };
+    bench.produce("in", Record { headers: headers("x=0 w=0"), ..Record::default() }).await;
+    for (topic, expected) in [
+        ("in", "x=0 w=0"),
+        ("middle", "w=0 x=1 y=1"),
+        ("last", "w=0 x=1 y=3"),
+        ("sibling", "x=0 w=0"),
+    ] {
+        assert_eq!(bench.engine.topics().describe(&name(topic)).unwrap().records(), 1, "{topic}");
+        let from = StartPosition::Earliest;
+        let wanted = Subscribe { topic: name(topic), partition: 0, from, filter: None };
+        let mut subscription = bench.engine.topics().subscribe(wanted).await.unwrap();
+        let batches = subscription.next(1 << 20).await.unwrap().batches;
+        let records = batches[0].batch.decompressed(1 << 21).unwrap();
+        let (_, record) = records.to_records().next().unwrap();
+        assert_eq!(record.headers, headers(expected), "{topic}");
+    }
 }

@@ -54,6 +54,9 @@ pub(crate) struct Create {
     /// Destination topics; created if missing, with as many partitions as the largest source
     #[arg(long, num_args = 1.., required = true, value_name = "TOPIC")]
     to: Vec<TopicName>,
+    /// Copy records with exactly this key, in which * and # are ordinary characters; may be empty
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    key: Option<String>,
     /// Copy records whose key matches this dot-separated pattern: * matches one word, # any number
     #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
     pattern: Option<String>,
@@ -69,6 +72,9 @@ pub(crate) struct Create {
     /// match.
     #[arg(long = "where", value_name = "CEL")]
     expression: Option<String>,
+    /// Set this header on each copy, replacing those with the same name; may be repeated
+    #[arg(long, value_name = "N=V", value_parser = parse_assignment, allow_hyphen_values = true)]
+    set_header: Vec<(String, String)>,
     /// Policy for records that match no binding of their topic: keep them, or refuse the batch
     /// [default: keep]
     #[arg(long, value_name = "keep|refuse", value_parser = parse_unrouted)]
@@ -82,8 +88,15 @@ pub(crate) struct Create {
 
 impl Create {
     fn request(self) -> DeployRequest {
-        let Self { name, on, to, pattern, header: headers, any, expression, .. } = self;
-        let conditions = RecordConditions { pattern, headers, any, expression };
+        let Self { name, on, to, key, pattern, header: headers, any, expression, .. } = self;
+        let conditions = RecordConditions {
+            key,
+            pattern,
+            headers,
+            any,
+            expression,
+            set_headers: self.set_header,
+        };
         let alternate = self.alternate.map(Unrouted::Alternate);
         let patch = DeploymentPatch {
             on: Some(on),
@@ -143,11 +156,12 @@ impl Commands {
     }
 }
 
-/// Formats the conditions of a binding.
+/// Formats the conditions of a binding, and the headers that it sets.
 pub(crate) fn format(conditions: &RecordConditions) -> String {
-    let RecordConditions { pattern, headers, any, expression } = conditions;
+    let RecordConditions { key, pattern, headers, any, expression, set_headers } = conditions;
     let headers: Vec<_> = headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let all = [
+        key.as_ref().map(|key| format!("key is {key:?}")),
         pattern.as_ref().map(|pattern| format!("key {pattern}")),
         (!headers.is_empty()).then(|| {
             let headers = headers.join(if *any { " or " } else { " and " });
@@ -156,7 +170,11 @@ pub(crate) fn format(conditions: &RecordConditions) -> String {
         expression.clone(),
     ];
     let all: Vec<String> = all.into_iter().flatten().collect();
-    if all.is_empty() { "all records".to_owned() } else { all.join("; ") }
+    let mut text = if all.is_empty() { "all records".to_owned() } else { all.join("; ") };
+    for (name, value) in set_headers {
+        text.push_str(&format!("; sets {name}={value}"));
+    }
+    text
 }
 
 #[cfg(test)]
@@ -172,6 +190,7 @@ mod tests {
             ("b --on t --to a --pattern a.# --unrouted refuse", "key a.#", "refuse"),
             ("b --on t --to a --header x=1 --header y=2 --any", "header x=1 or y=2", "keep"),
             ("b --on t --to a --header x=1 --where key==null", "header x=1; key==null", "keep"),
+            ("b --on t --to a --key a* --set-header x=1", "key is \"a*\"; sets x=1", "keep"),
             ("b --on t --to a --alternate rest", "all records", "copy to rest"),
         ] {
             let patch = parse::<Create>(line).unwrap().request().patch;

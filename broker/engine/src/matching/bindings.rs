@@ -1,7 +1,8 @@
 //! Computes the topics that bindings copy a record to. Pure.
 //!
 //! A copy is routed again by the bindings of its destination. Each topic receives a record at most
-//! once, so cycles terminate.
+//! once, so cycles terminate. A copy has the constant headers of the first path that leads to it, and the
+//! conditions of the next bindings see them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use logmill_model::{DeploymentName, DeploymentSpec, RecordConditions, TopicName, Unrouted};
 use tokio::sync::Semaphore;
 
+use super::constant_headers::ConstantHeaders;
 use super::{FailureCounter, InvalidBinding, MatchInput, Matcher};
 use crate::limits::{BATCHES_MAX, HOPS_MAX};
 
@@ -16,6 +18,7 @@ use crate::limits::{BATCHES_MAX, HOPS_MAX};
 #[derive(Debug)]
 pub(crate) struct Binding {
     matcher: Matcher,
+    headers: ConstantHeaders,
     to: Vec<TopicName>,
     unrouted: Unrouted,
     /// Permits for batches whose records it copies.
@@ -36,6 +39,7 @@ impl Binding {
         }
         Ok(Self {
             matcher: Matcher::new(conditions)?,
+            headers: ConstantHeaders::new(&conditions.set_headers)?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
             permits: Arc::new(Semaphore::new(BATCHES_MAX)),
@@ -73,6 +77,8 @@ pub(crate) struct Destination<'a> {
     pub(crate) hops: u8,
     /// The first binding that leads there; `None` for the record's own topic.
     pub(crate) binding: Option<&'a DeploymentName>,
+    /// The headers that this binding and those before it set.
+    pub(crate) headers: ConstantHeaders,
     /// The indices of the destinations whose bindings lead there.
     pub(crate) from: Vec<usize>,
 }
@@ -121,14 +127,39 @@ impl Bindings {
         input: &MatchInput<'_>,
     ) -> Destinations<'a> {
         let mut known = HashMap::from([(source, 0_usize)]);
-        let own = Destination { topic: source, hops: 0, binding: None, from: Vec::new() };
+        let own = Destination {
+            topic: source,
+            hops: 0,
+            binding: None,
+            headers: ConstantHeaders::default(),
+            from: Vec::new(),
+        };
         let mut found = vec![own];
         let mut failure = None;
         let mut next = 0_usize;
         while let Some((topic, hops)) = found.get(next).map(|found| (found.topic, found.hops)) {
-            for (name, to) in self.next_topics(topic, input, &mut failure) {
+            let before = &found[next].headers;
+            let is_changed = !before.is_empty() && self.0.contains_key(topic);
+            let copy = if is_changed { before.encode_copy(input.record) } else { None };
+            let routes = match copy.as_ref().and_then(|batch| batch.iter().next()) {
+                Some(copy) => self.next_topics(topic, &MatchInput::new(copy), &mut failure),
+                None => self.next_topics(topic, input, &mut failure),
+            };
+            for (name, to, set) in routes {
                 if let Some(at) = known.get(to).copied() {
                     found[at].from.push(next);
+                    continue;
+                }
+                let before = &found[next].headers;
+                let headers = match set {
+                    Some(set) if !set.is_empty() => before.followed_by(set),
+                    _ => before.clone(),
+                };
+                if !headers.fit(input.record) {
+                    let detail = format!(
+                        "with the headers that are set, its copy for {to} exceeds the limits of a record"
+                    );
+                    failure.get_or_insert_with(|| no_route(name, "output-limit", detail));
                 } else if hops == HOPS_MAX {
                     let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
                     failure.get_or_insert_with(|| no_route(name, "hops", detail));
@@ -139,6 +170,7 @@ impl Bindings {
                         topic: to,
                         hops: hops + 1,
                         binding,
+                        headers,
                         from: vec![next],
                     });
                 }
@@ -148,18 +180,21 @@ impl Bindings {
         Destinations { found, failure }
     }
 
-    /// The topics that the bindings of one topic send a record to. Sets `failure` if it is the first.
+    /// The topics that the bindings of one topic send a record to, with the headers that they set; an
+    /// alternate topic gets none. Sets `failure` if it is the first.
     fn next_topics<'a>(
         &'a self,
         topic: &TopicName,
         input: &MatchInput<'_>,
         failure: &mut Option<NoRoute>,
-    ) -> Vec<(&'a DeploymentName, &'a TopicName)> {
+    ) -> Vec<(&'a DeploymentName, &'a TopicName, Option<&'a ConstantHeaders>)> {
         let mut next = Vec::new();
         let bindings = self.0.get(topic).map_or(&[][..], Vec::as_slice);
         for (name, binding) in bindings {
             match binding.matcher.matches(topic.as_str(), input) {
-                Ok(true) => next.extend(binding.to.iter().map(|to| (name, to))),
+                Ok(true) => {
+                    next.extend(binding.to.iter().map(|to| (name, to, Some(&binding.headers))))
+                }
                 Ok(false) => {}
                 Err(why) => {
                     failure.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
@@ -172,7 +207,7 @@ impl Bindings {
         for (name, binding) in bindings {
             match &binding.unrouted {
                 Unrouted::Keep => {}
-                Unrouted::Alternate(to) => next.push((name, to)),
+                Unrouted::Alternate(to) => next.push((name, to, None)),
                 Unrouted::Refuse => {
                     let detail = format!("no binding of topic {topic} matches it");
                     failure.get_or_insert_with(|| no_route(name, "unrouted", detail));
@@ -207,6 +242,7 @@ mod tests {
             let pattern = Some(pattern.to_owned());
             let binding = Binding {
                 matcher: Matcher::new(&RecordConditions { pattern, ..Default::default() }).unwrap(),
+                headers: ConstantHeaders::default(),
                 to: to.split(',').map(topic).collect(),
                 unrouted: match unrouted {
                     "keep" => Unrouted::Keep,

@@ -53,7 +53,7 @@ fn a_matcher_agrees_with_a_simple_one() {
             pattern: pattern.map(|words| words.join(".")),
             any: any && !headers.is_empty(),
             headers: headers.into_iter().map(text).collect(),
-            expression: None,
+            ..RecordConditions::default()
         }
     });
     let cases = (key, headers(), prop::collection::vec(conditions, 20));
@@ -81,4 +81,26 @@ fn a_matcher_agrees_with_a_simple_one() {
         });
         result.unwrap();
     }
+}
+
+#[test]
+fn a_literal_key_has_no_wildcards_and_may_be_empty() {
+    let literal = |key: &str| {
+        Matcher::new(&RecordConditions { key: Some(key.to_owned()), ..Default::default() })
+    };
+    for (wanted, key, expected) in [
+        ("a.*", Some("a.*"), true),
+        ("a.*", Some("a.b"), false),
+        ("a#", Some("a#"), true),
+        ("#", None, false),
+        ("", Some(""), true),
+        ("", None, true),
+        ("", Some("a"), false),
+    ] {
+        let record = Record { key: key.map(Into::into), ..Record::default() };
+        let batch = RecordBatch::from_records([&record]).unwrap().plain().unwrap();
+        let input = MatchInput::new(batch.iter().next().unwrap());
+        assert_eq!(literal(wanted).unwrap().matches("t", &input), Ok(expected), "{wanted} {key:?}");
+    }
+    assert!(literal(&"k".repeat(KEY_BYTES_MAX + 1)).is_err());
 }

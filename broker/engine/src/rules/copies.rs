@@ -93,8 +93,10 @@ impl<'a> Copier<'a> {
         let table = self.table;
         let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
         let others = destinations.found[1..].iter();
-        let copies = others.filter(|to| !is_route_only(&table.catalog, to.topic)).count();
-        let bytes = record.encoded().len() * copies;
+        let stored = others.filter(|to| !is_route_only(&table.catalog, to.topic));
+        let (copies, bytes) = stored.fold((0_usize, 0), |(copies, bytes), to| {
+            (copies + 1, bytes + record.encoded().len() + to.headers.bytes())
+        });
         let too_large =
             || failure("output-limit", format!("more than {ROUTE_BYTES_MAX} bytes for one batch"));
         if self.on_failure == OnFailure::Store || record.control(DeadLetter::MARKER).is_some() {
@@ -162,7 +164,19 @@ impl<'a> Copier<'a> {
             write.topic.clone_from(destination.topic);
             write.hops = append.hops + destination.hops;
             // Records without a key are spread by batch checksum, so retries are deterministic.
-            let added = self.copies.add(catalog, &write, u64::from(append.batch.crc()));
+            let keyless = u64::from(append.batch.crc());
+            let added = if destination.headers.is_empty() {
+                self.copies.add(catalog, &write, keyless)
+            } else {
+                let record = destination.headers.set_on(write.record.clone());
+                let copy = RecordWrite {
+                    topic: write.topic.clone(),
+                    record,
+                    hops: write.hops,
+                    deliver_at: None,
+                };
+                self.copies.add(catalog, &copy, keyless)
+            };
             let partition = added.map_err(|TopicMissing(topic)| Error::RouterNotReady {
                 deployment: destination.binding.unwrap_or(source.binding).clone(),
                 state: format!("waiting for topic {topic}, which does not exist"),

@@ -67,7 +67,8 @@ impl Traces {
         let destinations = table.bindings.destinations(topic, &MatchInput::new(encoded)).found;
         let ts = envelope.append_ts;
         let is_forwarded = envelope.origin().is_some();
-        let mut search = KeySearch { db: &self.db, quota, envelope, record, bytes: 0 };
+        let mut search =
+            KeySearch { db: &self.db, quota, envelope, record: record.clone(), bytes: 0 };
         for destination in destinations {
             let Some(name) = destination.binding else { continue };
             let Some(binding) = catalog.deployment(name) else { continue };
@@ -82,6 +83,7 @@ impl Traces {
             if is_spread(destination.topic) || (is_forwarded && is_spread(topic)) {
                 continue;
             }
+            search.record = destination.headers.set_on(record.clone());
             // The commit itself is cheap to search, and usually has the copy.
             let found = match search.find(to, ts).await? {
                 Found::Nothing => search.find(to, ts.minus_ms(window_ms)).await?,

@@ -1,6 +1,7 @@
 //! Links records to the copies that bindings made of them.
 //!
-//! A binding stores no decisions, so a link is inferred: a copy equals its source, is in the same commit,
+//! A binding stores no decisions, so a link is inferred: a copy equals its source apart from the headers
+//! that the binding sets, is in the same commit,
 //! and has one more hop. A binding of that time must also route the record there. If equal records leave
 //! more than one explanation, there is no link. The search runs in the shard of the commit, and includes the
 //! records that it has forwarded.
@@ -29,6 +30,7 @@ use crate::limits::{
 };
 use crate::matching::MatchInput;
 use crate::matching::bindings::{Binding, Bindings};
+use crate::matching::constant_headers::ConstantHeaders;
 
 /// For a record in another shard: its forwarding queue here, and its offset there.
 type Position = (PartitionId, Offset);
@@ -39,6 +41,7 @@ struct Step {
     version: u32,
     from: TopicName,
     to: TopicName,
+    headers: ConstantHeaders,
 }
 
 /// A search for the source or the copies of one record.
@@ -171,7 +174,8 @@ impl<'a> LinkSearch<'a> {
     async fn add_copies(&mut self, steps: Vec<Step>, links: &mut Links) -> Result<(), Error> {
         let position = self.position;
         for step in steps {
-            let pairs = self.pairs(&step, self.hops).await?;
+            let original = self.record.clone();
+            let pairs = self.pairs(&step, &original, self.hops).await?;
             if let Some((_, (to, offset))) = pairs.into_iter().find(|pair| pair.0 == position) {
                 let Step { binding: deployment, to: topic, .. } = step;
                 links.copies.push(TracedCopy { deployment, topic, partition: to.index, offset });
@@ -188,7 +192,9 @@ impl<'a> LinkSearch<'a> {
         let position = self.position;
         let Some(hops) = self.hops.checked_sub(1) else { return Ok(None) };
         for step in steps {
-            let pairs = self.pairs(&step, hops).await?;
+            // The headers that the binding replaced are unknown, so a source that had any is not found.
+            let original = step.headers.removed_from(self.record.clone());
+            let pairs = self.pairs(&step, &original, hops).await?;
             if let Some(((partition, offset), _)) =
                 pairs.into_iter().find(|pair| pair.1 == position)
             {
@@ -232,6 +238,7 @@ impl<'a> LinkSearch<'a> {
                 version: *version,
                 from: topic.clone(),
                 to: to.topic.clone(),
+                headers: to.headers.clone(),
             }));
         }
         Ok(steps)
@@ -252,22 +259,31 @@ impl<'a> LinkSearch<'a> {
         Ok(steps)
     }
 
-    /// The equal records with this number of hops that took a step, each with its copy. Empty if in doubt.
-    async fn pairs(&mut self, step: &Step, hops: u8) -> Result<Vec<(Position, Position)>, Error> {
-        let sources = self.equal_records(&step.from, hops, false).await?;
+    /// The records that equal `original`, have this number of hops and took a step, each with its copy.
+    /// Empty if in doubt.
+    async fn pairs(
+        &mut self,
+        step: &Step,
+        original: &Record,
+        hops: u8,
+    ) -> Result<Vec<(Position, Position)>, Error> {
+        let sources = self.equal_records(&step.from, original, hops, false).await?;
         if sources.is_empty() {
             return Ok(Vec::new());
         }
         // Equal records with a key are copied to one partition.
         let is_scattered = self.record.key.is_none();
-        let copies = self.equal_records(&step.to, hops.saturating_add(1), is_scattered).await?;
+        let copied = step.headers.set_on(original.clone());
+        let copies =
+            self.equal_records(&step.to, &copied, hops.saturating_add(1), is_scattered).await?;
         let pairs = pair_in_order(&sources, &copies);
         let Some((_, copy)) = pairs.first().copied() else { return Ok(pairs) };
         // A proxy does not tell whether its topic has a window.
         let may_be_dropped = self.record.control(Idempotency::HEADER).is_some()
             && self.catalog.topic(&step.to).is_none_or(|to| to.policy.dedupe_window_ms.is_some());
         // The count proves nothing if a dedupe window dropped the copy in favor of an equal record.
-        let is_doubtful = may_be_dropped && self.has_other_origin(step, hops, copy).await?;
+        let is_doubtful =
+            may_be_dropped && self.has_other_origin(step, original, hops, copy).await?;
         Ok(if is_doubtful || !self.is_whole() { Vec::new() } else { pairs })
     }
 
@@ -275,6 +291,7 @@ impl<'a> LinkSearch<'a> {
     async fn has_other_origin(
         &mut self,
         step: &Step,
+        original: &Record,
         hops: u8,
         copy: Position,
     ) -> Result<bool, Error> {
@@ -292,7 +309,7 @@ impl<'a> LinkSearch<'a> {
         let others = self.steps_to(&step.to)?;
         for other in others {
             if other.from != step.from
-                && !self.equal_records(&other.from, hops, false).await?.is_empty()
+                && !self.equal_records(&other.from, original, hops, false).await?.is_empty()
             {
                 return Ok(true);
             }
@@ -300,19 +317,20 @@ impl<'a> LinkSearch<'a> {
         Ok(false)
     }
 
-    /// The records of the commit in a topic that equal the record and have this number of hops. Other shards
+    /// The records of the commit in a topic that equal `wanted` and have this number of hops. Other shards
     /// are asked if this one has none, or if they may be `scattered` over partitions.
     async fn equal_records(
         &mut self,
         topic: &TopicName,
+        wanted: &Record,
         hops: u8,
         scattered: bool,
     ) -> Result<Vec<Position>, Error> {
         let catalog = self.catalog;
         let Some(record) = catalog.reachable_topic(topic) else { return Ok(Vec::new()) };
-        let mut found = self.equal_here(record, hops).await?;
+        let mut found = self.equal_here(record, wanted, hops).await?;
         if found.is_empty() || scattered {
-            found.extend(Box::pin(self.equal_elsewhere(topic, record, hops)).await?);
+            found.extend(Box::pin(self.equal_elsewhere(topic, record, wanted, hops)).await?);
         }
         Ok(found)
     }
@@ -321,6 +339,7 @@ impl<'a> LinkSearch<'a> {
         &mut self,
         name: &TopicName,
         topic: &TopicRecord,
+        wanted: &Record,
         hops: u8,
     ) -> Result<Vec<Position>, Error> {
         let lineage = self.lineage;
@@ -341,7 +360,7 @@ impl<'a> LinkSearch<'a> {
                 shard: db.shard(),
                 csn: self.csn,
                 ts: self.ts,
-                equal_to: Some((hops, self.record.clone())),
+                equal_to: Some((hops, wanted.clone())),
                 max: TRACE_EQUAL_MAX,
             };
             calls.push(lineage.received(shard, query));
@@ -358,7 +377,12 @@ impl<'a> LinkSearch<'a> {
         Ok(found)
     }
 
-    async fn equal_here(&mut self, topic: &TopicRecord, hops: u8) -> Result<Vec<Position>, Error> {
+    async fn equal_here(
+        &mut self,
+        topic: &TopicRecord,
+        wanted: &Record,
+        hops: u8,
+    ) -> Result<Vec<Position>, Error> {
         let lineage = self.lineage;
         let db = &lineage.traces.db;
         let csn = self.csn;
@@ -379,7 +403,7 @@ impl<'a> LinkSearch<'a> {
                     let base = stored.envelope.base_offset;
                     let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
                     for record in &records {
-                        if record.to_record(records.bytes()) == self.record {
+                        if record.to_record(records.bytes()) == *wanted {
                             let offset = RecordBatch::offset_at(base, record.offset_delta);
                             found.push((partition, offset));
                         }

@@ -99,9 +99,18 @@ fn selection_parameters(selection: &RecordSelection) -> Value {
 fn built_in_parameters(built_in: &BuiltIn) -> Value {
     match built_in {
         BuiltIn::Queue { lease_ms } => json!({"lease_ms": lease_ms}),
-        BuiltIn::Binding(RecordConditions { pattern, headers, any, expression }) => {
+        BuiltIn::Binding(RecordConditions {
+            key,
+            pattern,
+            headers,
+            any,
+            expression,
+            set_headers,
+        }) => {
             let headers: Vec<_> = headers.iter().map(|(name, _)| name).collect();
-            json!({"pattern": pattern.is_some(), "headers": headers, "any": any, "where": expression.is_some()})
+            let set: Option<Vec<_>> = (!set_headers.is_empty())
+                .then(|| set_headers.iter().map(|(name, _)| name).collect());
+            json!({"key": key.is_some().then_some(true), "pattern": pattern.is_some(), "headers": headers, "any": any, "where": expression.is_some(), "set_headers": set})
         }
         BuiltIn::Webhook(webhook) => {
             json!({"allow_private": webhook.allow_private, "filter": webhook.filter, "where": webhook.expression.is_some()})

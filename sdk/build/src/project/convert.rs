@@ -86,6 +86,8 @@ impl Binding {
             out: Some(to.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
             unrouted: Some(alternate.map(Unrouted::Alternate).or(unrouted).unwrap_or_default()),
             built_in: Some(BuiltIn::Binding(RecordConditions {
+                key: self.key.clone(),
+                set_headers: self.set_headers.clone(),
                 pattern,
                 headers,
                 any,
@@ -303,16 +305,19 @@ impl Declarations {
             }
             DeploymentKind::Binding { conditions, .. } => {
                 let Deploy { unrouted, alternate, .. } = deploy;
-                let RecordConditions { pattern, headers, any, expression } = conditions.clone();
+                let RecordConditions { key, pattern, headers, any, expression, set_headers } =
+                    conditions.clone();
                 let to = spec.out.iter().map(|grant| grant.topic.clone()).collect();
                 let binding = Binding {
                     name,
                     on,
                     to,
+                    key,
                     pattern,
                     headers,
                     any,
                     expression,
+                    set_headers,
                     unrouted,
                     alternate,
                     paused,

@@ -169,6 +169,8 @@ table! {
         "on" on: Vec<TopicName>;
         /// The destination topics, such as `["orders.eu"]`. They are created if they are missing.
         "to" to: Vec<TopicName>;
+        /// The exact key that a record must have, such as `"eu"`; `*` and `#` are ordinary characters. Default: any key.
+        "key" key: Option<String> = None;
         /// A pattern for the dot-separated words of the key, such as `"*.eu.#"`: `*` matches one word, and `#` any
         /// number. Default: any key.
         "pattern" pattern: Option<String> = None;
@@ -179,6 +181,8 @@ table! {
         "any" any: bool = false;
         /// A CEL expression that must be true, such as `"value.amount > 100"`. Default: none.
         "where" expression: Option<String> = None;
+        /// Headers that are set on each copy, such as `{ via = "europe" }`. Default: none.
+        "set_headers" set_headers: Vec<(String, String)> = Vec::new();
         /// The policy for a record that matches no binding of its topic: `"keep"` it, or `"refuse"` its batch.
         /// Default: `"keep"`.
         "unrouted" unrouted: Option<Unrouted> = None;
