@@ -268,7 +268,7 @@ async fn a_token_is_compared_by_its_grants_and_changed_in_place() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn labels_are_stored_planned_and_changed() {
-    let mut bench = Bench::new().await;
+    let bench = Bench::new().await;
     let policy = TopicPolicy::default();
     let only = |name: &str| TopicLabels([(name.to_owned(), "1".to_owned())].into());
     let extras =

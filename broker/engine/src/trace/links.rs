@@ -1,8 +1,8 @@
 //! Links records to the copies that bindings made of them.
 //!
 //! A binding stores no decisions, so a link is inferred: a copy equals its source apart from the headers
-//! that the binding sets, is in the same commit,
-//! and has one more hop. A binding of that time must also route the record there. If equal records leave
+//! that the binding sets, is in the same commit, and has one more hop.
+//! A binding of that time must also route the record there. If equal records leave
 //! more than one explanation, there is no link. The search runs in the shard of the commit, and includes the
 //! records that it has forwarded.
 
