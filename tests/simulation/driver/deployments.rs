@@ -129,10 +129,13 @@ impl Driver {
                 DeployRequest::queue(parsed(name), Some(lease_ms(revision)), patch)
             }
             Kind::Binding => {
-                let pattern = Some(if revision % 2 == 1 { "a" } else { "#" }.to_owned());
+                // The literal key selects the same records as the pattern without wildcards.
+                let key = (revision % 4 == 1).then(|| "a".to_owned());
+                let pattern = if revision % 2 == 1 { "a" } else { "#" };
+                let pattern = key.is_none().then(|| pattern.to_owned());
                 DeployRequest::binding(
                     parsed(name),
-                    RecordConditions { pattern, expression, ..Default::default() },
+                    RecordConditions { key, pattern, expression, ..Default::default() },
                     patch,
                 )
             }
