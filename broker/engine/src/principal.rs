@@ -489,6 +489,8 @@ mod tests {
             declared: BTreeSet::new(),
             owner: None,
             former_inputs: FormerInputs::default(),
+            own_topics: Vec::new(),
+            had_session: false,
         };
         let version = VersionRecord {
             digest: None,

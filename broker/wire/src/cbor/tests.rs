@@ -164,8 +164,7 @@ fn alter(change: PolicyChange) -> Request {
 }
 
 #[test]
-fn every_request_round_trips() {
-    let deployment = || name("triage");
+fn requests_that_define_topics_round_trip() {
     for request in [
         Request::TopicWebhook(ops::TopicWebhook {
             confirmed: true,
@@ -212,6 +211,15 @@ fn every_request_round_trips() {
             ttl_ms: Some(RetentionLimit::Unlimited),
             on_expired: Some(OnExpired::Drop),
         }),
+    ] {
+        round_trip(request);
+    }
+}
+
+#[test]
+fn every_other_request_round_trips() {
+    let deployment = || name("triage");
+    for request in [
         Request::ProducerRegister(ops::ProducerRegister { name: None }),
         Request::ProducerRegister(ops::ProducerRegister { name: Some("billing".parse().unwrap()) }),
         Request::TopicLs(ops::TopicLs),
