@@ -25,6 +25,7 @@ use tokio::time::timeout_at;
 
 use crate::lanes::breaker::PauseRequest;
 use crate::lanes::call::BeforeCall;
+use crate::lanes::pipeline::metric_label;
 use crate::limits::{INITS_MAX, LANES_SETTLE_MAX};
 use crate::modules::Modules;
 use crate::modules::active_version::{ActiveVersion, NotReady, Router};
@@ -226,7 +227,8 @@ impl Supervisor {
         }
         let launcher = Launcher::new(self, &deployment, &record, &version);
         let Some(digest) = version.digest else {
-            deployment.expression_failures.follow(version.settings.selection().expression);
+            let label = metric_label(&self.db, &deployment.name);
+            deployment.expression_failures.follow(label, version.settings.selection().expression);
             deployment.set_module_status(bindings::without_module(&version.settings));
             if self.db.quarantine.everything().is_none()
                 && let Err(error) = launcher.start_built_in()

@@ -237,7 +237,8 @@ pub(super) fn append_cursors(
     batches.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch))
 }
 
-fn metric_label(db: &Database, name: &DeploymentName) -> String {
+/// The label of a deployment in metrics.
+pub(crate) fn metric_label(db: &Database, name: &DeploymentName) -> String {
     let catalog = db.views.catalog();
     let active = catalog.active_version(name);
     match active.is_some_and(|version| version.settings.queue_lifetime().is_temporary()) {

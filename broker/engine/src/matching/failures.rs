@@ -8,7 +8,8 @@ use parking_lot::{Mutex, MutexGuard};
 /// The failures of a deployment's expression; by default, those of a subscription.
 #[derive(Debug, Default)]
 pub(crate) struct FailureCounter {
-    deployment: String,
+    /// The deployment in metrics.
+    label: Mutex<String>,
     /// The expression that the failures belong to.
     expression: Mutex<Option<String>>,
     failures: Mutex<Option<ExpressionFailures>>,
@@ -16,11 +17,12 @@ pub(crate) struct FailureCounter {
 
 impl FailureCounter {
     pub(crate) fn new(deployment: &DeploymentName) -> Self {
-        Self { deployment: deployment.to_string(), ..Self::default() }
+        Self { label: Mutex::new(deployment.to_string()), ..Self::default() }
     }
 
     pub(super) fn count(&self, error: &str) {
-        metrics::counter!("logmill_expression_failures_total", "deployment" => self.deployment.clone()).increment(1);
+        let label = self.label.lock().clone();
+        metrics::counter!("logmill_expression_failures_total", "deployment" => label).increment(1);
         let last_error = error[..error.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned();
         let mut failures = self.lock();
         let count = failures.as_ref().map_or(0, |failures| failures.count) + 1;
@@ -31,8 +33,9 @@ impl FailureCounter {
         self.lock().clone()
     }
 
-    /// Forgets the failures if the deployment now has another expression.
-    pub(crate) fn follow(&self, expression: Option<String>) {
+    /// Forgets the failures if the deployment now has another expression, and counts later ones under `label`.
+    pub(crate) fn follow(&self, label: String, expression: Option<String>) {
+        *self.label.lock() = label;
         let mut current = self.expression.lock();
         if *current != expression {
             *current = expression;
