@@ -183,6 +183,27 @@ fn module(name: &str, world: &str, deploy: &str) -> String {
 }
 
 #[tokio::test]
+async fn the_expiry_of_a_queue_is_exported_applied_and_removed() {
+    let broker = Broker::start(PROGRAM).await;
+    let project = Project::new("").await;
+    broker.run("queue create q --on t --expires 1h").await.ok();
+    broker.run("queue create q --lease 1m").await.ok();
+    let exported = state(&broker).await.0;
+    assert!(exported.contains("expires = \"1h\"") && !exported.contains("config"), "{exported}");
+
+    broker.run("queue delete q --yes").await.ok();
+    std::fs::write(project.0.path().join("logmill.toml"), &exported).unwrap();
+    project.run(&broker, "apply --yes").await.ok();
+    project.assert_applied(&broker, "").await;
+    assert_eq!(state(&broker).await.0, exported);
+
+    for _ in 0..2 {
+        broker.run("queue create q --expires never").await.ok();
+        assert_eq!(broker.describe("q").await.settings.queue_lifetime().expires_ms, None);
+    }
+}
+
+#[tokio::test]
 async fn a_plan_and_a_second_apply_change_nothing() {
     let broker = Broker::start(PROGRAM).await;
     let project = Project::new(EVERYTHING).await;

@@ -318,6 +318,10 @@ fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) ->
             return Err(rejected(format!("cannot both set and unset {name}")));
         }
         let Some(at) = config.iter().position(|(known, _)| known == name) else {
+            // `--expires never` also applies to a queue that does not expire.
+            if request.world == Some(World::Queue) && name == DeploymentSpec::QUEUE_EXPIRES {
+                continue;
+            }
             let known: Vec<&str> = config.iter().map(|(known, _)| known.as_str()).collect();
             let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
             return Err(rejected(format!("cannot unset {name}: its config has {known}")));

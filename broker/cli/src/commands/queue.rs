@@ -5,7 +5,7 @@ mod seek;
 mod work;
 
 use clap::Subcommand;
-use logmill_build::values::parse_attempts;
+use logmill_build::values::{parse_attempts, parse_idle};
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, Offset, Order,
@@ -139,7 +139,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "TOPIC")]
     dlq: Option<TopicName>,
     /// Delete the queue, and the topics that this command creates, after this time without workers
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    #[arg(long, value_name = "D|never", value_parser = parse_idle)]
     expires: Option<u64>,
     #[command(flatten)]
     confirm: ConfirmFlag,
@@ -296,12 +296,14 @@ impl Create {
             selection,
             ..Default::default()
         };
-        let expires =
-            self.expires.map(|ms| (DeploymentSpec::QUEUE_EXPIRES.to_owned(), ms.to_string()));
-        DeployRequest {
-            config_set: Vec::from_iter(expires),
-            ..DeployRequest::queue(queue, lease, patch)
+        let mut request = DeployRequest::queue(queue, lease, patch);
+        let entry = DeploymentSpec::QUEUE_EXPIRES.to_owned();
+        match self.expires {
+            None => {}
+            Some(0) => request.config_unset.push(entry),
+            Some(ms) => request.config_set.push((entry, ms.to_string())),
         }
+        request
     }
 }
 
