@@ -204,6 +204,22 @@ async fn the_expiry_of_a_queue_is_exported_applied_and_removed() {
 }
 
 #[tokio::test]
+async fn labels_are_changed_exported_and_applied() {
+    let broker = Broker::start(PROGRAM).await;
+    let project = Project::new("").await;
+    let created: Value = broker.json("topic create t --label team=billing --label tier=1").await;
+    assert_eq!(created["labels"], json!({"team": "billing", "tier": "1"}));
+    let altered: Value = broker.json("topic alter t --label tier=2 --remove-label team").await;
+    assert_eq!(altered["labels"], json!({"tier": "2"}));
+    assert!(broker.run("topic describe t").await.ok().stdout.contains("tier=2"));
+
+    std::fs::write(project.0.path().join("logmill.toml"), state(&broker).await.0).unwrap();
+    broker.run("topic delete t --yes").await.ok();
+    project.run(&broker, "apply --yes").await.ok();
+    assert_eq!(broker.json::<Value>("topic describe t").await["labels"], altered["labels"]);
+}
+
+#[tokio::test]
 async fn a_plan_and_a_second_apply_change_nothing() {
     let broker = Broker::start(PROGRAM).await;
     let project = Project::new(EVERYTHING).await;

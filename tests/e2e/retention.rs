@@ -189,6 +189,47 @@ async fn processed_records_are_removed_in_the_background() {
     assert_eq!(altered["policy"].get("remove_processed"), None);
 }
 
+/// Lets a group process the topic `t`, and checks that a later removal leaves its records.
+async fn assert_held(broker: &Broker) {
+    broker.run("group reset g --topic t --from latest --yes").await.ok();
+    broker.run("topic create witness --remove-processed").await.ok();
+    broker.produce("witness", &["a"]).await;
+    broker.run("group reset g --topic witness --from latest --yes").await.ok();
+    starts_at(broker, "witness", 1).await;
+    assert_eq!(broker.json::<Value>("topic describe t").await["partitions"][0]["start"], 0);
+}
+
+#[tokio::test]
+async fn a_table_retains_processed_records() {
+    let component = guest("stream").await;
+    let broker = start().await;
+    broker.run("topic create t --remove-processed").await.ok();
+    broker.deploy("s", World::Consumer, &component, "--on in --table t").await;
+    broker.run("produce t row --key k").await.ok();
+    assert_held(&broker).await;
+    broker.run("module delete s --yes").await.ok();
+    starts_at(&broker, "t", 1).await;
+}
+
+#[tokio::test]
+async fn an_unfinished_replay_retains_processed_records() {
+    let component = guest("scripted").await;
+    let broker = start().await;
+    broker.run("topic create t --remove-processed").await.ok();
+    broker.run("group reset g --topic t --from earliest --yes").await.ok();
+    let values: Vec<String> = (0..300).map(|id| format!("{id} done")).collect();
+    broker.produce("t", &values).await;
+    broker.deploy("m", World::Consumer, &component, "--on t --out out --from earliest").await;
+    broker.settled("m").await;
+    let request = json!({"name": "m", "from": "earliest", "rate": 1});
+    let admin = broker.admin().await;
+    let replay = admin.replay(serde_json::from_value(request).unwrap()).await.unwrap().replay;
+    broker.run(&format!("replay pause {replay}")).await.ok();
+    assert_held(&broker).await;
+    broker.run(&format!("replay cancel {replay}")).await.ok();
+    starts_at(&broker, "t", 300).await;
+}
+
 /// Removes all records of the topic `t`, which ends at this offset.
 async fn remove_all(broker: &Broker, end: u64) {
     broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;

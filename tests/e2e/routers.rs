@@ -42,6 +42,18 @@ async fn a_record_without_a_route_is_kept_or_rejected_depending_on_the_deploymen
 }
 
 #[tokio::test]
+async fn a_route_only_topic_stores_only_the_copies_of_its_router() {
+    let component = guest(SCRIPTED).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create t --route-only").await.ok();
+    broker.deploy("r", World::Router, &component, "--on t --out a").await;
+    broker.running("r").await;
+    broker.produce("t", &["0 to a", "1 none", "2 to a"]).await;
+    assert_eq!(broker.values("a").await, ["0 to a", "2 to a"]);
+    assert_eq!(broker.run("consume t").await.ok().stdout, "");
+}
+
+#[tokio::test]
 async fn all_routers_of_a_topic_apply_in_the_order_of_their_names() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;

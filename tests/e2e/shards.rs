@@ -281,6 +281,20 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
 }
 
 #[tokio::test]
+async fn labels_move_with_a_topic_and_one_that_removes_processed_records_stays() {
+    let cluster = start_three_shards().await;
+    let broker = &cluster.brokers[&0];
+    broker.run("topic create labeled --shard 0 --label team=billing").await.ok();
+    broker.run("topic move labeled --shard 1").await.ok();
+    let moved: Value = broker.json("topic describe labeled").await;
+    assert_eq!((&moved["shard"], &moved["labels"]), (&json!(1), &json!({"team": "billing"})));
+
+    broker.run("topic alter labeled --remove-processed --yes").await.rejected(1, "in shard 0");
+    broker.run("topic create work --remove-processed").await.ok();
+    broker.run("topic move work --shard 1").await.rejected(1, "it removes processed records");
+}
+
+#[tokio::test]
 async fn a_revoked_token_is_denied_in_other_shards_while_secrets_are_stored() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, "0123456789abcdef".repeat(4)).unwrap();

@@ -139,6 +139,23 @@ async fn a_duplicate_has_no_copies_behind_a_route_only_topic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn copies_pass_the_dedupe_window_of_their_destination() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    let policy = TopicPolicy { dedupe_window_ms: Some(3_600_000), ..TopicPolicy::default() };
+    engine.topics().create(&name("unique"), 1, policy).await.unwrap();
+    bind(&engine, "t", "#", "unique", None).await;
+    send(&engine, "t", batch(&["a"])).await.unwrap();
+    // Although its only copy is a duplicate, the record itself is not.
+    let ack = send(&engine, "t", batch(&["a"])).await.unwrap();
+    assert_eq!((ack.base_offset, ack.is_duplicate), (Offset(1), false));
+    send(&engine, "t", batch(&["a", "b", "b"])).await.unwrap();
+    assert_eq!(keys(&engine, "unique").await, "a b");
+    assert_eq!(keys(&engine, "t").await, "");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_retry_is_copied_once_after_a_power_cut() {
     let storage = FaultyStorage::new();
     let modules = tempfile::tempdir().unwrap();
