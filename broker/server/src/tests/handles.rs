@@ -8,16 +8,23 @@ use logmill_log::MemoryStore;
 use logmill_model::{
     DeploymentPatch, Offset, Right, Rights, ShardId, StartPosition, TopicName, TopicPolicy,
 };
-use logmill_service::{Caller, Phase, Queue, Service, Shard, TopicReader, hash_token};
-use logmill_wire::{DeployRequest, ErrorCode, Fault, Protocol, ops};
+use logmill_service::{
+    Caller, Credit, Phase, Polled, Produce, Queue, QueueSession, Service, Shard, TopicReader,
+    hash_token,
+};
+use logmill_wire::{DeployRequest, Disposition, ErrorCode, Fault, Protocol, SettleOutcome, ops};
 use tempfile::TempDir;
 use tokio::sync::watch;
+
+use super::support::{batch, soon};
 
 /// A service with the topic `t` and the queue `q`, and a tenant that has both open.
 struct Fixture {
     store: MemoryStore,
     operator: Caller,
     tenant: Caller,
+    /// A token that may only produce.
+    producer: Caller,
     reader: TopicReader,
     queue: Queue,
     _phase: watch::Sender<Phase>,
@@ -57,20 +64,42 @@ impl Fixture {
         let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
         let queue = DeployRequest::queue("q".parse().unwrap(), None, patch);
         operator.call(ops::ModuleDeploy(queue.into())).await.unwrap();
-        let token = ops::TokenCreate {
-            name: "tenant".parse().unwrap(),
-            rights: Rights::new([Right::Produce, Right::Consume], "*".parse().unwrap()),
-            ttl_ms: None,
-            aws: false,
-            replace: false,
-            owner: None,
-        };
-        let token = operator.call(token).await.unwrap().token;
+        let mut callers = Vec::new();
+        for (name, allow) in
+            [("tenant", vec![Right::Produce, Right::Consume]), ("producer", vec![Right::Produce])]
+        {
+            let token = ops::TokenCreate {
+                name: name.parse().unwrap(),
+                rights: Rights::new(allow, "*".parse().unwrap()),
+                ttl_ms: None,
+                aws: false,
+                replace: false,
+                owner: None,
+            };
+            let token = operator.call(token).await.unwrap().token;
+            callers.push(peer.authenticate(&shard, None, &token).await.unwrap());
+        }
 
-        let tenant = peer.authenticate(&shard, None, &token).await.unwrap();
+        let producer = callers.pop().unwrap();
+        let tenant = callers.pop().unwrap();
         let reader = tenant.reader(&topic()).unwrap();
         let queue = tenant.queue("q".parse().unwrap(), None).unwrap();
-        Self { store, operator, tenant, reader, queue, _phase: sender, _directory: directory }
+        Self {
+            store,
+            operator,
+            tenant,
+            producer,
+            reader,
+            queue,
+            _phase: sender,
+            _directory: directory,
+        }
+    }
+
+    async fn produce(&self, values: &[&str]) {
+        let writer = self.producer.writer(&topic()).unwrap();
+        let appended = Box::pin(writer.append(vec![Produce::new(0, batch(values))])).await;
+        Box::pin(appended.unwrap()).await.unwrap();
     }
 
     /// The error code of each way to read.
@@ -134,4 +163,88 @@ async fn a_former_owner_does_not_invite_the_retry_of_a_change_that_it_may_have_c
     assert_eq!(create("new".parse().unwrap()).await.unwrap_err().code, ErrorCode::Unknown);
     // This one exists, so nothing was committed.
     assert_eq!(create(topic()).await.unwrap_err().code, ErrorCode::ShuttingDown);
+}
+
+/// Receives with credit for one record.
+async fn receive(session: &QueueSession, wait_ms: u64) -> Result<Polled, Fault> {
+    Box::pin(session.receive(Credit { records: 1, bytes: 1 << 20 }, wait_ms)).await
+}
+
+/// Opens a session on a queue by its name.
+async fn open_session(caller: &Caller, queue: &str) -> Result<QueueSession, Fault> {
+    let queue = caller.queue(queue.parse().unwrap(), None)?;
+    Box::pin(queue.open_session(false)).await
+}
+
+fn error_code<T>(result: Result<T, Fault>) -> Option<ErrorCode> {
+    result.err().map(|fault| fault.code)
+}
+
+fn held_queue() -> DeployRequest {
+    let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
+    DeployRequest::queue("held".parse().unwrap(), None, patch)
+}
+
+#[tokio::test]
+async fn a_session_receives_within_its_credit_and_returns_its_records_when_dropped() {
+    let fixture = Fixture::start().await;
+    fixture.produce(&["a", "b"]).await;
+    let session = open_session(&fixture.tenant, "q").await.unwrap();
+    let first = receive(&session, 20_000).await.unwrap().records;
+    assert_eq!(first.len(), 1);
+    assert!(receive(&session, 0).await.unwrap().records.is_empty());
+    let outcomes = Box::pin(session.settle(vec![(first[0].0, Disposition::Ack)])).await;
+    assert_eq!(outcomes.unwrap(), [SettleOutcome::Done]);
+    assert_eq!(receive(&session, 20_000).await.unwrap().records.len(), 1);
+
+    drop(session);
+
+    let session = open_session(&fixture.tenant, "q").await.unwrap();
+    let (_, again) = receive(&session, 20_000).await.unwrap().records.remove(0);
+    assert_eq!((again.offset, again.attempt), (Offset(1), 2));
+}
+
+#[tokio::test]
+async fn sessions_and_held_queues_require_their_rights() {
+    let fixture = Fixture::start().await;
+    let denied = Some(ErrorCode::Forbidden);
+    assert_eq!(error_code(open_session(&fixture.producer, "q").await), denied);
+    assert_eq!(error_code(Box::pin(fixture.tenant.create_held_queue(held_queue())).await), denied);
+}
+
+#[tokio::test]
+async fn a_revoked_token_is_denied_on_its_session_also_while_it_waits() {
+    let fixture = Fixture::start().await;
+    let session = open_session(&fixture.tenant, "q").await.unwrap();
+    let revoke = ops::TokenRevoke { name: "tenant".parse().unwrap(), owner: None };
+
+    let (received, deleted, revoked) = tokio::join!(
+        soon(Box::pin(receive(&session, 30_000))),
+        soon(Box::pin(session.deleted())),
+        Box::pin(fixture.operator.call(revoke)),
+    );
+
+    revoked.unwrap();
+    let denied = Some(ErrorCode::Unauthenticated);
+    assert_eq!([error_code(received), error_code(deleted)], [denied; 2]);
+    assert_eq!(error_code(Box::pin(session.settle(Vec::new())).await), denied);
+    assert_eq!(error_code(open_session(&fixture.tenant, "q").await), denied);
+}
+
+#[tokio::test]
+async fn a_held_queue_serves_only_its_handle_and_ends_with_it() {
+    let fixture = Fixture::start().await;
+    let operator = &fixture.operator;
+    let held = Box::pin(operator.create_held_queue(held_queue())).await.unwrap();
+    let second = Box::pin(operator.create_held_queue(held_queue())).await;
+    assert!(second.err().unwrap().text.contains("already exists"));
+    assert_eq!(error_code(open_session(operator, "held").await), Some(ErrorCode::BadRequest));
+    let session = Box::pin(held.open_session(false)).await.unwrap();
+    fixture.produce(&["a"]).await;
+    assert_eq!(receive(&session, 20_000).await.unwrap().records.len(), 1);
+
+    drop(held);
+
+    soon(Box::pin(session.deleted())).await.unwrap();
+    assert_eq!(error_code(receive(&session, 0).await), Some(ErrorCode::UnknownDeployment));
 }
