@@ -302,7 +302,7 @@ fn clear_unused_dlq(settings: &mut DeploymentSpec, request: &DeployRequest) -> R
     let name = &request.name;
     if request.patch.dlq.is_some() {
         return Err(rejected(format!(
-            "{name} drops failed records, so it has no dead-letter topic; remove --dlq, or use --on-failure dead-letter"
+            "{name} drops failed records, so it has no dead-letter topic; remove --dlq, or run `logmill queue create {name} --on-failure dead-letter`"
         )));
     }
     if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {

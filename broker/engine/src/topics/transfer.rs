@@ -81,7 +81,7 @@ impl Topics {
             if topic.policy.remove_processed {
                 return Err(rejected(
                     name,
-                    "it removes processed records, which requires shard 0; run `logmill topic alter` with `--remove-processed=false` first",
+                    "it removes processed records, which requires shard 0; run `logmill topic alter TOPIC --remove-processed=false` first",
                 ));
             }
             if let Some(user) = catalog.users_of(name).first() {
