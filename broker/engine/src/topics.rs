@@ -16,12 +16,13 @@ use std::sync::Arc;
 
 use logmill_model::{
     CommitClass, DeploymentName, KafkaSettings, OnExpired, Owner, PolicyChange, ShardId, Timestamp,
-    TopicExtras, TopicLabels, TopicName, TopicPolicy, limits,
+    TopicExtras, TopicId, TopicLabels, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
 use logmill_state::maintenance::retention;
 use logmill_state::secrets_key::Secrets;
+use logmill_state::views::catalog::Catalog;
 use logmill_wire::TopicDescription;
 
 use crate::limits::TRANSACTIONAL_PRODUCER;
@@ -42,6 +43,15 @@ pub struct Topics {
     pub(crate) create_topics: bool,
     /// Held while a moving topic is being sealed.
     pub(crate) seals: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The record that keeps a topic from ending with the queue that has created it, if there is one.
+fn disown(catalog: &Catalog, topic: TopicId) -> Option<CatalogRecord> {
+    let (name, queue) =
+        catalog.deployments().find(|(_, queue)| queue.own_topics.contains(&topic))?;
+    let mut queue = (**queue).clone();
+    queue.own_topics.retain(|own| *own != topic);
+    Some(CatalogRecord::Deployment(name.clone(), Some(queue)))
 }
 
 impl Topics {
@@ -186,6 +196,7 @@ impl Topics {
                     || kafka_settings != topic.kafka_settings
                     || labels != topic.labels
                 {
+                    change.catalog.extend(disown(catalog, topic.id));
                     let topic = TopicRecord { policy, kafka_settings, labels, ..(**topic).clone() };
                     change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
                 }

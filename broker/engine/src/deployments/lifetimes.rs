@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, QueueLifetime, ShardId, Timestamp, TopicName, World,
+    DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId, Timestamp, TopicName,
+    Unrouted, World,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
@@ -84,6 +85,8 @@ fn bindings_to(
         let settings = &catalog.active_version(user)?.settings;
         if settings.world() != World::Binding
             || catalog.is_replica(user)
+            // Without it, its sources would accept the records that it rejects.
+            || settings.unrouted() == Some(&Unrouted::Refuse)
             || settings.on.contains(topic)
             || settings.outputs().any(|output| output != topic)
         {
@@ -124,17 +127,27 @@ impl Deployments {
         }
     }
 
-    /// None if the queue has no lifetime, or the supervisor does not know it yet.
+    /// None if the queue has no lifetime, or the supervisor does not know it yet. Restarts the idle time of
+    /// a queue that is paused or has leases.
     fn conditions(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Conditions> {
         let lifetime = catalog.active_version(name)?.settings.queue_lifetime();
         if !lifetime.is_limited() || catalog.is_replica(name) {
             return None;
         }
+        let record = catalog.deployment(name)?;
+        let running = self.supervisor.get(name)?;
+        // A worker need not poll while it holds a lease, and gets nothing from a paused queue.
+        let lanes = self.db.views.lanes_of(record.id);
+        if record.state != DesiredState::Running
+            || lanes.iter().any(|(_, cursor)| cursor.leased().next().is_some())
+        {
+            running.sessions.touch(self.db.clock.now());
+        }
         Some(Conditions {
             lifetime,
             has_lost_holder: lifetime.holder.is_some_and(|id| !self.supervisor.holders.is_live(id)),
-            had_session: catalog.deployment(name)?.had_session,
-            now: self.supervisor.get(name)?.queue().map(|_| self.db.clock.confirmed_now()),
+            had_session: record.had_session,
+            now: running.queue().map(|_| self.db.clock.confirmed_now()),
         })
     }
 
@@ -192,6 +205,11 @@ impl Deployments {
         };
         self.supervisor.remove(name);
         self.replays.end_all_of(record.id).await;
+        if !topics.is_empty() {
+            let catalog = self.db.views.catalog();
+            topics.retain(|topic| catalog.topic(topic).is_none());
+            tracing::info!(queue = %name, ?topics, ?bindings, "deleted the topics and bindings of a queue");
+        }
         for binding in bindings {
             let _control = self.supervisor.control.lock_begun(&binding).await;
             if self.db.views.catalog().deployment(&binding).is_none() {
@@ -216,8 +234,12 @@ impl Deployments {
     ) -> Result<(CatalogChange, Vec<DeploymentName>), Error> {
         let mut change = self.plan_deletion(catalog, name)?;
         let mut deleted = Vec::new();
+        let own = &catalog.existing(name)?.own_topics;
         for topic in topics {
-            let Some(record) = catalog.topic(topic) else { continue };
+            let Some(record) = catalog.topic(topic).filter(|record| own.contains(&record.id))
+            else {
+                continue;
+            };
             let Some(bindings) = bindings_to(catalog, topic, name) else { continue };
             if record.moving.is_some() || record.is_replica() || self.replays.writes_to(topic) {
                 continue;

@@ -1,10 +1,13 @@
 //! Queues that the broker deletes.
 
 use logmill_engine::{Error, Principal, QueueHolder, Session};
-use logmill_model::{DeploymentName, DeploymentPatch, DeploymentSpec, RecordConditions};
+use logmill_model::{
+    DeploymentName, DeploymentPatch, DeploymentSpec, PolicyChange, RecordConditions,
+    RetentionLimit, Unrouted,
+};
 use logmill_wire::{DeployRequest, QueuePoll};
 
-use super::{Bench, settings};
+use super::{Bench, queue, settings};
 use crate::harness::topic;
 
 fn name() -> DeploymentName {
@@ -100,5 +103,54 @@ async fn an_idle_queue_expires_without_the_topic_that_existed_before() {
     bench.mock_clock.advance(20_000);
     wait_for_deletion(&bench).await;
     assert!(has_topic(&bench, "earlier") && !has_topic(&bench, "short.dlq"));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_does_not_expire_while_it_has_a_lease_or_is_paused() {
+    let bench = Bench::new(settings()).await;
+    let expiring = |name: &str| DeployRequest {
+        name: name.parse().unwrap(),
+        ..request(topic().as_str(), DeploymentSpec::QUEUE_EXPIRES, "5000")
+    };
+    let (leased, paused) = (expiring("leased"), expiring("paused"));
+    for request in [leased.clone(), paused.clone(), expiring("short")] {
+        deploy(&bench, request).await.unwrap();
+    }
+    bench.engine.deployments().pause(&paused.name).await.unwrap();
+    bench.produce(&["a"]).await;
+    let poll =
+        QueuePoll { wait_ms: 5000, lease_ms: Some(600_000), ..QueuePoll::new(leased.name.clone()) };
+    assert_eq!(bench.send(poll).await.unwrap().records.len(), 1);
+    bench.mock_clock.advance(20_000);
+    // Queues are checked in the order of their names, so this one is the last.
+    wait_for_deletion(&bench).await;
+    for name in [leased.name, paused.name, queue()] {
+        assert!(bench.engine.deployments().describe(&name).is_ok(), "{name}");
+    }
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_outlives_its_queue_if_it_was_altered_or_a_binding_rejects_records_for_it() {
+    let bench = Bench::new(settings()).await;
+    deploy(&bench, request("own", DeploymentSpec::QUEUE_EXPIRES, "5000")).await.unwrap();
+    let longer = PolicyChange {
+        retention_time_ms: Some(RetentionLimit::Of(1 << 40)),
+        ..PolicyChange::default()
+    };
+    bench.engine.topics().alter(&"short.dlq".parse().unwrap(), &longer, None).await.unwrap();
+    let patch = DeploymentPatch {
+        on: Some(vec![topic()]),
+        out: Some(vec!["own".parse().unwrap()]),
+        unrouted: Some(Unrouted::Refuse),
+        ..DeploymentPatch::default()
+    };
+    let strict =
+        DeployRequest::binding("strict".parse().unwrap(), RecordConditions::default(), patch);
+    deploy(&bench, strict).await.unwrap();
+    bench.mock_clock.advance(20_000);
+    wait_for_deletion(&bench).await;
+    assert!(has_topic(&bench, "own") && has_topic(&bench, "short.dlq"));
     bench.engine.shutdown().await.unwrap();
 }

@@ -182,6 +182,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         all.push(("counts", counts(&deployment.counts)));
     }
     all.extend(settings.queue_lifetime().expires_ms.map(|ms| ("expires", format_duration(ms))));
+    all.extend(deployment.own_topics.iter().map(|topic| ("also deletes", topic.to_string())));
     if deployment.sessions > 0 {
         all.push(("sessions", deployment.sessions.to_string()));
     }
