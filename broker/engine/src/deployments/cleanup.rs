@@ -5,7 +5,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, World};
+use logmill_model::{
+    DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, StartPosition, TopicName,
+    World,
+};
 use logmill_state::store::DiskReads;
 use logmill_wire::DeployRequest;
 
@@ -54,11 +57,37 @@ impl Deployments {
         if confirmed {
             return Ok(());
         }
-        let losses = self.version_losses(name, settings, max_state_bytes).await?;
+        let mut losses = self.version_losses(name, settings, max_state_bytes).await?;
+        losses.extend(self.backlog_loss(name, settings));
         if losses.is_empty() {
             return Ok(());
         }
         Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
+    }
+
+    /// Describes the removal of the records that a topic's first reader skips.
+    pub(super) fn backlog_loss(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+    ) -> Option<String> {
+        settings.delivery().filter(|delivery| delivery.from != StartPosition::Earliest)?;
+        let catalog = self.db.views.catalog();
+        let has_reader = |topic: &TopicName| {
+            let mut versions =
+                catalog.deployments().filter_map(|(name, _)| catalog.active_version(name));
+            versions.any(|version| {
+                version.settings.world().has_lanes() && version.settings.on.contains(topic)
+            })
+        };
+        let topic = settings.on.iter().find(|topic| {
+            let record = catalog.topic(topic).filter(|record| record.policy.remove_processed);
+            record.is_some_and(|record| self.db.describe(topic, record).records() > 0)
+                && !has_reader(topic)
+        })?;
+        Some(format!(
+            "remove the records of {topic} before the start position of {name}, since the topic removes processed records and no other deployment reads it"
+        ))
     }
 
     /// Describes what is lost by activating a version with these settings.

@@ -155,11 +155,13 @@ impl Deployments {
         catalog: &Catalog,
     ) -> Result<Option<String>, Error> {
         let existing = catalog.deployment(name).zip(catalog.active_version(name));
-        let Some((record, active)) = existing else { return Ok(None) };
         let settings = &resolved.settings;
+        let backlog = self.backlog_loss(name, settings);
+        let Some((record, active)) = existing else { return Ok(backlog) };
         let max_state_bytes = Some(resolved.limits.max_state_bytes);
         let mut effects = Vec::from_iter(replacement(name, resolved));
         effects.extend(self.version_losses(name, settings, max_state_bytes).await?);
+        effects.extend(backlog);
         let removed = removed_sources(&active.settings, settings);
         if !removed.is_empty() && self.source_loss(name, record.id, settings).await?.is_none() {
             effects.push(format!("remove the source {removed} from {name}"));

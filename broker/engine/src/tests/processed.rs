@@ -8,10 +8,12 @@ use logmill_model::{
     RecordBatch, StartPosition, TopicName, TopicPolicy,
 };
 use logmill_state::maintenance::processed;
-use logmill_wire::{DeployRequest, Disposition, GroupPoll, GroupReset, LeaseId, QueuePoll};
+use logmill_wire::{
+    DeployRequest, Disposition, GroupPoll, GroupReset, LeaseId, QueuePoll, TopicPartition,
+};
 
 use super::{Machine, create, send, topic};
-use crate::{Engine, Error, Polled, Principal, WaitReason};
+use crate::{CommittedOffset, Committer, Engine, Error, Polled, Principal, WaitReason};
 
 fn policy() -> TopicPolicy {
     TopicPolicy { remove_processed: true, ..TopicPolicy::default() }
@@ -197,5 +199,41 @@ async fn enabling_the_policy_requires_confirmation() {
     assert!(matches!(checked, Err(Error::ConfirmationRequired { .. })), "{checked:?}");
     engine.topics().alter(&name, &change, None).await.unwrap();
     assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offset_beyond_the_end_removes_nothing() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, policy()).await;
+    let offset = CommittedOffset {
+        partition: TopicPartition { topic: topic(), partition: 0 },
+        offset: Some(Offset(4)),
+        metadata: String::new(),
+        leader_epoch: None,
+    };
+    let name = group();
+    let commit = engine.groups().commit_offsets(&name, Committer::Classic("", -1), vec![offset]);
+    Box::pin(commit).await.unwrap();
+    assert_eq!(pass(&engine).await, 0);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_reader_needs_confirmation_to_skip_the_backlog() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, policy()).await;
+    let patch = DeploymentPatch {
+        on: Some(vec![topic()]),
+        from: Some(StartPosition::Latest),
+        ..DeploymentPatch::default()
+    };
+    engine.topics().create(&"late.dlq".parse().unwrap(), 1, TopicPolicy::default()).await.unwrap();
+    let request = DeployRequest::queue("late".parse().unwrap(), None, patch);
+    let deploy =
+        async || Box::pin(engine.deployments().deploy(&Principal::Operator, request.clone())).await;
+    assert!(matches!(deploy().await, Err(Error::ConfirmationRequired { .. })));
+    add_queue(&engine, "q").await;
+    deploy().await.unwrap();
     engine.shutdown().await.unwrap();
 }

@@ -131,8 +131,10 @@ impl Candidates {
                 continue;
             };
             for partition in topic.partition_ids() {
-                let committed = groups.committed(group, partition);
-                self.read_from(partition, committed.map_or(Offset::ZERO, |next| next.offset));
+                // A Kafka client can commit an offset beyond the end, which proves no processing.
+                let committed = groups.committed(group, partition).map(|next| next.offset);
+                let valid = committed.filter(|next| *next <= db.log.end_offset(partition));
+                self.read_from(partition, valid.unwrap_or(Offset::ZERO));
             }
         }
     }
