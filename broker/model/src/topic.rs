@@ -116,8 +116,9 @@ impl TopicPolicy {
             Self { retention_time_ms: Some(0), .. } | Self { retention_bytes: Some(0), .. } => {
                 "retention limits must be greater than 0, or `unlimited`"
             }
-            Self { route_only: true, compact: true, .. } => {
-                "route-only cannot be combined with compact: the topic stores no records"
+            Self { route_only: true, compact: true, .. }
+            | Self { route_only: true, remove_processed: true, .. } => {
+                "route-only cannot be combined with compact or remove-processed: the topic stores no records"
             }
             Self { route_only: true, dedupe_window_ms: Some(_), .. } => {
                 "route-only cannot be combined with dedupe-window, which needs stored records; set the \
@@ -341,6 +342,7 @@ mod tests {
         assert_eq!(TopicPolicy::default().changed(&routing.as_change()), Ok(routing));
         for bad in [
             TopicPolicy { compact: true, ..routing },
+            TopicPolicy { remove_processed: true, ..routing },
             TopicPolicy { dedupe_window_ms: Some(5), ..routing },
             TopicPolicy { retention_time_ms: Some(5), ..routing },
             TopicPolicy { retention_bytes: Some(5), ..routing },

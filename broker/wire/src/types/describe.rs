@@ -65,9 +65,12 @@ pub struct PartitionDescription {
 }
 
 impl TopicDescription {
-    /// The number of records in all partitions.
+    /// The number of records in all partitions. A route-only topic has offsets, but no records.
     #[must_use]
     pub fn records(&self) -> u64 {
+        if self.policy.route_only {
+            return 0;
+        }
         self.partitions.iter().map(PartitionDescription::records).sum()
     }
 }
