@@ -1,0 +1,3 @@
+//! The API of Amazon SNS on the service layer of Logmill.
+
+#![forbid(unsafe_code)]
