@@ -43,6 +43,8 @@ pub(crate) const QUEUE_PASSED_OVER_MAX: u64 = 1000;
 pub(crate) const QUEUE_SWEEP_MS: (u64, u64) = (50, 1000);
 /// Records that one such check reads to learn when they expire, in bytes. One batch may exceed it.
 pub(crate) const QUEUE_SWEEP_BYTES: usize = 4 << 20;
+/// How long an open session has to receive a record whose TTL is 0, in milliseconds.
+pub(crate) const QUEUE_HANDOVER_MS: u64 = 1000;
 /// How long the status reports that retention has removed records of a queue, in milliseconds.
 pub(crate) const QUEUE_REMOVAL_REPORTED_MS: u64 = 24 * 60 * 60 * 1000;
 /// Requests that wait for a queue's lane.

@@ -344,6 +344,18 @@ impl Principal {
             };
             return Err(self.denial(Right::Deploy, &resource));
         }
+        if let Some(route) = settings.dead_letter_route() {
+            match route.topic(None) {
+                Some(topic) if !self.allows(Right::Deploy, &topic) => {
+                    return Err(self.denial(Right::Deploy, "the topic for failed records"));
+                }
+                None if !self.is_administrator() => {
+                    let resource = "all topics, which is required to route failed records to any queue that their keys name";
+                    return Err(self.denial(Right::Admin, resource));
+                }
+                _ => {}
+            }
+        }
         if let Some(timers) = settings.timers().filter(|topic| !self.allows(Right::Deploy, topic)) {
             return Err(self.denial(Right::Deploy, &format!("topic {timers}, the timers topic")));
         }

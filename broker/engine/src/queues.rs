@@ -11,15 +11,17 @@ mod key_runs;
 pub(crate) mod lane;
 mod last_failures;
 mod records;
+mod routed;
 mod selected;
 pub(crate) mod selection;
 pub(crate) mod sessions;
 mod settle;
 mod sweep;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{LaneId, Offset, Record, Timestamp};
+use logmill_model::{DeadLetterRoute, LaneId, Offset, Record, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_wire::{Disposition, LeaseId};
 use ring::hmac;
@@ -160,6 +162,10 @@ pub(crate) struct Leasing {
     pub(crate) lease_ms: u64,
     /// How long after its append a record is first delivered.
     pub(crate) delay_ms: u64,
+    /// How long after its append a record expires, at the latest.
+    pub(crate) ttl_ms: Option<u64>,
+    /// Where failed records go, instead of the dead-letter topic.
+    pub(crate) route: Option<Arc<DeadLetterRoute>>,
     /// A paused queue leases no records, but still settles leased ones.
     pub(crate) is_paused: bool,
     /// Notified when a lane that could not satisfy a worker has records again.

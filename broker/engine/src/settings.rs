@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use logmill_model::{
-    DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, DesiredState,
-    HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, Owner, TopicName,
-    World, format_duration,
+    DeadLetterRoute, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
+    DesiredState, HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, Owner,
+    TopicName, World, format_duration,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Module;
@@ -158,6 +158,7 @@ impl ResolvedSettings {
         }
         stream::resolve_lanes(&mut settings, request, active, catalog)?;
         check(&settings)?;
+        check_route(&settings, request, catalog)?;
         principal.authorize_version(&settings, active)?;
         principal.authorize_reads(catalog, &settings)?;
         let owner = existing.and_then(|record| record.owner.as_ref());
@@ -318,8 +319,11 @@ fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) ->
             return Err(rejected(format!("cannot both set and unset {name}")));
         }
         let Some(at) = config.iter().position(|(known, _)| known == name) else {
-            // `--expires never` also applies to a queue that does not expire.
-            if request.world == Some(World::Queue) && name == DeploymentSpec::QUEUE_EXPIRES {
+            // Flags such as `--expires never` also apply to a queue that lacks the setting.
+            let is_flag = [DeploymentSpec::QUEUE_EXPIRES, DeploymentSpec::QUEUE_TTL]
+                .contains(&name.as_str())
+                || DeadLetterRoute::ENTRIES.contains(&name.as_str());
+            if request.world == Some(World::Queue) && is_flag {
                 continue;
             }
             let known: Vec<&str> = config.iter().map(|(known, _)| known.as_str()).collect();
@@ -394,6 +398,7 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     check_lifetime(settings)?;
     let numeric = [
         DeploymentSpec::QUEUE_DELAY,
+        DeploymentSpec::QUEUE_TTL,
         DeploymentSpec::QUEUE_EXPIRES,
         DeploymentSpec::QUEUE_PREDECESSOR_DELETED,
     ];
@@ -412,6 +417,29 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     }
     if let Some(name) = first_duplicate(out.iter().map(OutputGrant::name)) {
         return Err(rejected(format!("output {name} is specified twice")));
+    }
+    Ok(())
+}
+
+/// Checks a queue's route for failed records. Its topic need not exist.
+fn check_route(
+    settings: &DeploymentSpec,
+    request: &DeployRequest,
+    catalog: &Catalog,
+) -> Result<(), Error> {
+    if settings.world() != World::Queue {
+        return Ok(());
+    }
+    let Some(route) = DeadLetterRoute::from_config(&settings.config).map_err(rejected)? else {
+        return Ok(());
+    };
+    if settings.drops_failed() || request.patch.dlq.is_some() {
+        return Err(rejected(
+            "a queue that routes failed records neither drops them nor has a dead-letter topic; use --on-failure dead-letter without --dlq, or remove the route with --no-route",
+        ));
+    }
+    if let Some(topic) = route.topic(None) {
+        catalog.require_ordinary(&topic)?;
     }
     Ok(())
 }

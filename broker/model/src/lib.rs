@@ -12,6 +12,7 @@ mod compression;
 mod conditions;
 mod corrupt;
 mod dead_letter;
+mod deaths;
 mod deployment;
 mod disk;
 mod duration;
@@ -59,10 +60,12 @@ pub use compression::Compression;
 pub use conditions::{RecordConditions, RecordFilter, RecordSelection};
 pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
 pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
+pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason};
 pub use deployment::{
-    Backoff, BuiltIn, ConsumerSpec, Counts, DeliverySpec, DeploymentKind, DeploymentPatch,
-    DeploymentSpec, DesiredState, FailureAction, InapplicableSetting, LimitsChange, ModuleLimits,
-    Order, OutputGrant, QueueLifetime, Unrouted, optional_digest,
+    Backoff, BuiltIn, ConsumerSpec, Counts, DeadLetterRoute, DeliverySpec, DeploymentKind,
+    DeploymentPatch, DeploymentSpec, DesiredState, FailureAction, InapplicableSetting,
+    LimitsChange, ModuleLimits, Order, OutputGrant, QueueLifetime, RouteTarget, Unrouted,
+    optional_digest,
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{as_ms, format_duration, parse_duration};

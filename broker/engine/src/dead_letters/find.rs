@@ -54,8 +54,12 @@ impl DeadLetters {
             return Err(Error::LettersRejected(what));
         };
         let Some(topic) = version.settings.dlq().cloned() else {
+            let (verb, flag) = match version.settings.drops_failed() {
+                true => ("drops", "--on-failure dead-letter"),
+                false => ("routes", "--no-route"),
+            };
             return Err(Error::LettersRejected(format!(
-                "queue {name} drops failed records, so it has no dead letters; change that with `logmill queue create {name} --on-failure dead-letter`"
+                "queue {name} {verb} failed records, so it has no dead letters; change that with `logmill queue create {name} {flag}`"
             )));
         };
         let partition = self.db.partition(&topic, partition)?;

@@ -124,6 +124,11 @@ impl Deployments {
             losses
                 .push(format!("drop the failed records of {name} instead of dead-lettering them"));
         }
+        if settings.queue_ttl_ms().unwrap_or(u64::MAX)
+            < active.settings.queue_ttl_ms().unwrap_or(u64::MAX)
+        {
+            losses.push(format!("shorten the TTL of {name}, and expire its older records"));
+        }
         let selection = settings.selection();
         if !selection.selects_all() && selection != active.settings.selection() {
             losses.push(format!(

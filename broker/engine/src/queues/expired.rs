@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Timestamp, as_ms};
+use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Record, Timestamp, as_ms};
 use logmill_state::delivery::{AttemptResult, ExpiryPolicy};
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord, SettleOutcome};
-use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES};
+use crate::limits::{
+    LANE_RETRY_WAIT, QUEUE_HANDOVER_MS, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES,
+};
 
 /// When the records without an outcome expire: the parked and leased ones, and the next
 /// [`QUEUE_SCAN_MAX`] new ones. It is built from the source, a bounded part in each sweep.
@@ -42,7 +44,11 @@ impl QueueLane {
                     .leased_record(leased.id, *offset)
                     .is_some_and(|parked| parked.place.is_some())
             };
-            let failure = policy.check(*append_ts, *hops, content, now).filter(|_| !is_redriven());
+            let start = match record.attempt {
+                1 => self.ttl_start(policy, *offset, *append_ts, *hops, content),
+                _ => *append_ts,
+            };
+            let failure = policy.check(start, *hops, content, now).filter(|_| !is_redriven());
             let Some(failure) = failure else {
                 leased.records.push(record);
                 continue;
@@ -160,12 +166,29 @@ impl QueueLane {
                 }
                 bytes += BatchBuilder::encoded_bytes(record);
                 let envelope = &batch.envelope;
-                if let Some(time) = policy.expires_at(envelope.append_ts, envelope.hops, record) {
+                let start =
+                    self.ttl_start(policy, *offset, envelope.append_ts, envelope.hops, record);
+                if let Some(time) = policy.expires_at(start, envelope.hops, record) {
                     self.expiries.times.insert(*offset, time);
                 }
             }
             self.expiries.end = end;
         }
+    }
+
+    /// The time from which a record's TTL counts: its append. If the TTL is 0, a session that was open on
+    /// its arrival first gets time to receive it.
+    fn ttl_start(
+        &self,
+        policy: ExpiryPolicy,
+        offset: Offset,
+        append_ts: Timestamp,
+        hops: u8,
+        record: &Record,
+    ) -> Timestamp {
+        let is_handed_over = offset >= self.unattended_end
+            && policy.expires_at(append_ts, hops, record) == Some(append_ts);
+        if is_handed_over { append_ts.plus_ms(QUEUE_HANDOVER_MS) } else { append_ts }
     }
 
     async fn settle_expired(
@@ -188,6 +211,7 @@ impl QueueLane {
     /// `None` for the lane of a module's HTTP requests, which do not expire.
     fn expiry_policy(&self) -> Option<ExpiryPolicy> {
         let catalog = self.driver.db.views.catalog();
-        catalog.topic(&self.driver.spec.topic).map(|topic| ExpiryPolicy::new(topic))
+        let policy = ExpiryPolicy::new(catalog.topic(&self.driver.spec.topic)?);
+        Some(policy.for_queue(self.leasing.ttl_ms, self.leasing.route.is_some()))
     }
 }

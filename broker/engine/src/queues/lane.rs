@@ -61,6 +61,8 @@ pub(crate) struct QueueLane {
     /// attempts do not expire.
     pub(super) undeliverable: Option<(Instant, WaitReason)>,
     pub(super) expiries: ExpiryIndex,
+    /// The records before this offset arrived while no session was open.
+    pub(super) unattended_end: Offset,
     pub(super) last_failures: LastFailures,
     /// When to check for expired and removed records, if the lane has a backlog.
     pub(super) sweep_at: Instant,
@@ -92,6 +94,7 @@ impl QueueLane {
             driver.delivery.release_all();
         }
         let sessions = leasing.sessions.subscribe();
+        let unattended_end = driver.source.end();
         Self {
             commits: CommitPipeline::new(&driver.db, rules, driver.id, &driver.spec.deployment),
             driver,
@@ -106,6 +109,7 @@ impl QueueLane {
             writes: BatchAccumulator::default(),
             undeliverable: None,
             expiries: ExpiryIndex::default(),
+            unattended_end,
             last_failures: LastFailures::default(),
             sweep_at: Instant::now(),
             records_at: None,
@@ -153,6 +157,9 @@ impl QueueLane {
         let records = delivery.open_records();
         status.set_limit(delivery.describe_limit().map(|reason| ReachedLimit { records, reason }));
         let event = self.next_event().await;
+        if !self.sessions.borrow().has_open() {
+            self.unattended_end = self.driver.source.end();
+        }
         self.expire().await?;
         match event {
             Event::Own(Some(first)) => self.step(first).await,

@@ -32,6 +32,10 @@ impl SessionsState {
         self.open.contains(&id)
     }
 
+    pub(super) fn has_open(&self) -> bool {
+        !self.open.is_empty()
+    }
+
     fn idle_since(&self) -> Option<Timestamp> {
         self.open.is_empty().then_some(self.used_ts)
     }

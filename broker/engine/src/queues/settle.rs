@@ -1,6 +1,6 @@
 //! Settles leased records on a worker's verdict or on lease expiry.
 
-use std::ops::ControlFlow::{self, Continue};
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use logmill_model::{CommitClass, FailureReason, LogLevel, Offset, PartitionId, TopicName};
 use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite, Settlement};
@@ -20,6 +20,14 @@ use crate::rules::wait::WaitReason;
 
 const LEASE_EXPIRED: &str = "the lease expired before the worker settled the record";
 const SESSION_ENDED: &str = "the session ended before the worker settled the record";
+
+/// A failed record whose destination accepts it.
+enum PreparedLetter {
+    /// For the dead-letter topic.
+    Stored(StoredRecord),
+    /// For the queue's route; `None` if it leads nowhere.
+    Routed(Option<RecordWrite>),
+}
 
 impl QueueLane {
     pub(super) async fn answer(
@@ -106,7 +114,7 @@ impl QueueLane {
 
     /// Checks that a topic, and all that its bindings lead to, are writable now. A rejected commit would
     /// also discard the results of other records.
-    fn check_topic(&self, name: &TopicName) -> Result<(), WaitReason> {
+    pub(super) fn check_topic(&self, name: &TopicName) -> Result<(), WaitReason> {
         let table = self.commits.rules.table();
         table.check_ready(name).map_err(|error| Error::from(to_rejection(error)))?;
         table.reachable(name).iter().try_for_each(|topic| self.check_room(topic))
@@ -208,25 +216,13 @@ impl QueueLane {
         };
         let place = leased.place.as_deref().copied();
         let mut attempt = if is_late { TracedAttempt::LATE_ACK } else { attempt_of(leased) };
-        let mut stored = None;
-        if self.driver.delivery.is_last_leased(lease, offset, result) {
-            if let Some((at, why)) = &self.undeliverable
-                && *at > Instant::now()
-            {
-                return SettleOutcome::Failed(why.clone());
-            }
-            if let Err(why) = self.check_topic(&self.driver.spec.dlq) {
-                return self.defer_dead_letters(why.context("cannot write dead letters"));
-            }
-            stored = match self.stored_record(offset, place).await {
-                Ok(stored) => stored,
-                Err(error) => return self.defer_dead_letters(error.into()),
-            };
-            if stored.is_none() {
-                self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
-                self.spans.remove(&offset);
-                self.skip_missing(offset);
-                return SettleOutcome::Done;
+        let mut prepared = None;
+        if let AttemptResult::Failed { reason, .. } = result
+            && self.driver.delivery.is_last_leased(lease, offset, result)
+        {
+            match self.prepare_dead_letter(lease, offset, place, reason).await {
+                Continue(letter) => prepared = Some(letter),
+                Break(outcome) => return outcome,
             }
         }
         let settlement = self.driver.delivery.settle_leased(lease, offset, result);
@@ -257,8 +253,8 @@ impl QueueLane {
                 if let Some(Settlement::DeadLetter(failed)) = &settlement {
                     // An expiry is not an attempt.
                     attempt = failed.attempts.max(1);
-                    dead_letter =
-                        stored.map(|stored| self.dead_letter(offset, &stored, failure, failed));
+                    dead_letter = prepared
+                        .and_then(|letter| self.dead_letter(offset, letter, failure, failed));
                     Decision::DeadLettered(reason)
                 } else if settlement == Some(Settlement::Final) {
                     // The queue drops failed records.
@@ -293,6 +289,42 @@ impl QueueLane {
         SettleOutcome::Done
     }
 
+    /// Reads a record whose last attempt has failed, and checks its destination. Breaks with the outcome
+    /// if the record no longer exists, or if its dead letter cannot be written now.
+    async fn prepare_dead_letter(
+        &mut self,
+        lease: u64,
+        offset: Offset,
+        place: Option<RecordPosition>,
+        reason: FailureReason,
+    ) -> ControlFlow<SettleOutcome, PreparedLetter> {
+        if let Some((at, why)) = &self.undeliverable
+            && *at > Instant::now()
+        {
+            return Break(SettleOutcome::Failed(why.clone()));
+        }
+        let stored = match self.stored_record(offset, place).await {
+            Ok(stored) => stored,
+            Err(error) => return Break(self.defer_dead_letters(error.into())),
+        };
+        let Some(stored) = stored else {
+            self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
+            self.spans.remove(&offset);
+            self.skip_missing(offset);
+            return Break(SettleOutcome::Done);
+        };
+        let prepared = match &self.leasing.route {
+            Some(route) => {
+                self.route_failed(route, &stored, reason.into()).map(PreparedLetter::Routed)
+            }
+            None => self.check_dead_letter_topic().map(|()| PreparedLetter::Stored(stored)),
+        };
+        match prepared {
+            Ok(letter) => Continue(letter),
+            Err(why) => Break(self.defer_dead_letters(why.context("cannot write dead letters"))),
+        }
+    }
+
     /// Whether to try writing a dead letter now. Reports why not, and when that reason has ended.
     pub(super) fn may_dead_letter(&mut self) -> bool {
         if self.driver.spec.policy.drops_failed() {
@@ -301,7 +333,7 @@ impl QueueLane {
         if self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now()) {
             return false;
         }
-        if let Err(why) = self.check_topic(&self.driver.spec.dlq) {
+        if let Err(why) = self.check_dead_letter_topic() {
             self.defer_dead_letters(why.context("cannot write dead letters"));
             return false;
         }
@@ -318,18 +350,23 @@ impl QueueLane {
         SettleOutcome::Failed(why)
     }
 
+    /// Adds a dead letter to the next commit. Returns its partition, unless it has no destination.
     fn dead_letter(
         &mut self,
         offset: Offset,
-        stored: &StoredRecord,
+        letter: PreparedLetter,
         failure: &Failure,
         failed: &FailedAttempts,
-    ) -> PartitionId {
-        let StoredRecord { ref record, append_ts, hops, is_redriven } = *stored;
+    ) -> Option<PartitionId> {
+        let stored = match letter {
+            PreparedLetter::Stored(stored) => stored,
+            PreparedLetter::Routed(write) => return self.write_routed(write.as_ref(), offset),
+        };
+        let StoredRecord { ref record, append_ts, hops, is_redriven } = stored;
         let record = FailedRecord { offset, append_ts, hops, record, is_redriven };
         let origin = self.driver.spec.dead_letter_origin(self.driver.delivery.cursor().reset_ts);
         let write = origin.dead_letter(record, failure, failed);
-        self.write(&write, offset)
+        Some(self.write(&write, offset))
     }
 }
 

@@ -24,10 +24,14 @@ impl QueueLane {
 
     /// Sweeps and commits, if it is time. Breaks at shutdown.
     pub(super) async fn sweep(&mut self) -> ControlFlow<()> {
+        let (min_ms, max_ms) = QUEUE_SWEEP_MS;
+        if (self.leasing.ttl_ms.is_some() || self.leasing.route.is_some()) && !self.has_backlog() {
+            // The next record may expire soon after it arrives.
+            self.sweep_at = self.sweep_at.min(Instant::now() + Duration::from_millis(min_ms));
+        }
         if self.next_sweep() != Some(Duration::ZERO) || !self.has_backlog() {
             return Continue(());
         }
-        let (min_ms, max_ms) = QUEUE_SWEEP_MS;
         let mut wait_ms = max_ms;
         if self.driver.db.space_level().admits(CommitClass::Progress) {
             let removed = self.skip_removed();

@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    DeadLetter, DeploymentName, Idempotency, PlainBatch, RecordIndex, RecordRef, TopicName,
+    DeadLetter, DeathHistory, DeploymentName, Idempotency, PlainBatch, RecordIndex, RecordRef,
+    TopicName,
 };
 use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
@@ -92,14 +93,16 @@ impl<'a> Copier<'a> {
         }
         let table = self.table;
         let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
+        let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let others = destinations.found[1..].iter();
-        let stored = others.filter(|to| !is_route_only(&table.catalog, to.topic));
+        let stored = others.filter(|to| stores(table, to.topic, deaths.as_ref()));
         let (copies, bytes) = stored.fold((0_usize, 0), |(copies, bytes), to| {
             (copies + 1, bytes + record.encoded().len() + to.headers.bytes())
         });
         let too_large =
             || failure("output-limit", format!("more than {ROUTE_BYTES_MAX} bytes for one batch"));
-        if self.on_failure == OnFailure::Store || record.control(DeadLetter::MARKER).is_some() {
+        let has_failed = deaths.is_some() || record.control(DeadLetter::MARKER).is_some();
+        if self.on_failure == OnFailure::Store || has_failed {
             if bytes > ROUTE_BYTES_MAX {
                 self.report_skipped(source.topic, &too_large());
                 return Ok(());
@@ -126,7 +129,7 @@ impl<'a> Copier<'a> {
         if copies > 0 && is_route_only(&table.catalog, source.topic) {
             self.copied.push(RecordIndex { append: source.number, index: record.offset_delta });
         }
-        self.add(source, record, &destinations)
+        self.add(source, record, &destinations, deaths.as_ref())
     }
 
     /// Adds the copies of a record. Each is stored only if the record is stored in a topic that leads to it.
@@ -135,6 +138,7 @@ impl<'a> Copier<'a> {
         source: &Source<'_>,
         record: RecordRef<'_>,
         destinations: &Destinations<'_>,
+        deaths: Option<&DeathHistory>,
     ) -> Result<(), Error> {
         if destinations.found.len() == 1 {
             return Ok(());
@@ -157,7 +161,7 @@ impl<'a> Copier<'a> {
             let destination = &destinations.found[at];
             let before = destination.from.iter().filter_map(|from| conditions[*from].as_ref());
             self.copies.sources = any_of(before);
-            if is_route_only(catalog, destination.topic) {
+            if !stores(self.table, destination.topic, deaths) {
                 conditions[at] = Some(std::mem::take(&mut self.copies.sources));
                 continue;
             }
@@ -206,6 +210,11 @@ impl Source<'_> {
         let mut sources = self.append.sources.iter().flat_map(|outputs| &outputs.sources);
         sources.find(|(output, _)| *output == index).map_or(index, |(_, source)| source.index)
     }
+}
+
+/// Whether a topic stores its copy of a record with this history.
+fn stores(table: &RoutingTable, topic: &TopicName, deaths: Option<&DeathHistory>) -> bool {
+    !is_route_only(&table.catalog, topic) && !deaths.is_some_and(|deaths| deaths.is_cycle(topic))
 }
 
 /// Combines conditions of which one must hold. An empty one always holds.

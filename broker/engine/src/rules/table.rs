@@ -131,7 +131,9 @@ impl RoutingTable {
 
     /// Like [`fan_out`](Self::fan_out), for a version that may not be active.
     pub(crate) fn fan_out_of(&self, settings: &DeploymentSpec) -> usize {
-        written_topics(settings).map(|topic| self.reachable(topic).len()).max().unwrap_or(1)
+        let routed = settings.dead_letter_route().and_then(|route| route.topic(None));
+        let topics = written_topics(settings).chain(&routed);
+        topics.map(|topic| self.reachable(topic).len()).max().unwrap_or(1)
     }
 
     /// Checks that all bindings that the records of a topic may pass are running.

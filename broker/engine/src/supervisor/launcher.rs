@@ -347,6 +347,8 @@ impl<'a> Launcher<'a> {
             holder,
             lease_ms,
             delay_ms,
+            ttl_ms: self.version.settings.queue_ttl_ms(),
+            route: self.version.settings.dead_letter_route().map(Arc::new),
             is_paused,
             available: watch::Sender::new(()),
             sessions,

@@ -155,6 +155,9 @@ impl DeliverySpec {
 impl DeploymentSpec {
     /// The [`config`](Self::config) entry with a queue's delay, in milliseconds.
     pub const QUEUE_DELAY: &str = "queue.delay-ms";
+    /// The [`config`](Self::config) entry with the time after which the records of a queue expire, in
+    /// milliseconds from their append. With 0, only a session that is already open can get them.
+    pub const QUEUE_TTL: &str = "queue.ttl-ms";
     /// The [`config`](Self::config) entry with the time after which a queue without sessions or polls is
     /// deleted, in milliseconds.
     pub const QUEUE_EXPIRES: &str = "queue.expires-ms";
@@ -318,6 +321,11 @@ impl DeploymentSpec {
         self.queue_number(Self::QUEUE_DELAY).unwrap_or(0)
     }
 
+    /// The value of [`QUEUE_TTL`](Self::QUEUE_TTL); `None` for other kinds.
+    pub fn queue_ttl_ms(&self) -> Option<u64> {
+        self.queue_number(Self::QUEUE_TTL)
+    }
+
     /// The value of [`QUEUE_PREDECESSOR_DELETED`](Self::QUEUE_PREDECESSOR_DELETED); `None` for other kinds.
     pub fn queue_predecessor_deleted_ts(&self) -> Option<Timestamp> {
         self.queue_number(Self::QUEUE_PREDECESSOR_DELETED).map(Timestamp)
@@ -411,9 +419,10 @@ impl DeploymentSpec {
         self.consumer().map_or(&EMPTY, |consumer| &consumer.http)
     }
 
-    /// The dead-letter topic of a deployment that has lanes, unless it drops failed records.
+    /// The dead-letter topic of a deployment that has lanes, unless it drops or routes failed records.
     pub fn dlq(&self) -> Option<&TopicName> {
-        self.delivery().filter(|_| !self.drops_failed()).map(|delivery| &delivery.dlq)
+        let is_used = !self.drops_failed() && self.dead_letter_route().is_none();
+        self.delivery().filter(|_| is_used).map(|delivery| &delivery.dlq)
     }
 
     /// Whether it is a queue that drops failed records, and so has no dead-letter topic.

@@ -1,12 +1,12 @@
 //! Fingerprints of the idempotency keys of records.
 
-use logmill_model::{BatchKeys, DeadLetter, Error, Idempotency, PlainBatch};
+use logmill_model::{BatchKeys, DeadLetter, DeathHistory, Error, Idempotency, PlainBatch};
 use sha2::{Digest as _, Sha256};
 
 /// Adds the fingerprints of its records' idempotency keys to a batch.
 ///
 /// It depends only on the stored bytes, so recovery finds the keys that the sequencer was given. An empty
-/// key is none, and dead letters have none, because each must be stored.
+/// key is none, and dead letters, routed or not, have none, because each must be stored.
 pub fn from_batch(records: PlainBatch) -> BatchKeys {
     let keys = keys(&records).filter(|(_, key)| Idempotency::is_key(key));
     let keys = keys.map(|(index, key)| (index, from_key(key))).collect();
@@ -24,7 +24,9 @@ pub fn check(records: &PlainBatch) -> Result<(), Error> {
 fn keys(records: &PlainBatch) -> impl Iterator<Item = (u32, &[u8])> {
     records.iter().filter_map(|record| {
         let key = record.control(Idempotency::HEADER)?;
-        record.control(DeadLetter::MARKER).is_none().then_some((record.offset_delta, key))
+        let has_failed = record.control(DeadLetter::MARKER).is_some()
+            || record.control(DeathHistory::HEADER).is_some();
+        (!has_failed).then_some((record.offset_delta, key))
     })
 }
 

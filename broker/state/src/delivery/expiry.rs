@@ -12,11 +12,21 @@ use crate::limits::HOPS_MAX;
 pub struct ExpiryPolicy {
     ttl_ms: Option<u64>,
     on_expired: OnExpired,
+    /// Whether expired records are routed, which restarts their hop count.
+    is_routed: bool,
 }
 
 impl ExpiryPolicy {
     pub fn new(topic: &TopicRecord) -> Self {
-        Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired }
+        Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired, is_routed: false }
+    }
+
+    /// Adds the settings of a queue. The shorter TTL applies, and a queue with a route for failed records
+    /// routes the expired ones too.
+    #[must_use]
+    pub fn for_queue(self, ttl_ms: Option<u64>, is_routed: bool) -> Self {
+        let on_expired = if is_routed { OnExpired::DeadLetter } else { self.on_expired };
+        Self { ttl_ms: self.ttl_ms.into_iter().chain(ttl_ms).min(), on_expired, is_routed }
     }
 
     /// When a record expires; `None` if it never does.
@@ -27,7 +37,9 @@ impl ExpiryPolicy {
     pub fn expires_at(self, append_ts: Timestamp, hops: u8, record: &Record) -> Option<Timestamp> {
         let is_exempt = || match self.on_expired {
             OnExpired::Drop => record.control(DeadLetter::MARKER).is_some(),
-            OnExpired::DeadLetter => hops >= HOPS_MAX || is_expired_dead_letter(record),
+            OnExpired::DeadLetter => {
+                (hops >= HOPS_MAX && !self.is_routed) || is_expired_dead_letter(record)
+            }
         };
         expiry(self.ttl_ms, append_ts, record).filter(|_| !is_exempt())
     }
@@ -70,7 +82,7 @@ mod tests {
             DeadLetter::new(*reason, "why", source, "q", 1, ModuleDigest([0; 32]))
                 .attach_to(&record)
         });
-        let policy = ExpiryPolicy { ttl_ms: Some(1), on_expired };
+        let policy = ExpiryPolicy { ttl_ms: Some(1), on_expired, is_routed: false };
         policy.expires_at(Timestamp::ZERO, hops, &record).is_some()
     }
 

@@ -1,0 +1,255 @@
+//! The history of a record that queues have routed after it failed: the data of RabbitMQ's `x-death`.
+//!
+//! It is stored as CBOR in one header, which no client or module can set.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    DeadLetter, DeadLetterRoute, DeploymentName, FailureReason, Header, Record, TTL_HEADER,
+    Timestamp, TopicName, expiry,
+};
+
+/// Why a queue gave up a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeathReason {
+    /// A worker rejected it.
+    Rejected,
+    /// Its TTL passed.
+    Expired,
+    /// Its last attempt failed.
+    DeliveryLimit,
+}
+
+impl DeathReason {
+    /// Its name in `x-death`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Rejected => "rejected",
+            Self::Expired => "expired",
+            Self::DeliveryLimit => "delivery_limit",
+        }
+    }
+}
+
+impl From<FailureReason> for DeathReason {
+    fn from(reason: FailureReason) -> Self {
+        match reason {
+            FailureReason::Rejected => Self::Rejected,
+            FailureReason::Expired => Self::Expired,
+            _ => Self::DeliveryLimit,
+        }
+    }
+}
+
+/// The deaths of a record in one queue for one reason. As in RabbitMQ, all fields but the count describe
+/// the first of them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Death {
+    /// The queue's [alias](DeadLetterRoute::queue_alias), or else its name.
+    pub queue: String,
+    /// The topic from which the queue read the record.
+    pub topic: TopicName,
+    /// Why the queue gave it up.
+    pub reason: DeathReason,
+    /// How often that happened, at least 1.
+    pub count: u64,
+    /// When it happened.
+    pub time: Timestamp,
+    /// The [target](DeadLetterRoute::target_name) through which the record reached the queue. `None` if it
+    /// came from its producer.
+    pub exchange: Option<String>,
+    /// Its key in the queue, truncated to [`DeathHistory::TEXT_BYTES_MAX`]. Empty if it had none.
+    pub key: Bytes,
+    /// Its own TTL in milliseconds, which was removed.
+    pub ttl_ms: Option<u64>,
+}
+
+/// Where and why a record has died. The key of its latest publication is the record's key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeathHistory {
+    /// The [target](DeadLetterRoute::target_name) of its latest publication.
+    pub exchange: String,
+    /// Its first death, with a count of 1.
+    pub first: Death,
+    /// Most recent first; at most [`DEATHS_MAX`](Self::DEATHS_MAX).
+    pub deaths: Vec<Death>,
+}
+
+/// A record that a queue gives up.
+#[derive(Debug, Clone, Copy)]
+pub struct DeadRecord<'a> {
+    /// As the queue read it.
+    pub record: &'a Record,
+    /// The queue.
+    pub queue: &'a DeploymentName,
+    /// The topic that it was read from.
+    pub topic: &'a TopicName,
+    /// Why the queue gives it up.
+    pub reason: DeathReason,
+    /// The current time.
+    pub time: Timestamp,
+}
+
+impl DeathHistory {
+    /// The control header. It takes the place of a [`DeadLetter`]'s provenance, and the reverse.
+    pub const HEADER: &str = "dlq-deaths";
+    /// Maximum number of [`deaths`](Self::deaths). The least recent one is removed first.
+    pub const DEATHS_MAX: usize = 48;
+    /// Longest name or key in a history, in bytes: an AMQP short string.
+    pub const TEXT_BYTES_MAX: usize = 255;
+
+    /// Reads a record's history; `None` if no queue has routed it.
+    pub fn from_record(record: &Record) -> Option<Self> {
+        Self::decode(record.control(Self::HEADER)?)
+    }
+
+    /// Decodes the value of the [header](Self::HEADER); `None` if it is invalid.
+    pub fn decode(value: &[u8]) -> Option<Self> {
+        minicbor_serde::from_slice(value).ok()
+    }
+
+    /// Whether the record must not enter a topic, because it has died there and no worker has rejected it
+    /// since. This ends the cycles that need no worker.
+    pub fn is_cycle(&self, topic: &TopicName) -> bool {
+        let mut recent = self.deaths.iter().take_while(|at| at.reason != DeathReason::Rejected);
+        recent.any(|death| death.topic == *topic)
+    }
+
+    /// Adds a death. Returns `false` if the history can no longer show a cycle.
+    fn push(&mut self, death: Death) -> bool {
+        let known = self.deaths.iter().position(|known| {
+            (&known.queue, &known.topic, known.reason) == (&death.queue, &death.topic, death.reason)
+        });
+        let death = known.map_or(death, |at| {
+            let known = self.deaths.remove(at);
+            Death { count: known.count.saturating_add(1), ..known }
+        });
+        self.deaths.insert(0, death);
+        let is_complete = self.deaths.len() <= Self::DEATHS_MAX;
+        self.deaths.truncate(Self::DEATHS_MAX);
+        is_complete || self.deaths.iter().any(|death| death.reason == DeathReason::Rejected)
+    }
+}
+
+impl DeadRecord<'_> {
+    /// The record to publish and its topic: without its own TTL, with the route's key, and with this death
+    /// in its history. `None` if it has no destination, if that closes a [cycle](DeathHistory::is_cycle),
+    /// or after more than [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection.
+    pub fn route(self, route: &DeadLetterRoute) -> Option<(TopicName, Record)> {
+        let Self { record, queue, topic, reason, time } = self;
+        let destination = route.topic(record.key.as_deref())?;
+        let before = DeathHistory::from_record(record);
+        let key = record.key.clone().unwrap_or_default();
+        let death = Death {
+            queue: route.queue_alias.clone().unwrap_or_else(|| queue.to_string()),
+            topic: topic.clone(),
+            reason,
+            count: 1,
+            time,
+            exchange: before.as_ref().map(|before| before.exchange.clone()),
+            key: key.slice(..key.len().min(DeathHistory::TEXT_BYTES_MAX)),
+            ttl_ms: record.control(TTL_HEADER).and_then(|value| expiry::parse(value)),
+        };
+        let (first, deaths) = match before {
+            Some(before) => (before.first, before.deaths),
+            None => (death.clone(), Vec::new()),
+        };
+        let mut history = DeathHistory { exchange: route.target_name().to_owned(), first, deaths };
+        if !history.push(death) || history.is_cycle(&destination) {
+            return None;
+        }
+        let mut routed = DeadLetter::original(record);
+        routed.headers.retain(|header| !header.is_control(TTL_HEADER));
+        let encoded = minicbor_serde::to_vec(&history).expect("a history has a CBOR form");
+        routed.headers.push(Header::new(DeathHistory::HEADER, encoded));
+        if let Some(key) = &route.key {
+            routed.key = Some(key.clone().into());
+        }
+        Some((destination, routed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DeathReason::{DeliveryLimit, Expired, Rejected};
+    use super::*;
+    use crate::limits;
+
+    fn die(record: &Record, queue: &str, reason: DeathReason, to: &str) -> Option<Record> {
+        let route = DeadLetterRoute::for_exchange("", queue, "", Some(to));
+        let (queue, topic) = (&queue.parse().unwrap(), &queue.parse().unwrap());
+        let dead = DeadRecord { record, queue, topic, reason, time: Timestamp(7) };
+        dead.route(&route).map(|(_, record)| record)
+    }
+
+    #[test]
+    fn a_retry_loop_counts_its_deaths_and_loses_the_ttl() {
+        let headers = vec![Header::new(TTL_HEADER, "50")];
+        let mut record = Record { key: Some("k".into()), headers, ..Record::default() };
+        for _ in 0..100 {
+            record = die(&record, "work", Rejected, "wait").unwrap();
+            record = die(&record, "wait", Expired, "work").unwrap();
+        }
+        assert_eq!(record.headers.len(), 1);
+        let DeathHistory { first, deaths, .. } = DeathHistory::from_record(&record).unwrap();
+        assert_eq!((first.exchange.as_deref(), first.ttl_ms), (None, Some(50)));
+        assert_eq!(deaths[1], Death { count: 100, ..first });
+        let Death { queue, count, exchange, key, .. } = &deaths[0];
+        assert_eq!((queue.as_str(), *count, exchange.as_deref()), ("wait", 100, Some("")));
+        assert_eq!((deaths.len(), key.as_ref()), (2, "wait".as_bytes()));
+    }
+
+    #[test]
+    fn only_a_rejection_continues_a_cycle() {
+        let new = Record::default();
+        assert!(die(&new, "a", Rejected, "a").is_some());
+        assert!(die(&new, "a", Expired, "a").is_none());
+        let in_b = die(&new, "a", DeliveryLimit, "b").unwrap();
+        assert!(die(&in_b, "b", Expired, "a").is_none());
+        assert!(die(&in_b, "b", Rejected, "a").is_some());
+    }
+
+    #[test]
+    fn a_chain_ends_when_its_history_is_full() {
+        let mut record = Record::default();
+        for at in 0..DeathHistory::DEATHS_MAX {
+            record = die(&record, &format!("q{at}"), Expired, "next").unwrap();
+        }
+        assert!(die(&record, "last", Expired, "next").is_none());
+        let rejected = die(&record, "last", Rejected, "next").unwrap();
+        let history = DeathHistory::from_record(&rejected).unwrap();
+        assert_eq!(history.deaths.len(), DeathHistory::DEATHS_MAX);
+        assert_eq!(history.first.queue, "q0");
+    }
+
+    #[test]
+    fn the_largest_history_fits_the_headers_of_the_broker() {
+        let text = "x".repeat(DeathHistory::TEXT_BYTES_MAX);
+        let first = Death {
+            queue: text.clone(),
+            topic: "t".repeat(limits::TOPIC_NAME_BYTES_MAX).parse().unwrap(),
+            reason: DeliveryLimit,
+            count: u64::MAX,
+            time: Timestamp(u64::MAX),
+            exchange: Some(text.clone()),
+            key: text.clone().into(),
+            ttl_ms: Some(u64::MAX),
+        };
+        let deaths = vec![first.clone(); DeathHistory::DEATHS_MAX];
+        let bytes =
+            minicbor_serde::to_vec(&DeathHistory { exchange: text, first, deaths }).unwrap();
+        assert!(bytes.len() + 1024 < limits::BROKER_HEADER_BYTES_MAX, "{}", bytes.len());
+    }
+
+    #[test]
+    fn a_history_has_golden_bytes() {
+        let death: &[u8] = b"\xa8\x65queue\x61a\x65topic\x61a\x66reason\x67expired\x65count\x01\
+            \x64time\x07\x68exchange\xf6\x63key\x40\x66ttl_ms\xf6";
+        let start: &[u8] = b"\xa3\x68exchange\x60\x65first";
+        let golden = [start, death, b"\x66deaths\x81".as_slice(), death].concat();
+        let record = die(&Record::default(), "a", Expired, "b").unwrap();
+        assert_eq!(record.control(DeathHistory::HEADER), Some(&Bytes::from(golden)));
+    }
+}
