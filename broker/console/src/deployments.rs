@@ -157,7 +157,11 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     ];
     if let Some(delivery) = settings.delivery() {
         let attempts = DeliverySpec::format_attempts(delivery.max_attempts);
-        let dlq = settings.dlq().map_or("none, failed records are dropped", TopicName::as_str);
+        let none = match settings.drops_failed() {
+            true => "none, failed records are dropped",
+            false => "none, failed records are routed",
+        };
+        let dlq = settings.dlq().map_or(none, TopicName::as_str);
         all.extend([
             ("attempts", format!("{attempts}, backoff {:#}", delivery.backoff)),
             ("order", delivery.order.to_string()),

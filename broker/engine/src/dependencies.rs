@@ -16,7 +16,8 @@ pub(crate) fn routed_topics(settings: &DeploymentSpec) -> &[TopicName] {
 }
 
 pub(crate) fn writes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    written_topics(settings).any(|written| written == topic)
+    let routed = || settings.dead_letter_route().and_then(|route| route.topic(None));
+    written_topics(settings).any(|written| written == topic) || routed().as_ref() == Some(topic)
 }
 
 pub(crate) fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {

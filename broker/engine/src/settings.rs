@@ -17,6 +17,7 @@ use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Module;
 use logmill_wire::{DeployRequest, Deployed, StartOffset};
 
+use crate::dependencies::routes;
 use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
 use crate::limits::{LEASE_MS_RANGE, PARKED_RECORDS_MAX};
@@ -433,13 +434,19 @@ fn check_route(
     let Some(route) = DeadLetterRoute::from_config(&settings.config).map_err(rejected)? else {
         return Ok(());
     };
+    let name = &request.name;
     if settings.drops_failed() || request.patch.dlq.is_some() {
-        return Err(rejected(
-            "a queue that routes failed records neither drops them nor has a dead-letter topic; use --on-failure dead-letter without --dlq, or remove the route with --no-route",
-        ));
+        return Err(rejected(format!(
+            "a queue that routes failed records neither drops them nor has a dead-letter topic; run `logmill queue create {name} --on-failure dead-letter`, or `logmill queue create {name} --no-route`"
+        )));
     }
-    if let Some(topic) = route.topic(None) {
-        catalog.require_ordinary(&topic)?;
+    let Some(topic) = route.topic(None) else { return Ok(()) };
+    catalog.require_ordinary(&topic)?;
+    let mut versions = catalog.deployments().filter_map(|(other, _)| catalog.active_version(other));
+    if versions.any(|version| routes(&version.settings, &topic)) {
+        return Err(rejected(format!(
+            "topic {topic} has a router, which sees only produced records, not the failed ones of {name}; replace the router with a binding"
+        )));
     }
     Ok(())
 }

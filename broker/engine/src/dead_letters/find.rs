@@ -54,13 +54,14 @@ impl DeadLetters {
             return Err(Error::LettersRejected(what));
         };
         let Some(topic) = version.settings.dlq().cloned() else {
-            let (verb, flag) = match version.settings.drops_failed() {
-                true => ("drops", "--on-failure dead-letter"),
-                false => ("routes", "--no-route"),
-            };
-            return Err(Error::LettersRejected(format!(
-                "queue {name} {verb} failed records, so it has no dead letters; change that with `logmill queue create {name} {flag}`"
-            )));
+            return Err(Error::LettersRejected(match version.settings.drops_failed() {
+                true => format!(
+                    "queue {name} drops failed records, so it has no dead letters; change that with `logmill queue create {name} --on-failure dead-letter`"
+                ),
+                false => format!(
+                    "queue {name} routes failed records, so it has no dead letters; change that with `logmill queue create {name} --no-route`"
+                ),
+            }));
         };
         let partition = self.db.partition(&topic, partition)?;
         Ok(Dlq { name: name.clone(), deployment, delivery, topic, partition })

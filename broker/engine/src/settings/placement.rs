@@ -74,6 +74,11 @@ pub(crate) fn check_deploy(
             )));
         }
     }
+    if !shards.is_empty() && settings.dead_letter_route().is_some() {
+        return Err(rejected(format!(
+            "{name} runs in several shards, so it cannot route failed records; use a dead-letter topic with bindings"
+        )));
+    }
     if !shards.is_empty() {
         check_spread(name, settings, shards.len(), catalog.deployment(name).is_none())?;
     }

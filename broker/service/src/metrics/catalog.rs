@@ -171,7 +171,7 @@ catalog! {
         SKIPPED_COPIES = "logmill_skipped_copies_total", Counter, "records", [SKIP_REASON],
             "Records stored without some of the copies that bindings would make, by reason.";
         UNROUTED_RECORDS = "logmill_unrouted_records_total", Counter, "records", [],
-            "Records of route-only topics that reached no storing topic.";
+            "Records of route-only topics, and failed records that queues route, that reached no storing topic.";
         DELAYED_DELIVERED = "logmill_delayed_delivered_total", Counter, "records", [],
             "Delayed records delivered to their topics.";
         GROUP_LAG = "logmill_group_lag_records", Gauge, "records", [GROUP, TOPIC],
