@@ -8,8 +8,8 @@ use clap::Subcommand;
 use logmill_build::values::{parse_attempts, parse_idle};
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, Offset, Order,
-    RecordSelection, StartPosition, Timestamp, TopicName, World,
+    Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction,
+    Offset, Order, RecordSelection, RouteTarget, StartPosition, Timestamp, TopicName, World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
 use logmill_wire::{
@@ -138,6 +138,22 @@ pub(crate) struct Create {
     /// Dead-letter topic [default: QUEUE.dlq]; created if missing
     #[arg(long, value_name = "TOPIC")]
     dlq: Option<TopicName>,
+    /// Route rejected, expired and exhausted records through this topic, instead of a dead-letter
+    /// topic; they are dropped while it does not exist
+    #[arg(long, value_name = "TOPIC", conflicts_with = "dlq")]
+    route_to: Option<TopicName>,
+    /// Replace the key of the records that --route-to routes
+    #[arg(long, value_name = "KEY", requires = "route_to")]
+    route_key: Option<String>,
+    /// Remove --route-to from an existing queue
+    #[arg(long, conflicts_with = "route_to")]
+    no_route: bool,
+    /// Expire records this long after their append, for this queue only
+    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    ttl: Option<u64>,
+    /// Remove --ttl from an existing queue
+    #[arg(long, conflicts_with = "ttl")]
+    no_ttl: bool,
     /// Delete the queue, and the topics that this command creates, after this time without workers
     #[arg(long, value_name = "D|never", value_parser = parse_idle)]
     expires: Option<u64>,
@@ -302,6 +318,20 @@ impl Create {
             None => {}
             Some(0) => request.config_unset.push(entry),
             Some(ms) => request.config_set.push((entry, ms.to_string())),
+        }
+        let entry = || DeploymentSpec::QUEUE_TTL.to_owned();
+        request.config_set.extend(self.ttl.map(|ms| (entry(), ms.to_string())));
+        request.config_unset.extend(self.no_ttl.then(entry));
+        if self.no_route || self.route_to.is_some() {
+            let route = self.route_to.map(|topic| DeadLetterRoute {
+                key: self.route_key,
+                ..DeadLetterRoute::new(RouteTarget::Topic(topic))
+            });
+            let set = route.map(|route| route.to_config()).unwrap_or_default();
+            let entries = DeadLetterRoute::ENTRIES.into_iter();
+            let unset = entries.filter(|entry| set.iter().all(|(name, _)| name != entry));
+            request.config_unset.extend(unset.map(str::to_owned));
+            request.config_set.extend(set);
         }
         request
     }

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use logmill_model::{
-    BuiltIn, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, Grant, Header,
-    ModuleLimits, OutputGrant, Quotas, Record, RecordConditions, RecordSelection, Rights,
-    TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted,
+    BuiltIn, DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
+    Grant, Header, ModuleLimits, OutputGrant, Quotas, Record, RecordConditions, RecordSelection,
+    Rights, RouteTarget, TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted,
 };
 
 use super::tables::{
@@ -13,6 +13,14 @@ use super::tables::{
 };
 use super::{Module, Source};
 use crate::values::{SecretSource, WebhookHeaderValue};
+
+/// The config entries of a queue that have keys of their own.
+const QUEUE_ENTRIES: [&str; 4] = [
+    DeploymentSpec::QUEUE_EXPIRES,
+    DeploymentSpec::QUEUE_TTL,
+    DeadLetterRoute::TOPIC,
+    DeadLetterRoute::KEY,
+];
 
 impl Topic {
     /// Declares a topic without Kafka settings, labels, a shard or a webhook secret. The policy's `kafka_cleanup` has no key.
@@ -57,9 +65,14 @@ impl Queue {
     /// Its settings, relative to the defaults of [`DeploymentSpec::new`].
     pub fn patch(&self) -> DeploymentPatch {
         let mut queue = self.clone();
-        if let Some(ms) = queue.expires_ms {
-            queue.config.push((DeploymentSpec::QUEUE_EXPIRES.to_owned(), ms.to_string()));
-        }
+        let values = [
+            queue.expires_ms.map(|ms| ms.to_string()),
+            queue.ttl_ms.map(|ms| ms.to_string()),
+            queue.route_to.map(|topic| topic.to_string()),
+            queue.route_key,
+        ];
+        let entries = QUEUE_ENTRIES.into_iter().zip(values);
+        queue.config.extend(entries.filter_map(|(name, value)| Some((name.to_owned(), value?))));
         DeploymentPatch {
             on: Some(queue.on),
             config: Some(queue.config),
@@ -284,7 +297,12 @@ impl Declarations {
                 });
                 let delivery = [spec.delivery(), default.delivery()];
                 let mut config = spec.config.clone();
-                config.retain(|(key, _)| key != DeploymentSpec::QUEUE_EXPIRES);
+                config.retain(|(key, _)| !QUEUE_ENTRIES.contains(&key.as_str()));
+                let route = spec.dead_letter_route();
+                let route_to = route.as_ref().and_then(|route| match &route.target {
+                    RouteTarget::Topic(topic) => Some(topic.clone()),
+                    RouteTarget::QueueByKey { .. } => None,
+                });
                 let queue = Queue {
                     name,
                     on,
@@ -297,6 +315,9 @@ impl Declarations {
                     order,
                     on_failure: changed(delivery, |delivery| delivery.on_failure),
                     dlq,
+                    route_to,
+                    route_key: route.and_then(|route| route.key),
+                    ttl_ms: spec.queue_ttl_ms(),
                     expires_ms: spec.queue_lifetime().expires_ms,
                     paused,
                     config,

@@ -149,6 +149,13 @@ table! {
         "on_failure" on_failure: Option<FailureAction> = None;
         /// The dead-letter topic. It is created if it is missing. Default: `"NAME.dlq"`.
         "dlq" dlq: Option<TopicName> = None;
+        /// Routes rejected, expired and exhausted records through this topic, instead of a dead-letter topic. They
+        /// are dropped while it does not exist. Default: none.
+        "route_to" route_to: Option<TopicName> = None;
+        /// Replaces the key of the records that `route_to` routes. Default: they keep their key.
+        "route_key" route_key: Option<String> = None;
+        /// Expires records this long after their append, for this queue only, such as `"30s"`. Default: never.
+        "ttl" ttl_ms: Option<u64> as Option<Millis> = None;
         /// Deletes the queue after this time without workers, at least `"1s"`. Default: never.
         "expires" expires_ms: Option<u64> as Option<Millis> = None;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.

@@ -139,6 +139,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             ("order", order),
             match settings.dlq() {
                 Some(dlq) => ("dlq", dlq.to_string()),
+                None if !settings.drops_failed() => ("on-failure", "route".to_owned()),
                 None => ("on-failure", delivery.on_failure.to_string()),
             },
         ]);
