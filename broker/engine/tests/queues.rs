@@ -21,6 +21,7 @@ mod key_runs;
 mod late;
 mod lifetimes;
 mod recreated;
+mod routed;
 mod sessions;
 mod sweep;
 mod transactions;

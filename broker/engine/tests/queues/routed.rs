@@ -1,0 +1,183 @@
+//! Queues that route their failed records, and the TTL of a queue.
+
+use logmill_engine::{Credit, Error, Principal};
+use logmill_model::{
+    DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, DeploymentSpec, FailureAction,
+    OnFull, OutputGrant, PolicyChange, Record, RecordBatch, RecordConditions, RetentionLimit,
+    RouteTarget, TopicName, TopicPolicy,
+};
+use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome};
+
+use super::sweep::described;
+use super::{Bench, queue, retry, settings};
+
+const FIVE_YEARS_MS: u64 = 5 * 365 * 24 * 3600 * 1000;
+
+fn name(text: &str) -> TopicName {
+    text.parse().unwrap()
+}
+
+fn to_topic(topic: &str) -> DeadLetterRoute {
+    DeadLetterRoute::new(RouteTarget::Topic(name(topic)))
+}
+
+fn config(route: &DeadLetterRoute, ttl_ms: Option<u64>) -> Option<Vec<(String, String)>> {
+    let ttl = ttl_ms.map(|ms| (DeploymentSpec::QUEUE_TTL.to_owned(), ms.to_string()));
+    Some(route.to_config().into_iter().chain(ttl).collect())
+}
+
+/// The queue `q` on the topic `t`.
+fn routing(route: &DeadLetterRoute, ttl_ms: Option<u64>) -> DeployRequest {
+    let patch = DeploymentPatch { config: config(route, ttl_ms), ..settings().patch };
+    DeployRequest { patch, ..settings() }
+}
+
+async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
+    Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await.map(drop)
+}
+
+/// Creates a topic, and a queue of the same name.
+async fn add_queue(bench: &Bench, text: &str, config: Option<Vec<(String, String)>>) {
+    bench.engine.topics().create(&name(text), 1, TopicPolicy::default()).await.unwrap();
+    let patch = DeploymentPatch { on: Some(vec![name(text)]), config, ..Default::default() };
+    deploy(bench, DeployRequest::queue(text.parse().unwrap(), None, patch)).await.unwrap();
+}
+
+/// Creates the route-only topic `x`, and binds it to these topics.
+async fn add_exchange(bench: &Bench, topics: &[&str]) {
+    let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+    bench.engine.topics().create(&name("x"), 1, policy).await.unwrap();
+    let out = topics.iter().map(|to| OutputGrant { alias: None, topic: name(to) }).collect();
+    let patch = DeploymentPatch { on: Some(vec![name("x")]), out: Some(out), ..Default::default() };
+    let conditions = RecordConditions { pattern: Some("#".to_owned()), ..Default::default() };
+    deploy(bench, DeployRequest::binding("b".parse().unwrap(), conditions, patch)).await.unwrap();
+}
+
+async fn next(bench: &Bench, queue: &str) -> (LeaseId, Record) {
+    let poll = QueuePoll { max: 1, wait_ms: 30_000, ..QueuePoll::new(queue.parse().unwrap()) };
+    let (id, queued) = bench.send(poll).await.unwrap().records.remove(0);
+    (id, queued.record)
+}
+
+fn deaths(record: &Record) -> Vec<String> {
+    let deaths = DeathHistory::from_record(record).unwrap().deaths.into_iter();
+    deaths.map(|at| format!("{} {} {}", at.queue, at.reason.as_str(), at.count)).collect()
+}
+
+fn stored(bench: &Bench, topic: &str) -> u64 {
+    let topics = bench.engine.topics().list();
+    let found = topics.iter().find(|found| found.name.as_str() == topic).unwrap();
+    found.partitions.iter().map(|partition| partition.end.0).sum()
+}
+
+fn reject() -> Disposition {
+    Disposition::Reject { reason: String::new() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_loop_outlasts_the_hop_limit() {
+    let bench =
+        Bench::new(routing(&DeadLetterRoute::for_exchange("", "q", "", Some("wait")), None)).await;
+    add_queue(&bench, "wait", config(&to_topic("x"), Some(0))).await;
+    add_exchange(&bench, &["t"]).await;
+    bench.produce(&["k"]).await;
+    for _ in 0..20 {
+        let (id, _) = next(&bench, "q").await;
+        assert_eq!(bench.answer(id, reject()).await, SettleOutcome::Done);
+    }
+    let (_, record) = next(&bench, "q").await;
+    assert_eq!(deaths(&record), ["wait expired 20", "q rejected 20"]);
+    assert_eq!(record.key, Some("wait".into()));
+    assert!(bench.engine.topics().record(&name("q.dlq")).is_err());
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cycle_of_expiries_ends_only_for_the_queue_that_closes_it() {
+    let bench = Bench::new(routing(
+        &DeadLetterRoute { key: Some("k".to_owned()), ..to_topic("x") },
+        Some(100),
+    ))
+    .await;
+    add_queue(&bench, "other", None).await;
+    add_exchange(&bench, &["t", "other"]).await;
+    bench.produce(&[""]).await;
+    bench.mock_clock.advance(100);
+    assert_eq!(deaths(&next(&bench, "other").await.1), ["q expired 1"]);
+    assert_eq!(stored(&bench, "t"), 1);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_destination_drops_the_record_until_it_exists() {
+    let bench = Bench::new(routing(&to_topic("later"), Some(FIVE_YEARS_MS))).await;
+    bench.produce(&["dropped", "exhausted"]).await;
+    let (id, _) = next(&bench, "q").await;
+    assert_eq!(bench.answer(id, reject()).await, SettleOutcome::Done);
+    add_queue(&bench, "later", None).await;
+    for _ in 0..2 {
+        let (id, _) = next(&bench, "q").await;
+        assert_eq!(bench.answer(id, retry()).await, SettleOutcome::Done);
+    }
+    let (_, record) = next(&bench, "later").await;
+    assert_eq!(record.key, Some("exhausted".into()));
+    let history = DeathHistory::from_record(&record).unwrap();
+    assert_eq!(history.first.reason, DeathReason::DeliveryLimit);
+    assert_eq!(history.exchange, "later");
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_destination_delays_a_routed_record() {
+    let bench = Bench::new(routing(&to_topic("full"), Some(100))).await;
+    let topics = bench.engine.topics();
+    let full = name("full");
+    topics.create(&full, 1, TopicPolicy::default()).await.unwrap();
+    let other = RecordBatch::from_records(&[Record::default()]).unwrap();
+    topics.produce(&full, 0, other).await.unwrap().await.unwrap();
+    let limit = |on_full| PolicyChange {
+        on_full: Some(on_full),
+        retention_bytes: Some(RetentionLimit::Of(1)),
+        ..PolicyChange::default()
+    };
+    topics.alter(&full, &limit(OnFull::Reject), None).await.unwrap();
+    bench.produce(&[""]).await;
+    let (id, _) = next(&bench, "q").await;
+    assert!(matches!(bench.answer(id, reject()).await, SettleOutcome::Failed(_)));
+    assert_eq!(bench.answer(id, Disposition::Release).await, SettleOutcome::Done);
+    bench.mock_clock.advance(100);
+    topics.alter(&full, &limit(OnFull::DropOldest), None).await.unwrap();
+    described(&bench, |found| found.counts.dead_lettered == 1).await;
+    assert_eq!(stored(&bench, "full"), 2);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_ttl_of_zero_only_an_open_session_gets_a_record() {
+    let bench = Bench::new(routing(&to_topic("nowhere"), Some(0))).await;
+    bench.produce(&["unattended"]).await;
+    described(&bench, |found| found.counts.dead_lettered == 1).await;
+    let (queues, queue) = (bench.engine.queues(), queue());
+    let session = queues.open_session(&queue, "worker".to_owned(), false, None).await.unwrap();
+    let credit = || Credit { records: 1, bytes: 1 << 20 };
+    // After this, the lane knows of the session.
+    assert!(session.receive(&Principal::Operator, credit(), 0).await.unwrap().records.is_empty());
+    bench.produce(&["awaited"]).await;
+    let polled = session.receive(&Principal::Operator, credit(), 30_000).await.unwrap();
+    assert_eq!(polled.records[0].1.record.key, Some("awaited".into()));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_route_excludes_dropping_and_a_dead_letter_topic() {
+    let bench = Bench::new(settings()).await;
+    let patch = || routing(&to_topic("x"), None).patch;
+    for patch in [
+        DeploymentPatch { on_failure: Some(FailureAction::Drop), ..patch() },
+        DeploymentPatch { dlq: Some(name("dead")), ..patch() },
+    ] {
+        let result = deploy(&bench, DeployRequest { patch, ..settings() }).await;
+        assert!(matches!(result, Err(Error::DeploymentRejected(_))), "{result:?}");
+    }
+    bench.engine.shutdown().await.unwrap();
+}
