@@ -85,6 +85,12 @@ fn a_queue_drops_exactly_its_rejected_records() {
 }
 
 #[test]
+fn routed_records_are_neither_lost_nor_duplicated() {
+    let report = shards::routed::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn removing_processed_records_passes_no_reader() {
     let report = shards::processed::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

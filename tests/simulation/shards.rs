@@ -14,6 +14,7 @@ pub(crate) mod dropping;
 mod model;
 pub(crate) mod processed;
 pub(crate) mod route_only;
+pub(crate) mod routed;
 pub(crate) mod sessions;
 pub(crate) mod transactions;
 
