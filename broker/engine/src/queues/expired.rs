@@ -187,6 +187,7 @@ impl QueueLane {
         record: &Record,
     ) -> Timestamp {
         let is_handed_over = offset >= self.unattended_end
+            && self.sessions.borrow().has_open()
             && policy.expires_at(append_ts, hops, record) == Some(append_ts);
         if is_handed_over { append_ts.plus_ms(QUEUE_HANDOVER_MS) } else { append_ts }
     }

@@ -73,7 +73,7 @@ pub(crate) struct QueueLane {
     /// Whether that error was corruption. It stays in the status until a poll succeeds.
     is_corrupt: bool,
     requests: mpsc::Receiver<QueueRequest>,
-    sessions: watch::Receiver<SessionsState>,
+    pub(super) sessions: watch::Receiver<SessionsState>,
     /// No new record is leased before this time, because of the queue's delay.
     delayed_until: Option<Timestamp>,
     /// Whether a worker polled and got no record.
