@@ -9,13 +9,14 @@ use logmill_wire::{DeployRequest, Disposition, QueuePoll, SettleOutcome};
 
 use super::{Driver, deployment, drive, topic};
 use crate::driver::{module, panics};
-use crate::operation::LEASE_MS;
 use crate::search::only_seed;
 use crate::violation::{Checked, ensure};
 
 const SEEDS: u64 = 2;
 /// More than the hop limit.
 const ROUNDS: u64 = 18;
+/// Longer than a run.
+const LEASE_MS: u64 = 3_600_000;
 
 /// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
 pub(crate) fn run() -> Result<(), String> {
