@@ -144,3 +144,16 @@ fn a_route_only_topic_is_exported() {
     all.topics[0].declaration = Topic::new("t".parse().unwrap(), 1, &policy);
     assert!(all.to_toml().contains("route_only = true"));
 }
+
+#[test]
+fn a_queue_is_exported_with_its_route_and_its_ttl() {
+    let keys = "route_to = \"x\"\nroute_key = \"k\"\nttl = \"30s\"\n";
+    let all = declared(&format!("[[queue]]\nname = 'q'\non = ['t']\n{keys}"));
+    let queue = &all.queues[0];
+    let (spec, limits) = resolve(&queue.name, World::Queue, &queue.patch());
+    assert_eq!((spec.dlq(), spec.queue_ttl_ms()), (None, Some(30_000)));
+    let mut exported = Declarations::default();
+    export(&mut exported, &queue.name, &spec, limits);
+    let text = exported.to_toml();
+    assert!(text.contains(keys) && !text.contains("config"), "{text}");
+}
