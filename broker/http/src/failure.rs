@@ -116,6 +116,8 @@ pub fn status_for(code: ErrorCode) -> StatusCode {
         | E::EndMoved
         | E::TopicReplaced
         | E::LeaseLost
+        | E::QueueLocked
+        | E::ConsumerConflict
         | E::Duplicate => StatusCode::CONFLICT,
         E::ConfirmationRequired => StatusCode::PRECONDITION_REQUIRED,
         E::BatchTooLarge | E::RecordTooLarge => StatusCode::PAYLOAD_TOO_LARGE,

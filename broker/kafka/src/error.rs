@@ -109,6 +109,8 @@ pub fn topic_error_code(code: ErrorCode) -> i16 {
         E::BadRequest
         | E::EndMoved
         | E::LeaseLost
+        | E::QueueLocked
+        | E::ConsumerConflict
         | E::UnknownKey
         | E::RecordFailed
         | E::UnknownDeployment

@@ -104,6 +104,8 @@ impl Context {
             | Error::DeploymentRejected(_)
             | Error::ResetRejected { .. }
             | Error::QueueRejected(_)
+            | Error::QueueLocked(_)
+            | Error::ConsumerConflict(_)
             | Error::NotAQueue { .. }
             | Error::ReplayRejected(_)
             | Error::RebuildRejected(_)

@@ -163,6 +163,8 @@ impl From<Fault> for Error {
             | E::Duplicate
             | E::NotMember
             | E::LeaseLost
+            | E::QueueLocked
+            | E::ConsumerConflict
             | E::UnknownKey
             | E::RecordFailed
             | E::UnknownGroup

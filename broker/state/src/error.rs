@@ -286,6 +286,12 @@ pub enum Error {
     /// A worker's request is invalid for the queue.
     #[error("queue request rejected: {0}")]
     QueueRejected(String),
+    /// The queue is exclusive to another connection.
+    #[error("queue {0} is exclusive to the connection that created it")]
+    QueueLocked(DeploymentName),
+    /// An exclusive session and another consumer of a queue exclude each other.
+    #[error("{0}")]
+    ConsumerConflict(String),
     /// A request for a queue names a deployment of another kind.
     #[error("{name} is a {world}, not a queue")]
     NotAQueue {
@@ -656,6 +662,8 @@ impl From<Error> for Fault {
             }
             Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
             Error::GroupInUse(_) => ErrorCode::GroupInUse,
+            Error::QueueLocked(_) => ErrorCode::QueueLocked,
+            Error::ConsumerConflict(_) => ErrorCode::ConsumerConflict,
             Error::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
             Error::AmbiguousOffset { .. }
             | Error::BadExpression(_)

@@ -185,6 +185,10 @@ codes! {
     RecordFailed = 57 "record failed" no_retry no_effect;
     /// The request does not fit the state of its transaction. Only Kafka clients have transactions.
     TransactionState = 58 "transaction state" no_retry no_effect;
+    /// The queue is exclusive to another connection. Records can still be produced to its topic.
+    QueueLocked = 59 "queue locked" no_retry no_effect;
+    /// The queue has an exclusive consumer, or has consumers and so cannot get an exclusive one.
+    ConsumerConflict = 60 "consumer conflict" no_retry no_effect;
 }
 
 impl ErrorCode {

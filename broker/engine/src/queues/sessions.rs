@@ -45,7 +45,7 @@ impl SessionsState {
             return Err(Error::UnknownDeployment(name.clone()));
         }
         if self.is_exclusive {
-            return Err(Error::QueueRejected(format!(
+            return Err(Error::ConsumerConflict(format!(
                 "queue {name} has an exclusive session; try again after it has ended"
             )));
         }
@@ -55,7 +55,7 @@ impl SessionsState {
     fn add(&mut self, name: &DeploymentName, id: u64, is_exclusive: bool) -> Result<(), Error> {
         self.check_access(name)?;
         if is_exclusive && !self.open.is_empty() {
-            return Err(Error::QueueRejected(format!(
+            return Err(Error::ConsumerConflict(format!(
                 "cannot open an exclusive session on queue {name}, which has other sessions ({})",
                 self.open.len()
             )));

@@ -56,8 +56,8 @@ async fn a_held_queue_is_exclusive_and_ends_with_its_topics_and_bindings() {
     };
     let copy = DeployRequest::binding(binding.clone(), RecordConditions::default(), patch);
     deploy(&bench, copy).await.unwrap();
-    assert!(matches!(open(&bench, None).await, Err(Error::QueueRejected(_))));
-    assert!(matches!(bench.send(QueuePoll::new(name())).await, Err(Error::QueueRejected(_))));
+    assert!(matches!(open(&bench, None).await, Err(Error::QueueLocked(_))));
+    assert!(matches!(bench.send(QueuePoll::new(name())).await, Err(Error::QueueLocked(_))));
     let session = open(&bench, Some(&holder)).await.unwrap();
     drop(holder);
     session.deleted().await;

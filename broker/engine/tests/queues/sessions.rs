@@ -101,12 +101,12 @@ async fn an_exclusive_session_is_the_only_consumer() {
     let bench = Bench::new(settings()).await;
     let count = || bench.engine.deployments().describe(&queue()).unwrap().sessions;
     let shared = open(&bench, false).await.unwrap();
-    assert!(matches!(open(&bench, true).await, Err(Error::QueueRejected(_))));
+    assert!(matches!(open(&bench, true).await, Err(Error::ConsumerConflict(_))));
     assert_eq!(count(), 1);
     drop(shared);
     let exclusive = open(&bench, true).await.unwrap();
-    assert!(matches!(open(&bench, false).await, Err(Error::QueueRejected(_))));
-    assert!(matches!(bench.send(QueuePoll::new(queue())).await, Err(Error::QueueRejected(_))));
+    assert!(matches!(open(&bench, false).await, Err(Error::ConsumerConflict(_))));
+    assert!(matches!(bench.send(QueuePoll::new(queue())).await, Err(Error::ConsumerConflict(_))));
     drop(exclusive);
     assert_eq!(count(), 0);
     assert_eq!(bench.receive(1).await, []);

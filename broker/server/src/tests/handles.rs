@@ -238,7 +238,7 @@ async fn a_held_queue_serves_only_its_handle_and_ends_with_it() {
     let held = Box::pin(operator.create_held_queue(held_queue())).await.unwrap();
     let second = Box::pin(operator.create_held_queue(held_queue())).await;
     assert!(second.err().unwrap().text.contains("already exists"));
-    assert_eq!(error_code(open_session(operator, "held").await), Some(ErrorCode::BadRequest));
+    assert_eq!(error_code(open_session(operator, "held").await), Some(ErrorCode::QueueLocked));
     let session = Box::pin(held.open_session(false)).await.unwrap();
     fixture.produce(&["a"]).await;
     assert_eq!(receive(&session, 20_000).await.unwrap().records.len(), 1);

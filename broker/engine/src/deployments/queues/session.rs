@@ -75,7 +75,7 @@ impl Queues {
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::NotAQueue`]; [`Error::QueueRejected`] if the queue is
-    /// spread over shards, or the session conflicts with another one.
+    /// spread over shards; [`Error::QueueLocked`], [`Error::ConsumerConflict`].
     pub async fn open_session(
         &self,
         name: &DeploymentName,
@@ -120,9 +120,7 @@ impl Queues {
         let active = catalog.active_version(name);
         let required = active.and_then(|version| version.settings.queue_lifetime().holder);
         if required.is_some() && required != holder.map(QueueHolder::id) {
-            return Err(Error::QueueRejected(format!(
-                "queue {name} is exclusive to the connection that created it"
-            )));
+            return Err(Error::QueueLocked(name.clone()));
         }
         Ok(())
     }
