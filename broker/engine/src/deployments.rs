@@ -11,10 +11,12 @@ pub(crate) mod modules;
 mod plan;
 pub(crate) mod queues;
 mod remote;
+mod removal;
 pub(crate) mod replicas;
 mod reset;
 pub(crate) mod state;
 mod stream_lanes;
+pub(crate) mod topology;
 pub(crate) mod versions;
 pub(crate) mod webhooks;
 
@@ -199,7 +201,7 @@ impl Deployments {
         let max_state = Some(plan.limits.max_state_bytes);
         let prepared = self.prepare_version(name, &plan.settings, max_state, request.confirmed);
         let deployed = match prepared.await {
-            Ok(()) => self.commit_deploy(request, &plan).await,
+            Ok(()) => self.commit_deploy(request, &plan, |_| Ok(CatalogChange::default())).await,
             Err(error) => Err(error),
         };
         if deployed.is_ok()
@@ -357,7 +359,7 @@ impl Deployments {
     }
 
     /// Deletes a deployment with its versions, its cursors and its timers topic. Its other topics remain,
-    /// except the unused own topics of a temporary queue.
+    /// except the unused own topics of a temporary queue, and the auto-delete sources of a binding.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook;
@@ -380,7 +382,7 @@ impl Deployments {
         name: &DeploymentName,
         owner: Option<&Owner>,
     ) -> Result<(), Error> {
-        let _control = self.supervisor.control.lock(name).await;
+        let (_change, lock) = self.supervisor.control.lock(name).await;
         let check =
             |found: Option<&Owner>| require_owner(format_args!("deployment {name}"), found, owner);
         // Also checked here, so that the lanes of another owner are not interrupted.
@@ -390,7 +392,10 @@ impl Deployments {
             .deployment(name)
             .map_or(Ok(()), |record| check(record.owner.as_ref()))?;
         if lifetimes::is_temporary(&self.db.views.catalog(), name) {
-            return Box::pin(self.delete_with_topics(name)).await;
+            return Box::pin(self.delete_with_topics(name, None)).await.map(drop);
+        }
+        if removal::has_auto_delete_source(&self.db.views.catalog(), name) {
+            return Box::pin(self.delete_binding(name, lock)).await;
         }
         self.supervisor.stop_lanes(name).await;
         let deleted = self

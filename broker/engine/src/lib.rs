@@ -59,6 +59,7 @@ pub use crate::backward::ScanQuota;
 pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::session::{Credit, Session};
 pub use crate::deployments::queues::{Polled, Queues};
+pub use crate::deployments::topology::{Binding, QueueDeclaration, QueueState, RemoveIf};
 pub use crate::deployments::{Deployments, Lag};
 pub use crate::engine::{Engine, Unavailable};
 pub use crate::groups::admin::ClassicGroup;
@@ -71,6 +72,7 @@ pub use crate::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpRespon
 pub use crate::precompile::compile_ahead;
 pub use crate::principal::{MissingGrants, Principal, Token};
 pub use crate::queues::QueuedRecord;
+pub use crate::queues::sessions::SessionRole;
 pub use crate::rebuild::Rebuilds;
 pub use crate::replay::Replays;
 pub use crate::replay::module_test::{

@@ -11,7 +11,8 @@ use std::sync::{Arc, LazyLock};
 
 use itertools::Itertools as _;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, ResourceKind, Right, Rights, Timestamp, TokenName, TopicName,
+    DeploymentName, DeploymentSpec, ForeignName, ResourceKind, Right, Rights, Timestamp, TokenName,
+    TopicName,
 };
 use logmill_state::internal::TokenRecord;
 use logmill_state::views::catalog::Catalog;
@@ -155,7 +156,8 @@ impl Principal {
         except: Option<&DeploymentName>,
     ) -> (u64, u64) {
         let manages = |name: &DeploymentName| {
-            self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
+            (self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
+                || ForeignName::is_generated(name))
                 && catalog.active_version(name).is_some_and(|version| {
                     version
                         .settings

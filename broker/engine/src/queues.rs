@@ -52,6 +52,8 @@ pub(crate) enum QueueRequest {
     Release(Leased),
     /// Asks for a notification once a record may be available, which may be at once.
     Watch,
+    /// Skips the records that are not leased, and replies with their number.
+    SkipWaiting(oneshot::Sender<u64>),
     /// Workers' verdicts on leased records.
     Disposition(Vec<(LeaseId, Disposition)>, oneshot::Sender<Vec<SettleOutcome>>),
     /// Results of the broker's own sender.

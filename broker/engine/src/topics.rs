@@ -435,6 +435,17 @@ impl Topics {
         topics.map(|(name, topic)| self.db.describe(name, topic)).collect()
     }
 
+    /// The settings of the topics whose names have a prefix, by name, without reading their partitions.
+    #[must_use]
+    pub fn records_with_prefix(&self, prefix: &str) -> Vec<(TopicName, Arc<TopicRecord>)> {
+        let catalog = self.db.views.catalog();
+        catalog
+            .topics()
+            .filter(|(name, topic)| name.as_str().starts_with(prefix) && !topic.is_arriving())
+            .map(|(name, topic)| (name.clone(), Arc::clone(topic)))
+            .collect()
+    }
+
     /// One topic.
     ///
     /// # Errors

@@ -56,6 +56,11 @@ impl ForeignName<'_> {
         self.encode(namespace).parse().expect("an encoded name is valid")
     }
 
+    /// Whether a name has the prefix of a binding or subscription. No grant can foresee such a name.
+    pub fn is_generated(name: &DeploymentName) -> bool {
+        matches!(name.as_str().split_once(SEPARATOR), Some(("binding" | "subscription", _)))
+    }
+
     fn encode(self, namespace: &str) -> String {
         match self {
             Self::Queue(name) if namespace.is_empty() && is_plain(name) => name.to_owned(),

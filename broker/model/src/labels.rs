@@ -11,7 +11,8 @@ const NAME_BYTES_MAX: usize = 255;
 /// The maximum size of all names and values of a topic.
 const BYTES_MAX: usize = 8192;
 
-/// Texts by name that are stored with a topic, and that the engine does not interpret.
+/// Texts by name that are stored with a topic, and that the engine does not interpret, except for
+/// [`AUTO_DELETE`](Self::AUTO_DELETE).
 ///
 /// A topic has at most 64, with at most 8,192 bytes of names and values. A name has 1 to 255 bytes and
 /// no control characters.
@@ -44,6 +45,14 @@ pub struct TopicExtras {
 }
 
 impl TopicLabels {
+    /// If this label is `true`, a route-only topic is deleted with the last binding from it.
+    pub const AUTO_DELETE: &str = "logmill.auto-delete";
+
+    /// Whether [`AUTO_DELETE`](Self::AUTO_DELETE) is `true`.
+    pub fn is_auto_delete(&self) -> bool {
+        self.0.get(Self::AUTO_DELETE).is_some_and(|value| value == "true")
+    }
+
     /// A change that results in exactly these labels.
     pub fn into_change(self) -> LabelChange {
         LabelChange { set: self, remove: BTreeSet::new(), replace: true }

@@ -25,6 +25,7 @@ mod schedules;
 mod state;
 mod timeline;
 pub(crate) mod topics;
+pub(crate) mod topology;
 
 use logmill_engine::{Error, WaitReason};
 use logmill_model::{DeploymentName, Right};

@@ -7,5 +7,6 @@ pub(crate) mod reader;
 pub(crate) mod scan;
 pub(crate) mod session;
 pub(crate) mod times;
+pub(crate) mod topology;
 pub(crate) mod transaction;
 pub(crate) mod writer;

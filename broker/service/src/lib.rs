@@ -38,15 +38,16 @@ pub use handles::metadata::TopicPlacement;
 pub use handles::queue::{Queue, QueueStats};
 pub use handles::reader::{FetchFormat, Subscription, TopicReader};
 pub use handles::scan::Scan;
-pub use handles::session::{HeldQueue, QueueSession};
+pub use handles::session::QueueSession;
 pub use handles::times::{TimeLookup, TimeTarget};
+pub use handles::topology::{TopicState, Topology};
 pub use handles::transaction::Transaction;
 pub use handles::writer::{Batches, Published, Stored, TopicWriter};
 pub use logmill_engine::{
-    Ack, ActiveProducer, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, Credit,
+    Ack, ActiveProducer, Binding, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, Credit,
     EssentialTasks, Isolation, Join, Joined, LinkCredential, MemberError, PartitionChunk, Polled,
-    Produce, QueuedRecord, SecretsKey, TransactionRecord, TransactionResult, TransactionState,
-    Unavailable, clock, spawn_logged,
+    Produce, QueueDeclaration, QueueState, QueuedRecord, RemoveIf, SecretsKey, SessionRole,
+    TransactionRecord, TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};

@@ -22,15 +22,20 @@ use crate::rules::{route_only, routers};
 use crate::settings::{ResolvedSettings, stream};
 
 impl Deployments {
+    /// `prepare` returns what the same commit changes first.
     pub(super) async fn commit_deploy(
         &self,
         request: &DeployRequest,
         plan: &ResolvedSettings,
+        prepare: impl Fn(&CatalogCopy) -> Result<CatalogChange, Error> + Send + Sync,
     ) -> Result<Deployed, Error> {
         let _hold = self.db.hold_starts(plan.settings.on.clone()).await;
         let starts = self.timed_starts(plan).await?;
         let _replays = self.replays.lock_for(plan.settings.world()).await;
-        self.db.change_catalog(|catalog| self.plan_deploy(request, plan, &starts, catalog)).await
+        let change = |catalog: &CatalogCopy| {
+            self.plan_deploy(request, plan, &starts, catalog, prepare(catalog)?)
+        };
+        self.db.change_catalog(change).await
     }
 
     /// The offsets at which lanes start if the position is a time. They are looked up before the catalog
@@ -60,8 +65,8 @@ impl Deployments {
         plan: &ResolvedSettings,
         starts: &BTreeMap<PartitionId, Offset>,
         catalog: &CatalogCopy,
+        mut change: CatalogChange,
     ) -> Result<(CatalogChange, Deployed), Error> {
-        let mut change = CatalogChange::default();
         let name = &request.name;
         self.check_lifetime(catalog, name, &plan.settings)?;
         let created = self.create_missing(name, &plan.settings, catalog, &mut change)?;
@@ -191,6 +196,7 @@ impl Deployments {
                     return Err(super::remote::moving(topic));
                 }
                 Some(_) => {}
+                None if has_topic(change, topic) => {}
                 None if !self.create_topics && spec.timers() != Some(topic) => {
                     return Err(Error::UnknownTopic(topic.clone()));
                 }
@@ -214,6 +220,12 @@ impl Deployments {
         }
         Ok(created)
     }
+}
+
+/// Whether a change already creates a topic.
+fn has_topic(change: &CatalogChange, topic: &TopicName) -> bool {
+    let mut records = change.catalog.iter();
+    records.any(|record| matches!(record, CatalogRecord::Topic(name, Some(_)) if name == topic))
 }
 
 /// The topics that end with a queue: those that `change` creates for it, and its earlier ones that exist.

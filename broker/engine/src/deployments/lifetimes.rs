@@ -1,17 +1,21 @@
 //! Deletes queues whose lifetime has ended, with the topics and bindings that existed only for them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId, Timestamp, TopicName,
-    Unrouted, World,
+    DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId, Timestamp, TopicId,
+    TopicName,
 };
+use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::time::timeout;
 
 use super::Deployments;
+use super::removal::Removal;
+use super::topology::{RemoveIf, not_empty};
 use crate::Error;
 use crate::limits::QUEUE_LIFETIME_CHECK;
 use crate::settings::{placement, rejected};
@@ -48,7 +52,10 @@ pub(crate) async fn run(deployments: Deployments, interval: Duration) {
         for name in deployments.ended_queues() {
             let this = deployments.clone();
             let queue = name.clone();
-            let change = async move { this.delete_if_ended(&queue).await };
+            let change = async move {
+                let _control = this.supervisor.control.lock(&queue).await;
+                this.delete_if_ended(&queue).await
+            };
             if let Err(error) = deployments.run_change(name.clone(), change).await {
                 tracing::warn!(queue = %name, %error, "failed to delete a queue whose lifetime has ended; retrying");
             }
@@ -74,27 +81,60 @@ pub(super) fn own_topics(
     names.filter(|name| settings.topics().any(|used| used == *name)).cloned().collect()
 }
 
-/// The bindings that lead only to a topic; `None` if anything else but `queue` uses it.
-fn bindings_to(
+/// Rejects the use of a queue that has another holder.
+pub(super) fn require_holder(
     catalog: &Catalog,
-    topic: &TopicName,
-    queue: &DeploymentName,
-) -> Option<Vec<DeploymentName>> {
-    let mut bindings = Vec::new();
-    for user in catalog.users_of(topic).into_iter().filter(|user| *user != queue) {
-        let settings = &catalog.active_version(user)?.settings;
-        if settings.world() != World::Binding
-            || catalog.is_replica(user)
-            // Without it, its sources would accept the records that it rejects.
-            || settings.unrouted() == Some(&Unrouted::Refuse)
-            || settings.on.contains(topic)
-            || settings.outputs().any(|output| output != topic)
-        {
-            return None;
-        }
-        bindings.push(user.clone());
+    name: &DeploymentName,
+    holder: Option<u64>,
+) -> Result<(), Error> {
+    let active = catalog.active_version(name);
+    let required = active.and_then(|version| version.settings.queue_lifetime().holder);
+    if required.is_some() && required != holder {
+        return Err(Error::QueueLocked(name.clone()));
     }
-    Some(bindings)
+    Ok(())
+}
+
+/// The source of a queue that has its name, and keeps only unprocessed records.
+fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> {
+    let sources = &catalog.active_version(name)?.settings.on;
+    let source = sources.iter().find(|source| source.as_str() == name.as_str())?;
+    catalog.topic(source)?.policy.remove_processed.then(|| source.clone())
+}
+
+/// The topics that are deleted with a queue, unless something else uses them.
+fn ending_topics(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    requested: Option<RemoveIf>,
+) -> BTreeSet<TopicName> {
+    let queue = catalog.deployment(name).zip(catalog.active_version(name));
+    let own = queue.map(|(record, version)| own_topics(catalog, record, &version.settings));
+    let backlog = requested.and_then(|_| backlog_topic(catalog, name));
+    own.into_iter().flatten().chain(backlog).collect()
+}
+
+/// The records that pass the own topics that outlive a queue to other queues that have a lifetime.
+fn pass_on_topics(catalog: &Catalog, own: &[TopicId], removal: &Removal) -> Vec<CatalogRecord> {
+    let mut heirs = BTreeMap::new();
+    for id in own {
+        let Some(topic) = catalog.topic_name(*id).filter(|topic| !removal.topics.contains(*topic))
+        else {
+            continue;
+        };
+        let mut users = removal.remaining_users(catalog, topic).into_iter();
+        if let Some((heir, _)) = users.find(|(_, settings)| settings.queue_lifetime().is_limited())
+            && let Some(record) = catalog.deployment(heir)
+        {
+            heirs
+                .entry(heir)
+                .or_insert_with(|| DeploymentRecord::clone(record))
+                .own_topics
+                .push(*id);
+        }
+    }
+    let heirs = heirs.into_iter();
+    heirs.map(|(name, record)| CatalogRecord::Deployment(name.clone(), Some(record))).collect()
 }
 
 impl Deployments {
@@ -151,18 +191,22 @@ impl Deployments {
         })
     }
 
-    fn ended_queues(&self) -> Vec<DeploymentName> {
-        let catalog = self.db.views.catalog();
-        let ended = catalog.deployments().filter_map(|(name, _)| {
-            let conditions = self.conditions(&catalog, name)?;
-            let idle_since = self.supervisor.get(name)?.sessions.idle_since();
-            conditions.end_reason(idle_since).map(|_| name.clone())
-        });
-        ended.collect()
+    /// Whether the lifetime of a queue has ended, so that it is about to be deleted.
+    pub(super) fn has_ended(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+        let found = self.conditions(catalog, name).zip(self.supervisor.get(name));
+        found.is_some_and(|(conditions, running)| {
+            conditions.end_reason(running.sessions.idle_since()).is_some()
+        })
     }
 
-    async fn delete_if_ended(&self, name: &DeploymentName) -> Result<(), Error> {
-        let _control = self.supervisor.control.lock(name).await;
+    fn ended_queues(&self) -> Vec<DeploymentName> {
+        let catalog = self.db.views.catalog();
+        let names = catalog.deployments().map(|(name, _)| name);
+        names.filter(|name| self.has_ended(&catalog, name)).cloned().collect()
+    }
+
+    /// The caller holds the queue's lock.
+    pub(super) async fn delete_if_ended(&self, name: &DeploymentName) -> Result<(), Error> {
         let conditions = self.conditions(&self.db.views.catalog(), name);
         let Some((conditions, running)) = conditions.zip(self.supervisor.get(name)) else {
             return Ok(());
@@ -173,7 +217,7 @@ impl Deployments {
         let Some(reason) = running.sessions.end_if(|since| conditions.end_reason(since)) else {
             return Ok(());
         };
-        Box::pin(self.delete_with_topics(name))
+        Box::pin(self.delete_with_topics(name, None))
             .await
             .inspect_err(|_| running.sessions.cancel_end())?;
         tracing::info!(queue = %name, reason, "deleted a queue whose lifetime has ended");
@@ -182,22 +226,25 @@ impl Deployments {
     }
 
     /// Deletes a queue, its own topics that nothing else uses, and the bindings to these, in one commit.
+    /// A `requested` removal also covers its [`backlog_topic`]. Returns the number of its ready records.
     /// The caller holds the queue's lock.
-    pub(super) async fn delete_with_topics(&self, name: &DeploymentName) -> Result<(), Error> {
+    pub(super) async fn delete_with_topics(
+        &self,
+        name: &DeploymentName,
+        requested: Option<RemoveIf>,
+    ) -> Result<u64, Error> {
         let catalog = self.db.views.catalog();
         let record = catalog.existing(name)?;
-        let active = catalog.active_version(name);
-        let own = active.map(|version| own_topics(&catalog, record, &version.settings));
         let mut topics = Vec::new();
-        for topic in own.unwrap_or_default() {
+        for topic in ending_topics(&catalog, name, requested) {
             if !self.db.is_used_remotely(&topic).await? && !self.may_have_groups(&topic) {
                 topics.push(topic);
             }
         }
         self.supervisor.stop_lanes(name).await;
-        let plan = |catalog: &CatalogCopy| self.plan_end(catalog, name, &topics);
-        let bindings = match self.db.change_catalog(plan).await {
-            Ok(bindings) => bindings,
+        let plan = |catalog: &CatalogCopy| self.plan_end(catalog, name, &topics, requested);
+        let (mut removal, ready) = match self.db.change_catalog(plan).await {
+            Ok(planned) => planned,
             Err(error) => {
                 self.supervisor.activate(name).await;
                 return Err(error);
@@ -205,18 +252,9 @@ impl Deployments {
         };
         self.supervisor.remove(name);
         self.replays.end_all_of(record.id).await;
-        if !topics.is_empty() {
-            let catalog = self.db.views.catalog();
-            topics.retain(|topic| catalog.topic(topic).is_none());
-            tracing::info!(queue = %name, ?topics, ?bindings, "deleted the topics and bindings of a queue");
-        }
-        for binding in bindings {
-            let _control = self.supervisor.control.lock_begun(&binding).await;
-            if self.db.views.catalog().deployment(&binding).is_none() {
-                self.supervisor.remove(&binding);
-            }
-        }
-        Ok(())
+        removal.deployments.remove(name);
+        self.finish_removal(&removal).await;
+        Ok(ready)
     }
 
     /// Only the first shard knows the consumer groups.
@@ -225,34 +263,37 @@ impl Deployments {
             || self.groups.names().iter().any(|group| self.groups.topics_of(group).contains(topic))
     }
 
-    /// The change that deletes a queue with those of `topics` that are unused, and the deleted bindings.
+    /// The change that deletes a queue with those of `topics` that are unused, with what it deletes and
+    /// the number of ready records.
     fn plan_end(
         &self,
         catalog: &CatalogCopy,
         name: &DeploymentName,
         topics: &[TopicName],
-    ) -> Result<(CatalogChange, Vec<DeploymentName>), Error> {
-        let mut change = self.plan_deletion(catalog, name)?;
-        let mut deleted = Vec::new();
-        let own = &catalog.existing(name)?.own_topics;
-        for topic in topics {
-            let Some(record) = catalog.topic(topic).filter(|record| own.contains(&record.id))
-            else {
-                continue;
-            };
-            let Some(bindings) = bindings_to(catalog, topic, name) else { continue };
-            if record.moving.is_some() || record.is_replica() || self.replays.writes_to(topic) {
-                continue;
+        requested: Option<RemoveIf>,
+    ) -> Result<(CatalogChange, (Removal, u64)), Error> {
+        let record = catalog.existing(name)?;
+        let mut removal = Removal::default();
+        removal.deployments.insert(name.clone());
+        for topic in ending_topics(catalog, name, requested) {
+            if topics.contains(&topic) && self.is_removable(catalog, &topic) {
+                removal.add_if_unread(catalog, &topic);
             }
-            for binding in bindings {
-                let deletion = self.plan_deletion(catalog, &binding)?;
-                change.catalog.extend(deletion.catalog);
-                change.segments.extend(deletion.segments);
-                deleted.push(binding);
-            }
-            change.catalog.push(CatalogRecord::Topic(topic.clone(), None));
-            change.segments.extend(self.db.starts_of(record.stored_partitions()));
         }
-        Ok((change, deleted))
+        let mut change = self.plan_removal(catalog, &mut removal)?;
+        change.catalog.extend(pass_on_topics(catalog, &record.own_topics, &removal));
+        let if_empty = requested.is_some_and(|only| only.empty);
+        if if_empty {
+            // Read before the count, so that a record is either counted or rejects the commit.
+            for (lane, _) in self.db.views.lanes_of(record.id) {
+                let end = self.db.log.end_offset(lane.source);
+                change.preconditions.push(Precondition::EndOffset { partition: lane.source, end });
+            }
+        }
+        let ready = self.count_ready(name, record.id);
+        if if_empty && ready > 0 {
+            return Err(not_empty(name));
+        }
+        Ok((change, (removal, ready)))
     }
 }

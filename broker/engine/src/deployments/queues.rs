@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use self::session::Session;
+use super::lifetimes::require_holder;
 use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
 use crate::queues::{Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome};
 use crate::rules::wait::FormatReason;
@@ -137,6 +138,26 @@ impl Queues {
         Ok(settings.clone())
     }
 
+    /// Skips the records that wait for a worker, and returns their number once that is durable. Leased
+    /// and redriven records stay.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`], [`Error::NotAQueue`]; [`Error::QueueRejected`] if a lane cannot
+    /// commit now. Other lanes may have skipped their records then.
+    pub async fn skip_waiting(&self, name: &DeploymentName) -> Result<u64, Error> {
+        let queue = self.queue(name).await?;
+        let mut skipped = 0;
+        for (_, requests) in &queue.lanes {
+            let (reply, replied) = oneshot::channel();
+            // If this fails, so does the reply.
+            let _ = requests.send(QueueRequest::SkipWaiting(reply)).await;
+            skipped += replied.await.map_err(|_| {
+                Error::QueueRejected(format!("queue {name} cannot be purged now; try again"))
+            })?;
+        }
+        Ok(skipped)
+    }
+
     /// Counts the records that are in a queue's topics, but whose delay has not passed.
     ///
     /// # Errors
@@ -237,7 +258,7 @@ impl Queues {
                 Some(session) => session.check_queue()?,
                 None => {
                     let wait_ms = as_ms(until.saturating_duration_since(Instant::now()));
-                    self.require_holder(&poll.queue, None)?;
+                    require_holder(&self.db.views.catalog(), &poll.queue, None)?;
                     queue.sessions.touch(self.db.clock.now().plus_ms(wait_ms));
                     queue.sessions.admit_poll(&poll.queue)?;
                 }

@@ -19,6 +19,7 @@ use crate::rules::wait::WaitReason;
 pub(crate) struct Replies {
     has_dead_letters: bool,
     pub(super) leased: Vec<(oneshot::Sender<Leased>, Leased)>,
+    pub(super) skipped: Vec<(oneshot::Sender<u64>, u64)>,
     pub(super) answered: Vec<(oneshot::Sender<Vec<SettleOutcome>>, Vec<SettleOutcome>)>,
 }
 
@@ -28,6 +29,9 @@ impl Replies {
         for (reply, outcomes) in self.answered {
             // A disconnected worker may retry, and then finds that the lease is gone.
             let _ = reply.send(outcomes);
+        }
+        for (reply, skipped) in self.skipped {
+            let _ = reply.send(skipped);
         }
         let unsent = self.leased.into_iter().filter_map(|(reply, leased)| {
             let is_late = !leased.records.is_empty() && leased.until <= now;

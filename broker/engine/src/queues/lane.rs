@@ -218,6 +218,14 @@ impl QueueLane {
                     self.is_awaited = true;
                     done += 1;
                 }
+                QueueRequest::SkipWaiting(reply) => {
+                    // The parked records may fill the commit.
+                    done = QUEUE_STEP_MAX;
+                    let skipped = self.driver.delivery.skip_waiting(self.driver.source.end());
+                    self.delayed_until = None;
+                    self.must_commit = true;
+                    self.next_commit.skipped.push((reply, skipped));
+                }
                 QueueRequest::Settle(sent, reply) => {
                     done += 1 + sent.len();
                     let is_postponed = |record: &SettledRecord| {

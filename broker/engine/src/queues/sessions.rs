@@ -10,6 +10,17 @@ use tokio::sync::watch;
 
 use crate::Error;
 
+/// How a session takes part in its queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionRole {
+    /// One of its consumers.
+    Consumer,
+    /// Its only consumer: the queue admits no other, and no polls.
+    Exclusive,
+    /// It holds leases, but is no consumer: it conflicts with none, and does not affect auto-delete.
+    Passive,
+}
+
 /// The sessions of one queue. All clones share them.
 #[derive(Clone)]
 pub(crate) struct Sessions(watch::Sender<SessionsState>);
@@ -18,9 +29,11 @@ pub(crate) struct Sessions(watch::Sender<SessionsState>);
 #[derive(Default)]
 pub(crate) struct SessionsState {
     open: BTreeSet<u64>,
-    /// Whether the one open session is exclusive.
+    /// The open sessions that are not passive.
+    consumers: BTreeSet<u64>,
+    /// Whether the one consumer is exclusive.
     is_exclusive: bool,
-    /// Until when it is known to be in use, apart from open sessions.
+    /// Until when it is known to be in use, apart from consumers.
     used_ts: Timestamp,
     /// Whether its lifetime has ended, so that it admits no worker.
     is_ending: bool,
@@ -37,13 +50,18 @@ impl SessionsState {
     }
 
     fn idle_since(&self) -> Option<Timestamp> {
-        self.open.is_empty().then_some(self.used_ts)
+        self.consumers.is_empty().then_some(self.used_ts)
     }
 
-    fn check_access(&self, name: &DeploymentName) -> Result<(), Error> {
+    fn check_exists(&self, name: &DeploymentName) -> Result<(), Error> {
         if self.is_deleted || self.is_ending {
             return Err(Error::UnknownDeployment(name.clone()));
         }
+        Ok(())
+    }
+
+    fn check_access(&self, name: &DeploymentName) -> Result<(), Error> {
+        self.check_exists(name)?;
         if self.is_exclusive {
             return Err(Error::ConsumerConflict(format!(
                 "queue {name} has an exclusive session; try again after it has ended"
@@ -52,17 +70,30 @@ impl SessionsState {
         Ok(())
     }
 
-    fn add(&mut self, name: &DeploymentName, id: u64, is_exclusive: bool) -> Result<(), Error> {
+    fn add(&mut self, name: &DeploymentName, id: u64, role: SessionRole) -> Result<(), Error> {
+        if role == SessionRole::Passive {
+            self.check_exists(name)?;
+            self.open.insert(id);
+            return Ok(());
+        }
         self.check_access(name)?;
-        if is_exclusive && !self.open.is_empty() {
+        let is_exclusive = role == SessionRole::Exclusive;
+        if is_exclusive && !self.consumers.is_empty() {
             return Err(Error::ConsumerConflict(format!(
                 "cannot open an exclusive session on queue {name}, which has other sessions ({})",
-                self.open.len()
+                self.consumers.len()
             )));
         }
         self.open.insert(id);
+        self.consumers.insert(id);
         self.is_exclusive = is_exclusive;
         Ok(())
+    }
+
+    fn remove_consumer(&mut self, id: u64) {
+        if self.consumers.remove(&id) {
+            self.is_exclusive = false;
+        }
     }
 }
 
@@ -76,10 +107,10 @@ impl Sessions {
         &self,
         name: &DeploymentName,
         id: u64,
-        is_exclusive: bool,
+        role: SessionRole,
     ) -> Result<(), Error> {
         let mut result = Ok(());
-        self.update(|state| result = state.add(name, id, is_exclusive));
+        self.update(|state| result = state.add(name, id, role));
         result
     }
 
@@ -96,7 +127,7 @@ impl Sessions {
         self.update(|state| state.used_ts = state.used_ts.max(until));
     }
 
-    /// Since when the queue is unused; `None` while it has a session.
+    /// Since when the queue is unused; `None` while it has a consumer.
     pub(crate) fn idle_since(&self) -> Option<Timestamp> {
         self.0.borrow().idle_since()
     }
@@ -123,8 +154,20 @@ impl Sessions {
     pub(crate) fn close(&self, id: u64) {
         self.0.send_modify(|state| {
             state.open.remove(&id);
-            state.is_exclusive = false;
+            state.remove_consumer(id);
         });
+    }
+
+    pub(crate) fn make_passive(&self, id: u64) {
+        self.update(|state| state.remove_consumer(id));
+    }
+
+    pub(crate) fn is_open(&self, id: u64) -> bool {
+        self.0.borrow().is_open(id)
+    }
+
+    pub(crate) fn consumer_count(&self) -> u64 {
+        self.0.borrow().consumers.len() as u64
     }
 
     /// Admits a worker that has no session, unless the queue is in exclusive use.

@@ -9,8 +9,8 @@ use logmill_model::{
     DeploymentPatch, Offset, Right, Rights, ShardId, StartPosition, TopicName, TopicPolicy,
 };
 use logmill_service::{
-    Caller, Credit, Phase, Polled, Produce, Queue, QueueSession, Service, Shard, TopicReader,
-    hash_token,
+    Caller, Credit, Phase, Polled, Produce, Queue, QueueDeclaration, QueueSession, Service,
+    SessionRole, Shard, TopicReader, hash_token,
 };
 use logmill_wire::{DeployRequest, Disposition, ErrorCode, Fault, Protocol, SettleOutcome, ops};
 use tempfile::TempDir;
@@ -180,9 +180,8 @@ fn error_code<T>(result: Result<T, Fault>) -> Option<ErrorCode> {
     result.err().map(|fault| fault.code)
 }
 
-fn held_queue() -> DeployRequest {
-    let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
-    DeployRequest::queue("held".parse().unwrap(), None, patch)
+fn held_queue() -> QueueDeclaration {
+    QueueDeclaration { is_held: true, ..QueueDeclaration::new("t".parse().unwrap()) }
 }
 
 #[tokio::test]
@@ -209,7 +208,8 @@ async fn sessions_and_held_queues_require_their_rights() {
     let fixture = Fixture::start().await;
     let denied = Some(ErrorCode::Forbidden);
     assert_eq!(error_code(open_session(&fixture.producer, "q").await), denied);
-    assert_eq!(error_code(Box::pin(fixture.tenant.create_held_queue(held_queue())).await), denied);
+    let topology = fixture.tenant.topology().unwrap();
+    assert_eq!(error_code(Box::pin(topology.declare_queue(held_queue())).await), denied);
 }
 
 #[tokio::test]
@@ -235,11 +235,14 @@ async fn a_revoked_token_is_denied_on_its_session_also_while_it_waits() {
 async fn a_held_queue_serves_only_its_handle_and_ends_with_it() {
     let fixture = Fixture::start().await;
     let operator = &fixture.operator;
-    let held = Box::pin(operator.create_held_queue(held_queue())).await.unwrap();
-    let second = Box::pin(operator.create_held_queue(held_queue())).await;
-    assert!(second.err().unwrap().text.contains("already exists"));
-    assert_eq!(error_code(open_session(operator, "held").await), Some(ErrorCode::QueueLocked));
-    let session = Box::pin(held.open_session(false)).await.unwrap();
+    let held = operator.topology().unwrap();
+    assert!(Box::pin(held.declare_queue(held_queue())).await.unwrap().is_created);
+    let other = operator.topology().unwrap();
+    let locked = Some(ErrorCode::QueueLocked);
+    assert_eq!(error_code(Box::pin(other.declare_queue(held_queue())).await), locked);
+    assert_eq!(error_code(open_session(operator, "t").await), locked);
+    let session = Box::pin(held.open_session(held_queue().name, SessionRole::Consumer));
+    let session = session.await.unwrap();
     fixture.produce(&["a"]).await;
     assert_eq!(receive(&session, 20_000).await.unwrap().records.len(), 1);
 

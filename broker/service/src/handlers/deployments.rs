@@ -96,7 +96,7 @@ fn selection_parameters(selection: &RecordSelection) -> Value {
 }
 
 /// Conditions are logged without their values, which are parts of the records that they select.
-fn built_in_parameters(built_in: &BuiltIn) -> Value {
+pub(super) fn built_in_parameters(built_in: &BuiltIn) -> Value {
     match built_in {
         BuiltIn::Queue { lease_ms } => json!({"lease_ms": lease_ms}),
         BuiltIn::Binding(RecordConditions {

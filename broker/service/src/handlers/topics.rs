@@ -23,7 +23,7 @@ fn authorize_shard(cx: &Context, shard: Option<ShardId>) -> Result<()> {
 }
 
 /// Labels are logged without their values, which may be long.
-fn label_names(labels: &TopicLabels) -> Option<Vec<&String>> {
+pub(super) fn label_names(labels: &TopicLabels) -> Option<Vec<&String>> {
     (!labels.0.is_empty()).then(|| labels.0.keys().collect())
 }
 

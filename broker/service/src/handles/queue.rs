@@ -108,7 +108,7 @@ fn open_fault(cx: &Context, error: Error) -> Fault {
     }
 }
 
-fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
+pub(super) fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
     Right::DESCRIBING.into_iter().find(|right| cx.allows(Permission::LocalQueue(*right, name)))
 }
 

@@ -1,14 +1,11 @@
 //! Sessions on queues, for protocols whose leases last as long as a connection.
 
-use std::sync::Arc;
-
-use logmill_engine::{Credit, Polled, QueueHolder, Session, WaitReason};
-use logmill_model::{DeploymentName, DeploymentSpec, World};
-use logmill_wire::{DeployRequest, Disposition, Fault, LeaseId, SettleOutcome, ops};
+use logmill_engine::{Credit, Polled, QueueHolder, Session, SessionRole, WaitReason};
+use logmill_wire::{Disposition, Fault, LeaseId, SettleOutcome};
 
 use super::queue::Queue;
 use crate::Result;
-use crate::caller::{Caller, Context};
+use crate::caller::Context;
 use crate::handlers::queues::{default_worker, record_sent, wait_for_response_memory};
 
 /// A consumer of a queue, whose leases have no timeout. Dropping it closes it: each unsettled record
@@ -19,58 +16,20 @@ pub struct QueueSession {
     session: Session,
 }
 
-/// A queue that is deleted when this handle is dropped, and that only its sessions may consume.
-pub struct HeldQueue {
-    caller: Caller,
-    name: DeploymentName,
-    holder: QueueHolder,
-}
-
-impl Caller {
-    /// Creates a queue that is exclusive to the returned handle, in a shard of this broker.
-    ///
-    /// # Errors
-    /// Those of a deploy, which is also rejected if the queue exists; other shard.
-    pub async fn create_held_queue(&self, mut request: DeployRequest) -> Result<HeldQueue> {
-        if request.world != Some(World::Queue) {
-            return Err(Fault::bad_request("only a queue can be exclusive to a connection"));
-        }
-        let cx = self.route(|engine| {
-            request.patch.on.iter().flatten().any(|topic| engine.topics().id(topic).is_ok())
-        });
-        let holder = cx.engine().queues().new_holder().map_err(|error| cx.fault(error))?;
-        request.config_set.push((DeploymentSpec::QUEUE_HOLDER.to_owned(), holder.id().to_string()));
-        let name = request.name.clone();
-        let caller = self.clone().pinned(Arc::clone(&cx.shard));
-        Box::pin(caller.call(ops::ModuleDeploy(Box::new(request)))).await?;
-        Ok(HeldQueue { caller, name, holder })
-    }
-}
-
-impl HeldQueue {
-    /// Opens a session.
-    ///
-    /// # Errors
-    /// As [`Queue::open_session`].
-    pub async fn open_session(&self, is_exclusive: bool) -> Result<QueueSession> {
-        let queue = self.caller.queue(self.name.clone(), None)?;
-        queue.open_session_as(is_exclusive, Some(&self.holder)).await
-    }
-}
-
 impl Queue {
     /// Opens a session. While an exclusive one is open, no other worker receives records.
     ///
     /// # Errors
     /// Forbidden without the right to consume; unknown deployment; bad request if the queue is spread
-    /// over shards, leases key runs or is a [`HeldQueue`], or the session conflicts with another one.
+    /// over shards or leases key runs; queue locked; consumer conflict.
     pub async fn open_session(&self, is_exclusive: bool) -> Result<QueueSession> {
-        self.open_session_as(is_exclusive, None).await
+        let role = if is_exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
+        self.open_session_as(role, None).await
     }
 
-    async fn open_session_as(
+    pub(super) async fn open_session_as(
         &self,
-        is_exclusive: bool,
+        role: SessionRole,
         holder: Option<&QueueHolder>,
     ) -> Result<QueueSession> {
         let cx = self.consumer()?;
@@ -78,8 +37,7 @@ impl Queue {
             return Err(Fault::bad_request("a session cannot lease key runs".to_owned()));
         }
         let worker = self.worker.clone().unwrap_or_else(|| default_worker(&cx.caller));
-        let opened =
-            cx.engine().queues().open_session(&self.name, worker, is_exclusive, holder).await;
+        let opened = cx.engine().queues().open_session_as(&self.name, worker, role, holder).await;
         let session = cx.confirmed(opened).await?;
         Ok(QueueSession { cx, queue: self.clone(), session })
     }
@@ -117,6 +75,11 @@ impl QueueSession {
         let format = |reason: &WaitReason| cx.format_wait_reason(reason);
         let outcomes = self.session.settle(answers, &format).await;
         cx.confirmed(outcomes).await
+    }
+
+    /// Makes it [passive](SessionRole::Passive), for a canceled consumer that keeps its leases.
+    pub fn make_passive(&self) {
+        self.session.make_passive();
     }
 
     /// Waits until its queue is deleted.

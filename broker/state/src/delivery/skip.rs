@@ -55,20 +55,31 @@ impl Delivery {
     ///
     /// Leased records stay: their workers have a copy, and their keys must remain blocked.
     pub fn skip_removed(&mut self, start: Offset, max: usize, now: Timestamp) -> u64 {
-        let parked = self.parked.range(Offset::ZERO..start);
-        let parked = parked.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
-        let parked: Vec<Offset> = parked.take(max).collect();
-        let removed = self.cursor.next.distance_to(start) + parked.len() as u64;
-        self.skip_to(start);
-        for offset in parked {
-            self.unpark(offset);
-            self.note_skipped(offset);
-        }
+        let removed = self.skip_before(start, max);
         if removed > 0 {
             self.cursor.counts.lost += removed;
             self.cursor.removed_ts = Some(now);
         }
         removed
+    }
+
+    /// Skips the records before `end` that are neither leased nor redriven, and returns their number.
+    pub fn skip_waiting(&mut self, end: Offset) -> u64 {
+        self.skip_before(end, usize::MAX)
+    }
+
+    /// Skips the new records before `end`, and up to `max` parked ones of the source.
+    fn skip_before(&mut self, end: Offset, max: usize) -> u64 {
+        let parked = self.parked.range(Offset::ZERO..end);
+        let parked = parked.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
+        let parked: Vec<Offset> = parked.take(max).collect();
+        let skipped = self.cursor.next.distance_to(end) + parked.len() as u64;
+        self.skip_to(end);
+        for offset in parked {
+            self.unpark(offset);
+            self.note_skipped(offset);
+        }
+        skipped
     }
 
     /// Skips one parked or leased record that retention has removed, and counts it as lost.

@@ -13,8 +13,9 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Polled, Queues, check};
+use crate::deployments::lifetimes::require_holder;
 use crate::queues::SettleOutcome;
-use crate::queues::sessions::Sessions;
+use crate::queues::sessions::{SessionRole, Sessions};
 use crate::rules::wait::FormatReason;
 use crate::{Error, Principal, QueueHolder};
 
@@ -70,7 +71,7 @@ impl Unsettled {
 
 impl Queues {
     /// Opens a session under the name `worker`, of 1 to 128 bytes. While an exclusive one is open,
-    /// the queue rejects other sessions and leases nothing to polls. A queue that has a holder
+    /// the queue rejects other consumers and leases nothing to polls. A queue that has a holder
     /// requires that `holder`.
     ///
     /// # Errors
@@ -83,12 +84,27 @@ impl Queues {
         is_exclusive: bool,
         holder: Option<&QueueHolder>,
     ) -> Result<Session, Error> {
+        let role = if is_exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
+        self.open_session_as(name, worker, role, holder).await
+    }
+
+    /// Like [`open_session`](Self::open_session), in any role.
+    ///
+    /// # Errors
+    /// As [`open_session`](Self::open_session).
+    pub async fn open_session_as(
+        &self,
+        name: &DeploymentName,
+        worker: String,
+        role: SessionRole,
+        holder: Option<&QueueHolder>,
+    ) -> Result<Session, Error> {
         check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
         self.require_one_shard(name)?;
         let sessions = self.queue(name).await?.sessions.clone();
-        self.require_holder(name, holder)?;
+        require_holder(&self.db.views.catalog(), name, holder.map(QueueHolder::id))?;
         let id = u64::from_be_bytes(random_bytes()?);
-        sessions.open(name, id, is_exclusive)?;
+        sessions.open(name, id, role)?;
         let session = Session {
             queues: self.clone(),
             name: name.clone(),
@@ -98,7 +114,9 @@ impl Queues {
             unsettled: watch::Sender::new(Unsettled::default()),
             receiving: Mutex::new(()),
         };
-        Box::pin(self.note_first_session(&session)).await?;
+        if role != SessionRole::Passive {
+            Box::pin(self.note_first_session(&session)).await?;
+        }
         Ok(session)
     }
 
@@ -108,21 +126,6 @@ impl Queues {
     /// [`Error::Io`] if no random ID is available.
     pub fn new_holder(&self) -> Result<QueueHolder, Error> {
         self.supervisor.holders.add()
-    }
-
-    /// Rejects the consumers of a queue that has another holder.
-    pub(super) fn require_holder(
-        &self,
-        name: &DeploymentName,
-        holder: Option<&QueueHolder>,
-    ) -> Result<(), Error> {
-        let catalog = self.db.views.catalog();
-        let active = catalog.active_version(name);
-        let required = active.and_then(|version| version.settings.queue_lifetime().holder);
-        if required.is_some() && required != holder.map(QueueHolder::id) {
-            return Err(Error::QueueLocked(name.clone()));
-        }
-        Ok(())
     }
 
     /// Stores that an auto-delete queue has had a session, so that it also ends after a crash.
@@ -177,6 +180,7 @@ impl Session {
         let mut poll = QueuePoll { wait_ms, worker, ..QueuePoll::new(self.name.clone()) };
         check(&poll)?;
         self.check_queue()?;
+        self.sessions.touch(self.queues.db.clock.now());
         let until = Instant::now() + Duration::from_millis(wait_ms);
         let ready = async {
             let receiving = self.receiving.lock().await;
@@ -243,6 +247,13 @@ impl Session {
             }
         }
         Ok(outcomes?.iter().map(|outcome| outcome.to_wire(format)).collect())
+    }
+
+    /// Makes it [passive](SessionRole::Passive). It keeps its leases.
+    pub fn make_passive(&self) {
+        self.sessions.touch(self.queues.db.clock.now());
+        self.sessions.make_passive(self.id);
+        self.queues.supervisor.holders.released.notify_one();
     }
 
     /// Waits until its queue is deleted. A later queue of the same name is another queue.

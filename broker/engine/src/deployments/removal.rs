@@ -1,0 +1,191 @@
+//! Deletes deployments and topics in one commit, with the bindings and auto-delete topics that depend on them.
+
+use std::collections::BTreeSet;
+
+use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicName, Unrouted, World};
+use logmill_state::database::CatalogChange;
+use logmill_state::database::directory::remote_wiring;
+use logmill_state::internal::CatalogRecord;
+use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use tokio::sync::OwnedMutexGuard;
+
+use super::Deployments;
+use crate::Error;
+
+/// What one commit deletes.
+#[derive(Debug, Default)]
+pub(super) struct Removal {
+    pub(super) deployments: BTreeSet<DeploymentName>,
+    pub(super) topics: BTreeSet<TopicName>,
+}
+
+/// Whether these are the settings of a binding that has no purpose without this destination.
+fn leads_only_to(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    settings.world() == World::Binding
+        // Without it, its sources would accept the records that it rejects.
+        && settings.unrouted() != Some(&Unrouted::Refuse)
+        && settings.outputs().all(|output| output == topic)
+}
+
+fn leads_only_from(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    settings.world() == World::Binding && settings.on.iter().all(|source| source == topic)
+}
+
+/// The sources of a binding that end with their last binding. Other deployments have none.
+fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
+    let binding =
+        catalog.active_version(name).filter(|version| version.settings.world() == World::Binding);
+    let mut sources = binding.map(|version| version.settings.on.clone()).unwrap_or_default();
+    sources.retain(|source| {
+        catalog.topic(source).is_some_and(|topic| {
+            topic.policy.route_only && topic.layout.is_none() && topic.labels.is_auto_delete()
+        })
+    });
+    sources
+}
+
+pub(super) fn has_auto_delete_source(catalog: &Catalog, name: &DeploymentName) -> bool {
+    !auto_delete_sources(catalog, name).is_empty()
+}
+
+impl Removal {
+    /// The deployments that use a topic, and are not deleted.
+    pub(super) fn remaining_users<'a>(
+        &self,
+        catalog: &'a Catalog,
+        topic: &TopicName,
+    ) -> Vec<(&'a DeploymentName, &'a DeploymentSpec)> {
+        let users = catalog.users_of(topic).into_iter();
+        users
+            .filter(|user| !self.deployments.contains(*user))
+            .filter_map(|user| Some((user, &catalog.active_version(user)?.settings)))
+            .collect()
+    }
+
+    /// Adds a topic with all its users if each `is_dependent`. Otherwise returns one that is not.
+    fn try_add<'a>(
+        &mut self,
+        catalog: &'a Catalog,
+        topic: &TopicName,
+        is_dependent: impl Fn(&DeploymentSpec) -> bool,
+    ) -> Result<(), &'a DeploymentName> {
+        let users = self.remaining_users(catalog, topic);
+        for &(user, settings) in &users {
+            if catalog.is_replica(user) || !is_dependent(settings) {
+                return Err(user);
+            }
+        }
+        self.deployments.extend(users.into_iter().map(|(user, _)| user.clone()));
+        self.topics.insert(topic.clone());
+        Ok(())
+    }
+
+    /// Adds a topic with the bindings to it, unless anything else uses it. Returns whether it has.
+    pub(super) fn add_if_unread(&mut self, catalog: &Catalog, topic: &TopicName) -> bool {
+        self.try_add(catalog, topic, |settings| leads_only_to(settings, topic)).is_ok()
+    }
+
+    /// Adds a topic with the bindings to it, and with those from it unless `if_unused` is set.
+    ///
+    /// # Errors
+    /// [`Error::TopicInUse`] if it has another user.
+    pub(super) fn add_with_bindings(
+        &mut self,
+        catalog: &Catalog,
+        topic: &TopicName,
+        if_unused: bool,
+    ) -> Result<(), Error> {
+        let is_dependent = |settings: &DeploymentSpec| {
+            leads_only_to(settings, topic) || (!if_unused && leads_only_from(settings, topic))
+        };
+        self.try_add(catalog, topic, is_dependent)
+            .map_err(|user| Error::TopicInUse { topic: topic.clone(), deployment: user.clone() })
+    }
+
+    /// Adds the auto-delete topics that lose their last binding, also through this addition.
+    fn add_unbound(&mut self, catalog: &Catalog, is_removable: impl Fn(&TopicName) -> bool) {
+        loop {
+            let sources: BTreeSet<TopicName> = (self.deployments.iter())
+                .flat_map(|name| auto_delete_sources(catalog, name))
+                .filter(|source| !self.topics.contains(source) && is_removable(source))
+                .collect();
+            let mut has_grown = false;
+            for source in &sources {
+                has_grown |= self.add_if_unread(catalog, source);
+            }
+            if !has_grown {
+                return;
+            }
+        }
+    }
+}
+
+impl Deployments {
+    /// Whether the broker may delete a topic on its own, as far as that does not depend on its users.
+    pub(super) fn is_removable(&self, catalog: &Catalog, topic: &TopicName) -> bool {
+        catalog.topic(topic).is_some_and(|record| record.moving.is_none() && !record.is_replica())
+            && !self.replays.writes_to(topic)
+    }
+
+    /// Adds the auto-delete topics to a removal, and returns the change that applies it.
+    pub(super) fn plan_removal(
+        &self,
+        catalog: &CatalogCopy,
+        removal: &mut Removal,
+    ) -> Result<CatalogChange, Error> {
+        let contents = self.db.directory.contents();
+        removal.add_unbound(catalog, |topic| {
+            self.is_removable(catalog, topic)
+                && remote_wiring(&contents, self.db.shard())
+                    .all(|(_, wiring)| !wiring.outputs.contains(topic))
+        });
+        let mut change =
+            CatalogChange { class: CommitClass::Housekeeping, ..CatalogChange::default() };
+        for name in &removal.deployments {
+            let deletion = self.plan_deletion(catalog, name)?;
+            change.catalog.extend(deletion.catalog);
+            change.cursors.extend(deletion.cursors);
+            change.segments.extend(deletion.segments);
+            change.preconditions.extend(deletion.preconditions);
+        }
+        for name in &removal.topics {
+            let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+            change.catalog.push(CatalogRecord::Topic(name.clone(), None));
+            change.segments.extend(self.db.starts_of(topic.stored_partitions()));
+        }
+        Ok(change)
+    }
+
+    /// Stops supervising the bindings of a committed removal. The caller has begun a change, and holds the
+    /// lock of no binding.
+    pub(super) async fn finish_removal(&self, removal: &Removal) {
+        let Removal { deployments: bindings, topics } = removal;
+        if !topics.is_empty() {
+            tracing::info!(?topics, ?bindings, "deleted topics with their bindings");
+        }
+        for binding in bindings {
+            let _control = self.supervisor.control.lock_begun(binding).await;
+            if self.db.views.catalog().deployment(binding).is_none() {
+                self.supervisor.remove(binding);
+            }
+        }
+    }
+
+    /// Deletes a binding, with the auto-delete topics that it leaves without one. `lock` is its lock.
+    pub(super) async fn delete_binding(
+        &self,
+        name: &DeploymentName,
+        lock: OwnedMutexGuard<()>,
+    ) -> Result<(), Error> {
+        let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, Removal), Error> {
+            let mut removal = Removal::default();
+            removal.deployments.insert(name.clone());
+            let change = self.plan_removal(catalog, &mut removal)?;
+            Ok((change, removal))
+        };
+        let removal = self.db.change_catalog(plan).await?;
+        drop(lock);
+        self.finish_removal(&removal).await;
+        Ok(())
+    }
+}

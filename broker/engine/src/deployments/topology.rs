@@ -1,0 +1,498 @@
+//! Declares and removes queues, topics and bindings, for protocols whose clients manage those themselves.
+//!
+//! **Each change is one commit that checks its own conditions**, so concurrent clients need no lock.
+
+use std::sync::Arc;
+
+use logmill_model::internal::{PlacedName, TopicRecord};
+use logmill_model::{
+    DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, KafkaSettings,
+    OutputGrant, RecordConditions, Right, TopicLabels, TopicName, TopicPolicy, World,
+};
+use logmill_state::Rejection;
+use logmill_state::database::CatalogChange;
+use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_wire::DeployRequest;
+
+use super::lifetimes::require_holder;
+use super::queues::require_queue;
+use super::removal::Removal;
+use super::{Deployments, run_to_completion};
+use crate::settings::{ResolvedSettings, rejected};
+use crate::{Error, Principal, QueueHolder};
+
+/// A queue on the topic of the same name, which is created with one partition if it is missing.
+#[derive(Debug, Clone)]
+pub struct QueueDeclaration {
+    /// The name of the queue and its topic.
+    pub name: DeploymentName,
+    /// The settings of the queue, without sources.
+    pub patch: DeploymentPatch,
+    /// Whether it is exclusive to its declarer, and ends with it.
+    pub is_held: bool,
+    /// Whether it ends with its last consumer.
+    pub auto_delete: bool,
+    /// How long it may be unused, in milliseconds; at least 1,000.
+    pub expires_ms: Option<u64>,
+    /// The policy of a new topic.
+    pub policy: TopicPolicy,
+    /// The labels of a new topic.
+    pub labels: TopicLabels,
+}
+
+impl QueueDeclaration {
+    /// A permanent queue with the default settings. Its topic keeps each record until it is processed.
+    #[must_use]
+    pub fn new(name: DeploymentName) -> Self {
+        Self {
+            name,
+            patch: DeploymentPatch::default(),
+            is_held: false,
+            auto_delete: false,
+            expires_ms: None,
+            policy: TopicPolicy { remove_processed: true, ..TopicPolicy::default() },
+            labels: TopicLabels::default(),
+        }
+    }
+
+    fn to_request(&self, topic: &TopicName, holder: Option<u64>) -> Result<DeployRequest, Error> {
+        if self.patch.on.is_some() {
+            return Err(rejected("a declared queue reads only the topic of its name"));
+        }
+        if self.is_held && holder.is_none() {
+            return Err(rejected("an exclusive queue needs a connection"));
+        }
+        let patch = DeploymentPatch { on: Some(vec![topic.clone()]), ..self.patch.clone() };
+        let lifetime = [
+            (
+                DeploymentSpec::QUEUE_HOLDER,
+                holder.filter(|_| self.is_held).map(|id| id.to_string()),
+            ),
+            (DeploymentSpec::QUEUE_AUTO_DELETE, self.auto_delete.then(|| "true".to_owned())),
+            (DeploymentSpec::QUEUE_EXPIRES, self.expires_ms.map(|ms| ms.to_string())),
+        ];
+        let config_set = lifetime
+            .into_iter()
+            .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+            .collect();
+        Ok(DeployRequest { config_set, ..DeployRequest::queue(self.name.clone(), None, patch) })
+    }
+}
+
+/// A queue as it is now.
+#[derive(Debug, Clone)]
+pub struct QueueState {
+    /// Whether this request has created it.
+    pub is_created: bool,
+    /// Its settings, which include its [lifetime](DeploymentSpec::queue_lifetime).
+    pub settings: DeploymentSpec,
+    /// Its first source.
+    pub topic: TopicName,
+    /// The policy and labels of that topic.
+    pub topic_record: Arc<TopicRecord>,
+    /// The number of records that have no outcome and are not leased.
+    pub ready: u64,
+    /// The number of its sessions that are not passive.
+    pub consumers: u64,
+}
+
+/// The conditions for removing a queue. The default has none.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RemoveIf {
+    /// It has no [consumers](QueueState::consumers).
+    pub unused: bool,
+    /// It has no [ready](QueueState::ready) records.
+    pub empty: bool,
+}
+
+/// A binding from one topic to another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Binding {
+    /// Its name.
+    pub name: DeploymentName,
+    /// The topic whose records it copies.
+    pub source: TopicName,
+    /// The topic that gets the copies.
+    pub destination: TopicName,
+    /// The records to copy.
+    pub conditions: RecordConditions,
+    /// Texts that are stored with it, at most 64 KiB.
+    pub config: Vec<(String, String)>,
+}
+
+impl Binding {
+    /// None unless the deployment is a binding with one source and one destination.
+    fn find(catalog: &Catalog, name: &DeploymentName) -> Option<Self> {
+        let settings = &catalog.active_version(name)?.settings;
+        match (&settings.kind, settings.on.as_slice(), settings.out.as_slice()) {
+            (DeploymentKind::Binding { conditions, .. }, [source], [destination]) => Some(Self {
+                name: name.clone(),
+                source: source.clone(),
+                destination: destination.topic.clone(),
+                conditions: conditions.clone(),
+                config: settings.config.clone(),
+            }),
+            _ => None,
+        }
+    }
+
+    fn to_request(&self) -> DeployRequest {
+        let patch = DeploymentPatch {
+            on: Some(vec![self.source.clone()]),
+            out: Some(vec![OutputGrant { alias: None, topic: self.destination.clone() }]),
+            config: Some(self.config.clone()),
+            ..DeploymentPatch::default()
+        };
+        let request = DeployRequest::binding(self.name.clone(), self.conditions.clone(), patch);
+        DeployRequest { complete: true, confirmed: true, ..request }
+    }
+
+    /// Checks that its topics exist, and that it leads to no queue of another holder.
+    fn check_topics(&self, catalog: &Catalog, holder: Option<u64>) -> Result<(), Error> {
+        for topic in [&self.source, &self.destination] {
+            catalog.reachable_topic(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
+        }
+        match self.destination.as_str().parse::<DeploymentName>() {
+            Ok(queue) => require_holder(catalog, &queue, holder),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Whether it exists, perhaps with other conditions. Fails if its name belongs to something else.
+    fn exists(&self, catalog: &Catalog) -> Result<bool, Error> {
+        let name = &self.name;
+        match Self::find(catalog, name) {
+            Some(found) if found.source == self.source && found.destination == self.destination => {
+                Ok(true)
+            }
+            None if catalog.deployment(name).is_none() => Ok(false),
+            _ => Err(rejected(format!("{name} exists, and is no binding between these topics"))),
+        }
+    }
+}
+
+pub(super) fn not_empty(name: &DeploymentName) -> Error {
+    Error::QueueRejected(format!("queue {name} is not empty"))
+}
+
+impl Deployments {
+    /// Describes a queue without reading the log, and restarts its idle time. One whose lifetime has ended
+    /// counts as missing.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`], [`Error::NotAQueue`], [`Error::QueueLocked`]; [`Error::QueueRejected`]
+    /// if it is spread over shards.
+    pub fn queue_state(
+        &self,
+        name: &DeploymentName,
+        holder: Option<&QueueHolder>,
+    ) -> Result<QueueState, Error> {
+        let catalog = self.db.views.catalog();
+        if self.has_ended(&catalog, name) {
+            return Err(Error::UnknownDeployment(name.clone()));
+        }
+        self.use_queue(&catalog, name, holder.map(QueueHolder::id))
+    }
+
+    fn use_queue(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        holder: Option<u64>,
+    ) -> Result<QueueState, Error> {
+        let unknown = || self.db.quarantine.no_deployment(name);
+        let record = catalog.deployment(name).ok_or_else(unknown)?;
+        require_queue(name, record.world)?;
+        require_holder(catalog, name, holder)?;
+        if !catalog.shards_of(&PlacedName::Deployment(name.clone())).is_empty() {
+            return Err(Error::QueueRejected(format!(
+                "queue {name} is spread over shards, and cannot have sessions; use another name"
+            )));
+        }
+        let settings = catalog.active_version(name).ok_or_else(unknown)?.settings.clone();
+        let topic = settings.on.first().ok_or_else(unknown)?.clone();
+        let topic_record =
+            Arc::clone(catalog.topic(&topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?);
+        let mut consumers = 0;
+        if let Some(running) = self.supervisor.get(name) {
+            running.sessions.touch(self.db.clock.now());
+            consumers = running.sessions.consumer_count();
+        }
+        let ready = self.count_ready(name, record.id);
+        Ok(QueueState { is_created: false, settings, topic, topic_record, ready, consumers })
+    }
+
+    /// The records of a closed session count at once, although its lanes release them a moment later.
+    pub(super) fn count_ready(&self, name: &DeploymentName, id: DeploymentId) -> u64 {
+        let running = self.supervisor.get(name);
+        let mut ready = 0;
+        for (lane, cursor) in self.db.views.lanes_of(id) {
+            let leased = cursor.leased().filter(|leased| {
+                let session = leased.lessee.as_ref().and_then(|lessee| lessee.session);
+                session.is_none_or(|session| {
+                    running.as_ref().is_some_and(|queue| queue.sessions.is_open(session))
+                })
+            });
+            ready += self.db.lag(lane, &cursor).saturating_sub(leased.count() as u64);
+        }
+        ready
+    }
+
+    /// Creates a queue and its topic in one commit, unless the queue exists. An existing queue or topic is
+    /// not changed.
+    ///
+    /// # Errors
+    /// Those of a [deploy](Self::deploy) and of [`queue_state`](Self::queue_state); [`Error::Invalid`] for
+    /// the topic's policy or labels.
+    pub async fn declare_queue(
+        &self,
+        principal: &Principal,
+        declaration: QueueDeclaration,
+        holder: Option<&QueueHolder>,
+    ) -> Result<QueueState, Error> {
+        let principal = principal.clone();
+        let holder = holder.map(QueueHolder::id);
+        let this = self.clone();
+        self.run_change(declaration.name.clone(), async move {
+            let name = &declaration.name;
+            let _quota = this.lock_quota(&principal).await;
+            let _control = this.supervisor.control.lock(name).await;
+            Box::pin(this.delete_if_ended(name)).await?;
+            let is_created = this.db.views.catalog().deployment(name).is_none();
+            if is_created {
+                Box::pin(this.create_queue(&principal, &declaration, holder)).await?;
+            }
+            let state = this.use_queue(&this.db.views.catalog(), name, holder)?;
+            // Another tenant may have created it since the request was authorized.
+            let denial = |_| principal.denial(Right::Deploy, &format!("a topic of queue {name}"));
+            principal.require(Right::Deploy, &state.settings.on).map_err(denial)?;
+            Ok(QueueState { is_created, ..state })
+        })
+        .await
+    }
+
+    async fn create_queue(
+        &self,
+        principal: &Principal,
+        declaration: &QueueDeclaration,
+        holder: Option<u64>,
+    ) -> Result<(), Error> {
+        self.db.require_first_shard()?;
+        let topic: TopicName = declaration.name.as_str().parse()?;
+        let request = declaration.to_request(&topic, holder)?;
+        let policy = declaration.policy.check()?;
+        if policy.route_only {
+            return Err(rejected("the topic of a queue cannot be route-only"));
+        }
+        let labels = TopicLabels::default().changed(&declaration.labels.clone().into_change())?;
+        let add_topic = |catalog: &CatalogCopy| -> Result<CatalogChange, Error> {
+            let mut change = CatalogChange::default();
+            match catalog.topic(&topic) {
+                Some(existing) if existing.layout.is_some() => {
+                    return Err(rejected(format!(
+                        "topic {topic} is spread over shards; use another name"
+                    )));
+                }
+                Some(_) => {}
+                None => {
+                    change.create_topic(catalog, &topic, 1, policy, None);
+                    change.configure_topic(&KafkaSettings::default(), &labels);
+                }
+            }
+            Ok(change)
+        };
+        self.deploy_locked(principal, &request, add_topic).await
+    }
+
+    /// Deploys a new queue, or a binding, after what `prepare` changes. The caller holds its lock.
+    async fn deploy_locked(
+        &self,
+        principal: &Principal,
+        request: &DeployRequest,
+        prepare: impl Fn(&CatalogCopy) -> Result<CatalogChange, Error> + Send + Sync,
+    ) -> Result<(), Error> {
+        let name = &request.name;
+        let plan = ResolvedSettings::resolve(principal, request, None, &self.db.views.catalog())?;
+        if plan.keeps_version() {
+            return Ok(());
+        }
+        self.require_deployment(name, &plan.settings.on)?;
+        self.check_dependencies(name, &plan.settings)?;
+        Box::pin(self.link_topics(name, &plan.settings)).await?;
+        let _rewiring = Box::pin(self.begin_rewiring(name, &plan.settings)).await?;
+        Box::pin(self.prepare_version(name, &plan.settings, None, request.confirmed)).await?;
+        Box::pin(self.commit_deploy(request, &plan, prepare)).await?;
+        Box::pin(self.supervisor.activate(name)).await;
+        Ok(())
+    }
+
+    /// Deletes a queue in one commit with its topic and the bindings to that, and returns the number of its
+    /// ready records. The topic and its bindings stay if it keeps processed records and does not end with
+    /// the queue, or if it has other readers.
+    ///
+    /// # Errors
+    /// Those of [`queue_state`](Self::queue_state); [`Error::QueueRejected`] if a condition does not hold.
+    pub async fn remove_queue(
+        &self,
+        name: DeploymentName,
+        only: RemoveIf,
+        holder: Option<&QueueHolder>,
+    ) -> Result<u64, Error> {
+        let holder = holder.map(QueueHolder::id);
+        let this = self.clone();
+        self.run_change(name.clone(), async move {
+            let _control = this.supervisor.control.lock(&name).await;
+            Box::pin(this.delete_if_ended(&name)).await?;
+            let state = this.use_queue(&this.db.views.catalog(), &name, holder)?;
+            // Also checked here, so that the lanes are not interrupted.
+            if only.empty && state.ready > 0 {
+                return Err(not_empty(&name));
+            }
+            let running = this.supervisor.get(&name);
+            let running = running.ok_or_else(|| Error::UnknownDeployment(name.clone()))?;
+            let may_end =
+                running.sessions.end_if(|idle| (idle.is_some() || !only.unused).then_some(()));
+            if may_end.is_none() {
+                return Err(Error::QueueRejected(format!("queue {name} is in use")));
+            }
+            let removed = Box::pin(this.delete_with_topics(&name, Some(only))).await;
+            removed.inspect_err(|_| running.sessions.cancel_end()).map_err(|error| match error {
+                Error::Rejected(Rejection::EndMoved { partition, .. })
+                    if !partition.topic.is_internal() =>
+                {
+                    not_empty(&name)
+                }
+                error => error,
+            })
+        })
+        .await
+    }
+
+    /// Deletes a topic in one commit with the bindings to and from it.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] if anything else uses it, or `if_unused` is set and it
+    /// is the source of a binding; [`Error::TopicInUseRemotely`].
+    pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<(), Error> {
+        let this = self.clone();
+        let change = async move {
+            let _change = this.supervisor.control.begin().await;
+            if this.db.is_used_remotely(&topic).await? {
+                return Err(Error::TopicInUseRemotely(topic));
+            }
+            let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, Removal), Error> {
+                let mut removal = Removal::default();
+                removal.add_with_bindings(catalog, &topic, if_unused)?;
+                let change = this.plan_removal(catalog, &mut removal)?;
+                Ok((change, removal))
+            };
+            let removal = this.db.change_catalog(plan).await?;
+            this.finish_removal(&removal).await;
+            Ok(())
+        };
+        run_to_completion(Box::pin(change)).await
+    }
+
+    /// Whether a binding exists, perhaps with other conditions.
+    ///
+    /// # Errors
+    /// [`Error::QueueLocked`]; [`Error::DeploymentRejected`] if its name belongs to something else.
+    pub fn is_bound(&self, binding: &Binding, holder: Option<&QueueHolder>) -> Result<bool, Error> {
+        let catalog = self.db.views.catalog();
+        let exists = binding.exists(&catalog)?;
+        if exists {
+            binding.check_topics(&catalog, holder.map(QueueHolder::id))?;
+        }
+        Ok(exists)
+    }
+
+    /// Creates a binding unless it exists, and returns whether it has. With `replace`, changes an existing
+    /// one instead, and creates none. It never creates a topic.
+    ///
+    /// # Errors
+    /// Those of a [deploy](Self::deploy) and of [`is_bound`](Self::is_bound); [`Error::UnknownTopic`];
+    /// [`Error::UnknownDeployment`] if there is none to replace.
+    pub async fn bind(
+        &self,
+        principal: &Principal,
+        binding: Binding,
+        replace: bool,
+        holder: Option<&QueueHolder>,
+    ) -> Result<bool, Error> {
+        let principal = principal.clone();
+        let holder = holder.map(QueueHolder::id);
+        let this = self.clone();
+        self.run_change(binding.name.clone(), async move {
+            let _quota = this.lock_quota(&principal).await;
+            let _control = this.supervisor.control.lock(&binding.name).await;
+            if !replace && binding.exists(&this.db.views.catalog())? {
+                return Ok(false);
+            }
+            let check = |catalog: &CatalogCopy| -> Result<CatalogChange, Error> {
+                if replace && !binding.exists(catalog)? {
+                    return Err(Error::UnknownDeployment(binding.name.clone()));
+                }
+                binding.check_topics(catalog, holder)?;
+                Ok(CatalogChange::default())
+            };
+            let request = binding.to_request();
+            Box::pin(this.deploy_locked(&principal, &request, check)).await?;
+            Ok(!replace)
+        })
+        .await
+    }
+
+    /// Deletes a binding, and returns whether it existed.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`] without the right to deploy on its topics; [`Error::QueueLocked`].
+    pub async fn unbind(
+        &self,
+        principal: &Principal,
+        name: DeploymentName,
+        holder: Option<&QueueHolder>,
+    ) -> Result<bool, Error> {
+        let principal = principal.clone();
+        let holder = holder.map(QueueHolder::id);
+        let this = self.clone();
+        self.run_change(name.clone(), async move {
+            let (_change, lock) = this.supervisor.control.lock(&name).await;
+            let catalog = this.db.views.catalog();
+            let Some(binding) = Binding::find(&catalog, &name) else { return Ok(false) };
+            let denial = |_| principal.denial(Right::Deploy, &format!("a topic of binding {name}"));
+            principal
+                .require(Right::Deploy, [&binding.source, &binding.destination])
+                .map_err(denial)?;
+            binding.check_topics(&catalog, holder)?;
+            match Box::pin(this.delete_binding(&name, lock)).await {
+                // It was deleted with one of its topics.
+                Err(Error::UnknownDeployment(_)) => Ok(false),
+                deleted => deleted.map(|()| true),
+            }
+        })
+        .await
+    }
+
+    /// A binding that has one source and one destination.
+    #[must_use]
+    pub fn binding(&self, name: &DeploymentName) -> Option<Binding> {
+        Binding::find(&self.db.views.catalog(), name)
+    }
+
+    /// The bindings that have one source and one destination, by name: those from a topic, or all.
+    #[must_use]
+    pub fn bindings(&self, source: Option<&TopicName>) -> Vec<Binding> {
+        let catalog = self.db.views.catalog();
+        let has_source = |name: &DeploymentName| {
+            let active = catalog.active_version(name);
+            source.is_none_or(|source| {
+                active.is_some_and(|version| version.settings.on.contains(source))
+            })
+        };
+        catalog
+            .deployments()
+            .filter(|(name, record)| record.world == World::Binding && has_source(name))
+            .filter_map(|(name, _)| Binding::find(&catalog, name))
+            .collect()
+    }
+}

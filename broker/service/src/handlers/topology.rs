@@ -1,0 +1,207 @@
+//! The changes that a [`Topology`](crate::Topology) makes.
+
+use std::sync::{Arc, OnceLock};
+
+use logmill_engine::{Binding, QueueDeclaration, QueueHolder, QueueState, RemoveIf};
+use logmill_model::{
+    BuiltIn, DeploymentName, Right, TopicExtras, TopicLabels, TopicName, TopicPolicy,
+};
+use serde_json::json;
+
+use super::deployments::built_in_parameters;
+use super::topics::label_names;
+use super::{Result, parameters};
+use crate::caller::{Context, Handler};
+use crate::permission::Permission;
+
+/// The holder of a connection's exclusive queues, once it has declared one.
+pub(crate) type Holder = Arc<OnceLock<QueueHolder>>;
+
+/// Creates a queue with its topic, unless it exists.
+#[derive(Clone)]
+pub(crate) struct QueueDeclare {
+    pub(crate) declaration: Box<QueueDeclaration>,
+    pub(crate) holder: Holder,
+}
+operation!("queue.declare" QueueDeclare -> Box<QueueState>, Admin);
+
+impl Handler for QueueDeclare {
+    fn permission(&self) -> Permission<'_> {
+        Permission::LocalQueue(Right::Deploy, &self.declaration.name)
+    }
+
+    fn detail(&self) -> String {
+        let QueueDeclaration { patch, is_held, auto_delete, expires_ms, policy, .. } =
+            &*self.declaration;
+        parameters([
+            json!({"exclusive": is_held, "auto_delete": auto_delete, "expires_ms": expires_ms}),
+            json!({"dlq": patch.dlq, "max_attempts": patch.max_attempts}),
+            json!(policy),
+        ])
+    }
+
+    fn resolved_detail(state: &Self::Response) -> Option<String> {
+        Some(format!("created={}", state.is_created))
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self { declaration, holder } = self;
+        if declaration.is_held && holder.get().is_none() {
+            let new = cx.engine().queues().new_holder()?;
+            holder.get_or_init(|| new);
+        }
+        let deployments = cx.engine().deployments();
+        let declared = deployments.declare_queue(cx.principal(), *declaration, holder.get());
+        Box::pin(declared).await.map(Box::new)
+    }
+}
+
+/// Deletes a queue with its topic and bindings, and returns the number of its ready records.
+#[derive(Clone)]
+pub(crate) struct QueueRemove {
+    pub(crate) name: DeploymentName,
+    pub(crate) only: RemoveIf,
+    pub(crate) holder: Holder,
+}
+operation!("queue.remove" QueueRemove -> u64, Admin);
+
+impl Handler for QueueRemove {
+    fn permission(&self) -> Permission<'_> {
+        Permission::LocalQueue(Right::Deploy, &self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"if_unused": self.only.unused, "if_empty": self.only.empty})])
+    }
+
+    fn resolved_detail(records: &Self::Response) -> Option<String> {
+        Some(format!("records={records}"))
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self { name, only, holder } = self;
+        cx.engine().deployments().remove_queue(name, only, holder.get()).await
+    }
+}
+
+/// Skips the ready records of a queue, and returns their number. A consumer could also acknowledge them.
+#[derive(Clone)]
+pub(crate) struct QueueSkipReady {
+    pub(crate) name: DeploymentName,
+    pub(crate) holder: Holder,
+}
+operation!("queue.skip_ready" QueueSkipReady -> u64, Admin);
+
+impl Handler for QueueSkipReady {
+    fn permission(&self) -> Permission<'_> {
+        Permission::LocalQueue(Right::Consume, &self.name)
+    }
+
+    fn resolved_detail(records: &Self::Response) -> Option<String> {
+        Some(format!("records={records}"))
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deployments().queue_state(&self.name, self.holder.get())?;
+        cx.engine().queues().skip_waiting(&self.name).await
+    }
+}
+
+/// Creates a topic with one partition in this shard.
+#[derive(Clone)]
+pub(crate) struct TopicDeclare {
+    pub(crate) topic: TopicName,
+    pub(crate) policy: TopicPolicy,
+    pub(crate) labels: TopicLabels,
+}
+operation!("topic.declare" TopicDeclare -> (), Admin);
+
+impl Handler for TopicDeclare {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Deploy, &self.topic)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self.policy), json!({"labels": label_names(&self.labels)})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self { topic, policy, labels } = self;
+        let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
+        cx.engine().topics().create_in(None, &topic, 1, policy, &extras, None).await.map(drop)
+    }
+}
+
+/// Deletes a topic with its bindings.
+#[derive(Clone)]
+pub(crate) struct TopicRemove {
+    pub(crate) topic: TopicName,
+    pub(crate) if_unused: bool,
+}
+operation!("topic.remove" TopicRemove -> (), Admin);
+
+impl Handler for TopicRemove {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Deploy, &self.topic)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"if_unused": self.if_unused})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deployments().remove_topic(self.topic, self.if_unused).await
+    }
+}
+
+/// Creates or replaces a binding, and returns whether it is new. The engine authorizes its destination.
+#[derive(Clone)]
+pub(crate) struct BindingDeclare {
+    pub(crate) binding: Box<Binding>,
+    pub(crate) replace: bool,
+    pub(crate) holder: Holder,
+}
+operation!("binding.declare" BindingDeclare -> bool, Admin);
+
+impl Handler for BindingDeclare {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Deploy, &self.binding.source)
+    }
+
+    fn detail(&self) -> String {
+        let Binding { name, destination, conditions, .. } = &*self.binding;
+        parameters([
+            json!({"binding": name, "to": destination, "replace": self.replace.then_some(true)}),
+            built_in_parameters(&BuiltIn::Binding(conditions.clone())),
+        ])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self { binding, replace, holder } = self;
+        let deployments = cx.engine().deployments();
+        Box::pin(deployments.bind(cx.principal(), *binding, replace, holder.get())).await
+    }
+}
+
+/// Deletes a binding, and returns whether it existed. The engine authorizes its topics.
+#[derive(Clone)]
+pub(crate) struct BindingRemove {
+    pub(crate) name: DeploymentName,
+    pub(crate) holder: Holder,
+}
+operation!("binding.remove" BindingRemove -> bool, Admin);
+
+impl Handler for BindingRemove {
+    fn permission(&self) -> Permission<'_> {
+        Permission::AnyTopic(Right::Deploy)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"binding": self.name})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self { name, holder } = self;
+        cx.engine().deployments().unbind(cx.principal(), name, holder.get()).await
+    }
+}

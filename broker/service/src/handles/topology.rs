@@ -1,0 +1,258 @@
+//! Queues, topics and bindings, for protocols whose clients declare those themselves.
+
+use std::sync::Arc;
+
+use logmill_engine::{Binding, Error, QueueDeclaration, QueueState, RemoveIf, SessionRole};
+use logmill_model::internal::TopicRecord;
+use logmill_model::{DeploymentName, Right, ShardId, TopicLabels, TopicName, TopicPolicy};
+use logmill_wire::{ErrorCode, Fault};
+
+use super::queue::any_right;
+use super::session::QueueSession;
+use crate::Result;
+use crate::caller::{Caller, Context, Handler};
+use crate::handlers::topology::{
+    BindingDeclare, BindingRemove, Holder, QueueDeclare, QueueRemove, QueueSkipReady, TopicDeclare,
+    TopicRemove,
+};
+use crate::permission::Permission;
+
+/// A connection's view of the queues, topics and bindings in shard 0.
+///
+/// Finding or redeclaring one needs any right on it. Creating or removing one needs `deploy`; for a binding,
+/// on its two topics and not on its name. Only changes are audited. A name that belongs to another shard is a
+/// bad request. The connection's exclusive queues end when the last clone is dropped.
+#[derive(Clone)]
+pub struct Topology {
+    cx: Context,
+    holder: Holder,
+}
+
+/// A declared topic.
+#[derive(Debug, Clone)]
+pub struct TopicState {
+    /// Whether this request has created it.
+    pub is_created: bool,
+    /// Its policy and labels.
+    pub record: Arc<TopicRecord>,
+}
+
+impl Caller {
+    /// Opens the topology for one connection.
+    ///
+    /// # Errors
+    /// Not owner, if this broker does not serve shard 0.
+    pub fn topology(&self) -> Result<Topology> {
+        let shard = self.peer().service.shard(ShardId::FIRST).ok_or_else(|| {
+            Fault::new(ErrorCode::NotOwner, "this broker does not own shard 0; try again")
+        })?;
+        let caller = self.clone().pinned(Arc::clone(&shard));
+        Ok(Topology { cx: Context { caller, shard }, holder: Holder::default() })
+    }
+}
+
+/// The clients of these protocols cannot follow a redirect.
+fn reject_redirect(fault: Fault) -> Fault {
+    match fault.code {
+        ErrorCode::OtherShard => Fault::bad_request(
+            "the name belongs to a shard other than 0, which this protocol cannot reach; use another name",
+        ),
+        _ => fault,
+    }
+}
+
+impl Topology {
+    /// Describes a queue, and restarts its idle time.
+    ///
+    /// # Errors
+    /// Forbidden, unknown deployment, queue locked; bad request if it is no queue, or is spread over shards.
+    pub async fn queue(&self, name: &DeploymentName) -> Result<QueueState> {
+        let right = any_right(&self.cx, name).unwrap_or(Right::Consume);
+        let find = || self.cx.engine().deployments().queue_state(name, self.holder.get());
+        self.find("queue.open", &Permission::LocalQueue(right, name), find).await
+    }
+
+    /// Creates a queue with its topic in one commit, or returns the existing one unchanged.
+    ///
+    /// # Errors
+    /// As [`queue`](Self::queue); deployment refused or bad request for invalid settings; quota exceeded.
+    pub async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<QueueState> {
+        let declaration = Box::new(declaration);
+        match self.queue(&declaration.name).await {
+            Err(fault) if fault.code == ErrorCode::UnknownDeployment => {}
+            found => return found,
+        }
+        let declare = QueueDeclare { declaration, holder: Arc::clone(&self.holder) };
+        Ok(*self.change(declare).await?)
+    }
+
+    /// Deletes a queue with its topic and the bindings to that in one commit. Returns the number of its
+    /// ready records.
+    ///
+    /// # Errors
+    /// As [`queue`](Self::queue); bad request if a condition does not hold.
+    pub async fn remove_queue(&self, name: DeploymentName, only: RemoveIf) -> Result<u64> {
+        self.change(QueueRemove { name, only, holder: Arc::clone(&self.holder) }).await
+    }
+
+    /// Discards the ready records of a queue, and returns their number. Leased records stay.
+    ///
+    /// # Errors
+    /// As [`queue`](Self::queue); forbidden without the right to consume.
+    pub async fn purge_queue(&self, name: DeploymentName) -> Result<u64> {
+        self.change(QueueSkipReady { name, holder: Arc::clone(&self.holder) }).await
+    }
+
+    /// Opens a session on a queue, which may be an exclusive one of this connection.
+    ///
+    /// # Errors
+    /// As [`queue`](Self::queue); forbidden without the right to consume; consumer conflict.
+    pub async fn open_session(
+        &self,
+        name: DeploymentName,
+        role: SessionRole,
+    ) -> Result<QueueSession> {
+        self.queue(&name).await?;
+        let queue = self.cx.caller.queue(name, Some(Right::Consume))?;
+        Box::pin(queue.open_session_as(role, self.holder.get())).await
+    }
+
+    /// The policy and labels of a topic.
+    ///
+    /// # Errors
+    /// Forbidden, unknown topic.
+    pub async fn topic(&self, name: &TopicName) -> Result<Arc<TopicRecord>> {
+        let find = || self.cx.engine().topics().record(name);
+        self.find("topic.open", &Permission::Describe(name), find).await
+    }
+
+    /// The topics with this prefix on which the caller has a right, by name.
+    ///
+    /// # Errors
+    /// Unauthenticated, shutting down.
+    pub async fn topics(&self, prefix: &str) -> Result<Vec<(TopicName, Arc<TopicRecord>)>> {
+        let find = || {
+            let mut topics = self.cx.engine().topics().records_with_prefix(prefix);
+            topics.retain(|(name, _)| self.cx.principal().sees(name));
+            Ok(topics)
+        };
+        self.find("topic.ls", &Permission::Authenticated, find).await
+    }
+
+    /// Creates a topic with one partition, or returns the existing one unchanged. A route-only one may have
+    /// the label [`TopicLabels::AUTO_DELETE`].
+    ///
+    /// # Errors
+    /// Forbidden; bad request for an invalid policy or labels; unknown topic if it is deleted meanwhile.
+    pub async fn declare_topic(
+        &self,
+        name: &TopicName,
+        policy: TopicPolicy,
+        labels: TopicLabels,
+    ) -> Result<TopicState> {
+        match self.topic(name).await {
+            Err(fault) if fault.code == ErrorCode::UnknownTopic => {}
+            found => return found.map(|record| TopicState { is_created: false, record }),
+        }
+        let is_created =
+            match self.change(TopicDeclare { topic: name.clone(), policy, labels }).await {
+                Err(fault) if fault.code == ErrorCode::TopicExists => false,
+                created => created.map(|()| true)?,
+            };
+        Ok(TopicState { is_created, record: self.topic(name).await? })
+    }
+
+    /// Deletes a topic with the bindings to and from it in one commit. It needs only `deploy`, so pass no
+    /// name that [`declare_topic`](Self::declare_topic) would not get.
+    ///
+    /// # Errors
+    /// Forbidden, unknown topic; topic in use if another kind of deployment uses it, or `if_unused` is set
+    /// and it is the source of a binding.
+    pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<()> {
+        self.change(TopicRemove { topic, if_unused }).await
+    }
+
+    /// Creates a binding, or leaves the existing one unchanged. Returns whether it is new.
+    ///
+    /// # Errors
+    /// Forbidden, unknown topic, queue locked, quota exceeded; deployment refused for invalid conditions, or
+    /// if its topics are the same.
+    pub async fn bind(&self, binding: Binding) -> Result<bool> {
+        let binding = Box::new(binding);
+        self.cx.caller.authorize("binding.open", &Permission::Describe(&binding.destination))?;
+        let find = || self.cx.engine().deployments().is_bound(&binding, self.holder.get());
+        if self.find("binding.open", &Permission::Describe(&binding.source), find).await? {
+            return Ok(false);
+        }
+        self.change(BindingDeclare { binding, replace: false, holder: Arc::clone(&self.holder) })
+            .await
+    }
+
+    /// Replaces the conditions and configuration of a binding.
+    ///
+    /// # Errors
+    /// As [`bind`](Self::bind); unknown deployment.
+    pub async fn replace_binding(&self, binding: Binding) -> Result<()> {
+        let binding = Box::new(binding);
+        let replace = BindingDeclare { binding, replace: true, holder: Arc::clone(&self.holder) };
+        self.change(replace).await.map(drop)
+    }
+
+    /// Deletes a binding, and returns whether it existed.
+    ///
+    /// # Errors
+    /// Forbidden, queue locked.
+    pub async fn unbind(&self, name: DeploymentName) -> Result<bool> {
+        self.change(BindingRemove { name, holder: Arc::clone(&self.holder) }).await
+    }
+
+    /// A binding, if it exists and the caller has a right on both of its topics.
+    ///
+    /// # Errors
+    /// Unauthenticated, shutting down.
+    pub async fn binding(&self, name: &DeploymentName) -> Result<Option<Binding>> {
+        let find = || {
+            let binding = self.cx.engine().deployments().binding(name);
+            Ok(binding.filter(|binding| self.sees(binding)))
+        };
+        self.find("binding.open", &Permission::Authenticated, find).await
+    }
+
+    /// The bindings from a topic, or all, on both of whose topics the caller has a right, by name.
+    ///
+    /// # Errors
+    /// Unauthenticated, shutting down.
+    pub async fn bindings(&self, source: Option<&TopicName>) -> Result<Vec<Binding>> {
+        let find = || {
+            let mut bindings = self.cx.engine().deployments().bindings(source);
+            bindings.retain(|binding| self.sees(binding));
+            Ok(bindings)
+        };
+        self.find("binding.ls", &Permission::Authenticated, find).await
+    }
+
+    /// Waits until this broker stops serving shard 0. The connection should close then.
+    pub async fn stopping(&self) {
+        self.cx.shard.stopping().await;
+    }
+
+    fn sees(&self, binding: &Binding) -> bool {
+        self.cx.principal().sees(&binding.source) && self.cx.principal().sees(&binding.destination)
+    }
+
+    /// Authorizes a lookup, confirms ownership, and counts the result.
+    async fn find<T>(
+        &self,
+        operation: &'static str,
+        permission: &Permission<'_>,
+        find: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T> {
+        self.cx.caller.authorize(operation, permission)?;
+        let found = self.cx.confirmed(find()).await;
+        self.cx.caller.count(operation, found.map_err(reject_redirect))
+    }
+
+    async fn change<O: Handler>(&self, operation: O) -> Result<O::Response> {
+        Box::pin(self.cx.caller.call(operation)).await.map_err(reject_redirect)
+    }
+}
