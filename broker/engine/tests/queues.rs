@@ -24,6 +24,7 @@ mod recreated;
 mod routed;
 mod sessions;
 mod sweep;
+mod topology;
 mod transactions;
 
 const LEASE_MS: u64 = 30_000;

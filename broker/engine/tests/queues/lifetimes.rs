@@ -154,3 +154,21 @@ async fn a_topic_outlives_its_queue_if_it_was_altered_or_a_binding_rejects_recor
     assert!(has_topic(&bench, "own") && has_topic(&bench, "short.dlq"));
     bench.engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shared_topic_ends_with_the_last_queue_that_has_a_lifetime() {
+    let bench = Bench::new(settings()).await;
+    deploy(&bench, request("own", DeploymentSpec::QUEUE_EXPIRES, "5000")).await.unwrap();
+    let heir: DeploymentName = "heir".parse().unwrap();
+    let later = request("own", DeploymentSpec::QUEUE_EXPIRES, "60000");
+    deploy(&bench, DeployRequest { name: heir.clone(), ..later }).await.unwrap();
+    bench.mock_clock.advance(20_000);
+    wait_for_deletion(&bench).await;
+    assert!(has_topic(&bench, "own"));
+    bench.mock_clock.advance(60_000);
+    while bench.engine.deployments().describe(&heir).is_ok() {
+        tokio::task::yield_now().await;
+    }
+    assert!(!has_topic(&bench, "own"));
+    bench.engine.shutdown().await.unwrap();
+}

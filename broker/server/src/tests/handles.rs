@@ -6,11 +6,12 @@ use std::sync::Arc;
 use logmill_engine::{Engine, Options};
 use logmill_log::MemoryStore;
 use logmill_model::{
-    DeploymentPatch, Offset, Right, Rights, ShardId, StartPosition, TopicName, TopicPolicy,
+    DeploymentPatch, Offset, RecordConditions, Right, Rights, ShardId, StartPosition, TopicLabels,
+    TopicName, TopicPolicy,
 };
 use logmill_service::{
-    Caller, Credit, Phase, Polled, Produce, Queue, QueueDeclaration, QueueSession, Service,
-    SessionRole, Shard, TopicReader, hash_token,
+    Binding, Caller, Credit, Phase, Polled, Produce, Queue, QueueDeclaration, QueueSession,
+    Service, SessionRole, Shard, TopicReader, hash_token,
 };
 use logmill_wire::{DeployRequest, Disposition, ErrorCode, Fault, Protocol, SettleOutcome, ops};
 use tempfile::TempDir;
@@ -250,4 +251,48 @@ async fn a_held_queue_serves_only_its_handle_and_ends_with_it() {
 
     soon(Box::pin(session.deleted())).await.unwrap();
     assert_eq!(error_code(receive(&session, 0).await), Some(ErrorCode::UnknownDeployment));
+}
+
+#[tokio::test]
+async fn a_restricted_token_binds_its_own_topics_whatever_the_name_of_the_binding() {
+    let fixture = Fixture::start().await;
+    let operator = &fixture.operator;
+    let mut rights = Rights::new([Right::Deploy], "app.*".parse().unwrap());
+    rights.grants.push("deploy:deployment:app.*".parse().unwrap());
+    let create = ops::TokenCreate {
+        name: "app".parse().unwrap(),
+        rights,
+        ttl_ms: None,
+        aws: false,
+        replace: false,
+        owner: None,
+    };
+    let token = operator.call(create).await.unwrap().token;
+    let app = operator.peer().authenticate(operator.home(), None, &token).await.unwrap();
+    let topology = app.topology().unwrap();
+    let jobs = || QueueDeclaration::new("app.jobs".parse().unwrap());
+    Box::pin(topology.declare_queue(jobs())).await.unwrap();
+    let events: TopicName = "app.events".parse().unwrap();
+    let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+    Box::pin(topology.declare_topic(&events, policy, TopicLabels::default())).await.unwrap();
+    let binding = |source: &str, destination: &str| Binding {
+        name: "binding..1".parse().unwrap(),
+        source: source.parse().unwrap(),
+        destination: destination.parse().unwrap(),
+        conditions: RecordConditions::default(),
+        config: Vec::new(),
+    };
+    let denied = Some(ErrorCode::Forbidden);
+    for foreign in [binding("t", "app.jobs"), binding("app.events", "t")] {
+        assert_eq!(error_code(Box::pin(topology.bind(foreign)).await), denied);
+    }
+    let own = binding("app.events", "app.jobs");
+    assert!(Box::pin(topology.bind(own.clone())).await.unwrap());
+
+    // A token that may not deploy can redeclare, but changes nothing.
+    let tenant = fixture.tenant.topology().unwrap();
+    assert!(!Box::pin(tenant.declare_queue(jobs())).await.unwrap().is_created);
+    assert!(!Box::pin(tenant.bind(own.clone())).await.unwrap());
+    assert_eq!(error_code(Box::pin(tenant.unbind(own.name.clone())).await), denied);
+    assert!(Box::pin(topology.unbind(own.name)).await.unwrap());
 }

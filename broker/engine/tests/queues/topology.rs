@@ -1,0 +1,183 @@
+//! Queues, topics and bindings that clients declare and remove.
+
+use logmill_engine::{
+    Binding, Credit, Error, Principal, QueueDeclaration, QueueState, RemoveIf, Session,
+    SessionRole, WaitReason,
+};
+use logmill_model::{
+    DeploymentName, DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions,
+    TopicExtras, TopicLabels, TopicName, TopicPolicy,
+};
+use logmill_wire::{Disposition, SettleOutcome};
+
+use super::{Bench, settings};
+
+const ONE: Credit = Credit { records: 1, bytes: 1 << 20 };
+
+fn jobs() -> DeploymentName {
+    "jobs".parse().unwrap()
+}
+
+fn topic(name: &str) -> TopicName {
+    name.parse().unwrap()
+}
+
+fn declaration() -> QueueDeclaration {
+    let on_failure = Some(FailureAction::Drop);
+    let patch = DeploymentPatch { on_failure, ..DeploymentPatch::default() };
+    QueueDeclaration { patch, ..QueueDeclaration::new(jobs()) }
+}
+
+async fn declare(bench: &Bench, declaration: QueueDeclaration) -> QueueState {
+    let operator = Principal::Operator;
+    Box::pin(bench.engine.deployments().declare_queue(&operator, declaration, None)).await.unwrap()
+}
+
+async fn remove(bench: &Bench, only: RemoveIf) -> Result<u64, Error> {
+    bench.engine.deployments().remove_queue(jobs(), only, None).await
+}
+
+/// The numbers of ready records and of consumers.
+fn counts(bench: &Bench) -> (u64, u64) {
+    let state = bench.engine.deployments().queue_state(&jobs(), None).unwrap();
+    (state.ready, state.consumers)
+}
+
+async fn open(bench: &Bench, role: SessionRole) -> Session {
+    bench.engine.queues().open_session_as(&jobs(), "worker".to_owned(), role, None).await.unwrap()
+}
+
+async fn create_exchange(bench: &Bench, name: &str, auto_delete: bool) {
+    let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+    let label = (TopicLabels::AUTO_DELETE.to_owned(), auto_delete.to_string());
+    let labels = TopicLabels([label].into()).into_change();
+    let extras = TopicExtras { labels, ..TopicExtras::default() };
+    bench.engine.topics().create_in(None, &topic(name), 1, policy, &extras, None).await.unwrap();
+}
+
+async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Error> {
+    let binding = Binding {
+        name: format!("{source}-{destination}").parse().unwrap(),
+        source: topic(source),
+        destination: topic(destination),
+        conditions: RecordConditions::default(),
+        config: Vec::new(),
+    };
+    Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, false, None)).await
+}
+
+async fn unbind(bench: &Bench, name: &str) -> bool {
+    let name = name.parse().unwrap();
+    bench.engine.deployments().unbind(&Principal::Operator, name, None).await.unwrap()
+}
+
+async fn produce(bench: &Bench, to: &str, count: usize) {
+    let batch = RecordBatch::from_records(&vec![Record::default(); count]).unwrap();
+    bench.engine.topics().produce(&topic(to), 0, batch).await.unwrap().await.unwrap();
+}
+
+fn has_topic(bench: &Bench, name: &str) -> bool {
+    bench.engine.topics().record(&topic(name)).is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_of_two_concurrent_declarations_creates_the_queue_with_its_topic() {
+    let bench = Bench::new(settings()).await;
+    let expiring = QueueDeclaration { expires_ms: Some(60_000), ..declaration() };
+    let (first, second) = tokio::join!(declare(&bench, declaration()), declare(&bench, expiring));
+    assert_ne!(first.is_created, second.is_created);
+    assert_eq!(first.settings, second.settings);
+    assert!(first.topic_record.policy.remove_processed);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_is_removed_with_its_topic_and_bindings_if_its_conditions_hold() {
+    let bench = Bench::new(settings()).await;
+    declare(&bench, declaration()).await;
+    create_exchange(&bench, "x", false).await;
+    assert!(bind(&bench, "x", "jobs").await.unwrap());
+    assert!(!bind(&bench, "x", "jobs").await.unwrap());
+    produce(&bench, "x", 2).await;
+    let _session = open(&bench, SessionRole::Consumer).await;
+    for only in [RemoveIf { unused: true, empty: false }, RemoveIf { unused: false, empty: true }] {
+        assert!(matches!(remove(&bench, only).await, Err(Error::QueueRejected(_))), "{only:?}");
+    }
+    assert_eq!(remove(&bench, RemoveIf::default()).await.unwrap(), 2);
+    assert!(has_topic(&bench, "x") && bench.engine.deployments().bindings(None).is_empty());
+    assert!(matches!(bind(&bench, "x", "jobs").await, Err(Error::UnknownTopic(_))));
+    assert_eq!(declare(&bench, declaration()).await.ready, 0);
+    assert_eq!(remove(&bench, RemoveIf { unused: true, empty: true }).await.unwrap(), 0);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_is_removed_with_its_bindings_in_both_directions() {
+    let bench = Bench::new(settings()).await;
+    create_exchange(&bench, "x", false).await;
+    create_exchange(&bench, "y", false).await;
+    declare(&bench, declaration()).await;
+    bind(&bench, "x", "y").await.unwrap();
+    bind(&bench, "y", "jobs").await.unwrap();
+    let deployments = bench.engine.deployments();
+    for (name, if_unused) in [("y", true), ("jobs", false)] {
+        let removed = deployments.remove_topic(topic(name), if_unused).await;
+        assert!(matches!(removed, Err(Error::TopicInUse { .. })), "{name}");
+    }
+    deployments.remove_topic(topic("y"), false).await.unwrap();
+    assert!(!has_topic(&bench, "y") && deployments.bindings(None).is_empty());
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_auto_delete_topic_ends_with_its_last_binding() {
+    let bench = Bench::new(settings()).await;
+    declare(&bench, declaration()).await;
+    for name in ["x", "y", "z"] {
+        create_exchange(&bench, name, true).await;
+    }
+    for (source, destination) in [("x", "y"), ("y", "jobs"), ("y", "z"), ("z", "jobs")] {
+        bind(&bench, source, destination).await.unwrap();
+    }
+    assert!(unbind(&bench, "z-jobs").await);
+    assert!(!unbind(&bench, "y-z").await);
+    assert!(!has_topic(&bench, "z") && has_topic(&bench, "y"));
+    remove(&bench, RemoveIf::default()).await.unwrap();
+    assert!(!has_topic(&bench, "y") && !has_topic(&bench, "x"));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_counts_the_ready_records_and_spares_the_leased_ones() {
+    let bench = Bench::new(settings()).await;
+    declare(&bench, declaration()).await;
+    produce(&bench, "jobs", 3).await;
+    let operator = Principal::Operator;
+    let kept = open(&bench, SessionRole::Consumer).await;
+    let closed = open(&bench, SessionRole::Consumer).await;
+    let leased = Box::pin(kept.receive(&operator, ONE, 20_000)).await.unwrap().records;
+    Box::pin(closed.receive(&operator, ONE, 20_000)).await.unwrap();
+    assert_eq!(counts(&bench), (1, 2));
+    drop(closed);
+    assert_eq!(counts(&bench), (2, 1));
+    assert_eq!(bench.engine.queues().skip_waiting(&jobs()).await.unwrap(), 2);
+    assert_eq!(counts(&bench), (0, 1));
+    let ack = vec![(leased[0].0, Disposition::Ack)];
+    assert_eq!(kept.settle(ack, &WaitReason::to_string).await.unwrap(), [SettleOutcome::Done]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_consumers_decide_when_an_auto_delete_queue_ends() {
+    let bench = Bench::new(settings()).await;
+    let auto_delete = || QueueDeclaration { auto_delete: true, ..declaration() };
+    declare(&bench, auto_delete()).await;
+    drop(open(&bench, SessionRole::Passive).await);
+    assert!(!declare(&bench, auto_delete()).await.is_created);
+    let _passive = open(&bench, SessionRole::Passive).await;
+    let consumer = open(&bench, SessionRole::Exclusive).await;
+    assert_eq!(counts(&bench), (0, 1));
+    consumer.make_passive();
+    assert!(declare(&bench, auto_delete()).await.is_created);
+    bench.engine.shutdown().await.unwrap();
+}
