@@ -239,3 +239,24 @@ async fn a_topic_whose_records_are_needed_cannot_be_route_only() {
     }
     engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_links_records_across_a_route_only_topic() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    let first = name("first");
+    let copies = name("copies");
+    engine.topics().create(&first, 1, TopicPolicy::default()).await.unwrap();
+    bind(&engine, "first", "#", "t", None).await;
+    bind(&engine, "t", "#", "copies", None).await;
+    send(&engine, "first", batch(&["a"])).await.unwrap();
+
+    let quota = ScanQuota::unlimited();
+    let traced = Box::pin(engine.traces().trace(&first, 0, Offset(0), |_| true, &quota)).await;
+    let found: Vec<_> = traced.unwrap().copies.into_iter().map(|copy| copy.topic).collect();
+    assert_eq!(found, [name("copies")]);
+    let traced = Box::pin(engine.traces().trace(&copies, 0, Offset(0), |_| true, &quota)).await;
+    let found: Vec<_> = traced.unwrap().sources.into_iter().map(|source| source.topic).collect();
+    assert_eq!(found, ["first"]);
+    engine.shutdown().await.unwrap();
+}

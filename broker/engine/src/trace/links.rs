@@ -1,7 +1,8 @@
 //! Links records to the copies that bindings made of them.
 //!
 //! A binding stores no decisions, so a link is inferred: a copy equals its source apart from the headers
-//! that the binding sets, is in the same commit, and has one more hop.
+//! that the binding sets, is in the same commit, and has one more hop for each binding. A link skips the
+//! route-only topics between them.
 //! A binding of that time must also route the record there. If equal records leave
 //! more than one explanation, there is no link. The search runs in the shard of the commit, and includes the
 //! records that it has forwarded.
@@ -35,12 +36,14 @@ use crate::matching::constant_headers::ConstantHeaders;
 /// For a record in another shard: its forwarding queue here, and its offset there.
 type Position = (PartitionId, Offset);
 
-/// A binding that sends the record from one topic to another.
+/// The path of the record from one topic to another, past any route-only ones, with its last binding.
 struct Step {
     binding: DeploymentName,
     version: u32,
     from: TopicName,
     to: TopicName,
+    /// The number of its bindings.
+    hops: u8,
     headers: ConstantHeaders,
 }
 
@@ -190,8 +193,8 @@ impl<'a> LinkSearch<'a> {
     /// The record that this one is a copy of.
     async fn source(&mut self, steps: Vec<Step>) -> Result<Option<Source>, Error> {
         let position = self.position;
-        let Some(hops) = self.hops.checked_sub(1) else { return Ok(None) };
         for step in steps {
+            let Some(hops) = self.hops.checked_sub(step.hops) else { continue };
             // The headers that the binding replaced are unknown, so a source that had any is not found.
             let original = step.headers.removed_from(self.record.clone());
             let pairs = self.pairs(&step, &original, hops).await?;
@@ -215,17 +218,49 @@ impl<'a> LinkSearch<'a> {
         topics.any(|topic| topic.layout.is_some())
     }
 
+    /// A topic, and the route-only topics that bindings connect it to through no storing one.
+    fn with_route_only(&self, topic: &TopicName, direction: Direction) -> BTreeSet<TopicName> {
+        let mut found = BTreeSet::from([topic.clone()]);
+        let mut pending = vec![topic.clone()];
+        while let Some(topic) = pending.pop() {
+            for (_, _, version) in &self.bindings {
+                let settings = &version.settings;
+                let next: Vec<&TopicName> = match direction {
+                    Direction::Copies if settings.on.contains(&topic) => {
+                        settings.outputs().collect()
+                    }
+                    Direction::Source if settings.outputs().any(|to| *to == topic) => {
+                        settings.on.iter().collect()
+                    }
+                    Direction::Copies | Direction::Source => continue,
+                };
+                for name in next {
+                    if self.catalog.topic(name).is_some_and(|record| record.policy.route_only)
+                        && found.insert(name.clone())
+                    {
+                        pending.push(name.clone());
+                    }
+                }
+            }
+        }
+        found
+    }
+
     /// Where the bindings of a topic send the record.
     fn steps_from(&self, topic: &TopicName) -> Result<Vec<Step>, Error> {
         // The routing table lacks paused bindings and earlier versions.
         let mut compiled = Bindings::default();
+        let passed = self.with_route_only(topic, Direction::Copies);
         for (name, _, version) in &self.bindings {
             let settings = &version.settings;
             if let DeploymentKind::Binding { conditions, .. } = &settings.kind
-                && settings.on.contains(topic)
+                && settings.on.iter().any(|source| passed.contains(source))
                 && let Ok(binding) = Binding::new(conditions, settings)
             {
-                compiled.push(topic, (name.clone(), Arc::new(binding)));
+                let binding = Arc::new(binding);
+                for source in settings.on.iter().filter(|source| passed.contains(*source)) {
+                    compiled.push(source, (name.clone(), Arc::clone(&binding)));
+                }
             }
         }
         let records = RecordBatch::from_records([&self.record])?.decompressed(BATCH_BYTES_MAX)?;
@@ -238,6 +273,7 @@ impl<'a> LinkSearch<'a> {
                 version: *version,
                 from: topic.clone(),
                 to: to.topic.clone(),
+                hops: to.hops,
                 headers: to.headers.clone(),
             }));
         }
@@ -246,9 +282,10 @@ impl<'a> LinkSearch<'a> {
 
     /// The bindings that would send the record to a topic, one for each topic that it may come from.
     fn steps_to(&self, topic: &TopicName) -> Result<Vec<Step>, Error> {
+        let passed = self.with_route_only(topic, Direction::Source);
         let mut sources = BTreeSet::new();
         for (_, _, version) in &self.bindings {
-            if version.settings.outputs().any(|to| to == topic) {
+            if version.settings.outputs().any(|to| passed.contains(to)) {
                 sources.extend(version.settings.on.iter());
             }
         }
@@ -274,8 +311,9 @@ impl<'a> LinkSearch<'a> {
         // Equal records with a key are copied to one partition.
         let is_scattered = self.record.key.is_none();
         let copied = step.headers.set_on(original.clone());
-        let copies =
-            self.equal_records(&step.to, &copied, hops.saturating_add(1), is_scattered).await?;
+        let copies = self
+            .equal_records(&step.to, &copied, hops.saturating_add(step.hops), is_scattered)
+            .await?;
         let pairs = pair_in_order(&sources, &copies);
         let Some((_, copy)) = pairs.first().copied() else { return Ok(pairs) };
         // A proxy does not tell whether its topic has a window.
@@ -308,6 +346,9 @@ impl<'a> LinkSearch<'a> {
         }
         let others = self.steps_to(&step.to)?;
         for other in others {
+            let Some(hops) = hops.saturating_add(step.hops).checked_sub(other.hops) else {
+                continue;
+            };
             if other.from != step.from
                 && !self.equal_records(&other.from, original, hops, false).await?.is_empty()
             {
