@@ -18,6 +18,7 @@ use metrics::{counter, histogram};
 
 use crate::Error;
 use crate::limits::COMMITS_AHEAD_MAX;
+use crate::matching::FailureCounter;
 use crate::rules::{OnFailure, Rules, count_duplicates, to_rejection};
 
 /// A lane's pending commits. `T` is the data that the lane needs to complete one.
@@ -242,7 +243,7 @@ pub(crate) fn metric_label(db: &Database, name: &DeploymentName) -> String {
     let catalog = db.views.catalog();
     let active = catalog.active_version(name);
     match active.is_some_and(|version| version.settings.queue_lifetime().is_temporary()) {
-        true => "(temporary)".to_owned(),
+        true => FailureCounter::TEMPORARY.to_owned(),
         false => name.to_string(),
     }
 }

@@ -16,6 +16,9 @@ pub(crate) struct FailureCounter {
 }
 
 impl FailureCounter {
+    /// The label that temporary queues and their bindings share in metrics.
+    pub(crate) const TEMPORARY: &str = "(temporary)";
+
     pub(crate) fn new(deployment: &DeploymentName) -> Self {
         Self { label: Mutex::new(deployment.to_string()), ..Self::default() }
     }

@@ -45,6 +45,17 @@ struct Compiled {
     failures: Arc<FailureCounter>,
 }
 
+/// The topics that end with a temporary queue.
+fn temporary_topics(catalog: &CatalogCopy) -> HashSet<&TopicName> {
+    let queues = catalog.deployments().filter(|(name, record)| {
+        !record.own_topics.is_empty()
+            && (catalog.active_version(name))
+                .is_some_and(|version| version.settings.queue_lifetime().is_temporary())
+    });
+    let own = queues.flat_map(|(_, record)| &record.own_topics);
+    own.filter_map(|id| catalog.topic_name(*id)).collect()
+}
+
 impl RoutingTable {
     /// Builds the table of the durable catalog. Compiles only the bindings that `previous` lacks.
     pub(super) fn build(db: &Database, previous: Option<&Self>) -> Self {
@@ -59,6 +70,7 @@ impl RoutingTable {
             blocked,
             routers,
         };
+        let temporary = temporary_topics(&catalog);
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
             if let DeploymentKind::Router { .. } = version.settings.kind {
@@ -73,6 +85,9 @@ impl RoutingTable {
             let known = known.filter(|known| Arc::ptr_eq(&known.version, version));
             let compiled = known.cloned().unwrap_or_else(|| {
                 let failures = Arc::new(FailureCounter::new(name));
+                if version.settings.outputs().all(|topic| temporary.contains(topic)) {
+                    failures.follow(FailureCounter::TEMPORARY.to_owned(), None);
+                }
                 let binding = Binding::new(conditions, &version.settings)
                     .map(|binding| Arc::new(binding.with_failure_counter(&failures)))
                     .map_err(Arc::new);
