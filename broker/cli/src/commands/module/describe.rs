@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 use itertools::Itertools as _;
 use logmill_model::{
-    Counts, DeliverySpec, DeploymentKind, Order, OutputGrant, StreamSpec, Timestamp, World,
-    format_duration,
+    Counts, DeliverySpec, DeploymentKind, DeploymentSpec, Order, OutputGrant, StreamSpec,
+    Timestamp, World, format_duration,
 };
 use logmill_wire::{
     DeploymentDescription, LaneDescription, RequestsDescription, StreamLaneDescription,
@@ -119,7 +119,10 @@ fn stream_settings(stream: &StreamSpec) -> Vec<(&'static str, String)> {
 /// The settings and counts that apply to its world.
 fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     let settings = &deployment.settings;
-    let config = settings.config.iter().map(|(name, value)| format!("{name}={value}"));
+    let expires_ms = settings.queue_lifetime().expires_ms;
+    let config = (settings.config.iter())
+        .filter(|(name, _)| expires_ms.is_none() || name != DeploymentSpec::QUEUE_EXPIRES)
+        .map(|(name, value)| format!("{name}={value}"));
     let module = deployment.digest.map(|digest| digest.to_string()).unwrap_or_default();
     let mut all = vec![
         ("module", module),
@@ -182,7 +185,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if deployment.world.has_lanes() {
         all.push(("counts", counts(&deployment.counts)));
     }
-    all.extend(settings.queue_lifetime().expires_ms.map(|ms| ("expires", format_duration(ms))));
+    all.extend(expires_ms.map(|ms| ("expires", format_duration(ms))));
     all.extend(deployment.own_topics.iter().map(|topic| ("also deletes", topic.to_string())));
     if deployment.sessions > 0 {
         all.push(("sessions", deployment.sessions.to_string()));
