@@ -215,6 +215,26 @@ impl Groups {
         Ok(self.db.group_topic(topic)?.partitions)
     }
 
+    /// Checks that a topic has records for a group to commit. That of another shard is checked as its owner
+    /// has last published it.
+    ///
+    /// # Errors
+    /// [`Error::InvalidParameter`] if it is route-only.
+    pub fn require_stored(&self, topic: &TopicName) -> Result<(), Error> {
+        let is_route_only = match self.db.views.catalog().topic(topic) {
+            Some(record) => record.policy.route_only,
+            None => (self.db.directory.contents().values()).any(|shard| {
+                shard.topics.get(topic).is_some_and(|record| record.policy.route_only)
+            }),
+        };
+        if is_route_only {
+            return Err(Error::InvalidParameter(format!(
+                "topic {topic} is route-only and stores no records, so a group has no offsets in it"
+            )));
+        }
+        Ok(())
+    }
+
     /// Whether a group has committed offsets.
     #[must_use]
     pub fn has_offsets(&self, name: &GroupName) -> bool {

@@ -90,7 +90,7 @@ fn check_offsets(
     for requested in requested {
         let found = group.and_then(|group| {
             let topic = requested.name.parse().map_err(|_| error::INVALID_TOPIC)?;
-            Ok((group.partitions(&topic).map_err(error::code)?, topic))
+            Ok((group.committable_partitions(&topic).map_err(error::code)?, topic))
         });
         let check = |partition: OffsetCommitPartition| {
             let offset = found

@@ -296,3 +296,15 @@ async fn a_restricted_token_binds_its_own_topics_whatever_the_name_of_the_bindin
     assert_eq!(error_code(Box::pin(tenant.unbind(own.name.clone())).await), denied);
     assert!(Box::pin(topology.unbind(own.name)).await.unwrap());
 }
+
+#[tokio::test]
+async fn a_group_cannot_commit_in_a_route_only_topic() {
+    let fixture = Fixture::start().await;
+    let events: TopicName = "events".parse().unwrap();
+    let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+    let topology = fixture.operator.topology().unwrap();
+    Box::pin(topology.declare_topic(&events, policy, TopicLabels::default())).await.unwrap();
+    let group = fixture.tenant.group("group.commit", "g".parse().unwrap()).unwrap();
+    assert_eq!(group.committable_partitions(&topic()).unwrap(), 1);
+    assert_eq!(error_code(group.committable_partitions(&events)), Some(ErrorCode::BadRequest));
+}

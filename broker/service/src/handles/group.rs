@@ -133,6 +133,16 @@ impl Group {
         Ok(self.cx.engine().groups().partitions_for_groups(topic)?)
     }
 
+    /// Like [`partitions`](Self::partitions), for a topic in which it is about to commit offsets.
+    ///
+    /// # Errors
+    /// As [`partitions`](Self::partitions); bad request if the topic is route-only.
+    pub fn committable_partitions(&self, topic: &TopicName) -> Result<u32> {
+        let partitions = self.partitions(topic)?;
+        self.cx.engine().groups().require_stored(topic)?;
+        Ok(partitions)
+    }
+
     /// Commits offsets. A client that is not a member passes an empty ID and generation −1.
     pub async fn commit(
         &self,
