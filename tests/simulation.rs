@@ -67,6 +67,12 @@ fn the_leases_and_queues_of_sessions_end_with_them() {
 }
 
 #[test]
+fn declared_queues_end_with_their_topics_and_bindings() {
+    let report = shards::declared::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn transactions_are_atomic_on_one_shard() {
     let report = shards::transactions::run(1).err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");
