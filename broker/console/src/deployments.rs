@@ -188,6 +188,9 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if let DeploymentKind::Queue { lease_ms, .. } = &settings.kind {
         all.push(("lease", text::duration(lease_ms)));
     }
+    if let DeploymentKind::Binding { conditions, .. } = &settings.kind {
+        all.push(("copies", conditions.to_string()));
+    }
     all.extend(settings.webhook().map(|webhook| ("url", webhook.url.clone())));
     let selection = settings.selection();
     all.extend(selection.expression.map(|expression| ("where", expression)));

@@ -4,6 +4,7 @@ pub(crate) mod bindings;
 pub(crate) mod constant_headers;
 mod expression;
 mod failures;
+mod filter_policy;
 mod input;
 mod key_pattern;
 mod number;
@@ -12,6 +13,8 @@ use logmill_model::{RecordConditions, TopicName};
 
 pub(crate) use expression::{Expression, InvalidExpression, TooSlow};
 pub(crate) use failures::FailureCounter;
+use filter_policy::{FilterPolicy, STEPS_MAX};
+pub use filter_policy::{InvalidFilterPolicy, check_filter_policy};
 pub(crate) use input::MatchInput;
 use key_pattern::{KeyPattern, WORDS_MAX};
 
@@ -37,10 +40,21 @@ pub(crate) enum InvalidBinding {
     PartialWildcard(String),
     #[error("invalid expression: {0}")]
     Expression(#[from] InvalidExpression),
+    #[error("invalid filter policy: {0}")]
+    FilterPolicy(#[from] InvalidFilterPolicy),
     #[error("a binding must have at least one destination topic")]
     NoDestination,
     #[error("{0} is both a source and a destination")]
     Loop(TopicName),
+}
+
+/// A condition needs too much work for a record.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OverBudget {
+    #[error(transparent)]
+    Expression(#[from] TooSlow),
+    #[error("the filter policy needs more than {STEPS_MAX} steps")]
+    FilterPolicy,
 }
 
 /// Compiled conditions.
@@ -52,13 +66,22 @@ pub(crate) struct Matcher {
     /// Whether one of the headers is enough.
     any: bool,
     expression: Option<Expression>,
+    policy: Option<FilterPolicy>,
 }
 
 impl Matcher {
     /// Compiles conditions, or returns why they are invalid.
     pub(crate) fn new(conditions: &RecordConditions) -> Result<Self, InvalidBinding> {
-        let RecordConditions { key, pattern, headers, any, expression, set_headers: _ } =
-            conditions;
+        let RecordConditions {
+            key,
+            pattern,
+            headers,
+            any,
+            expression,
+            filter_policy,
+            filter_policy_scope,
+            set_headers: _,
+        } = conditions;
         if let Some(key) = key.as_ref().filter(|key| key.len() > KEY_BYTES_MAX) {
             return Err(InvalidBinding::LongKey(key.len()));
         }
@@ -70,19 +93,32 @@ impl Matcher {
         }
         let pattern = pattern.as_deref().map(KeyPattern::new).transpose()?;
         let expression = expression.as_deref().map(Expression::new).transpose()?;
-        Ok(Self { key: key.clone(), pattern, headers: headers.clone(), any: *any, expression })
+        let policy = filter_policy
+            .as_deref()
+            .map(|text| FilterPolicy::new(text, *filter_policy_scope))
+            .transpose()?;
+        Ok(Self {
+            key: key.clone(),
+            pattern,
+            headers: headers.clone(),
+            any: *any,
+            expression,
+            policy,
+        })
     }
 
     /// Whether all conditions hold for a record of this topic.
-    pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooSlow> {
+    pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, OverBudget> {
         let key = input.record.key;
         if self.key.as_ref().is_some_and(|wanted| wanted.as_bytes() != key.unwrap_or_default())
             || self.pattern.as_ref().is_some_and(|pattern| !pattern.matches(key))
             || !self.has_headers(input)
+            || !self.policy.as_ref().map_or(Ok(true), |policy| policy.matches(input))?
         {
             return Ok(false);
         }
-        self.expression.as_ref().map_or(Ok(true), |expression| expression.matches(topic, input))
+        let Some(expression) = &self.expression else { return Ok(true) };
+        Ok(expression.matches(topic, input)?)
     }
 
     fn has_headers(&self, input: &MatchInput<'_>) -> bool {

@@ -254,6 +254,27 @@ async fn the_rules_of_a_topic_apply_to_edited_dead_letters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_binding_copies_the_records_that_its_filter_policy_accepts() {
+    let bench = Bench::new().await;
+    let binding = |policy: &str| {
+        let conditions =
+            RecordConditions { filter_policy: Some(policy.to_owned()), ..Default::default() };
+        DeployRequest::binding("eu".parse().unwrap(), conditions, piping("in", "eu"))
+    };
+    let invalid = binding(r#"{"region": []}"#);
+    let result = Box::pin(bench.engine.deployments().deploy(&Principal::Operator, invalid)).await;
+    assert!(result.is_err_and(|error| error.to_string().contains("invalid filter policy")));
+    bench.deploy(binding(r#"{"region": [{"prefix": "eu-"}]}"#)).await;
+    for region in ["us-east", "eu-west"] {
+        let headers = vec![Header::new("region", region)];
+        let record = Record { value: Some(region.into()), headers, ..Record::default() };
+        bench.produce("in", record).await;
+    }
+    bench.expect_values("eu", &["eu-west"]).await;
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn copies_get_the_constant_headers_of_the_first_path_to_them() {
     let bench = Bench::new().await;
     let pairs = |text: &str| -> Vec<(String, String)> {

@@ -42,6 +42,14 @@ impl HeaderRole {
         }
     }
 
+    /// Whether a header with this role and name is the broker's metadata, and so no message attribute.
+    pub fn is_metadata(self, name: &str) -> bool {
+        self == Self::Native
+            && (name.starts_with(Header::SQS_PREFIX)
+                || is_reserved(name)
+                || name == Idempotency::HEADER)
+    }
+
     /// Splits a stored name into role and name.
     pub(crate) fn split(stored: &str) -> (Self, &str) {
         let strip = |role: Self| Some((role, stored.strip_prefix(role.prefix())?));
@@ -54,6 +62,8 @@ impl Header {
     pub const CONTROLS: [&str; 3] = [TTL_HEADER, DeliverAt::HEADER, Idempotency::HEADER];
     /// The prefix of the headers in which the SQS API keeps the metadata of messages.
     pub const SQS_PREFIX: &str = "sqs-";
+    /// Followed by the name of a message attribute, the header with its data type, unless that is `String`.
+    pub const SQS_TYPE_PREFIX: &str = "sqs-type-";
     /// The header of a delayed SQS message that names the topic it was sent to.
     pub const SQS_DELAYED_FOR: &str = "sqs-delayed-for";
 

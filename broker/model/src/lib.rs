@@ -57,7 +57,7 @@ mod webhook;
 pub use access::{Grant, Quotas, ResourceKind, Right, Rights, TokenDescription};
 pub use batch::{BatchBuilder, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch, Records};
 pub use compression::Compression;
-pub use conditions::{RecordConditions, RecordFilter, RecordSelection};
+pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};
 pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
 pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
 pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason};

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use logmill_model::{Header, HeaderRole, Idempotency, Record};
+use logmill_model::{Header, Record};
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Kind};
 
-const TYPE: &str = "sqs-type-";
+const TYPE: &str = Header::SQS_TYPE_PREFIX;
 /// The header that stores a delayed message's ID. Other message IDs are computed.
 pub(crate) const MESSAGE_ID: &str = "sqs-message-id";
 /// The trace context header.
@@ -119,13 +119,6 @@ fn is_name(name: &str) -> bool {
         && !["aws.", "amazon."].iter().any(|prefix| lower.starts_with(prefix))
 }
 
-/// Whether a header is broker metadata rather than a sender's attribute.
-fn is_hidden(header: &Header) -> bool {
-    let is_metadata =
-        header.role == HeaderRole::Native && header.name.starts_with(Header::SQS_PREFIX);
-    is_metadata || header.is_reserved() || header.is_control(Idempotency::HEADER)
-}
-
 /// Converts attributes to record headers.
 pub(crate) fn to_headers(attributes: &BTreeMap<String, Attribute>) -> Vec<Header> {
     let mut headers = Vec::new();
@@ -144,8 +137,12 @@ pub(crate) fn from_record(
     wants: impl Fn(&str) -> bool,
 ) -> BTreeMap<String, Attribute> {
     let mut attributes = BTreeMap::new();
-    for header @ Header { name, value, .. } in &record.headers {
-        if is_hidden(header) || value.is_empty() || !wants(name) || attributes.contains_key(name) {
+    for Header { name, value, role } in &record.headers {
+        if role.is_metadata(name)
+            || value.is_empty()
+            || !wants(name)
+            || attributes.contains_key(name)
+        {
             continue;
         }
         let data_type = record.control(&format!("{TYPE}{name}"));

@@ -4,8 +4,8 @@ use clap::Subcommand;
 use itertools::Itertools as _;
 use logmill_build::values::parse_unrouted;
 use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentPatch, OutputGrant, RecordConditions, TopicName,
-    Unrouted, World,
+    DeploymentKind, DeploymentName, DeploymentPatch, FilterPolicyScope, OutputGrant,
+    RecordConditions, TopicName, Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -72,6 +72,13 @@ pub(crate) struct Create {
     /// match.
     #[arg(long = "where", value_name = "CEL")]
     expression: Option<String>,
+    /// Copy records that this filter policy of Amazon SNS accepts
+    #[arg(long, value_name = "JSON")]
+    filter_policy: Option<String>,
+    /// What the filter policy applies to: MessageAttributes (the headers) or MessageBody (the value)
+    /// [default: MessageAttributes]
+    #[arg(long, value_name = "SCOPE", requires = "filter_policy")]
+    filter_policy_scope: Option<FilterPolicyScope>,
     /// Set this header on each copy, replacing those with the same name; may be repeated
     #[arg(long, value_name = "N=V", value_parser = parse_assignment, allow_hyphen_values = true)]
     set_header: Vec<(String, String)>,
@@ -95,6 +102,8 @@ impl Create {
             headers,
             any,
             expression,
+            filter_policy: self.filter_policy,
+            filter_policy_scope: self.filter_policy_scope.unwrap_or_default(),
             set_headers: self.set_header,
         };
         let alternate = self.alternate.map(Unrouted::Alternate);
@@ -130,7 +139,7 @@ impl Commands {
                 session.output.list(&bindings, &columns, |binding| {
                     let (conditions, unrouted) = match &binding.settings.kind {
                         DeploymentKind::Binding { conditions, unrouted } => {
-                            (format(conditions), unrouted.to_string())
+                            (conditions.to_string(), unrouted.to_string())
                         }
                         _ => Default::default(),
                     };
@@ -156,27 +165,6 @@ impl Commands {
     }
 }
 
-/// Formats the conditions of a binding, and the headers that it sets.
-pub(crate) fn format(conditions: &RecordConditions) -> String {
-    let RecordConditions { key, pattern, headers, any, expression, set_headers } = conditions;
-    let headers: Vec<_> = headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let all = [
-        key.as_ref().map(|key| format!("key is {key:?}")),
-        pattern.as_ref().map(|pattern| format!("key {pattern}")),
-        (!headers.is_empty()).then(|| {
-            let headers = headers.join(if *any { " or " } else { " and " });
-            format!("header {headers}")
-        }),
-        expression.clone(),
-    ];
-    let all: Vec<String> = all.into_iter().flatten().collect();
-    let mut text = if all.is_empty() { "all records".to_owned() } else { all.join("; ") };
-    for (name, value) in set_headers {
-        text.push_str(&format!("; sets {name}={value}"));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -191,17 +179,24 @@ mod tests {
             ("b --on t --to a --header x=1 --header y=2 --any", "header x=1 or y=2", "keep"),
             ("b --on t --to a --header x=1 --where key==null", "header x=1; key==null", "keep"),
             ("b --on t --to a --key a* --set-header x=1", "key is \"a*\"; sets x=1", "keep"),
+            ("b --on t --to a --filter-policy {}", "MessageAttributes matches {}", "keep"),
+            (
+                "b --on t --to a --filter-policy {} --filter-policy-scope MessageBody",
+                "MessageBody matches {}",
+                "keep",
+            ),
             ("b --on t --to a --alternate rest", "all records", "copy to rest"),
         ] {
             let patch = parse::<Create>(line).unwrap().request().patch;
             let Some(BuiltIn::Binding(conditions)) = patch.built_in else { panic!("{line}") };
-            assert_eq!(format(&conditions), shown, "{line}");
+            assert_eq!(conditions.to_string(), shown, "{line}");
             assert_eq!(patch.unrouted.unwrap().to_string(), unrouted, "{line}");
         }
         for line in [
             "b --on t",
             "b --to t",
             "b --on t --to a --any",
+            "b --on t --to a --filter-policy-scope MessageBody",
             "b --on t --to a --header x",
             "b --on t --to a --unrouted keep --alternate c",
         ] {

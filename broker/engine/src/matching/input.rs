@@ -1,4 +1,4 @@
-//! A record as expressions see it: `key`, `headers`, `value` and `topic`.
+//! A record as conditions see it: `key`, `headers`, `value` and `topic`, and its message attributes.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use cel::common::types::{
     CelBool, CelBytes, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString,
 };
 use cel::common::value::Val;
-use logmill_model::RecordRef;
+use logmill_model::{Header, HeaderRole, RecordRef};
 use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
@@ -21,12 +21,13 @@ pub(crate) struct MatchInput<'r> {
     key: OnceLock<Box<dyn Val + 'r>>,
     value: OnceLock<Box<dyn Val + 'r>>,
     headers: OnceLock<Box<dyn Val + 'r>>,
+    attributes: OnceLock<Box<dyn Val + 'r>>,
 }
 
 impl<'r> MatchInput<'r> {
     pub(crate) fn new(record: RecordRef<'r>) -> Self {
-        let (key, value, headers) = Default::default();
-        Self { record, key, value, headers }
+        let (key, value, headers, attributes) = Default::default();
+        Self { record, key, value, headers, attributes }
     }
 
     /// A string; bytes if it isn't UTF-8; null if there is none.
@@ -54,6 +55,48 @@ impl<'r> MatchInput<'r> {
             Box::new(CelMap::from(headers)) as _
         };
         &**self.headers.get_or_init(convert)
+    }
+
+    /// A map of the headers that SQS shows as message attributes, without binary ones; null if there are none.
+    pub(super) fn attributes(&self) -> &(dyn Val + 'r) {
+        &**self.attributes.get_or_init(|| attributes(self.record))
+    }
+}
+
+fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
+    let mut values: HashMap<&'r str, &'r [u8]> = HashMap::new();
+    let mut types: HashMap<&'r str, &'r [u8]> = HashMap::new();
+    for (role, name, value) in record.headers_with_roles() {
+        if let (HeaderRole::Native, Some(name)) = (role, name.strip_prefix(Header::SQS_TYPE_PREFIX))
+        {
+            types.entry(name).or_insert(value);
+        } else if !role.is_metadata(name) && !value.is_empty() {
+            values.entry(name).or_insert(value);
+        }
+    }
+    if values.is_empty() {
+        return Box::new(CelNull);
+    }
+    let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
+    for (name, value) in values {
+        if let Some(value) = attribute(types.get(name).copied().unwrap_or_default(), value) {
+            map.insert(CelMapKey::String(CelString::from(name)), value);
+        }
+    }
+    Box::new(CelMap::from(map))
+}
+
+/// Converts an attribute, which is a string by default. `None` if it is binary, or not of its type.
+fn attribute<'r>(data_type: &[u8], value: &'r [u8]) -> Option<Box<dyn Val + 'r>> {
+    let string = str::from_utf8(value).ok()?;
+    match str::from_utf8(data_type).ok()? {
+        "String.Array" | "Number.Array" => Json::parse(value).ok(),
+        binary if binary.starts_with("Binary") => None,
+        numeric if numeric.starts_with("Number") => {
+            let number = string.parse::<f64>().ok().filter(|number| number.is_finite())?;
+            Some(Number::from(number).into_value())
+        }
+        _ => Some(text(value)),
     }
 }
 

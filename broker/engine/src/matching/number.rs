@@ -47,7 +47,7 @@ impl Number {
         }
     }
 
-    fn from_value(value: &dyn Val) -> Option<Self> {
+    pub(super) fn from_value(value: &dyn Val) -> Option<Self> {
         let int = || Some(Self::Int(*value.downcast_ref::<CelInt>()?.inner()));
         let uint = || Some(i128::from(*value.downcast_ref::<CelUInt>()?.inner()).into());
         let double = || Some((*value.downcast_ref::<CelDouble>()?.inner()).into());
@@ -70,7 +70,7 @@ impl Number {
         }
     }
 
-    fn double(self) -> f64 {
+    pub(super) fn double(self) -> f64 {
         match self {
             Self::Int(number) => number as f64,
             Self::UInt(number) => number as f64,

@@ -105,12 +105,15 @@ pub(super) fn built_in_parameters(built_in: &BuiltIn) -> Value {
             headers,
             any,
             expression,
+            filter_policy,
+            filter_policy_scope,
             set_headers,
         }) => {
             let headers: Vec<_> = headers.iter().map(|(name, _)| name).collect();
+            let scope = filter_policy.is_some().then_some(filter_policy_scope);
             let set: Option<Vec<_>> = (!set_headers.is_empty())
                 .then(|| set_headers.iter().map(|(name, _)| name).collect());
-            json!({"key": key.is_some().then_some(true), "pattern": pattern.is_some(), "headers": headers, "any": any, "where": expression.is_some(), "set_headers": set})
+            json!({"key": key.is_some().then_some(true), "pattern": pattern.is_some(), "headers": headers, "any": any, "where": expression.is_some(), "filter_policy": scope, "set_headers": set})
         }
         BuiltIn::Webhook(webhook) => {
             json!({"allow_private": webhook.allow_private, "filter": webhook.filter, "where": webhook.expression.is_some()})

@@ -100,6 +100,8 @@ impl Binding {
             unrouted: Some(alternate.map(Unrouted::Alternate).or(unrouted).unwrap_or_default()),
             built_in: Some(BuiltIn::Binding(RecordConditions {
                 key: self.key.clone(),
+                filter_policy: self.filter_policy.clone(),
+                filter_policy_scope: self.filter_policy_scope,
                 set_headers: self.set_headers.clone(),
                 pattern,
                 headers,
@@ -107,6 +109,43 @@ impl Binding {
                 expression,
             })),
             ..DeploymentPatch::default()
+        }
+    }
+
+    /// Declares an exported binding.
+    fn from_spec(
+        name: DeploymentName,
+        spec: &DeploymentSpec,
+        conditions: &RecordConditions,
+        deploy: Deploy,
+    ) -> Self {
+        let Deploy { unrouted, alternate, paused, .. } = deploy;
+        let RecordConditions {
+            key,
+            pattern,
+            headers,
+            any,
+            expression,
+            filter_policy,
+            filter_policy_scope,
+            set_headers,
+        } = conditions.clone();
+        let to = spec.out.iter().map(|grant| grant.topic.clone()).collect();
+        Self {
+            name,
+            on: spec.on.clone(),
+            to,
+            key,
+            pattern,
+            headers,
+            any,
+            expression,
+            filter_policy,
+            filter_policy_scope,
+            set_headers,
+            unrouted,
+            alternate,
+            paused,
         }
     }
 }
@@ -325,24 +364,7 @@ impl Declarations {
                 self.queues.push(queue.into());
             }
             DeploymentKind::Binding { conditions, .. } => {
-                let Deploy { unrouted, alternate, .. } = deploy;
-                let RecordConditions { key, pattern, headers, any, expression, set_headers } =
-                    conditions.clone();
-                let to = spec.out.iter().map(|grant| grant.topic.clone()).collect();
-                let binding = Binding {
-                    name,
-                    on,
-                    to,
-                    key,
-                    pattern,
-                    headers,
-                    any,
-                    expression,
-                    set_headers,
-                    unrouted,
-                    alternate,
-                    paused,
-                };
+                let binding = Binding::from_spec(name, spec, conditions, deploy);
                 self.bindings.push(binding.into());
             }
             DeploymentKind::Webhook { target, .. } => {

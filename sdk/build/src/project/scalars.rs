@@ -8,10 +8,10 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
-    Backoff, CronName, DedupeWindow, DeliverySpec, DeploymentName, EventTime, FailureAction, Grant,
-    Idempotency, KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant,
-    Pointer, ProjectName, RetentionLimit, ShardId, StartPosition, TokenName, TopicName, Unrouted,
-    WebhookScheme, World, format_duration, limits,
+    Backoff, CronName, DedupeWindow, DeliverySpec, DeploymentName, EventTime, FailureAction,
+    FilterPolicyScope, Grant, Idempotency, KafkaChange, KafkaSettings, MisplacedKeys, OnExpired,
+    OnFull, Order, OutputGrant, Pointer, ProjectName, RetentionLimit, ShardId, StartPosition,
+    TokenName, TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -73,6 +73,7 @@ scalars! {
     OnFull, TEXT, "drop-oldest or reject";
     OnExpired, TEXT, "drop or dead-letter";
     FailureAction, TEXT, "dead-letter or drop";
+    FilterPolicyScope, TEXT, "MessageAttributes or MessageBody";
     Unrouted, TEXT, "keep or refuse", values::parse_unrouted;
     Backoff, TEXT, "a backoff such as fixed:1s", str::parse, |backoff| format!("{backoff:#}");
     Grant, TEXT, "RIGHT:KIND:PATTERN";

@@ -5,9 +5,9 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use logmill_model::{
-    Backoff, CronName, DeploymentName, EventTime, FailureAction, Grant, Idempotency, KafkaSettings,
-    MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, ShardId, StartPosition, TokenName,
-    TopicName, Unrouted, WebhookScheme, World,
+    Backoff, CronName, DeploymentName, EventTime, FailureAction, FilterPolicyScope, Grant,
+    Idempotency, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, ShardId,
+    StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
 };
 
 use super::form::{self, Form, Located, or, table};
@@ -188,6 +188,11 @@ table! {
         "any" any: bool = false;
         /// A CEL expression that must be true, such as `"value.amount > 100"`. Default: none.
         "where" expression: Option<String> = None;
+        /// A filter policy of Amazon SNS that must accept the record, such as `'{"region": ["eu"]}'`. Default: none.
+        "filter_policy" filter_policy: Option<String> = None;
+        /// What `filter_policy` applies to: `"MessageAttributes"` (the headers) or `"MessageBody"` (the value).
+        /// Default: `"MessageAttributes"`.
+        "filter_policy_scope" filter_policy_scope: FilterPolicyScope = FilterPolicyScope::MessageAttributes;
         /// Headers that are set on each copy, such as `{ via = "europe" }`. Default: none.
         "set_headers" set_headers: Vec<(String, String)> = Vec::new();
         /// The policy for a record that matches no binding of its topic: `"keep"` it, or `"refuse"` its batch.

@@ -169,6 +169,7 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "retention_time" | "retention_bytes" | "ttl" => Some("unlimited"),
         "dedupe_window" | "webhook_secret" => Some("off"),
         "any" | "allow_private" => Some("false"),
+        "filter_policy_scope" => Some("MessageAttributes"),
         "event_time" => Some("none"),
         "grace" => Some("0s"),
         "idle" => Some("never"),

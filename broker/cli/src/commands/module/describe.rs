@@ -11,7 +11,6 @@ use logmill_wire::{
     DeploymentDescription, LaneDescription, RequestsDescription, StreamLaneDescription,
 };
 
-use crate::commands::binding;
 use crate::output::row;
 use crate::quantity::{self, counted, format_bytes, format_time};
 use crate::{Output, Result};
@@ -162,9 +161,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             }
         }
         DeploymentKind::Queue { lease_ms, .. } => all.push(("lease", format_duration(*lease_ms))),
-        DeploymentKind::Binding { conditions, .. } => {
-            all.push(("copies", binding::format(conditions)))
-        }
+        DeploymentKind::Binding { conditions, .. } => all.push(("copies", conditions.to_string())),
         DeploymentKind::Webhook { target, .. } => {
             all.push(("url", target.url.clone()));
             let plain = target.headers.iter().map(|(name, value)| format!("{name}={value}"));

@@ -1,0 +1,264 @@
+//! The filter policies of Amazon SNS, as its developer guide specifies them under "Message filtering". Pure.
+//!
+//! A policy is a tree of conjunctions and disjunctions. Each leaf has a dotted path and rules, and holds
+//! if a rule accepts one of the values at that path. Message attributes are treated as a flat object.
+
+mod rule;
+
+use cel::common::types::{CelList, CelMap, CelMapKey};
+use cel::common::value::Val;
+use logmill_model::FilterPolicyScope;
+use serde_json::{Map, Value};
+
+use super::{MatchInput, OverBudget};
+use rule::{OPERATORS, Rule, Scalar};
+
+/// The size of a policy's text.
+const BYTES_MAX: usize = 256 << 10;
+/// Top-level keys that must match together.
+const KEYS_MAX: usize = 5;
+/// The product of each leaf's rules and depth, summed over the branches of an `$or`.
+const COMBINATIONS_MAX: usize = 150;
+/// The size of a dotted path. AWS has no such limit, but each leaf stores its own.
+const PATH_BYTES_MAX: usize = 1024;
+/// The work for one record. A step visits a value, or applies a rule to one.
+pub(super) const STEPS_MAX: usize = 1 << 20;
+/// A text takes another step for this many bytes.
+const STEP_BYTES: usize = 64;
+
+/// Why a filter policy is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidFilterPolicy(String);
+
+fn invalid<T>(why: impl Into<String>) -> Result<T, InvalidFilterPolicy> {
+    Err(InvalidFilterPolicy(why.into()))
+}
+
+/// Checks the JSON text of a filter policy, as the deployment of a binding does.
+///
+/// # Errors
+/// If it is malformed, exceeds a limit, or has nested keys and its scope is the message attributes.
+pub fn check_filter_policy(
+    text: &str,
+    scope: FilterPolicyScope,
+) -> Result<(), InvalidFilterPolicy> {
+    FilterPolicy::new(text, scope).map(drop)
+}
+
+/// A compiled filter policy.
+#[derive(Debug)]
+pub(super) struct FilterPolicy {
+    scope: FilterPolicyScope,
+    /// `None` for the empty policy, which matches every record.
+    root: Option<Node>,
+}
+
+impl FilterPolicy {
+    /// Compiles a policy, or returns why it is invalid.
+    pub(super) fn new(text: &str, scope: FilterPolicyScope) -> Result<Self, InvalidFilterPolicy> {
+        if text.len() > BYTES_MAX {
+            return invalid(format!("must be at most {BYTES_MAX} bytes, got {}", text.len()));
+        }
+        // The parser rejects more than 128 levels, which bounds all recursion over a policy.
+        let fields = match serde_json::from_str::<Value>(text) {
+            Ok(Value::Object(fields)) => fields,
+            Ok(_) => return invalid("must be a JSON object"),
+            Err(error) => return invalid(format!("must be JSON: {error}")),
+        };
+        if fields.is_empty() {
+            return Ok(Self { scope, root: None });
+        }
+        let keys = count_keys(&fields);
+        if keys > KEYS_MAX {
+            return invalid(format!("must have at most {KEYS_MAX} keys, got {keys}"));
+        }
+        let (root, _) = Level { scope, prefix: "", depth: 1 }.object(&fields)?;
+        Ok(Self { scope, root: Some(root) })
+    }
+
+    /// Whether it accepts a record. A body that is not a JSON object, or the lack of any attribute,
+    /// fails even `"exists": false`.
+    pub(super) fn matches(&self, input: &MatchInput<'_>) -> Result<bool, OverBudget> {
+        let Some(root) = &self.root else { return Ok(true) };
+        let document = match self.scope {
+            FilterPolicyScope::MessageAttributes => input.attributes(),
+            FilterPolicyScope::MessageBody => input.value(),
+        };
+        if document.downcast_ref::<CelMap<'_>>().is_none() {
+            return Ok(false);
+        }
+        root.matches(document, &mut Budget(STEPS_MAX))
+    }
+}
+
+/// The branches of an `$or`. With fewer than two objects, or with operators in them, it is an ordinary key.
+fn branches<'a>(key: &str, value: &'a Value) -> Option<Vec<&'a Map<String, Value>>> {
+    let items = value.as_array().filter(|items| key == "$or" && items.len() > 1)?;
+    let objects = items.iter().map(Value::as_object).collect::<Option<Vec<_>>>()?;
+    let mut keys = objects.iter().flat_map(|fields| fields.keys());
+    let has_operator = keys.any(|key| OPERATORS.contains(&key.as_str()));
+    (!has_operator).then_some(objects)
+}
+
+/// The keys of an object, with those of the largest branch in place of an `$or`.
+fn count_keys(fields: &Map<String, Value>) -> usize {
+    let counts = fields.iter().map(|(key, value)| {
+        branches(key, value).and_then(|all| all.into_iter().map(count_keys).max()).unwrap_or(1)
+    });
+    counts.sum()
+}
+
+/// A position in the policy that is being compiled. Its methods return a node and its combinations.
+#[derive(Clone, Copy)]
+struct Level<'a> {
+    scope: FilterPolicyScope,
+    /// The keys above it, each followed by a dot.
+    prefix: &'a str,
+    depth: usize,
+}
+
+impl Level<'_> {
+    fn object(self, fields: &Map<String, Value>) -> Result<(Node, usize), InvalidFilterPolicy> {
+        if fields.is_empty() {
+            return invalid("empty objects are not allowed");
+        }
+        let mut nodes = Vec::new();
+        let mut product = 1;
+        for (key, value) in fields {
+            let (node, combinations) = match branches(key, value) {
+                Some(branches) => self.alternatives(&branches)?,
+                None => self.field(key, value)?,
+            };
+            product = within_limit(product * combinations)?;
+            nodes.push(node);
+        }
+        Ok((Node::All(nodes), product))
+    }
+
+    fn alternatives(
+        self,
+        branches: &[&Map<String, Value>],
+    ) -> Result<(Node, usize), InvalidFilterPolicy> {
+        let mut nodes = Vec::new();
+        let mut sum = 0;
+        for fields in branches {
+            let (node, combinations) = self.object(fields)?;
+            sum = within_limit(sum + combinations)?;
+            nodes.push(node);
+        }
+        Ok((Node::Any(nodes), sum))
+    }
+
+    fn field(self, key: &str, value: &Value) -> Result<(Node, usize), InvalidFilterPolicy> {
+        let path = [self.prefix, key].concat();
+        if path.len() > PATH_BYTES_MAX {
+            return invalid(format!(
+                "a key and its parents must be at most {PATH_BYTES_MAX} bytes"
+            ));
+        }
+        match value {
+            Value::Object(_) if self.scope == FilterPolicyScope::MessageAttributes => {
+                invalid(format!("{path:?} has nested keys, which need the scope MessageBody"))
+            }
+            Value::Object(fields) => {
+                let prefix = format!("{path}.");
+                Level { scope: self.scope, prefix: &prefix, depth: self.depth + 1 }.object(fields)
+            }
+            Value::Array(items) if items.is_empty() => {
+                invalid(format!("{path:?} must not be an empty array"))
+            }
+            Value::Array(items) => {
+                let combinations = within_limit(items.len() * self.depth)?;
+                match items.iter().map(Rule::new).collect::<Result<Vec<_>, _>>() {
+                    Ok(rules) => Ok((Node::Leaf { path, rules }, combinations)),
+                    Err(why) => invalid(format!("{path:?}: {why}")),
+                }
+            }
+            _ => invalid(format!("{path:?} must be an object or an array")),
+        }
+    }
+}
+
+fn within_limit(combinations: usize) -> Result<usize, InvalidFilterPolicy> {
+    if combinations > COMBINATIONS_MAX {
+        return invalid(format!("must have at most {COMBINATIONS_MAX} combinations of values"));
+    }
+    Ok(combinations)
+}
+
+#[derive(Debug)]
+enum Node {
+    All(Vec<Self>),
+    Any(Vec<Self>),
+    Leaf { path: String, rules: Vec<Rule> },
+}
+
+impl Node {
+    fn matches(&self, document: &dyn Val, budget: &mut Budget) -> Result<bool, OverBudget> {
+        let (nodes, decisive) = match self {
+            Self::All(nodes) => (nodes, false),
+            Self::Any(nodes) => (nodes, true),
+            Self::Leaf { path, rules } => {
+                let mut values = Vec::new();
+                collect(document, Some(path.as_str()), &mut values, budget)?;
+                // Paying in advance makes the result independent of the order of a map's entries.
+                let steps: usize = values.iter().map(|value| steps_for(value.text_bytes())).sum();
+                budget.spend(steps * rules.len())?;
+                return Ok(rules.iter().any(|rule| rule.matches(&values)));
+            }
+        };
+        for node in nodes {
+            if node.matches(document, budget)? == decisive {
+                return Ok(decisive);
+            }
+        }
+        Ok(!decisive)
+    }
+}
+
+/// Adds the scalars at the rest of a path, which is `None` at its end. An array stands for each of its
+/// elements, and a key with dots for nested keys. The parser of documents bounds the recursion.
+fn collect<'a>(
+    value: &'a dyn Val,
+    path: Option<&str>,
+    found: &mut Vec<Scalar<'a>>,
+    budget: &mut Budget,
+) -> Result<(), OverBudget> {
+    budget.spend(1)?;
+    if let Some(list) = value.downcast_ref::<CelList<'_>>() {
+        return list.inner().iter().try_for_each(|item| collect(&**item, path, found, budget));
+    }
+    match (value.downcast_ref::<CelMap<'_>>(), path) {
+        (None, None) => found.push(Scalar::new(value)),
+        (Some(map), Some(path)) => {
+            for (key, child) in map.inner() {
+                let CelMapKey::String(key) = key else { continue };
+                budget.spend(steps_for(key.inner().len()))?;
+                let Some(rest) = path.strip_prefix(key.inner()) else { continue };
+                if rest.is_empty() || rest.starts_with('.') {
+                    collect(&**child, rest.strip_prefix('.'), found, budget)?;
+                }
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn steps_for(text_bytes: usize) -> usize {
+    1 + text_bytes / STEP_BYTES
+}
+
+/// The steps that remain for a record.
+struct Budget(usize);
+
+impl Budget {
+    fn spend(&mut self, steps: usize) -> Result<(), OverBudget> {
+        self.0 = self.0.checked_sub(steps).ok_or(OverBudget::FilterPolicy)?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;
