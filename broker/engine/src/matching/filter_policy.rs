@@ -64,7 +64,7 @@ impl FilterPolicy {
         let fields = match serde_json::from_str::<Value>(text) {
             Ok(Value::Object(fields)) => fields,
             Ok(_) => return invalid("must be a JSON object"),
-            Err(error) => return invalid(format!("must be JSON: {error}")),
+            Err(error) => return invalid(format!("failed to parse JSON. {error}")),
         };
         if fields.is_empty() {
             return Ok(Self { scope, root: None });
