@@ -4,8 +4,6 @@ use std::time::Duration;
 
 pub(crate) use logmill_service::limits::*;
 
-/// Maximum Kafka connections that have not authenticated.
-pub(crate) const KAFKA_HANDSHAKES_MAX: usize = 512;
 /// Maximum requests of a Kafka connection before authentication.
 pub(crate) const KAFKA_HANDSHAKE_REQUESTS_MAX: usize = 16;
 /// Maximum size of a request of a Kafka client.

@@ -1,44 +1,30 @@
-//! The Kafka listener: connections, their limits, and frames.
-//!
-//! TLS is optional on loopback and required elsewhere. An unauthenticated client has a deadline,
-//! may send only small requests, and can be evicted by newer connections. Once authenticated, it
-//! shares connection slots and memory with clients of other protocols.
+//! Kafka connections, their limits, and frames. An unauthenticated client may send only small requests.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use logmill_service::admission::{self, ConnectionPermit, Handshake, Handshakes};
+use logmill_service::tcp::{self, Refused, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{
-    Caller, Fault, LinkStream, MemoryBudget, MemoryPermit, Origin, Peer, Resource, Route, Service,
-    Tunnel,
+    Caller, Fault, MemoryBudget, MemoryPermit, Peer, Resource, Route, Service, Tunnel,
 };
 use logmill_wire::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{SetOnce, mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_rustls::TlsAcceptor;
-use tracing::{Instrument as _, debug_span, info};
+use tokio::time::{sleep, timeout};
 
 use crate::Rejected;
 use crate::limits::{self, FRAME_DEADLINE, REPLY_DEADLINE};
 use crate::session::{ResponseFuture, Session};
 
-/// The first byte of a TLS handshake. A request starts with 0, given the size limit.
-const TLS_HANDSHAKE: u8 = 0x16;
 /// How much of a frame is read at once.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Saves two system calls for each small pipelined request. Larger reads bypass the buffer.
 const READ_BUFFER_BYTES: usize = 4 * 1024;
 /// How long a request may run after its client disconnects. Blocked requests are then canceled.
 const DISCONNECT_GRACE: Duration = Duration::from_millis(500);
-/// A client that accepts no byte of a response for this long is stalled.
-const STALL_TIME: Duration = Duration::from_secs(1);
 
 /// The advertised host and port. `None` uses the connection's local address.
 pub(crate) type Advertised = Option<(String, u16)>;
@@ -47,25 +33,17 @@ pub(crate) type Advertised = Option<(String, u16)>;
 #[derive(Debug, thiserror::Error)]
 enum Closed {
     #[error(transparent)]
-    Io(#[from] io::Error),
+    Refused(#[from] Refused),
     #[error(transparent)]
     Rejected(#[from] Rejected),
     #[error("{}", .0.text)]
     Fault(Fault),
-    #[error("TLS is required; set security.protocol to SSL or SASL_SSL")]
-    TlsRequired,
-    #[error("the client did not authenticate in time")]
-    HandshakeTimeout,
-    #[error("too many connections are unauthenticated")]
-    Displaced,
     #[error("the client disconnected before authentication: {0}")]
     HandshakeIo(io::Error),
     #[error("request of {length} bytes exceeds the limit of {max} before authentication")]
     HandshakeTooLarge { length: usize, max: usize },
     #[error("too many requests before authentication")]
     TooManyRequests,
-    #[error("connection limit reached")]
-    ConnectionLimit,
     #[error("request of {length} bytes exceeds the limit of {max}")]
     RequestTooLarge { length: usize, max: usize },
     #[error("timed out reading a request")]
@@ -83,124 +61,32 @@ pub async fn serve(
     tls: watch::Receiver<Arc<rustls::ServerConfig>>,
     advertised: Advertised,
 ) {
-    let mut clients = JoinSet::new();
-    let handshakes = Handshakes::default();
-    let (sender, mut tunnels) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
-    service.accept_tunnels(Protocol::Kafka, sender);
-    loop {
-        let (peer, served): (_, Pin<Box<dyn Future<Output = _> + Send>>) = tokio::select! {
-            () = service.ending() => break,
-            Some(_) = clients.join_next() => continue,
-            (stream, peer) = next_connection(&listener) => {
-                let visitor = Visitor::new(&handshakes, peer);
-                let acceptor = TlsAcceptor::from(Arc::clone(&tls.borrow()));
-                let service = Arc::clone(&service);
-                (peer, Box::pin(accept(service, stream, visitor, acceptor, advertised.clone())) as _)
-            }
-            Some(tunnel) = tunnels.recv() => {
-                let peer = tunnel.origin.address;
-                let visitor = Visitor::new(&handshakes, peer);
-                (peer, Box::pin(accept_tunnel(Arc::clone(&service), tunnel, visitor)) as _)
-            }
-        };
-        let served = async move {
-            let result: Result<(), Closed> = served.await;
-            if let Err(reason) = result {
-                info!(%peer, reason = reason.to_string(), "Kafka connection closed");
-            }
-        };
-        clients.spawn(served.instrument(debug_span!("kafka", %peer)));
-    }
-    // Let in-flight requests complete.
-    let _ =
-        timeout(limits::GOODBYE_DEADLINE, async { while clients.join_next().await.is_some() {} })
-            .await;
-}
-
-/// A connection that has not authenticated.
-struct Visitor {
-    peer: SocketAddr,
-    handshake: Handshake,
-    deadline: Instant,
-}
-
-impl Visitor {
-    fn new(all: &Handshakes, peer: SocketAddr) -> Self {
-        let handshake =
-            Handshake::begin(all, admission::host(peer.ip()), limits::KAFKA_HANDSHAKES_MAX);
-        Self { peer, handshake, deadline: Instant::now() + limits::AUTHENTICATION_DEADLINE }
-    }
-
-    /// Runs a step of the handshake, unless the deadline passes or the connection is displaced.
-    async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, Closed> {
-        tokio::select! {
-            done = step => Ok(done),
-            () = sleep_until(self.deadline) => Err(Closed::HandshakeTimeout),
-            () = self.handshake.displaced() => Err(Closed::Displaced),
-        }
-    }
-
-    /// Exchanges the handshake slot for a connection slot.
-    fn admit(self, service: &Service) -> Result<ConnectionPermit, Closed> {
-        service.admission.admit(self.peer.ip()).ok_or(Closed::ConnectionLimit)
-    }
-}
-
-async fn accept(
-    service: Arc<Service>,
-    stream: TcpStream,
-    visitor: Visitor,
-    tls: TlsAcceptor,
-    advertised: Advertised,
-) -> Result<(), Closed> {
-    stream.set_nodelay(true)?;
-    let local = stream.local_addr()?;
-    let address = advertised.unwrap_or_else(|| (local.ip().to_string(), local.port()));
-    let mut first = [0];
-    visitor.handshake.set_silent(true);
-    // Not logged: health checks connect and send nothing.
-    let Ok(Ok(1)) = visitor.step(stream.peek(&mut first)).await else { return Ok(()) };
-    visitor.handshake.set_silent(false);
-    let is_tls = first[0] == TLS_HANDSHAKE;
-    let is_loopback = local.ip().is_loopback();
-    let origin = Origin { address: visitor.peer, is_loopback, is_tls, hops: 0 };
-    if is_tls {
-        let stream = visitor.step(tls.accept(stream)).await??;
-        return route(&service, Box::new(stream), origin, visitor, address).await;
-    }
-    route(&service, Box::new(stream), origin, visitor, address).await
-}
-
-/// Serves a client that has connected to a broker without a shard.
-async fn accept_tunnel(
-    service: Arc<Service>,
-    tunnel: Tunnel,
-    visitor: Visitor,
-) -> Result<(), Closed> {
-    // A connection may last for hours, so a shutdown does not wait for it.
-    let Tunnel { stream, origin, .. } = tunnel;
-    let own = service.brokers().into_iter().find(|broker| broker.is_self);
-    let address = own.and_then(|broker| split_host(&broker.address.kafka?));
-    route(&service, stream, origin, visitor, address.unwrap_or_default()).await
+    let protocol = TcpProtocol {
+        protocol: Protocol::Kafka,
+        name: "Kafka",
+        tls_hint: "set security.protocol to SSL or SASL_SSL",
+    };
+    tcp::listen(service, protocol, listener, tls, move |client| route(client, advertised.clone()))
+        .await;
 }
 
 /// Serves a client, or relays it to a broker that has a shard. The connection reaches all shards of that
-/// broker, and Metadata lists the owners of the others. `address` is where clients reach this broker.
-async fn route(
-    service: &Arc<Service>,
-    mut stream: Box<dyn LinkStream>,
-    origin: Origin,
-    visitor: Visitor,
-    address: (String, u16),
-) -> Result<(), Closed> {
-    if !origin.is_tls && !origin.is_loopback {
-        return Err(Closed::TlsRequired);
-    }
+/// broker, and Metadata lists the owners of the others.
+async fn route(client: TcpClient, advertised: Advertised) -> Result<(), Closed> {
+    let TcpClient { service, mut stream, origin, visitor, local } = client;
+    // Where clients reach this broker.
+    let address = match local {
+        Some(local) => advertised.unwrap_or_else(|| (local.ip().to_string(), local.port())),
+        None => {
+            let own = service.brokers().into_iter().find(|broker| broker.is_self);
+            own.and_then(|broker| split_host(&broker.address.kafka?)).unwrap_or_default()
+        }
+    };
     let route = visitor.step(service.locate(&Resource::Any, Protocol::Kafka, origin)).await?;
     let mut owner = match route.map_err(Closed::Fault)? {
         Route::Local(shard) => {
-            let session = Session::new(service.peer(Protocol::Kafka, visitor.peer), shard, address);
-            return serve_client(session, stream, visitor).await;
+            let peer = service.peer(Protocol::Kafka, origin.address);
+            return serve_client(Session::new(peer, shard, address), stream, visitor).await;
         }
         Route::Remote(Tunnel { stream, .. }) => stream,
     };
@@ -215,7 +101,7 @@ async fn route(
         // Metadata now names this broker as a leader, and the client would keep using this connection.
         () = service.serves_a_shard() => {}
         () = service.ending() => {}
-        () = visitor.handshake.displaced() => {}
+        () = visitor.displaced() => {}
         // A client that has sent its last request still gets the responses.
         Err(_) = requests => {}
         _ = tokio::io::copy(&mut from_owner, &mut to_client) => {}
@@ -389,7 +275,7 @@ async fn write(
     while let Some((response, permit)) = responses.recv().await {
         let Some(response) = response.await else { continue };
         drop(permit);
-        let sent = timeout(REPLY_DEADLINE, send(&mut writer, &response.bytes, memory)).await;
+        let sent = timeout(REPLY_DEADLINE, tcp::send(&mut writer, &response.bytes, memory)).await;
         match sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::TimedOut => {
@@ -402,43 +288,6 @@ async fn write(
     // A clean shutdown shows the client that it has received everything.
     let _ = writer.shutdown().await;
     Ok(())
-}
-
-/// Sends a response. Times out if the client stalls while others wait for memory.
-async fn send(
-    writer: &mut (impl AsyncWrite + Unpin),
-    mut response: &[u8],
-    memory: &MemoryBudget,
-) -> io::Result<()> {
-    while !response.is_empty() {
-        let stalled = async {
-            sleep(STALL_TIME).await;
-            memory.stalled().await;
-        };
-        let written = tokio::select! {
-            biased;
-            written = writer.write_buf(&mut response) => written?,
-            () = stalled => return Err(ErrorKind::TimedOut.into()),
-        };
-        if written == 0 {
-            return Err(ErrorKind::WriteZero.into());
-        }
-    }
-    writer.flush().await
-}
-
-/// Retries after errors, such as running out of file descriptors.
-async fn next_connection(listener: &TcpListener) -> (TcpStream, SocketAddr) {
-    loop {
-        match listener.accept().await {
-            Ok(connection) => return connection,
-            Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a Kafka connection");
-                sleep(Duration::from_secs(1)).await;
-            }
-        }
-    }
 }
 
 /// Splits `HOST:PORT`.

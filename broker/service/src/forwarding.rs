@@ -75,7 +75,7 @@ pub struct Origin {
     pub hops: u8,
 }
 
-/// A stream that carries a client's HTTP request or Kafka connection between two brokers.
+/// A stream that carries a client's HTTP request or TCP connection between two brokers.
 pub struct Tunnel {
     /// The stream.
     pub stream: Box<dyn LinkStream>,
@@ -127,7 +127,7 @@ impl Service {
         self.forwarding.links.get_or_init(|| links);
     }
 
-    /// Passes the tunnels that other brokers open for [`Protocol::Http`] or [`Protocol::Kafka`] to a listener.
+    /// Passes the tunnels that other brokers open for a protocol to its listener.
     pub fn accept_tunnels(&self, protocol: Protocol, listener: mpsc::Sender<Tunnel>) {
         self.forwarding.listeners.lock().push((protocol, listener));
     }

@@ -26,6 +26,7 @@ mod scram;
 mod service;
 mod shard;
 mod spread;
+pub mod tcp;
 mod time_index;
 
 pub use authentication::{AccessKey, Peer, TokenHash, hash_token, random_token};

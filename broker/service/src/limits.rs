@@ -30,6 +30,8 @@ pub const CLOSE_DEADLINE: Duration = Duration::from_millis(100);
 pub const TUNNELS_QUEUED_MAX: usize = 64;
 /// Maximum concurrent handshakes.
 pub const HANDSHAKES_MAX: usize = 256;
+/// Maximum connections of a Kafka or AMQP listener that have not authenticated.
+pub const TCP_HANDSHAKES_MAX: usize = 512;
 /// The number of concurrent handshakes from which address validation is required.
 pub const HANDSHAKES_BEFORE_RETRY: usize = 64;
 /// Minimum window of each client, each way, in bytes.
@@ -53,11 +55,11 @@ pub const SLOW_REQUESTS_MAX: usize = 2;
 pub const SLOW_REQUEST_NICENESS: i32 = 10;
 /// Maximum bytes of large responses that clients have not received, of all clients.
 pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Time for a Kafka client to authenticate, and for an HTTP client to send a signed body.
+/// Time for a Kafka or AMQP client to authenticate, and for an HTTP client to send a signed body.
 pub const AUTHENTICATION_DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum bytes of all HTTP bodies whose signature is not verified yet.
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Maximum size of a Kafka request before authentication, and of the console's sign-in form.
+/// Maximum size of a Kafka request or AMQP frame before authentication, and of the console's sign-in form.
 pub const HANDSHAKE_BYTES_MAX: usize = 8 * 1024;
 /// Maximum HTTP connections without an accepted request: those of health checks, and those that a
 /// client opens ahead of its first request.

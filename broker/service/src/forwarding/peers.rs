@@ -71,7 +71,7 @@ impl Service {
     }
 
     /// Waits until a shard has another remote owner than now. A link to a dead one fails much later.
-    async fn owner_changes(&self, shard: ShardId) {
+    pub async fn owner_changes(&self, shard: ShardId) {
         if let Some(cluster) = &self.cluster {
             let owner = |brokers: &Vec<BrokerView>| {
                 remote_owner(shard, brokers).map(|owner| owner.address.clone())

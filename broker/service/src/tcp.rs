@@ -1,0 +1,238 @@
+//! The listener of the protocols that authenticate a TCP connection once: Kafka and AMQP.
+//!
+//! TLS is optional on loopback and required elsewhere. An unauthenticated client has a deadline, and can
+//! be evicted by newer connections. Once authenticated, it shares connection slots and memory with clients
+//! of other protocols.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_wire::Protocol;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_rustls::TlsAcceptor;
+use tracing::{Instrument as _, debug_span, info};
+
+use crate::admission::{self, ConnectionPermit, Handshake, Handshakes};
+use crate::{LinkStream, MemoryBudget, Origin, Service, Tunnel, limits};
+
+/// The first byte of a TLS handshake. No connection of these protocols starts with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+/// A client that accepts no byte of a response for this long is stalled.
+const STALL_TIME: Duration = Duration::from_secs(1);
+
+/// The protocol of a listener.
+#[derive(Debug, Clone, Copy)]
+pub struct TcpProtocol {
+    /// Selects the tunnels that the listener serves.
+    pub protocol: Protocol,
+    /// Its name in the log.
+    pub name: &'static str,
+    /// How its clients enable TLS.
+    pub tls_hint: &'static str,
+}
+
+/// A connection that has not authenticated, after any TLS handshake.
+pub struct TcpClient {
+    /// The service that it is connected to.
+    pub service: Arc<Service>,
+    /// Its plain bytes.
+    pub stream: Box<dyn LinkStream>,
+    /// The client, as seen by the broker that accepted it.
+    pub origin: Origin,
+    /// Its handshake slot.
+    pub visitor: Visitor,
+    /// The address that it has connected to; None if it comes through a tunnel.
+    pub local: Option<SocketAddr>,
+}
+
+/// Why a connection was not admitted.
+#[derive(Debug, thiserror::Error)]
+pub enum Refused {
+    /// The socket or the TLS handshake failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// It has no TLS, and is not on loopback.
+    #[error("TLS is required; {0}")]
+    TlsRequired(&'static str),
+    /// [`AUTHENTICATION_DEADLINE`](limits::AUTHENTICATION_DEADLINE) has passed.
+    #[error("the client did not authenticate in time")]
+    HandshakeTimeout,
+    /// A newer connection has taken its handshake slot.
+    #[error("too many connections are unauthenticated")]
+    Displaced,
+    /// No connection slot is free.
+    #[error("connection limit reached")]
+    ConnectionLimit,
+}
+
+/// The slot and the deadline of a connection that has not authenticated.
+pub struct Visitor {
+    peer: SocketAddr,
+    handshake: Handshake,
+    deadline: Instant,
+}
+
+impl Visitor {
+    /// Takes a slot, and starts the deadline.
+    pub fn new(all: &Handshakes, peer: SocketAddr) -> Self {
+        let handshake =
+            Handshake::begin(all, admission::host(peer.ip()), limits::TCP_HANDSHAKES_MAX);
+        Self { peer, handshake, deadline: Instant::now() + limits::AUTHENTICATION_DEADLINE }
+    }
+
+    /// Runs a step of the handshake.
+    ///
+    /// # Errors
+    /// If the deadline passes or the connection is displaced first.
+    pub async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, Refused> {
+        tokio::select! {
+            done = step => Ok(done),
+            () = sleep_until(self.deadline) => Err(Refused::HandshakeTimeout),
+            () = self.displaced() => Err(Refused::Displaced),
+        }
+    }
+
+    /// Waits until a newer connection has taken its slot.
+    pub async fn displaced(&self) {
+        self.handshake.displaced().await;
+    }
+
+    /// Exchanges the handshake slot for a connection slot.
+    ///
+    /// # Errors
+    /// [`Refused::ConnectionLimit`].
+    pub fn admit(self, service: &Service) -> Result<ConnectionPermit, Refused> {
+        service.admission.admit(self.peer.ip()).ok_or(Refused::ConnectionLimit)
+    }
+}
+
+/// Yields None for a connection that sends nothing.
+type Accepting = Pin<Box<dyn Future<Output = Result<Option<TcpClient>, Refused>> + Send>>;
+
+/// Accepts connections and the tunnels of other brokers until the process stops, and runs `serve` for each on
+/// its own task. Logs the errors that it returns.
+pub async fn listen<S, F, E>(
+    service: Arc<Service>,
+    protocol: TcpProtocol,
+    listener: TcpListener,
+    tls: watch::Receiver<Arc<rustls::ServerConfig>>,
+    serve: S,
+) where
+    S: FnOnce(TcpClient) -> F + Clone + Send + 'static,
+    F: Future<Output = Result<(), E>> + Send + 'static,
+    E: Display + Send + 'static,
+{
+    let TcpProtocol { protocol, name, tls_hint } = protocol;
+    let mut clients = JoinSet::new();
+    let handshakes = Handshakes::default();
+    let (sender, mut tunnels) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
+    service.accept_tunnels(protocol, sender);
+    loop {
+        let (peer, accepting): (SocketAddr, Accepting) = tokio::select! {
+            () = service.ending() => break,
+            Some(_) = clients.join_next() => continue,
+            (stream, peer) = next_connection(&listener, name) => {
+                let visitor = Visitor::new(&handshakes, peer);
+                let acceptor = TlsAcceptor::from(Arc::clone(&tls.borrow()));
+                (peer, Box::pin(accept(Arc::clone(&service), stream, visitor, acceptor)) as Accepting)
+            }
+            Some(tunnel) = tunnels.recv() => {
+                // A connection may last for hours, so a shutdown does not wait for it.
+                let Tunnel { stream, origin, .. } = tunnel;
+                let visitor = Visitor::new(&handshakes, origin.address);
+                let service = Arc::clone(&service);
+                let client = TcpClient { service, stream, origin, visitor, local: None };
+                (origin.address, Box::pin(std::future::ready(Ok(Some(client)))) as Accepting)
+            }
+        };
+        let serve = serve.clone();
+        let served = async move {
+            let reason = match accepting.await {
+                Ok(None) => return,
+                Ok(Some(client)) if !client.origin.is_tls && !client.origin.is_loopback => {
+                    Refused::TlsRequired(tls_hint).to_string()
+                }
+                Ok(Some(client)) => match Box::pin(serve(client)).await {
+                    Ok(()) => return,
+                    Err(closed) => closed.to_string(),
+                },
+                Err(refused) => refused.to_string(),
+            };
+            info!(%peer, reason, "{name} connection closed");
+        };
+        clients.spawn(served.instrument(debug_span!("connection", %protocol, %peer)));
+    }
+    // Let in-flight requests complete.
+    let _ =
+        timeout(limits::GOODBYE_DEADLINE, async { while clients.join_next().await.is_some() {} })
+            .await;
+}
+
+async fn accept(
+    service: Arc<Service>,
+    stream: TcpStream,
+    visitor: Visitor,
+    tls: TlsAcceptor,
+) -> Result<Option<TcpClient>, Refused> {
+    stream.set_nodelay(true)?;
+    let local = stream.local_addr()?;
+    let mut first = [0];
+    visitor.handshake.set_silent(true);
+    // Not logged: health checks connect and send nothing.
+    let Ok(Ok(1)) = visitor.step(stream.peek(&mut first)).await else { return Ok(None) };
+    visitor.handshake.set_silent(false);
+    let is_tls = first[0] == TLS_HANDSHAKE;
+    let is_loopback = local.ip().is_loopback();
+    let origin = Origin { address: visitor.peer, is_loopback, is_tls, hops: 0 };
+    let stream: Box<dyn LinkStream> =
+        if is_tls { Box::new(visitor.step(tls.accept(stream)).await??) } else { Box::new(stream) };
+    Ok(Some(TcpClient { service, stream, origin, visitor, local: Some(local) }))
+}
+
+/// Retries after errors, such as running out of file descriptors.
+async fn next_connection(listener: &TcpListener, name: &str) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok(connection) => return connection,
+            Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection of the {name} listener");
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+    }
+}
+
+/// Sends a response.
+///
+/// # Errors
+/// Those of the stream; [`ErrorKind::TimedOut`] if the client stalls while others wait for memory.
+pub async fn send(
+    writer: &mut (impl AsyncWrite + Unpin),
+    mut response: &[u8],
+    memory: &MemoryBudget,
+) -> io::Result<()> {
+    while !response.is_empty() {
+        let stalled = async {
+            sleep(STALL_TIME).await;
+            memory.stalled().await;
+        };
+        let written = tokio::select! {
+            biased;
+            written = writer.write_buf(&mut response) => written?,
+            () = stalled => return Err(ErrorKind::TimedOut.into()),
+        };
+        if written == 0 {
+            return Err(ErrorKind::WriteZero.into());
+        }
+    }
+    writer.flush().await
+}
