@@ -66,8 +66,7 @@ pub async fn serve(
         name: "Kafka",
         tls_hint: "set security.protocol to SSL or SASL_SSL",
     };
-    tcp::listen(service, protocol, listener, tls, move |client| route(client, advertised.clone()))
-        .await;
+    tcp::listen(service, protocol, listener, tls, move |client| route(client, advertised)).await;
 }
 
 /// Serves a client, or relays it to a broker that has a shard. The connection reaches all shards of that

@@ -43,7 +43,7 @@ pub use handles::session::QueueSession;
 pub use handles::times::{TimeLookup, TimeTarget};
 pub use handles::topology::{TopicState, Topology};
 pub use handles::transaction::Transaction;
-pub use handles::writer::{Batches, Published, Stored, TopicWriter};
+pub use handles::writer::{Batches, Published, Stored, Storing, TopicWriter};
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, Credit,
     EssentialTasks, Isolation, Join, Joined, LinkCredential, MemberError, PartitionChunk, Polled,

@@ -150,7 +150,7 @@ pub async fn listen<S, F, E>(
                 let visitor = Visitor::new(&handshakes, origin.address);
                 let service = Arc::clone(&service);
                 let client = TcpClient { service, stream, origin, visitor, local: None };
-                (origin.address, Box::pin(std::future::ready(Ok(Some(client)))) as Accepting)
+                (origin.address, Box::pin(std::future::ready(Ok::<_, Refused>(Some(client)))) as Accepting)
             }
         };
         let serve = serve.clone();

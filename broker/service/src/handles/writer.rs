@@ -75,6 +75,20 @@ pub enum Stored {
     },
 }
 
+impl Stored {
+    /// Whether the record at this index of the input reached no storing topic.
+    #[must_use]
+    pub fn is_unrouted(&self, index: usize) -> bool {
+        match self {
+            Self::At(published) => published.get(index).is_some_and(|record| record.is_unrouted),
+            Self::Forwarded { unrouted, .. } => unrouted.binary_search(&index).is_ok(),
+        }
+    }
+}
+
+/// Resolves when records whose order is fixed are durable.
+pub type Storing = Pin<Box<dyn Future<Output = Result<Stored>> + Send>>;
+
 impl Caller {
     /// Opens a topic for producing.
     ///
@@ -222,6 +236,26 @@ impl TopicWriter {
         let (_, queued) = in_input_order(indexes, queued);
         let unrouted = (0..queued.len()).filter(|index| queued[*index].is_unrouted).collect();
         Ok(Stored::Forwarded { records: queued.len(), has_arrived, unrouted })
+    }
+
+    /// Like [`store`](Self::store), in the two steps of [`append`](Self::append). Records for other shards are
+    /// durable after the first step.
+    ///
+    /// # Errors
+    /// From either step, as [`store`](Self::store).
+    pub async fn submit(&self, batches: Batches) -> Result<Storing> {
+        if self.record().is_none()
+            || self.shards_of(&batches.batches) != BTreeSet::from([self.cx.shard.id()])
+        {
+            let stored = Box::pin(self.store(batches)).await?;
+            return Ok(Box::pin(std::future::ready(Ok(stored))));
+        }
+        let Batches { batches, indexes } = batches;
+        let sizes = sizes_of(&batches);
+        let durable = self.append(batches).await?;
+        Ok(Box::pin(async move {
+            Ok(Stored::At(in_input_order(indexes, positions(&durable.await?, &sizes)).1))
+        }))
     }
 
     /// Appends records in one commit per shard. For each commit, returns the ascending indexes of its records
