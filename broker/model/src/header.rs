@@ -1,7 +1,7 @@
 //! Record headers, and which of them control the broker.
 //!
-//! `ttl`, `deliver-at` and `idempotency-key` are controls, and the prefixes `dlq-`, `logmill-` and `sqs-`
-//! belong to the broker. Applications written for other protocols do not know that. Their headers with
+//! `ttl`, `deliver-at` and `idempotency-key` are controls, and the prefixes `dlq-`, `logmill-`, `sqs-` and
+//! `amqp-` belong to the broker. Applications written for other protocols do not know that. Their headers with
 //! such names are stored with a prefix on the name, which readers turn into a [`HeaderRole`].
 
 use bytes::Bytes;
@@ -45,9 +45,7 @@ impl HeaderRole {
     /// Whether a header with this role and name is the broker's metadata, and so no message attribute.
     pub fn is_metadata(self, name: &str) -> bool {
         self == Self::Native
-            && (name.starts_with(Header::SQS_PREFIX)
-                || is_reserved(name)
-                || name == Idempotency::HEADER)
+            && (has_protocol_prefix(name) || is_reserved(name) || name == Idempotency::HEADER)
     }
 
     /// Splits a stored name into role and name.
@@ -64,6 +62,8 @@ impl Header {
     pub const SQS_PREFIX: &str = "sqs-";
     /// Followed by the name of a message attribute, the header with its data type, unless that is `String`.
     pub const SQS_TYPE_PREFIX: &str = "sqs-type-";
+    /// The prefix of the headers in which the AMQP listener keeps the metadata of messages.
+    pub const AMQP_PREFIX: &str = "amqp-";
     /// The header of a delayed SQS message that names the topic it was sent to.
     pub const SQS_DELAYED_FOR: &str = "sqs-delayed-for";
 
@@ -76,10 +76,7 @@ impl Header {
     pub fn data(name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         let header = Self::new(name, value);
         let name = header.name.as_str();
-        match Self::CONTROLS.contains(&name)
-            || is_reserved(name)
-            || name.starts_with(Self::SQS_PREFIX)
-        {
+        match Self::CONTROLS.contains(&name) || is_reserved(name) || has_protocol_prefix(name) {
             true => Self { role: HeaderRole::Data, ..header },
             false => header,
         }
@@ -120,6 +117,11 @@ impl Header {
         self.role == HeaderRole::Native && is_reserved(&self.name)
     }
 
+    /// Whether it holds the metadata of an SQS or AMQP message, rather than an application's data.
+    pub fn is_protocol_metadata(&self) -> bool {
+        self.role == HeaderRole::Native && has_protocol_prefix(&self.name)
+    }
+
     /// Checks that a client may produce it.
     ///
     /// # Errors
@@ -141,6 +143,10 @@ impl Header {
     pub fn stored_name_bytes(&self) -> usize {
         self.role.prefix().len() + self.name.len()
     }
+}
+
+fn has_protocol_prefix(name: &str) -> bool {
+    name.starts_with(Header::SQS_PREFIX) || name.starts_with(Header::AMQP_PREFIX)
 }
 
 fn is_reserved(name: &str) -> bool {
