@@ -43,7 +43,7 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 18] = [
+const EDGES: [(&str, &[&str]); 19] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
     ("logmill-log", &["logmill-model"]),
@@ -57,6 +57,7 @@ const EDGES: [(&str, &[&str]); 18] = [
     ("logmill-service", &["logmill-model", "logmill-wire", "logmill-engine"]),
     ("logmill-quic", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-kafka", &["logmill-model", "logmill-wire", "logmill-service"]),
+    ("logmill-amqp", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-sqs", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-console", &["logmill-model", "logmill-wire"]),
     (
@@ -73,6 +74,7 @@ const EDGES: [(&str, &[&str]); 18] = [
             "logmill-quic",
             "logmill-http",
             "logmill-kafka",
+            "logmill-amqp",
         ],
     ),
     (

@@ -1,3 +1,31 @@
-//! AMQP 0-9-1 on the service layer of Logmill.
+//! AMQP 0-9-1 on the service layer of Logmill. Where the specification leaves a choice, or RabbitMQ 3.10
+//! departs from it, this crate follows RabbitMQ.
+//!
+//! | Concern | File |
+//! |---|---|
+//! | sockets and tunnels | `listener.rs` |
+//! | frames, and their buffers | `frame.rs`, `outbox.rs` |
+//! | authentication and tuning | `handshake.rs` |
+//! | the state of a connection and its channels | `connection.rs`, `connection/` |
+//! | deliveries and their tags | `consumer.rs`, `ledger.rs` |
+//! | exchanges, queues and bindings | `topology.rs`, `arguments.rs` |
+//! | conversion between messages and records | `message.rs`, `properties.rs`, `deaths.rs` |
 
 #![forbid(unsafe_code)]
+
+mod arguments;
+mod connection;
+mod consumer;
+mod deaths;
+mod error;
+mod frame;
+mod handshake;
+mod ledger;
+mod limits;
+mod listener;
+mod message;
+mod outbox;
+mod properties;
+mod topology;
+
+pub use listener::{Closed, serve, serve_client};

@@ -13,6 +13,8 @@ named_enum! {
         Http = "http",
         /// The Kafka protocol.
         Kafka = "kafka",
+        /// AMQP 0-9-1.
+        Amqp = "amqp",
         /// The Amazon SQS API.
         Sqs = "sqs",
         /// The web console.

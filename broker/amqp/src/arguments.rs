@@ -1,0 +1,347 @@
+//! Translates the arguments of queues, exchanges, bindings and consumers. Pure.
+//!
+//! An argument whose name starts with `x-` is honored or refused. Others are an application's notes.
+
+use amq_protocol::protocol::queue;
+use amq_protocol::types::{AMQPValue, FieldTable};
+use logmill_model::{
+    Backoff, DeadLetterRoute, DeliverySpec, DeploymentSpec, FailureAction, ForeignName,
+    RecordConditions,
+};
+use logmill_service::QueueDeclaration;
+
+use crate::error::{Code, Error, Result};
+use crate::message::{readable, type_header};
+use crate::properties::{as_bytes, as_integer};
+
+/// Precedes the names of the config entries and labels that record a declaration.
+pub(crate) const PREFIX: &str = "amqp.";
+/// The entry with the client's name for a queue or exchange.
+pub(crate) const NAME: &str = "amqp.name";
+const DURABLE: &str = "amqp.durable";
+/// The shortest idle time that a queue can have, in milliseconds. RabbitMQ also promises only a minimum.
+const EXPIRES_MS_MIN: u64 = 1000;
+
+/// The type of an exchange.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExchangeType {
+    Direct,
+    Fanout,
+    Topic,
+    Headers,
+}
+
+impl ExchangeType {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Fanout => "fanout",
+            Self::Topic => "topic",
+            Self::Headers => "headers",
+        }
+    }
+
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let all = [Self::Direct, Self::Fanout, Self::Topic, Self::Headers];
+        all.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// The type of an exchange that every virtual host has.
+    pub(crate) fn of_predeclared(exchange: &str) -> Option<Self> {
+        match exchange.strip_prefix("amq.")? {
+            "match" => Some(Self::Headers),
+            name => Self::parse(name),
+        }
+    }
+
+    /// The conditions of a binding from an exchange of this type.
+    pub(crate) fn conditions(self, key: &str, arguments: &FieldTable) -> Result<RecordConditions> {
+        let mut conditions = RecordConditions::default();
+        let has_wildcard = key.split('.').any(|word| matches!(word, "*" | "#"));
+        match self {
+            Self::Fanout => {}
+            Self::Topic if key == "#" => {}
+            Self::Topic if has_wildcard => conditions.pattern = Some(key.to_owned()),
+            Self::Direct | Self::Topic => conditions.key = Some(key.to_owned()),
+            Self::Headers => conditions.expression = headers_expression(arguments)?,
+        }
+        Ok(conditions)
+    }
+}
+
+/// The CEL expression of a headers binding; None if it matches all. Plain header conditions cannot tell 1
+/// from "1", or test for presence.
+fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
+    let mode = arguments.inner().get("x-match").map(|value| text("x-match", value)).transpose()?;
+    let (is_any, with_x) = match mode.unwrap_or("all") {
+        "all" => (false, false),
+        "any" => (true, false),
+        "all-with-x" => (false, true),
+        "any-with-x" => (true, true),
+        _ => return Err(invalid("x-match", "all, any, all-with-x or any-with-x")),
+    };
+    let mut terms = Vec::new();
+    for (name, value) in arguments.inner() {
+        let name = name.as_str();
+        if name == "x-match" || (name.starts_with("x-") && !with_x) {
+            continue;
+        }
+        let (header, typed) = (quote(name), quote(&type_header(name)));
+        if matches!(value, AMQPValue::Void) {
+            terms.push(format!("({header} in headers)"));
+            continue;
+        }
+        let simple = readable(value)
+            .and_then(|(bytes, data_type)| Some((String::from_utf8(bytes).ok()?, data_type)));
+        let Some((value, data_type)) = simple else {
+            return Err(Error::unsupported(
+                "bindings on arrays, tables, decimals or binary values",
+            ));
+        };
+        let equals = |header: &str, value: &str| {
+            format!("{header} in headers && headers[{header}] == {}", quote(value))
+        };
+        let has_type = match data_type {
+            Some(data_type) => equals(&typed, data_type),
+            None => format!("!({typed} in headers)"),
+        };
+        terms.push(format!("({} && {has_type})", equals(&header, &value)));
+    }
+    Ok(match (terms.is_empty(), is_any) {
+        (true, true) => Some("false".to_owned()),
+        (true, false) => None,
+        (false, true) => Some(terms.join(" || ")),
+        (false, false) => Some(terms.join(" && ")),
+    })
+}
+
+/// A string literal of CEL.
+fn quote(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for character in text.chars() {
+        if character.is_control() || matches!(character, '"' | '\\') {
+            quoted.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            quoted.push(character);
+        }
+    }
+    quoted + "\""
+}
+
+fn invalid(name: &str, expected: &str) -> Error {
+    Code::PreconditionFailed.error(format!("invalid arg '{name}': must be {expected}"))
+}
+
+fn refused(name: &str) -> Error {
+    Code::PreconditionFailed.error(format!("Logmill does not support the argument {name}"))
+}
+
+fn text<'a>(name: &str, value: &'a AMQPValue) -> Result<&'a str> {
+    let text = as_bytes(value).and_then(|bytes| str::from_utf8(bytes).ok());
+    text.ok_or_else(|| invalid(name, "a string"))
+}
+
+fn number(name: &str, value: &AMQPValue, min: u64) -> Result<u64> {
+    let number = as_integer(value).and_then(|number| u64::try_from(number).ok());
+    let expected = || invalid(name, &format!("an integer of at least {min}"));
+    number.filter(|number| *number >= min).ok_or_else(expected)
+}
+
+/// Checks the arguments of an exchange.
+pub(crate) fn check_exchange(arguments: &FieldTable) -> Result<()> {
+    let mut names = arguments.inner().keys().map(|name| name.as_str());
+    let feature = names.find(|name| name.starts_with("x-") || *name == "alternate-exchange");
+    feature.map_or(Ok(()), |name| Err(refused(name)))
+}
+
+/// Checks the arguments of a consumer.
+pub(crate) fn check_consumer(arguments: &FieldTable) -> Result<()> {
+    for (name, value) in arguments.inner() {
+        match name.as_str() {
+            "x-priority" if as_integer(value) == Some(0) => {}
+            // A failover closes the connection.
+            "x-cancel-on-ha-failover" => {}
+            name if name.starts_with("x-") => return Err(refused(name)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The queue that a client declares under `name`. Its config records what a redeclaration must repeat.
+pub(crate) fn queue_declaration(
+    namespace: &str,
+    name: &str,
+    declare: &queue::Declare,
+) -> Result<QueueDeclaration> {
+    let mut queue = QueueDeclaration::new(ForeignName::Queue(name).deployment(namespace));
+    (queue.is_held, queue.auto_delete) = (declare.exclusive, declare.auto_delete);
+    let mut config = vec![
+        (NAME.to_owned(), name.to_owned()),
+        (DURABLE.to_owned(), (declare.durable && !declare.exclusive).to_string()),
+    ];
+    if declare.auto_delete {
+        config.push((format!("{PREFIX}auto_delete"), "true".to_owned()));
+    }
+    let mut max_attempts = DeliverySpec::UNLIMITED_ATTEMPTS;
+    let (mut exchange, mut key) = (None, None);
+    for (argument, value) in declare.arguments.inner() {
+        let argument = argument.as_str();
+        let recorded = match argument {
+            "x-message-ttl" => {
+                let ms = number(argument, value, 0)?.to_string();
+                config.push((DeploymentSpec::QUEUE_TTL.to_owned(), ms.clone()));
+                ms
+            }
+            "x-expires" => {
+                let ms = number(argument, value, 1)?;
+                queue.expires_ms = Some(ms.max(EXPIRES_MS_MIN));
+                ms.to_string()
+            }
+            "x-delivery-limit" => {
+                let limit = number(argument, value, 0)?;
+                max_attempts = u32::try_from(limit + 1).unwrap_or(max_attempts);
+                limit.to_string()
+            }
+            "x-dead-letter-exchange" => String::from(*exchange.insert(text(argument, value)?)),
+            "x-dead-letter-routing-key" => String::from(*key.insert(text(argument, value)?)),
+            _ => {
+                check_without_effect(argument, value)?;
+                continue;
+            }
+        };
+        config.push((format!("{PREFIX}{argument}"), recorded));
+    }
+    match (exchange, key) {
+        (Some(exchange), key) => {
+            config
+                .extend(DeadLetterRoute::for_exchange(namespace, name, exchange, key).to_config());
+        }
+        (None, None) => queue.patch.on_failure = Some(FailureAction::Drop),
+        (None, Some(_)) => {
+            return Err(invalid("x-dead-letter-routing-key", "used with x-dead-letter-exchange"));
+        }
+    }
+    queue.patch.config = Some(config);
+    queue.patch.max_attempts = Some(max_attempts);
+    queue.patch.backoff = Some(Backoff::Fixed(0));
+    Ok(queue)
+}
+
+/// Accepts a queue's argument if every queue already behaves as it asks.
+fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
+    let allowed: &[&str] = match name {
+        "x-queue-type" if text(name, value)? == "stream" => {
+            return Err(refused("x-queue-type=stream"));
+        }
+        "x-queue-type" => &["classic", "quorum"],
+        // There is no length limit at which it would apply.
+        "x-overflow" => &["drop-head", "reject-publish", "reject-publish-dlx"],
+        "x-dead-letter-strategy" => &["at-most-once", "at-least-once"],
+        "x-queue-mode" => &["default", "lazy"],
+        "x-single-active-consumer" if *value == AMQPValue::Boolean(false) => return Ok(()),
+        // These tune RabbitMQ's storage and replication.
+        "x-queue-version"
+        | "x-queue-master-locator"
+        | "x-queue-leader-locator"
+        | "x-quorum-initial-group-size"
+        | "x-max-in-memory-length"
+        | "x-max-in-memory-bytes"
+        | "x-ha-policy" => return Ok(()),
+        _ if name.starts_with("x-") => return Err(refused(name)),
+        _ => return Ok(()),
+    };
+    if allowed.contains(&text(name, value)?) {
+        return Ok(());
+    }
+    Err(invalid(name, &allowed.join(" or ")))
+}
+
+/// Compares a redeclaration of `resource` with the recorded entries. A queue that was not created over AMQP
+/// has none, and is as durable as a client asks.
+pub(crate) fn check_equivalent(
+    resource: &str,
+    received: &[(String, String)],
+    current: &[(String, String)],
+) -> Result<()> {
+    fn find<'a>(entries: &'a [(String, String)], key: &str) -> Option<&'a str> {
+        entries.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
+    }
+    let is_foreign = find(current, NAME).is_none();
+    for (key, _) in received.iter().chain(current) {
+        let Some(argument) = key.strip_prefix(PREFIX) else { continue };
+        let values = [received, current].map(|entries| find(entries, key));
+        let is_exempt = is_foreign && matches!(key.as_str(), NAME | DURABLE);
+        if values[0] != values[1] && !is_exempt {
+            let [received, current] = values
+                .map(|value| value.map_or_else(|| "none".to_owned(), |value| format!("'{value}'")));
+            return Err(Code::PreconditionFailed.error(format!(
+                "inequivalent arg '{argument}' for {resource}: received {received} but current is {current}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::properties::text as string;
+
+    fn table(entries: &[(&str, AMQPValue)]) -> FieldTable {
+        let mut table = FieldTable::default();
+        for (name, value) in entries {
+            table.insert((*name).into(), value.clone());
+        }
+        table
+    }
+
+    fn declare(arguments: &[(&str, AMQPValue)]) -> Result<QueueDeclaration> {
+        let declare = queue::Declare { arguments: table(arguments), ..Default::default() };
+        queue_declaration("", "q", &declare)
+    }
+
+    #[test]
+    fn wildcards_are_literal_in_a_direct_exchange() {
+        let conditions = |kind: ExchangeType| kind.conditions("a.*", &table(&[])).unwrap();
+        assert_eq!(conditions(ExchangeType::Direct).key.as_deref(), Some("a.*"));
+        assert_eq!(conditions(ExchangeType::Topic).pattern.as_deref(), Some("a.*"));
+        assert_eq!(conditions(ExchangeType::Fanout), RecordConditions::default());
+    }
+
+    #[test]
+    fn a_headers_binding_compares_types_and_escapes_its_texts() {
+        let expression = |value| headers_expression(&table(&[("a", value)])).unwrap().unwrap();
+        assert_eq!(expression(AMQPValue::LongInt(1)), expression(AMQPValue::ShortInt(1)));
+        assert_ne!(expression(AMQPValue::LongInt(1)), expression(string("1")));
+        assert_eq!(
+            expression(string("\"")),
+            r#"("a" in headers && headers["a"] == "\u0022" && !("sqs-type-a" in headers))"#
+        );
+        assert!(headers_expression(&table(&[("x-match", string("some"))])).is_err());
+    }
+
+    #[test]
+    fn unsupported_arguments_are_refused_by_name() {
+        for name in ["x-max-priority", "x-max-length", "x-single-active-consumer"] {
+            let error = declare(&[(name, AMQPValue::LongInt(1))]).unwrap_err();
+            assert!(error.to_string().contains(name), "{error}");
+        }
+        assert!(declare(&[("x-queue-type", string("stream"))]).is_err());
+        assert!(declare(&[("x-queue-type", string("quorum")), ("note", string(""))]).is_ok());
+        assert!(check_exchange(&table(&[("alternate-exchange", string("x"))])).is_err());
+    }
+
+    #[test]
+    fn a_redeclaration_must_repeat_the_arguments() {
+        let config =
+            |arguments: &[(&str, AMQPValue)]| declare(arguments).unwrap().patch.config.unwrap();
+        let (plain, ttl) = (config(&[]), config(&[("x-message-ttl", AMQPValue::LongInt(5))]));
+        let wide = config(&[("x-message-ttl", AMQPValue::LongLongInt(5))]);
+        assert_eq!(check_equivalent("q", &ttl, &wide), Ok(()));
+        assert!(check_equivalent("q", &plain, &ttl).is_err());
+        assert!(check_equivalent("q", &ttl, &plain).is_err());
+        assert_eq!(check_equivalent("q", &plain, &[]), Ok(()));
+        assert!(check_equivalent("q", &ttl, &[]).is_err());
+    }
+}

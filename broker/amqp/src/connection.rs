@@ -1,0 +1,379 @@
+//! An open connection.
+//!
+//! One loop handles its frames in order. Messages and settlements are buffered until no further frame has
+//! arrived, and then committed in batches while the loop reads on. **Any other method first waits until they
+//! are durable**, so it observes them, and no close loses them. Consumers run on their own tasks, and the
+//! [`Outbox`] sends heartbeats, so both continue while the loop waits.
+
+mod consuming;
+mod methods;
+mod publishing;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
+use amq_protocol::types::ShortString;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesOrdered;
+use logmill_service::{Caller, MemoryPermit};
+use logmill_wire::Disposition;
+use tokio::io::AsyncRead;
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::timeout;
+
+use crate::consumer::{Lease, Outlet};
+use crate::error::{Code, Error, Result};
+use crate::frame::{Frames, Payload};
+use crate::handshake::Terms;
+use crate::ledger::Ledger;
+use crate::limits;
+use crate::outbox::Outbox;
+use crate::topology::VirtualHost;
+use consuming::Subscription;
+use publishing::{Batch, Flight, Incoming};
+
+/// The state of a connection after its handshake.
+pub(crate) struct Connection {
+    caller: Caller,
+    host: VirtualHost,
+    terms: Terms,
+    outbox: Outbox,
+    channels: BTreeMap<u16, Channel>,
+    /// The channels that the broker has closed, until the client confirms that.
+    closing: BTreeSet<u16>,
+    /// The errors for which channels or the connection have yet to be closed.
+    failures: Vec<(u16, Error)>,
+    /// The messages that are not produced yet.
+    batch: Batch,
+    /// The batches that are not confirmed yet, the oldest first.
+    flights: FuturesOrdered<Flight>,
+    /// The size of the messages whose frames are still arriving, and their memory.
+    incomplete_bytes: usize,
+    incomplete_memory: Option<MemoryPermit>,
+    /// The settlements that are not submitted yet, with their channels.
+    settlements: Vec<(u16, Lease, Disposition)>,
+    settling: JoinSet<(u16, Result<()>)>,
+    /// Each yields its channel and its tag.
+    consumers: JoinSet<(u16, ShortString, Result<()>)>,
+}
+
+struct Channel {
+    outlet: Outlet,
+    /// The message whose frames are arriving.
+    incoming: Option<Incoming>,
+    /// In confirm mode, the number of messages since `confirm.select`.
+    published: Option<u64>,
+    /// The prefetch of its next consumer; 0 for none.
+    prefetch: u16,
+    subscriptions: BTreeMap<ShortString, Subscription>,
+    /// The queue that an empty name stands for.
+    last_queue: Option<String>,
+    /// The tag and the queue of its consumer of direct replies.
+    replies: Option<(ShortString, String)>,
+}
+
+/// How a client has ended its connection.
+enum End {
+    Closed,
+    Disconnected,
+}
+
+fn panicked(error: &JoinError) -> Error {
+    Code::Internal.error(format!("a task of the connection failed: {error}"))
+}
+
+fn open_channel(channels: &mut BTreeMap<u16, Channel>, number: u16) -> Result<&mut Channel> {
+    let closed = || Code::BadChannel.error(format!("channel {number} is not open"));
+    channels.get_mut(&number).ok_or_else(closed)
+}
+
+/// Waits until the broker must close a caller's connection.
+async fn forced(caller: Caller) -> Error {
+    tokio::select! {
+        fault = caller.revoked() => Code::ConnectionForced.error(fault.text),
+        () = caller.home().stopping() => Error::moved(),
+    }
+}
+
+async fn evicted(memory: Option<&MemoryPermit>) {
+    match memory {
+        Some(memory) => memory.evicted().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Connection {
+    pub(crate) fn new(caller: Caller, host: VirtualHost, terms: Terms, outbox: Outbox) -> Self {
+        Self {
+            caller,
+            host,
+            terms,
+            outbox,
+            channels: BTreeMap::new(),
+            closing: BTreeSet::new(),
+            failures: Vec::new(),
+            batch: Batch::default(),
+            flights: FuturesOrdered::new(),
+            incomplete_bytes: 0,
+            incomplete_memory: None,
+            settlements: Vec::new(),
+            settling: JoinSet::new(),
+            consumers: JoinSet::new(),
+        }
+    }
+
+    /// Handles frames until the connection ends, and finishes what the client has sent. The caller sends the
+    /// `connection.close` for an error.
+    pub(crate) async fn serve(mut self, frames: &mut Frames<impl AsyncRead + Unpin>) -> Result<()> {
+        let end = Box::pin(self.run(frames)).await;
+        let numbers: Vec<u16> = self.channels.keys().copied().collect();
+        Box::pin(self.remove_channels(&numbers)).await;
+        let (outbox, failure) = (self.outbox.clone(), self.failures.pop());
+        // The exclusive queues end before the client has its response.
+        drop(self);
+        let end = end?;
+        // A `close-ok` would tell the client that all its messages are stored.
+        if let Some((_, error)) = failure {
+            return Err(error);
+        }
+        if matches!(end, End::Closed) {
+            let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
+            outbox.method(0, AMQPClass::Connection(ok));
+        }
+        Ok(())
+    }
+
+    async fn run(&mut self, frames: &mut Frames<impl AsyncRead + Unpin>) -> Result<End> {
+        let mut forced = Box::pin(forced(self.caller.clone()));
+        // Only the time in which the loop waits for bytes counts, so backpressure never looks like silence.
+        let silence_max = self.terms.heartbeat.map_or(Duration::MAX, |interval| 2 * interval);
+        loop {
+            while let Some((number, payload)) = frames.take()? {
+                if self.handle(number, payload).await?.is_break() {
+                    return Ok(End::Closed);
+                }
+                self.close_failed().await?;
+            }
+            self.flush().await;
+            self.close_failed().await?;
+            self.charge_incomplete().await?;
+            self.close_failed().await?;
+            let unread = |_| Code::OutOfResources.error("the client does not read its responses");
+            timeout(limits::REPLY_DEADLINE, self.outbox.room_for_replies())
+                .await
+                .map_err(unread)?;
+            tokio::select! {
+                biased;
+                error = &mut forced => return Err(error),
+                Some(landed) = self.flights.next() => self.land(landed).await,
+                Some(joined) = self.settling.join_next() => self.note_settled(joined),
+                Some(joined) = self.consumers.join_next() => {
+                    let (number, tag, end) = joined.map_err(|error| panicked(&error))?;
+                    self.note_consumer_end(number, &tag, end);
+                }
+                () = evicted(self.incomplete_memory.as_ref()) => {
+                    let text = "a message arrived too slowly while other clients waited for memory";
+                    return Err(Code::OutOfResources.error(text));
+                }
+                filled = timeout(silence_max, frames.fill()) => match filled {
+                    Ok(true) => {}
+                    Ok(false) => return Ok(End::Disconnected),
+                    Err(_) => return Err(Code::ConnectionForced.error("missed heartbeats from the client")),
+                },
+            }
+        }
+    }
+
+    /// Breaks when the client closes the connection.
+    async fn handle(&mut self, number: u16, payload: Payload) -> Result<ControlFlow<()>> {
+        let (cause, handled) = match payload {
+            Payload::Heartbeat => return Ok(ControlFlow::Continue(())),
+            Payload::Method(method) if number == 0 => return self.handle_connection(&method),
+            Payload::Method(method) => {
+                let cause = (method.get_amqp_class_id(), method.get_amqp_method_id());
+                (cause, self.handle_method(number, method).await)
+            }
+            _ if self.closing.contains(&number) => return Ok(ControlFlow::Continue(())),
+            Payload::Header { body_bytes, properties } => {
+                (publishing::PUBLISH, self.receive_header(number, body_bytes, &properties))
+            }
+            Payload::Body(bytes) => (publishing::PUBLISH, self.receive_body(number, &bytes)),
+        };
+        if let Err(error) = handled {
+            self.fail(number, error.caused_by(cause));
+        } else if self.batch.is_full() {
+            self.flush().await;
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn handle_connection(&self, method: &AMQPClass) -> Result<ControlFlow<()>> {
+        use connection::AMQPMethod as M;
+        match method {
+            AMQPClass::Connection(M::Close(_)) => return Ok(ControlFlow::Break(())),
+            // As with RabbitMQ's passwords, the connection keeps its credentials.
+            AMQPClass::Connection(M::UpdateSecret(_)) => {
+                let ok = M::UpdateSecretOk(connection::UpdateSecretOk {});
+                self.outbox.method(0, AMQPClass::Connection(ok));
+            }
+            // A client may report its own state; the socket already slows the broker down.
+            AMQPClass::Connection(M::Blocked(_) | M::Unblocked(_)) => {}
+            _ => return Err(Code::CommandInvalid.error("unexpected method on channel 0")),
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    async fn handle_method(&mut self, number: u16, method: AMQPClass) -> Result<()> {
+        use basic::AMQPMethod as B;
+        if let Some(channel) = self.channels.get(&number) {
+            if channel.incoming.is_some() {
+                return Err(Code::UnexpectedFrame.error("expected the content of a message"));
+            }
+            match method {
+                AMQPClass::Basic(B::Publish(publish)) => {
+                    return self.begin_publish(number, publish);
+                }
+                AMQPClass::Basic(B::Ack(ack)) => {
+                    return self.settle(number, ack.delivery_tag, ack.multiple, &Disposition::Ack);
+                }
+                AMQPClass::Basic(B::Nack(nack)) => {
+                    let disposition = consuming::refusal(nack.requeue);
+                    return self.settle(number, nack.delivery_tag, nack.multiple, &disposition);
+                }
+                AMQPClass::Basic(B::Reject(reject)) => {
+                    let disposition = consuming::refusal(reject.requeue);
+                    return self.settle(number, reject.delivery_tag, false, &disposition);
+                }
+                _ => {}
+            }
+        }
+        Box::pin(self.handle_synchronous(number, method)).await
+    }
+
+    async fn handle_synchronous(&mut self, number: u16, method: AMQPClass) -> Result<()> {
+        use channel::AMQPMethod as M;
+        self.drain().await;
+        self.close_failed().await?;
+        let is_closing = self.closing.contains(&number);
+        let reply = match method {
+            AMQPClass::Channel(M::Close(_)) => {
+                if !is_closing {
+                    open_channel(&mut self.channels, number)?;
+                    self.remove_channels(&[number]).await;
+                }
+                Some(AMQPClass::Channel(M::CloseOk(channel::CloseOk {})))
+            }
+            AMQPClass::Channel(M::CloseOk(_)) => {
+                self.closing.remove(&number);
+                None
+            }
+            // After both sides have closed at once, some clients omit their `close-ok`.
+            AMQPClass::Channel(M::Open(_)) => {
+                self.add_channel(number)?;
+                self.closing.remove(&number);
+                Some(AMQPClass::Channel(M::OpenOk(channel::OpenOk {})))
+            }
+            _ if is_closing => None,
+            method => Box::pin(self.call(number, method)).await?,
+        };
+        if let Some(reply) = reply {
+            self.outbox.method(number, reply);
+        }
+        Ok(())
+    }
+
+    fn add_channel(&mut self, number: u16) -> Result<()> {
+        let max = self.terms.channels_max;
+        if number > max {
+            return Err(
+                Code::NotAllowed.error(format!("channel {number} exceeds the limit of {max}"))
+            );
+        }
+        if self.channels.contains_key(&number) {
+            return Err(Code::BadChannel.error("second 'channel.open' seen"));
+        }
+        let outlet = Outlet {
+            channel: number,
+            ledger: watch::Sender::new(Ledger::new()),
+            outbox: self.outbox.clone(),
+            frame_bytes_max: self.terms.frame_bytes_max,
+            caller: self.caller.clone(),
+        };
+        let channel = Channel {
+            outlet,
+            incoming: None,
+            published: None,
+            prefetch: 0,
+            subscriptions: BTreeMap::new(),
+            last_queue: None,
+            replies: None,
+        };
+        self.channels.insert(number, channel);
+        Ok(())
+    }
+
+    /// Finishes the work of channels, and returns their unacknowledged messages to the queues.
+    async fn remove_channels(&mut self, numbers: &[u16]) {
+        // Otherwise the settlements would make room for further deliveries.
+        for number in numbers {
+            self.cancel_all(*number).await;
+        }
+        self.drain().await;
+        for number in numbers {
+            let Some(channel) = self.channels.remove(number) else { continue };
+            self.incomplete_bytes -= channel.incoming.as_ref().map_or(0, Incoming::bytes);
+            self.requeue_all(&channel.outlet).await;
+        }
+    }
+
+    /// Notes an error. A channel is closed for its first one.
+    fn fail(&mut self, number: u16, error: Error) {
+        let is_known = |(failed, known): &(u16, Error)| {
+            *failed == number && (known.is_fatal || !error.is_fatal)
+        };
+        if !self.failures.iter().any(is_known) {
+            self.failures.push((number, error));
+        }
+    }
+
+    /// Closes the channels that have failed. Returns the error if the connection has.
+    async fn close_failed(&mut self) -> Result<()> {
+        while let Some((number, error)) = self.failures.first().cloned() {
+            if let Some((_, fatal)) = self.failures.iter().find(|(_, error)| error.is_fatal) {
+                return Err(fatal.clone());
+            }
+            if self.channels.contains_key(&number) {
+                tracing::debug!(channel = number, %error, "closing an AMQP channel");
+                Box::pin(self.remove_channels(&[number])).await;
+                self.closing.insert(number);
+                self.outbox.method(number, error.close_channel());
+            }
+            self.failures.remove(0);
+        }
+        Ok(())
+    }
+
+    /// Submits the buffered messages, and then the buffered settlements.
+    async fn flush(&mut self) {
+        if !self.batch.is_empty() {
+            let known = self.failures.len();
+            Box::pin(self.produce()).await;
+            // An acknowledgment may depend on a message that its channel has just lost.
+            let lost = &self.failures[known..];
+            self.settlements.retain(|(number, ..)| lost.iter().all(|(failed, _)| failed != number));
+        }
+        self.submit_settlements().await;
+    }
+
+    /// Waits until all messages and settlements have their outcome.
+    async fn drain(&mut self) {
+        self.flush().await;
+        self.land_all().await;
+        while let Some(joined) = self.settling.join_next().await {
+            self.note_settled(joined);
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Starts and cancels consumers, fetches single messages, and batches settlements.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use amq_protocol::protocol::{AMQPClass, basic};
+use amq_protocol::types::ShortString;
+use logmill_service::{Credit, QueueSession, SessionRole};
+use logmill_wire::{Disposition, LeaseId, QueuePoll};
+use tokio::sync::watch;
+use tokio::task::JoinError;
+
+use super::{Channel, Connection, open_channel, panicked};
+use crate::consumer::{self, Consumer, Control, Lease, Outlet};
+use crate::error::{Code, Result};
+use crate::frame::short;
+use crate::message::DIRECT_REPLY_TO;
+use crate::topology::{saturate, unique_name};
+use crate::{arguments, limits};
+
+/// A connection's handle on a running consumer.
+pub(super) struct Subscription {
+    control: watch::Sender<Control>,
+    session: Arc<QueueSession>,
+}
+
+/// The settlements of one session, with their channel.
+type Answers = (u16, Arc<QueueSession>, Vec<(LeaseId, Disposition)>);
+
+/// The disposition for `basic.nack` and `basic.reject`.
+pub(super) fn refusal(requeue: bool) -> Disposition {
+    if requeue {
+        Disposition::Retry { after_ms: Some(0), reason: "requeued".to_owned() }
+    } else {
+        Disposition::Reject { reason: "rejected".to_owned() }
+    }
+}
+
+impl Channel {
+    /// Returns once the consumer delivers nothing more. Its deliveries can still be settled.
+    pub(super) async fn cancel(&mut self, tag: &ShortString) {
+        if let Some(subscription) = self.unsubscribe(tag) {
+            subscription.control.send_modify(|control| control.is_canceled = true);
+            subscription.control.closed().await;
+            subscription.session.make_passive();
+        }
+    }
+
+    fn unsubscribe(&mut self, tag: &ShortString) -> Option<Subscription> {
+        self.replies.take_if(|(consumer, _)| *consumer == *tag);
+        self.subscriptions.remove(tag)
+    }
+
+    /// As in RabbitMQ, a global prefetch is shared by the channel's consumers, and another one applies to each
+    /// later consumer. With `adjusts_consumers`, that also applies to the running ones.
+    pub(super) fn set_prefetch(&mut self, qos: &basic::Qos, adjusts_consumers: bool) {
+        if qos.global {
+            self.outlet.ledger.send_modify(|ledger| ledger.prefetch = qos.prefetch_count);
+        } else {
+            self.prefetch = qos.prefetch_count;
+        }
+        for subscription in self.subscriptions.values() {
+            // Any change makes the consumer read both limits again.
+            subscription.control.send_if_modified(|control| {
+                if !qos.global && adjusts_consumers {
+                    control.prefetch = qos.prefetch_count;
+                }
+                qos.global || adjusts_consumers
+            });
+        }
+    }
+}
+
+impl Connection {
+    /// Responds itself, since `consume-ok` must precede the first delivery.
+    pub(super) async fn consume(&mut self, number: u16, consume: &basic::Consume) -> Result<()> {
+        arguments::check_consumer(&consume.arguments)?;
+        let max = limits::CONSUMERS_MAX;
+        if self.channels.values().map(|channel| channel.subscriptions.len()).sum::<usize>() >= max {
+            return Err(Code::NotAllowed.error(format!("a connection may have {max} consumers")));
+        }
+        let channel = open_channel(&mut self.channels, number)?;
+        let tag = match consume.consumer_tag.as_str() {
+            "" => short(&unique_name("amq.ctag-")?),
+            tag => short(tag),
+        };
+        if channel.subscriptions.contains_key(&tag) {
+            return Err(Code::NotAllowed.error(format!("attempt to reuse consumer tag '{tag}'")));
+        }
+        let mut queue = channel.queue_name(&consume.queue)?;
+        if queue == DIRECT_REPLY_TO {
+            if !consume.no_ack {
+                return Err(Code::PreconditionFailed.error("reply consumer cannot acknowledge"));
+            }
+            if channel.replies.is_some() {
+                return Err(Code::PreconditionFailed.error("reply consumer already set"));
+            }
+            queue = self.host.create_reply_queue().await?;
+            channel.replies = Some((tag.clone(), queue.clone()));
+        }
+        let role = if consume.exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
+        let session = Arc::new(self.host.open_session(&queue, role).await?);
+        if !consume.nowait {
+            let ok = basic::AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag.clone() });
+            self.outbox.method(number, AMQPClass::Basic(ok));
+        }
+        let (sender, control) =
+            watch::channel(Control { prefetch: channel.prefetch, is_canceled: false });
+        let subscription = Subscription { control: sender, session: Arc::clone(&session) };
+        channel.subscriptions.insert(tag.clone(), subscription);
+        let (no_ack, outlet) = (consume.no_ack, channel.outlet.clone());
+        let mut consumer = Consumer { tag: tag.clone(), no_ack, session, outlet, control };
+        self.consumers.spawn(async move {
+            let end = Box::pin(consumer.run()).await;
+            drop(consumer);
+            (number, tag, end)
+        });
+        Ok(())
+    }
+
+    pub(super) async fn cancel_all(&mut self, number: u16) {
+        let Some(channel) = self.channels.get_mut(&number) else { return };
+        let tags: Vec<ShortString> = channel.subscriptions.keys().cloned().collect();
+        for tag in &tags {
+            channel.cancel(tag).await;
+        }
+    }
+
+    /// Tells the client about a consumer that has ended without being canceled.
+    pub(super) fn note_consumer_end(&mut self, number: u16, tag: &ShortString, end: Result<()>) {
+        let Some(channel) = self.channels.get_mut(&number) else { return };
+        // The tag may belong to a later consumer by now.
+        if !channel.subscriptions.get(tag).is_some_and(|found| found.control.is_closed()) {
+            return;
+        }
+        channel.unsubscribe(tag);
+        match end {
+            Ok(()) if self.terms.accepts_cancel => {
+                let cancel = basic::Cancel { consumer_tag: tag.clone(), nowait: true };
+                self.outbox.method(number, AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)));
+            }
+            Ok(()) => {}
+            Err(error) => self.fail(number, error),
+        }
+    }
+
+    /// Sends the next message of a queue, and returns false if there is none.
+    pub(super) async fn get(&mut self, number: u16, get: &basic::Get) -> Result<bool> {
+        let channel = open_channel(&mut self.channels, number)?;
+        let queue = channel.queue_name(&get.queue)?;
+        let session = Arc::new(self.host.open_session(&queue, SessionRole::Passive).await?);
+        let polled = Box::pin(session.receive(Credit { records: 1, bytes: u64::MAX }, 0)).await?;
+        let Some(fetched) = polled.records.first() else { return Ok(false) };
+        let remaining = saturate(self.host.queue(&queue).await?.ready);
+        channel.outlet.send_fetched(session, fetched, get.no_ack, remaining).await?;
+        Ok(true)
+    }
+
+    /// Buffers the settlement of one or several deliveries.
+    pub(super) fn settle(
+        &mut self,
+        number: u16,
+        tag: u64,
+        multiple: bool,
+        disposition: &Disposition,
+    ) -> Result<()> {
+        let channel = open_channel(&mut self.channels, number)?;
+        let mut result = Ok(());
+        channel.outlet.ledger.send_if_modified(|ledger| {
+            let was_full = !ledger.has_room();
+            result = ledger.remove(tag, multiple, |lease| {
+                self.settlements.push((number, lease, disposition.clone()));
+            });
+            was_full
+        });
+        result
+    }
+
+    /// Returns the unacknowledged messages of a closed channel, so that the client's next method finds them.
+    /// Those that fail return a moment later, with the end of their sessions.
+    pub(super) async fn requeue_all(&mut self, outlet: &Outlet) {
+        let mut leases = Vec::new();
+        outlet.ledger.send_modify(|ledger| leases = ledger.take_all());
+        if self.caller.home().is_stopping() {
+            return;
+        }
+        let requeued = leases.into_iter().map(|lease| (outlet.channel, lease, refusal(true)));
+        for (_, session, answers) in by_session(requeued) {
+            if let Err(error) = consumer::settle(&self.caller, &session, answers).await {
+                tracing::debug!(%error, "failed to requeue the messages of an AMQP channel");
+                return;
+            }
+        }
+    }
+
+    pub(super) async fn submit_settlements(&mut self) {
+        for (number, session, answers) in by_session(std::mem::take(&mut self.settlements)) {
+            if self.settling.len() >= limits::IN_FLIGHT_MAX
+                && let Some(joined) = self.settling.join_next().await
+            {
+                self.note_settled(joined);
+            }
+            let caller = self.caller.clone();
+            self.settling
+                .spawn(async move { (number, consumer::settle(&caller, &session, answers).await) });
+        }
+    }
+
+    pub(super) fn note_settled(&mut self, joined: Result<(u16, Result<()>), JoinError>) {
+        match joined {
+            Ok((_, Ok(()))) => {}
+            Ok((number, Err(error))) => self.fail(number, error),
+            Err(error) => self.fail(0, panicked(&error)),
+        }
+    }
+}
+
+/// Groups settlements into requests, in the order of their first ones.
+fn by_session(settlements: impl IntoIterator<Item = (u16, Lease, Disposition)>) -> Vec<Answers> {
+    let mut requests: Vec<Answers> = Vec::new();
+    // The index of the request that each session is filling.
+    let mut filling = BTreeMap::new();
+    for (number, Lease { session, id }, disposition) in settlements {
+        let key = Arc::as_ptr(&session).addr();
+        let at = *filling.entry(key).or_insert_with(|| {
+            requests.push((number, session, Vec::new()));
+            requests.len() - 1
+        });
+        requests[at].2.push((id, disposition));
+        if requests[at].2.len() == QueuePoll::ANSWERS_MAX {
+            filling.remove(&key);
+        }
+    }
+    requests
+}

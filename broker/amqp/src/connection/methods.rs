@@ -1,0 +1,208 @@
+//! The synchronous methods of an open channel.
+
+use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchange, queue};
+use amq_protocol::types::ShortString;
+use logmill_service::RemoveIf;
+
+use super::consuming::refusal;
+use super::{Channel, Connection, open_channel};
+use crate::error::{Code, Error, Result};
+use crate::frame::short;
+use crate::topology::{Route, Target, saturate, unique_name};
+
+fn unexpected() -> Error {
+    Code::CommandInvalid.error("a client cannot send this method on a channel")
+}
+
+impl Channel {
+    /// Resolves the empty name to the queue that was declared last.
+    pub(super) fn queue_name(&self, name: &ShortString) -> Result<String> {
+        match name.as_str() {
+            "" => {
+                let missing = || Code::NotFound.error("no previously declared queue");
+                self.last_queue.clone().ok_or_else(missing)
+            }
+            name => Ok(name.to_owned()),
+        }
+    }
+}
+
+impl Connection {
+    /// Runs a method, and returns its response unless it has none or was sent.
+    pub(super) async fn call(
+        &mut self,
+        number: u16,
+        method: AMQPClass,
+    ) -> Result<Option<AMQPClass>> {
+        let channel = open_channel(&mut self.channels, number)?;
+        Ok(match method {
+            AMQPClass::Basic(method) => {
+                Box::pin(self.call_basic(number, method)).await?.map(AMQPClass::Basic)
+            }
+            AMQPClass::Queue(method) => {
+                Box::pin(self.call_queue(number, method)).await?.map(AMQPClass::Queue)
+            }
+            AMQPClass::Exchange(method) => {
+                Box::pin(self.call_exchange(method)).await?.map(AMQPClass::Exchange)
+            }
+            AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
+                channel.published = channel.published.or(Some(0));
+                let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
+                (!select.nowait).then_some(AMQPClass::Confirm(ok))
+            }
+            AMQPClass::Channel(channel::AMQPMethod::Flow(flow)) => {
+                if !flow.active {
+                    return Err(Error::unsupported("channel.flow with active=false").fatal());
+                }
+                let ok = channel::FlowOk { active: true };
+                Some(AMQPClass::Channel(channel::AMQPMethod::FlowOk(ok)))
+            }
+            // A remnant of AMQP 0-8, which grants nothing.
+            AMQPClass::Access(access::AMQPMethod::Request(_)) => {
+                Some(AMQPClass::Access(access::AMQPMethod::RequestOk(access::RequestOk {})))
+            }
+            AMQPClass::Tx(_) => {
+                return Err(Error::unsupported("transactions; use publisher confirms"));
+            }
+            _ => return Err(unexpected()),
+        })
+    }
+
+    async fn call_basic(
+        &mut self,
+        number: u16,
+        method: basic::AMQPMethod,
+    ) -> Result<Option<basic::AMQPMethod>> {
+        use basic::AMQPMethod as M;
+        let channel = open_channel(&mut self.channels, number)?;
+        Ok(match method {
+            M::Qos(qos) => {
+                channel.set_prefetch(&qos, self.terms.adjusts_consumers);
+                Some(M::QosOk(basic::QosOk {}))
+            }
+            M::Consume(consume) => {
+                self.consume(number, &consume).await?;
+                None
+            }
+            M::Cancel(cancel) => {
+                let consumer_tag = short(cancel.consumer_tag.as_str());
+                channel.cancel(&consumer_tag).await;
+                (!cancel.nowait).then_some(M::CancelOk(basic::CancelOk { consumer_tag }))
+            }
+            // Some clients respond to the broker's `basic.cancel`.
+            M::CancelOk(_) => None,
+            M::Get(get) => {
+                (!self.get(number, &get).await?).then_some(M::GetEmpty(basic::GetEmpty {}))
+            }
+            M::Recover(recover) => {
+                self.recover(number, recover.requeue)?;
+                Some(M::RecoverOk(basic::RecoverOk {}))
+            }
+            M::RecoverAsync(recover) => {
+                self.recover(number, recover.requeue)?;
+                None
+            }
+            _ => return Err(unexpected()),
+        })
+    }
+
+    fn recover(&mut self, number: u16, requeue: bool) -> Result<()> {
+        if !requeue {
+            return Err(Error::unsupported("basic.recover with requeue=false"));
+        }
+        self.settle(number, 0, true, &refusal(true))
+    }
+
+    async fn call_queue(
+        &mut self,
+        number: u16,
+        method: queue::AMQPMethod,
+    ) -> Result<Option<queue::AMQPMethod>> {
+        use queue::AMQPMethod as M;
+        let (channel, host) = (open_channel(&mut self.channels, number)?, &self.host);
+        let (nowait, reply) = match method {
+            M::Declare(declare) => {
+                let name = if declare.queue.is_empty() && !declare.passive {
+                    unique_name("amq.gen-")?
+                } else {
+                    channel.queue_name(&declare.queue)?
+                };
+                let (ready, consumers) = host.declare_queue(&name, &declare).await?;
+                let (message_count, consumer_count) = (saturate(ready), saturate(consumers));
+                let ok = queue::DeclareOk { queue: short(&name), message_count, consumer_count };
+                channel.last_queue = Some(name);
+                (declare.nowait, M::DeclareOk(ok))
+            }
+            M::Bind(queue::Bind {
+                queue: queue_name,
+                exchange,
+                routing_key,
+                nowait,
+                arguments,
+            }) => {
+                let name = channel.queue_name(&queue_name)?;
+                let key = binding_key(&queue_name, &routing_key, &name);
+                let (source, target) = (exchange.as_str(), Target::Queue(&name));
+                host.bind(&Route { source, target, key, arguments: &arguments }).await?;
+                (nowait, M::BindOk(queue::BindOk {}))
+            }
+            M::Unbind(queue::Unbind { queue: queue_name, exchange, routing_key, arguments }) => {
+                let name = channel.queue_name(&queue_name)?;
+                let key = binding_key(&queue_name, &routing_key, &name);
+                let (source, target) = (exchange.as_str(), Target::Queue(&name));
+                host.unbind(&Route { source, target, key, arguments: &arguments }).await?;
+                (false, M::UnbindOk(queue::UnbindOk {}))
+            }
+            M::Purge(purge) => {
+                let name = channel.queue_name(&purge.queue)?;
+                let message_count = saturate(host.purge_queue(&name).await?);
+                (purge.nowait, M::PurgeOk(queue::PurgeOk { message_count }))
+            }
+            M::Delete(delete) => {
+                let name = channel.queue_name(&delete.queue)?;
+                let only = RemoveIf { unused: delete.if_unused, empty: delete.if_empty };
+                let message_count = saturate(host.delete_queue(&name, only).await?);
+                (delete.nowait, M::DeleteOk(queue::DeleteOk { message_count }))
+            }
+            _ => return Err(unexpected()),
+        };
+        Ok((!nowait).then_some(reply))
+    }
+
+    async fn call_exchange(
+        &mut self,
+        method: exchange::AMQPMethod,
+    ) -> Result<Option<exchange::AMQPMethod>> {
+        use exchange::AMQPMethod as M;
+        let host = &self.host;
+        let (nowait, reply) = match method {
+            M::Declare(declare) => {
+                host.declare_exchange(&declare).await?;
+                (declare.nowait, M::DeclareOk(exchange::DeclareOk {}))
+            }
+            M::Delete(delete) => {
+                host.delete_exchange(delete.exchange.as_str(), delete.if_unused).await?;
+                (delete.nowait, M::DeleteOk(exchange::DeleteOk {}))
+            }
+            M::Bind(exchange::Bind { destination, source, routing_key, nowait, arguments }) => {
+                let (source, key) = (source.as_str(), routing_key.as_str());
+                let target = Target::Exchange(destination.as_str());
+                host.bind(&Route { source, target, key, arguments: &arguments }).await?;
+                (nowait, M::BindOk(exchange::BindOk {}))
+            }
+            M::Unbind(exchange::Unbind { destination, source, routing_key, nowait, arguments }) => {
+                let (source, key) = (source.as_str(), routing_key.as_str());
+                let target = Target::Exchange(destination.as_str());
+                host.unbind(&Route { source, target, key, arguments: &arguments }).await?;
+                (nowait, M::UnbindOk(exchange::UnbindOk {}))
+            }
+            _ => return Err(unexpected()),
+        };
+        Ok((!nowait).then_some(reply))
+    }
+}
+
+/// If both the queue and the key of a binding are empty, the key is the queue's `resolved` name.
+fn binding_key<'a>(queue: &ShortString, key: &'a ShortString, resolved: &'a str) -> &'a str {
+    if queue.is_empty() && key.is_empty() { resolved } else { key.as_str() }
+}

@@ -1,0 +1,450 @@
+//! Assembles messages, produces them in batches, and confirms or returns them.
+//!
+//! Batches land in the order of their messages, and each message gets a fate. So a confirm with `multiple`
+//! covers only messages that are durable, or that already have their `basic.nack`.
+
+use std::pin::Pin;
+
+use amq_protocol::protocol::{AMQPClass, basic, connection};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use logmill_model::{BatchBuilder, Record};
+use logmill_service::{Batches, ErrorCode, Fault, MemoryPermit, Stored, Storing};
+use tokio::time::{Instant, sleep};
+
+use super::{Connection, open_channel};
+use crate::error::{Code, Error, Result};
+use crate::frame::{self, short};
+use crate::limits;
+use crate::message::{self, Message, Publisher};
+use crate::topology::Destination;
+
+/// The class ID and method ID of `basic.publish`.
+pub(super) const PUBLISH: (u16, u16) = (60, 40);
+const NO_ROUTE: u16 = 312;
+/// The memory of a buffered message besides its bytes.
+const MESSAGE_OVERHEAD_BYTES: usize = 256;
+
+/// A message whose frames are arriving.
+pub(super) struct Incoming {
+    publish: basic::Publish,
+    /// The size of its body and its properties, once its header has arrived.
+    header: Option<(usize, Bytes)>,
+    body: Vec<u8>,
+}
+
+impl Incoming {
+    pub(super) fn bytes(&self) -> usize {
+        self.header.as_ref().map_or(0, |(_, properties)| properties.len()) + self.body.len()
+    }
+}
+
+/// The messages that have arrived together, from any channels.
+#[derive(Default)]
+pub(super) struct Batch {
+    messages: Vec<Publication>,
+    groups: Vec<Group>,
+    /// Each address is resolved and authorized once per batch.
+    addresses: Vec<Address>,
+    bytes: usize,
+}
+
+struct Address {
+    exchange: String,
+    /// The routing key if the exchange is the default one, or else empty.
+    queue: String,
+    destination: Option<Destination>,
+}
+
+struct Publication {
+    channel: u16,
+    /// Its number, if its channel is in confirm mode.
+    tag: Option<u64>,
+    /// A copy to return, if it is mandatory.
+    returnable: Option<Record>,
+    fate: Fate,
+}
+
+enum Fate {
+    Stored,
+    Unroutable,
+    Refused(Error),
+}
+
+/// The records of one commit.
+struct Group {
+    /// The index of its address.
+    address: usize,
+    destination: Destination,
+    records: Vec<Record>,
+    /// The index of each record's message.
+    messages: Vec<usize>,
+}
+
+/// A batch that is being made durable.
+pub(super) type Flight = Pin<Box<dyn Future<Output = Landed> + Send>>;
+
+/// A batch whose commits have their outcomes.
+pub(super) struct Landed {
+    messages: Vec<Publication>,
+    outcomes: Vec<(Group, Result<Stored, Fault>)>,
+    _memory: MemoryPermit,
+}
+
+impl Batch {
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= limits::BUFFERED_BYTES_MAX
+            || self.addresses.len() >= limits::BUFFERED_DESTINATIONS_MAX
+            || self.groups.len() >= limits::BUFFERED_DESTINATIONS_MAX
+    }
+
+    fn push(&mut self, address: usize, record: Record, publication: Publication) {
+        self.bytes += BatchBuilder::encoded_bytes(&record) + MESSAGE_OVERHEAD_BYTES;
+        let index = self.messages.len();
+        self.messages.push(publication);
+        let Some(destination) = &self.addresses[address].destination else { return };
+        // A message may overtake only those for other queues, since an exchange can lead to any queue.
+        let is_queue = |address: usize| self.addresses[address].exchange.is_empty();
+        let nearest = self.groups.iter_mut().rev().find(|group| {
+            group.address == address || !is_queue(address) || !is_queue(group.address)
+        });
+        match nearest.filter(|group| group.address == address) {
+            Some(group) => {
+                group.records.push(record);
+                group.messages.push(index);
+            }
+            None => {
+                let destination = destination.clone();
+                let (records, messages) = (vec![record], vec![index]);
+                self.groups.push(Group { address, destination, records, messages });
+            }
+        }
+    }
+}
+
+impl Group {
+    /// Submits the records from `start` to `end`.
+    async fn submit(&self, (start, end): (usize, usize)) -> Result<Storing, Fault> {
+        let batches = Batches::new(&self.records[start..end], None, self.destination.partitions)?;
+        Box::pin(self.destination.writer.submit(batches)).await
+    }
+
+    async fn store(&self, part: (usize, usize)) -> Result<Stored, Fault> {
+        self.submit(part).await?.await
+    }
+}
+
+/// The reaction to a refused commit.
+#[derive(Debug, PartialEq, Eq)]
+enum Reaction {
+    /// The destination was deleted meanwhile.
+    Unroutable,
+    /// Block the connection until it succeeds.
+    Block,
+    Wait,
+    /// Commit each half on its own, to find the messages at fault.
+    Split,
+    Refuse,
+}
+
+/// `can_nack` is whether all of the `messages` are in confirm mode.
+fn react(fault: &Fault, messages: usize, can_nack: bool, is_overdue: bool) -> Reaction {
+    match fault.code {
+        _ if !fault.no_side_effects || Code::of(fault) == Code::ConnectionForced => {
+            Reaction::Refuse
+        }
+        ErrorCode::UnknownTopic | ErrorCode::TopicReplaced => Reaction::Unroutable,
+        ErrorCode::DiskFull => Reaction::Block,
+        ErrorCode::TopicFull if !can_nack => Reaction::Block,
+        ErrorCode::TopicFull if messages > 1 => Reaction::Split,
+        ErrorCode::TopicFull => Reaction::Refuse,
+        _ if fault.retryable && !is_overdue => Reaction::Wait,
+        _ if messages > 1 => Reaction::Split,
+        _ => Reaction::Refuse,
+    }
+}
+
+impl Connection {
+    pub(super) fn begin_publish(&mut self, number: u16, publish: basic::Publish) -> Result<()> {
+        if publish.immediate {
+            return Err(Error::unsupported("immediate=true"));
+        }
+        let incoming = Incoming { publish, header: None, body: Vec::new() };
+        open_channel(&mut self.channels, number)?.incoming = Some(incoming);
+        Ok(())
+    }
+
+    pub(super) fn receive_header(
+        &mut self,
+        number: u16,
+        body_bytes: u64,
+        properties: &[u8],
+    ) -> Result<()> {
+        let incoming = open_channel(&mut self.channels, number)?.incoming.as_mut();
+        let Some(incoming) = incoming.filter(|incoming| incoming.header.is_none()) else {
+            return Err(Code::UnexpectedFrame.error("a content header follows no basic.publish"));
+        };
+        message::check_size(body_bytes)?;
+        // Copied, so that the message does not keep the read buffer alive.
+        incoming.header = Some((body_bytes as usize, Bytes::copy_from_slice(properties)));
+        self.incomplete_bytes += properties.len();
+        self.receive_body(number, &[])
+    }
+
+    pub(super) fn receive_body(&mut self, number: u16, bytes: &[u8]) -> Result<()> {
+        let channel = open_channel(&mut self.channels, number)?;
+        let Some(Incoming { header: Some((size, _)), body, .. }) = &mut channel.incoming else {
+            return Err(Code::UnexpectedFrame.error("a content body follows no content header"));
+        };
+        if body.len() + bytes.len() > *size {
+            return Err(Code::BadFrame.error("a body is longer than its header announced"));
+        }
+        body.extend_from_slice(bytes);
+        self.incomplete_bytes += bytes.len();
+        if body.len() < *size {
+            return Ok(());
+        }
+        let Some(incoming) = channel.incoming.take() else { return Ok(()) };
+        self.incomplete_bytes -= incoming.bytes();
+        self.buffer(number, incoming)
+    }
+
+    /// Checks a complete message, and adds it to the batch.
+    fn buffer(&mut self, number: u16, incoming: Incoming) -> Result<()> {
+        let Incoming { publish, header, body } = incoming;
+        let (exchange, routing_key) = (publish.exchange.as_str(), publish.routing_key.as_str());
+        let channel = open_channel(&mut self.channels, number)?;
+        let publisher = Publisher {
+            user: &self.terms.user,
+            reply_queue: channel.replies.as_ref().map(|(_, queue)| queue.as_str()),
+            now: self.caller.home().now(),
+        };
+        let properties = header.map(|(_, properties)| properties).unwrap_or_default();
+        let message = Message { exchange, routing_key, properties, body: body.into() };
+        let record = message.into_record(&publisher)?;
+        let queue = if exchange.is_empty() { routing_key } else { "" };
+        let addresses = &mut self.batch.addresses;
+        let known =
+            addresses.iter().position(|known| known.exchange == exchange && known.queue == queue);
+        let address = known.unwrap_or(addresses.len());
+        if known.is_none() {
+            let destination = self.host.destination(exchange, queue)?;
+            addresses.push(Address {
+                exchange: exchange.to_owned(),
+                queue: queue.to_owned(),
+                destination,
+            });
+        }
+        channel.published = channel.published.map(|count| count + 1);
+        let publication = Publication {
+            channel: number,
+            tag: channel.published,
+            returnable: publish.mandatory.then(|| record.clone()),
+            fate: Fate::Unroutable,
+        };
+        self.batch.push(address, record, publication);
+        Ok(())
+    }
+
+    /// Waits for the memory of the incomplete messages.
+    pub(super) async fn charge_incomplete(&mut self) -> Result<()> {
+        let bytes = self.incomplete_bytes;
+        if bytes > limits::INCOMPLETE_BYTES_MAX {
+            return Err(Code::OutOfResources.error("too many messages are incomplete at once"));
+        }
+        let held = self.incomplete_memory.take();
+        if bytes == 0 {
+            return Ok(());
+        }
+        let mut memory = held.unwrap_or_else(|| self.caller.peer().requests.permit());
+        memory.shrink(bytes);
+        // With a missing byte, the permit can be evicted.
+        if !memory.try_grow(bytes, 1) {
+            // The connection's own batches may hold the memory.
+            self.land_all().await;
+            memory.grow(bytes, 1).await;
+        }
+        self.incomplete_memory = Some(memory);
+        Ok(())
+    }
+
+    /// Fixes the order of the batch's records in the log, and leaves the rest to a [`Flight`].
+    pub(super) async fn produce(&mut self) {
+        let Batch { mut messages, groups, bytes, .. } = std::mem::take(&mut self.batch);
+        // It may hold the budget's only reserve, for which the batch would then wait forever.
+        self.incomplete_memory = None;
+        if self.flights.len() >= limits::IN_FLIGHT_MAX
+            && let Some(landed) = self.flights.next().await
+        {
+            self.land(landed).await;
+        }
+        // The records stay next to their encoding, in case that is refused.
+        let mut memory = self.caller.peer().requests.permit();
+        if !memory.try_grow(2 * bytes, 0) {
+            self.land_all().await;
+            memory.grow(2 * bytes, 0).await;
+        }
+        let mut storing = Vec::with_capacity(groups.len());
+        for group in groups {
+            match group.submit((0, group.records.len())).await {
+                Ok(durable) => storing.push((group, durable)),
+                Err(fault) => {
+                    // Nothing may overtake these records, and they must not overtake a refused flight.
+                    self.land_all().await;
+                    self.resolve(&group, Err(fault), &mut messages).await;
+                    self.note_refusals(&messages);
+                }
+            }
+        }
+        self.flights.push_back(Box::pin(async move {
+            let mut outcomes = Vec::with_capacity(storing.len());
+            for (group, durable) in storing {
+                outcomes.push((group, durable.await));
+            }
+            Landed { messages, outcomes, _memory: memory }
+        }));
+    }
+
+    pub(super) async fn land_all(&mut self) {
+        while let Some(landed) = self.flights.next().await {
+            self.land(landed).await;
+        }
+    }
+
+    /// Tells the client the fates of a batch's messages.
+    pub(super) async fn land(&mut self, mut landed: Landed) {
+        for (group, outcome) in std::mem::take(&mut landed.outcomes) {
+            Box::pin(self.resolve(&group, outcome, &mut landed.messages)).await;
+        }
+        self.note_refusals(&landed.messages);
+        let mut out = Vec::new();
+        let is_acked = |message: &Publication| !matches!(message.fate, Fate::Refused(_));
+        for run in
+            landed.messages.chunk_by(|a, b| a.channel == b.channel && is_acked(a) == is_acked(b))
+        {
+            let Some(last) = run.last() else { continue };
+            let Some(channel) = self.channels.get(&last.channel) else { continue };
+            let unroutable = run.iter().filter(|message| matches!(message.fate, Fate::Unroutable));
+            for record in unroutable.filter_map(|message| message.returnable.as_ref()) {
+                channel.outlet.put(&mut out, record, |exchange, routing_key| {
+                    let (reply_code, reply_text) = (NO_ROUTE, short("NO_ROUTE"));
+                    let returned = basic::Return { reply_code, reply_text, exchange, routing_key };
+                    basic::AMQPMethod::Return(returned)
+                });
+            }
+            let Some(delivery_tag) = last.tag else { continue };
+            let multiple = run.len() > 1;
+            let confirm = if is_acked(last) {
+                basic::AMQPMethod::Ack(basic::Ack { delivery_tag, multiple })
+            } else {
+                basic::AMQPMethod::Nack(basic::Nack { delivery_tag, multiple, requeue: false })
+            };
+            frame::put_method(&mut out, last.channel, AMQPClass::Basic(confirm));
+        }
+        self.outbox.push(out, None);
+    }
+
+    /// Without confirms, only closing its channel reports a refused message.
+    fn note_refusals(&mut self, messages: &[Publication]) {
+        for message in messages {
+            if let Fate::Refused(error) = &message.fate
+                && (message.tag.is_none() || error.is_fatal)
+            {
+                self.fail(message.channel, error.clone().caused_by(PUBLISH));
+            }
+        }
+    }
+
+    /// Sets the fates of a group's messages from the outcome of its commit. What was refused without any
+    /// effect is committed again, in order, while the connection reads nothing.
+    async fn resolve(
+        &mut self,
+        group: &Group,
+        outcome: Result<Stored, Fault>,
+        messages: &mut [Publication],
+    ) {
+        let deadline = Instant::now() + limits::REFUSAL_WAIT;
+        let mut parts = vec![(0, group.records.len())];
+        let (mut known, mut is_blocked) = (Some(outcome), false);
+        while let Some((start, end)) = parts.pop() {
+            let members = &group.messages[start..end];
+            let outcome = match known.take() {
+                Some(outcome) => outcome,
+                None => Box::pin(group.store((start, end))).await,
+            };
+            let fault = match outcome {
+                Ok(stored) => {
+                    for (index, at) in members.iter().enumerate() {
+                        let is_unrouted = stored.is_unrouted(index);
+                        messages[*at].fate =
+                            if is_unrouted { Fate::Unroutable } else { Fate::Stored };
+                    }
+                    continue;
+                }
+                Err(fault) => fault,
+            };
+            let can_nack = members.iter().all(|at| messages[*at].tag.is_some());
+            let may_wait = !self.outbox.is_closed() && !self.caller.home().is_stopping();
+            match react(&fault, members.len(), can_nack, Instant::now() >= deadline) {
+                // That is the fate with which a message starts.
+                Reaction::Unroutable => {}
+                Reaction::Split => {
+                    parts.extend([(start.midpoint(end), end), (start, start.midpoint(end))])
+                }
+                reaction @ (Reaction::Block | Reaction::Wait) if may_wait => {
+                    if reaction == Reaction::Block && !std::mem::replace(&mut is_blocked, true) {
+                        let blocked = connection::Blocked { reason: short(&fault.text) };
+                        self.announce(connection::AMQPMethod::Blocked(blocked));
+                    }
+                    sleep(limits::REFUSAL_INTERVAL).await;
+                    parts.push((start, end));
+                }
+                Reaction::Block | Reaction::Wait | Reaction::Refuse => {
+                    let error = Error::from(fault);
+                    tracing::debug!(%error, messages = members.len(), "refused AMQP messages");
+                    for at in members {
+                        messages[*at].fate = Fate::Refused(error.clone());
+                    }
+                }
+            }
+        }
+        if is_blocked {
+            self.announce(connection::AMQPMethod::Unblocked(connection::Unblocked {}));
+        }
+    }
+
+    fn announce(&self, blocking: connection::AMQPMethod) {
+        if self.terms.accepts_blocked {
+            self.outbox.method(0, AMQPClass::Connection(blocking));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_waited_out_narrowed_down_or_reported() {
+        for (code, messages, can_nack, is_overdue, expected) in [
+            (ErrorCode::DiskFull, 2, true, true, Reaction::Block),
+            (ErrorCode::TopicFull, 1, false, true, Reaction::Block),
+            (ErrorCode::TopicFull, 1, true, false, Reaction::Refuse),
+            (ErrorCode::RouterNotReady, 2, false, false, Reaction::Wait),
+            (ErrorCode::RouterNotReady, 1, false, true, Reaction::Refuse),
+            (ErrorCode::RouterRejected, 2, true, false, Reaction::Split),
+            (ErrorCode::RouterRejected, 1, true, false, Reaction::Refuse),
+            (ErrorCode::UnknownTopic, 2, true, false, Reaction::Unroutable),
+            (ErrorCode::ShuttingDown, 2, true, false, Reaction::Refuse),
+            // Another attempt could store the messages twice.
+            (ErrorCode::Unknown, 2, true, false, Reaction::Refuse),
+        ] {
+            let reaction = react(&Fault::new(code, ""), messages, can_nack, is_overdue);
+            assert_eq!(reaction, expected, "{code:?}");
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Renders the history of a dead-lettered message as RabbitMQ's headers `x-death` and `x-first-death-*`. Pure.
+
+use amq_protocol::types::{AMQPValue, FieldTable};
+use logmill_model::{Death, DeathHistory};
+
+use crate::properties::{Field, as_integer, encode_field, text};
+
+const X_DEATH: &str = "x-death";
+
+/// Encodes a message's headers with its history. `exchange` is the one that it was published to.
+///
+/// If a client has published it again with its `x-death`, the counts continue.
+pub(crate) fn with_history(
+    fields: &[Field<'_>],
+    history: &DeathHistory,
+    exchange: &str,
+) -> Vec<u8> {
+    let mut table = Vec::new();
+    let mut earlier: Vec<AMQPValue> = Vec::new();
+    for field in fields {
+        if field.name != X_DEATH.as_bytes() {
+            table.extend_from_slice(field.encoded);
+        } else if let AMQPValue::FieldArray(entries) = &field.value {
+            earlier = entries.as_slice().to_vec();
+        }
+    }
+    let mut entries = Vec::new();
+    for death in &history.deaths {
+        let same = earlier.iter().position(|entry| {
+            get(entry, "queue") == Some(&text(&death.queue))
+                && get(entry, "reason") == Some(&text(death.reason.as_str()))
+        });
+        let before = same.and_then(|at| as_integer(get(&earlier.remove(at), "count")?));
+        entries.push(entry(death, before.unwrap_or(0), exchange));
+    }
+    entries.extend(earlier);
+    table.extend(encode_field(X_DEATH, &AMQPValue::FieldArray(entries.into())).unwrap_or_default());
+    let first = &history.first;
+    for (name, value) in [
+        ("x-first-death-exchange", first.exchange.as_deref().unwrap_or(exchange)),
+        ("x-first-death-queue", first.queue.as_str()),
+        ("x-first-death-reason", first.reason.as_str()),
+    ] {
+        if fields.iter().all(|field| field.name != name.as_bytes()) {
+            table.extend(encode_field(name, &text(value)).unwrap_or_default());
+        }
+    }
+    table
+}
+
+fn get<'a>(entry: &'a AMQPValue, name: &str) -> Option<&'a AMQPValue> {
+    if let AMQPValue::FieldTable(table) = entry { table.inner().get(name) } else { None }
+}
+
+fn entry(death: &Death, count_before: i64, exchange: &str) -> AMQPValue {
+    let mut table = FieldTable::default();
+    let count = count_before.saturating_add_unsigned(death.count);
+    table.insert("count".into(), AMQPValue::LongLongInt(count));
+    table.insert("reason".into(), text(death.reason.as_str()));
+    table.insert("queue".into(), text(&death.queue));
+    table.insert("time".into(), AMQPValue::Timestamp(death.time.0 / 1000));
+    table.insert("exchange".into(), text(death.exchange.as_deref().unwrap_or(exchange)));
+    table.insert("routing-keys".into(), AMQPValue::FieldArray(vec![text(&death.key)].into()));
+    if let Some(ms) = death.ttl_ms {
+        table.insert("original-expiration".into(), text(ms.to_string()));
+    }
+    AMQPValue::FieldTable(table)
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{DeathReason, Timestamp};
+
+    use super::*;
+    use crate::properties::{HEADERS, Properties};
+
+    fn fields(table: &[u8]) -> Vec<Field<'_>> {
+        let mut properties = Properties::default();
+        properties.0[HEADERS] = Some(table);
+        properties.headers().unwrap()
+    }
+
+    #[test]
+    fn the_counts_of_a_republished_message_continue() {
+        let first = Death {
+            queue: "work".to_owned(),
+            topic: "work".parse().unwrap(),
+            reason: DeathReason::Rejected,
+            count: 2,
+            time: Timestamp(7000),
+            exchange: None,
+            key: "k".into(),
+            ttl_ms: None,
+        };
+        let deaths = vec![first.clone()];
+        let history = DeathHistory { exchange: "dlx".to_owned(), first, deaths };
+        let once = with_history(&[], &history, "x");
+        let twice = with_history(&fields(&once), &history, "y");
+        let twice = fields(&twice);
+        assert_eq!((twice.len(), &twice[0].value), (4, &text("x")));
+        let AMQPValue::FieldArray(entries) = &twice[3].value else { panic!("{twice:?}") };
+        let counts: Vec<_> = entries.as_slice().iter().map(|entry| get(entry, "count")).collect();
+        assert_eq!(counts, [Some(&AMQPValue::LongLongInt(4))]);
+    }
+}

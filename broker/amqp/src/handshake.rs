@@ -1,0 +1,206 @@
+//! The start of a connection: authentication, tuning, and the choice of a virtual host.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::connection::{self, AMQPMethod};
+use amq_protocol::types::{AMQPValue, FieldTable};
+use logmill_service::{Caller, Peer, Shard};
+use tokio::io::AsyncRead;
+
+use crate::error::{Code, Result};
+use crate::frame::{Frames, Payload};
+use crate::limits;
+use crate::outbox::Outbox;
+use crate::properties::{HEADERS, Properties, as_bytes, text};
+use crate::topology::VirtualHost;
+
+const CAPABILITIES: [&str; 8] = [
+    "authentication_failure_close",
+    "basic.nack",
+    "connection.blocked",
+    "consumer_cancel_notify",
+    "direct_reply_to",
+    "exchange_exchange_bindings",
+    "per_consumer_qos",
+    "publisher_confirms",
+];
+/// The default user and password of RabbitMQ's clients.
+const GUEST: &str = "guest";
+
+/// The result of a handshake.
+pub(crate) struct Opened {
+    pub(crate) caller: Caller,
+    pub(crate) host: VirtualHost,
+    pub(crate) terms: Terms,
+}
+
+/// What the client has chosen.
+pub(crate) struct Terms {
+    pub(crate) user: String,
+    pub(crate) channels_max: u16,
+    pub(crate) frame_bytes_max: usize,
+    pub(crate) heartbeat: Option<Duration>,
+    /// Whether it accepts `basic.cancel`.
+    pub(crate) accepts_cancel: bool,
+    /// Whether it accepts `connection.blocked`.
+    pub(crate) accepts_blocked: bool,
+    /// Whether it expects a prefetch that is not global to affect running consumers. Celery does, from any
+    /// server that is not named RabbitMQ, and stalls on tasks with a countdown otherwise.
+    pub(crate) adjusts_consumers: bool,
+}
+
+/// Runs the handshake up to the client's `connection.open`. Returns None if the client leaves.
+pub(crate) async fn run(
+    frames: &mut Frames<impl AsyncRead + Unpin>,
+    outbox: &Outbox,
+    peer: &Peer,
+    shard: &Arc<Shard>,
+) -> Result<Option<Opened>> {
+    let send = |method| outbox.method(0, AMQPClass::Connection(method));
+    let unexpected = |name: &str| Code::CommandInvalid.error(format!("expected connection.{name}"));
+    send(AMQPMethod::Start(start()));
+    let Some(method) = next_method(frames, outbox).await? else { return Ok(None) };
+    let AMQPMethod::StartOk(client) = method else { return Err(unexpected("start-ok")) };
+    let mechanism = client.mechanism.as_str();
+    let Some((user, password)) = credentials(mechanism, client.response.as_bytes()) else {
+        peer.authentication_failed(shard);
+        return Err(Code::AccessRefused.error("invalid credentials; use the mechanism PLAIN"));
+    };
+    let caller = match peer.anonymous(shard).filter(|_| user == GUEST && password == GUEST) {
+        Some(anonymous) => anonymous,
+        None => peer.authenticate(shard, Some(user.as_str()), &password).await.map_err(|_| {
+            Code::AccessRefused.error(format!(
+                "Login was refused using authentication mechanism {mechanism}. Use the name of a token as the user, and the token as the password."
+            ))
+        })?,
+    };
+    send(AMQPMethod::Tune(connection::Tune {
+        channel_max: limits::CHANNELS_MAX,
+        frame_max: limits::FRAME_BYTES_MAX,
+        heartbeat: limits::HEARTBEAT_SECONDS,
+    }));
+    let Some(method) = next_method(frames, outbox).await? else { return Ok(None) };
+    let AMQPMethod::TuneOk(tuned) = method else { return Err(unexpected("tune-ok")) };
+    let terms = Terms::new(user, &client.client_properties, &tuned)?;
+    let Some(method) = next_method(frames, outbox).await? else { return Ok(None) };
+    let AMQPMethod::Open(open) = method else { return Err(unexpected("open")) };
+    let host = VirtualHost::open(caller.clone(), open.virtual_host.into())?;
+    Ok(Some(Opened { caller, host, terms }))
+}
+
+async fn next_method(
+    frames: &mut Frames<impl AsyncRead + Unpin>,
+    outbox: &Outbox,
+) -> Result<Option<AMQPMethod>> {
+    loop {
+        match frames.next().await? {
+            None => return Ok(None),
+            Some((_, Payload::Heartbeat)) => {}
+            Some((0, Payload::Method(AMQPClass::Connection(AMQPMethod::Close(_))))) => {
+                outbox
+                    .method(0, AMQPClass::Connection(AMQPMethod::CloseOk(connection::CloseOk {})));
+                return Ok(None);
+            }
+            Some((0, Payload::Method(AMQPClass::Connection(method)))) => return Ok(Some(method)),
+            Some(_) => return Err(Code::CommandInvalid.error("the connection is not open yet")),
+        }
+    }
+}
+
+fn start() -> connection::Start {
+    let mut capabilities = FieldTable::default();
+    for name in CAPABILITIES {
+        capabilities.insert(name.into(), AMQPValue::Boolean(true));
+    }
+    let mut server_properties = FieldTable::default();
+    server_properties.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
+    server_properties.insert("product".into(), text("Logmill"));
+    server_properties.insert("version".into(), text(env!("CARGO_PKG_VERSION")));
+    server_properties.insert("platform".into(), text("Rust"));
+    connection::Start {
+        version_major: 0,
+        version_minor: 9,
+        server_properties,
+        mechanisms: b"PLAIN AMQPLAIN".to_vec().into(),
+        locales: b"en_US".to_vec().into(),
+    }
+}
+
+/// The user and the password. PLAIN is RFC 4616; AMQPLAIN is a field table without its length.
+fn credentials(mechanism: &str, response: &[u8]) -> Option<(String, String)> {
+    let owned = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
+    match mechanism {
+        "PLAIN" => {
+            let mut parts = response.splitn(3, |byte| *byte == 0);
+            let (identity, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+            owned(user).zip(owned(password)).filter(|_| identity.is_empty() || identity == user)
+        }
+        "AMQPLAIN" => {
+            let mut properties = Properties::default();
+            properties.0[HEADERS] = Some(response);
+            let fields = properties.headers()?;
+            let find = |name: &str| {
+                owned(as_bytes(&fields.iter().find(|field| field.name == name.as_bytes())?.value)?)
+            };
+            find("LOGIN").zip(find("PASSWORD"))
+        }
+        _ => None,
+    }
+}
+
+impl Terms {
+    fn new(user: String, client: &FieldTable, tuned: &connection::TuneOk) -> Result<Self> {
+        let (min, max) = (limits::FRAME_BYTES_MIN, limits::FRAME_BYTES_MAX);
+        let frame_max = if tuned.frame_max == 0 { max } else { tuned.frame_max };
+        if !(min..=max).contains(&frame_max) {
+            return Err(Code::NotAllowed.error(format!("frame_max must be {min} to {max}")));
+        }
+        let max = limits::CHANNELS_MAX;
+        if tuned.channel_max > max {
+            return Err(Code::NotAllowed.error(format!("channel_max must be at most {max}")));
+        }
+        let has = |name: &str| match client.inner().get("capabilities") {
+            Some(AMQPValue::FieldTable(all)) => {
+                matches!(all.inner().get(name), Some(AMQPValue::Boolean(true)))
+            }
+            _ => false,
+        };
+        Ok(Self {
+            user,
+            channels_max: if tuned.channel_max == 0 { max } else { tuned.channel_max },
+            frame_bytes_max: frame_max as usize,
+            heartbeat: (tuned.heartbeat > 0).then(|| Duration::from_secs(tuned.heartbeat.into())),
+            accepts_cancel: has("consumer_cancel_notify"),
+            accepts_blocked: has("connection.blocked"),
+            adjusts_consumers: client.inner().get("product") == Some(&text("py-amqp")),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_mechanisms_yield_the_user_and_the_password() {
+        let expected = Some(("u".to_owned(), "p".to_owned()));
+        assert_eq!(credentials("PLAIN", b"\0u\0p"), expected);
+        let table = b"\x05LOGINS\0\0\0\x01u\x08PASSWORDS\0\0\0\x01p";
+        assert_eq!(credentials("AMQPLAIN", table), expected);
+        assert_eq!(credentials("PLAIN", b"other\0u\0p"), None);
+        assert_eq!(credentials("EXTERNAL", b""), None);
+    }
+
+    #[test]
+    fn a_client_cannot_raise_the_limits() {
+        let tune = |channel_max, frame_max| {
+            let tuned = connection::TuneOk { channel_max, frame_max, heartbeat: 0 };
+            let terms = Terms::new(String::new(), &FieldTable::default(), &tuned).ok()?;
+            Some((terms.channels_max, terms.frame_bytes_max))
+        };
+        assert_eq!(tune(0, 0), Some((2047, 131_072)));
+        assert_eq!([tune(2048, 4096), tune(1, 8), tune(1, 131_073)], [None; 3]);
+    }
+}

@@ -1,0 +1,39 @@
+//! The limits of AMQP connections.
+
+use std::time::Duration;
+
+pub(crate) use logmill_service::limits::*;
+
+/// The highest channel number.
+pub(crate) const CHANNELS_MAX: u16 = 2047;
+/// Maximum size of a frame, including its header and end marker.
+pub(crate) const FRAME_BYTES_MAX: u32 = 128 * 1024;
+/// The lowest frame limit that a client may choose.
+pub(crate) const FRAME_BYTES_MIN: u32 = 4096;
+/// The heartbeat interval that the broker proposes, in seconds.
+pub(crate) const HEARTBEAT_SECONDS: u16 = 60;
+/// Maximum consumers of a connection.
+pub(crate) const CONSUMERS_MAX: usize = 4096;
+/// Maximum bytes that a consumer has received and not settled.
+pub(crate) const UNACKED_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// Maximum bytes of a connection's incomplete messages.
+pub(crate) const INCOMPLETE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The size from which buffered messages are produced without waiting for more.
+pub(crate) const BUFFERED_BYTES_MAX: usize = 512 * 1024;
+/// The number of destinations from which that happens.
+pub(crate) const BUFFERED_DESTINATIONS_MAX: usize = 64;
+/// Maximum batches of a connection's messages, and of its settlements, that are not durable yet.
+pub(crate) const IN_FLIGHT_MAX: usize = 16;
+/// The unsent bytes from which a connection's consumers lease nothing.
+pub(crate) const UNSENT_DELIVERY_BYTES_MAX: usize = 256 * 1024;
+/// The unsent bytes, apart from deliveries, from which a connection is not read.
+pub(crate) const UNSENT_REPLY_BYTES_MAX: usize = 1024 * 1024;
+/// How long a refusal that may pass is waited out, unless it blocks the connection.
+pub(crate) const REFUSAL_WAIT: Duration = Duration::from_secs(10);
+/// The time between attempts during that wait.
+pub(crate) const REFUSAL_INTERVAL: Duration = Duration::from_millis(100);
+
+const _: () = assert!(
+    BUFFERED_BYTES_MAX + logmill_model::limits::RECORD_BYTES_MAX
+        < logmill_model::limits::BATCH_BYTES_MAX
+);

@@ -1,0 +1,240 @@
+//! AMQP connections from their first byte to their last, and tunnels to the owner of the first shard.
+
+use std::io::{self, ErrorKind};
+use std::pin::pin;
+use std::sync::Arc;
+
+use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::connection::{AMQPMethod, OpenOk};
+use bytes::BytesMut;
+use logmill_model::ShardId;
+use logmill_service::tcp::{self, Refused, TcpClient, TcpProtocol, Visitor};
+use logmill_service::{LinkStream, Peer, Resource, Route, Service, Shard, Tunnel};
+use logmill_wire::Protocol;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::connection::Connection;
+use crate::error::{Code, Error};
+use crate::frame::{self, Frames, PROTOCOL_HEADER, Payload};
+use crate::handshake::Opened;
+use crate::outbox::Outbox;
+use crate::{handshake, limits};
+
+/// Why the broker closed a connection.
+#[derive(Debug, thiserror::Error)]
+pub enum Closed {
+    /// The stream failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The client was not admitted.
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    /// The client sent another protocol header.
+    #[error("the client does not speak AMQP 0-9-1")]
+    OtherProtocol,
+    /// The client did not read while others waited for memory.
+    #[error("the client does not read its deliveries")]
+    Stalled,
+    /// The text of the broker's `connection.close`, or why no broker can serve the client.
+    #[error("{0}")]
+    Reason(String),
+}
+
+/// Accepts connections until the process stops.
+pub async fn serve(
+    service: Arc<Service>,
+    listener: TcpListener,
+    tls: watch::Receiver<Arc<rustls::ServerConfig>>,
+) {
+    let protocol =
+        TcpProtocol { protocol: Protocol::Amqp, name: "AMQP", tls_hint: "use an amqps:// URL" };
+    tcp::listen(service, protocol, listener, tls, serve_client).await;
+}
+
+/// Serves one connection until it ends, or relays it to the owner of the first shard.
+///
+/// # Errors
+/// If the broker has closed it.
+pub async fn serve_client(client: TcpClient) -> Result<(), Closed> {
+    let TcpClient { service, mut stream, origin, visitor, .. } = client;
+    let mut header = [0; PROTOCOL_HEADER.len()];
+    visitor.step(stream.read_exact(&mut header)).await??;
+    if header != PROTOCOL_HEADER {
+        visitor.step(stream.write_all(&PROTOCOL_HEADER)).await??;
+        visitor.step(stream.shutdown()).await??;
+        return Err(Closed::OtherProtocol);
+    }
+    let first = Resource::Shard(ShardId::FIRST);
+    let route = visitor.step(Box::pin(service.locate(&first, Protocol::Amqp, origin))).await?;
+    match route.map_err(|fault| Closed::Reason(fault.text))? {
+        Route::Local(shard) => {
+            let peer = service.peer(Protocol::Amqp, origin.address);
+            serve_here(&peer, &shard, stream, visitor).await
+        }
+        Route::Remote(Tunnel { stream: owner, in_flight, .. }) => {
+            // A connection may last for hours, so a shutdown does not wait for it.
+            drop(in_flight);
+            Box::pin(relay(&service, stream, owner, visitor)).await
+        }
+    }
+}
+
+async fn serve_here(
+    peer: &Peer,
+    shard: &Arc<Shard>,
+    stream: Box<dyn LinkStream>,
+    visitor: Visitor,
+) -> Result<(), Closed> {
+    let (reader, writer) = tokio::io::split(stream);
+    let frames = Frames::new(reader, limits::HANDSHAKE_BYTES_MAX);
+    let outbox = Outbox::default();
+    let mut writing = pin!(outbox.write_to(writer, &peer.responses));
+    let mut talking = Box::pin(talk(frames, &outbox, peer, shard, visitor));
+    tokio::select! {
+        end = &mut talking => {
+            outbox.close();
+            // A `close-ok` may be behind many deliveries.
+            let wait = if end.is_ok() { limits::REPLY_DEADLINE } else { limits::GOODBYE_DEADLINE };
+            // Fails if the client has left.
+            let _ = timeout(wait, writing).await;
+            end
+        }
+        written = &mut writing => {
+            if written.is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+                return Err(Closed::Stalled);
+            }
+            // What the client sent before it left still takes effect.
+            timeout(limits::FRAME_DEADLINE, talking).await.unwrap_or(Ok(()))
+        }
+    }
+}
+
+/// Handles all frames of a connection.
+async fn talk(
+    mut frames: Frames<impl AsyncRead + Unpin + Send>,
+    outbox: &Outbox,
+    peer: &Peer,
+    shard: &Arc<Shard>,
+    visitor: Visitor,
+) -> Result<(), Closed> {
+    let opened = visitor.step(Box::pin(handshake::run(&mut frames, outbox, peer, shard))).await?;
+    let Opened { caller, host, terms } = match opened {
+        Ok(Some(opened)) => opened,
+        Ok(None) => return Ok(()),
+        Err(error) => return Err(close(&mut frames, outbox, &error).await),
+    };
+    let _permit = match visitor.admit(&peer.service) {
+        Ok(permit) => permit,
+        Err(refused) => {
+            let error = Code::NotAllowed.error(refused.to_string());
+            return Err(close(&mut frames, outbox, &error).await);
+        }
+    };
+    frames.bytes_max = terms.frame_bytes_max;
+    outbox.set_heartbeat(terms.heartbeat.map(|interval| interval / 2));
+    outbox.method(0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
+    let connection = Connection::new(caller, host, terms, outbox.clone());
+    let end = Box::pin(connection.serve(&mut frames)).await;
+    match end {
+        Ok(()) => Ok(()),
+        Err(error) => Err(close(&mut frames, outbox, &error).await),
+    }
+}
+
+/// Sends `connection.close`, and briefly waits for the response. Closing a socket with unread bytes would
+/// reset it, and the client could miss the reason.
+async fn close(
+    frames: &mut Frames<impl AsyncRead + Unpin>,
+    outbox: &Outbox,
+    error: &Error,
+) -> Closed {
+    outbox.method(0, error.close_connection());
+    let answered = async {
+        loop {
+            match frames.next().await {
+                Ok(None) => return,
+                Ok(Some((_, payload))) if ends_connection(&payload) => return,
+                Ok(Some(_)) => {}
+                Err(_) => frames.clear(),
+            }
+        }
+    };
+    let _ = timeout(limits::GOODBYE_DEADLINE, answered).await;
+    Closed::Reason(error.to_string())
+}
+
+fn ends_connection(payload: &Payload) -> bool {
+    matches!(
+        payload,
+        Payload::Method(AMQPClass::Connection(AMQPMethod::Close(_) | AMQPMethod::CloseOk(_)))
+    )
+}
+
+/// Relays a connection to the owner, which authenticates it. The owner's frames are passed on whole, so that
+/// this broker can add a `connection.close` when the tunnel ends.
+async fn relay(
+    service: &Service,
+    client: Box<dyn LinkStream>,
+    mut owner: Box<dyn LinkStream>,
+    visitor: Visitor,
+) -> Result<(), Closed> {
+    visitor.step(owner.write_all(&PROTOCOL_HEADER)).await??;
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (from_owner, mut to_owner) = tokio::io::split(owner);
+    let mut frames = Frames::new(from_owner, usize::MAX);
+    let (mut visitor, mut _permit) = (Some(visitor), None);
+    // The bytes that the client has yet to receive, and whether they or earlier ones close the connection.
+    let (mut unsent, mut is_closed) = (BytesMut::new(), false);
+    let requests = async {
+        // The owner sees the end of the stream either way, and finishes what it has received.
+        let _ = tokio::io::copy(&mut from_client, &mut to_owner).await;
+        let _ = to_owner.shutdown().await;
+        std::future::pending::<()>().await;
+    };
+    let responses = async {
+        loop {
+            let is_open = match &visitor {
+                Some(visitor) => visitor.step(frames.fill()).await?,
+                None => frames.fill().await,
+            };
+            if !is_open {
+                return Ok::<(), Closed>(());
+            }
+            while let Ok(Some(encoded)) = frames.take_encoded() {
+                unsent.extend_from_slice(&encoded);
+                let is_for_connection = encoded[1..3] == [0, 0];
+                let decoded = is_for_connection.then(|| frame::decode(encoded));
+                let Some(Ok((_, payload))) = decoded else { continue };
+                is_closed |= ends_connection(&payload);
+                if matches!(payload, Payload::Method(AMQPClass::Connection(AMQPMethod::OpenOk(_))))
+                    && let Some(visitor) = visitor.take()
+                {
+                    _permit = Some(visitor.admit(service)?);
+                }
+            }
+            to_client.write_all_buf(&mut unsent).await?;
+            to_client.flush().await?;
+        }
+    };
+    tokio::select! {
+        () = requests => {}
+        end = responses => end?,
+        () = service.owner_changes(ShardId::FIRST) => {}
+        () = service.ending() => {}
+    }
+    let mut last = unsent.to_vec();
+    if !is_closed {
+        frame::put_method(&mut last, 0, Error::moved().close_connection());
+    }
+    let goodbye = async {
+        to_client.write_all(&last).await?;
+        to_client.shutdown().await?;
+        tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await
+    };
+    // Fails if the client has left.
+    let _ = timeout(limits::GOODBYE_DEADLINE, goodbye).await;
+    Ok(())
+}

@@ -1,0 +1,293 @@
+//! Converts between messages and records. Pure.
+//!
+//! | A message | Its record |
+//! |---|---|
+//! | body | value |
+//! | routing key | key; none if it is empty |
+//! | exchange | header `amqp-exchange`; none for the default exchange |
+//! | properties, including all headers | header `amqp-properties`, as on the wire |
+//! | a header with a simple value | also a data header with its text, and one with its type as in SQS |
+//! | `expiration` | also the control header `ttl` |
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+
+use amq_protocol::types::{AMQPValue, ShortString};
+use bytes::Bytes;
+use logmill_model::limits::RECORD_BYTES_MAX;
+use logmill_model::{
+    BatchBuilder, DeathHistory, Header, HeaderRole, Record, TTL_HEADER, Timestamp,
+};
+
+use crate::error::{Code, Error, Result};
+use crate::frame::short;
+use crate::properties::{
+    self, DELIVERY_MODE, EXPIRATION, Field, HEADERS, Properties, REPLY_TO, USER_ID,
+};
+use crate::{deaths, limits};
+
+/// The pseudo-queue of direct reply-to.
+pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
+const PROPERTIES: &str = "amqp-properties";
+const EXCHANGE: &str = "amqp-exchange";
+const PERSISTENT: &[u8] = &[2];
+/// Headers that did not come over AMQP are omitted beyond this size, since all must fit into one frame.
+const TABLE_BYTES_MAX: usize = limits::FRAME_BYTES_MAX as usize - 4096;
+
+/// A message as a client has published it.
+pub(crate) struct Message<'a> {
+    pub(crate) exchange: &'a str,
+    pub(crate) routing_key: &'a str,
+    pub(crate) properties: Bytes,
+    pub(crate) body: Bytes,
+}
+
+/// What a message is checked against.
+pub(crate) struct Publisher<'a> {
+    pub(crate) user: &'a str,
+    /// The queue for the direct replies of its channel.
+    pub(crate) reply_queue: Option<&'a str>,
+    pub(crate) now: Timestamp,
+}
+
+impl Message<'_> {
+    pub(crate) fn into_record(self, publisher: &Publisher<'_>) -> Result<Record> {
+        let malformed = || Code::BadFrame.error("the properties of a message are malformed");
+        let mut properties = Properties::parse(&self.properties).ok_or_else(malformed)?;
+        let mut headers = Vec::new();
+        for field in properties.headers().ok_or_else(malformed)? {
+            add_readable(&mut headers, &field)?;
+        }
+        if let Some(user) = properties.0[USER_ID].filter(|user| *user != publisher.user.as_bytes())
+        {
+            return Err(Code::PreconditionFailed.error(format!(
+                "user_id property set to '{}' but authenticated user was '{}'",
+                user.escape_ascii(),
+                publisher.user
+            )));
+        }
+        if let Some(expiration) = properties.0[EXPIRATION] {
+            let ms = str::from_utf8(expiration).ok().and_then(|ms| ms.parse::<u64>().ok());
+            let text = || format!("invalid expiration '{}'", expiration.escape_ascii());
+            let ms = ms.ok_or_else(|| Code::PreconditionFailed.error(text()))?;
+            headers.push(Header::new(TTL_HEADER, ms.to_string()));
+        }
+        let stored = if properties.0[REPLY_TO] == Some(DIRECT_REPLY_TO.as_bytes()) {
+            let missing = || Code::PreconditionFailed.error("fast reply consumer does not exist");
+            properties.0[REPLY_TO] = Some(publisher.reply_queue.ok_or_else(missing)?.as_bytes());
+            Bytes::from(properties.encode())
+        } else {
+            self.properties.clone()
+        };
+        headers.push(Header::new(PROPERTIES, stored));
+        if !self.exchange.is_empty() {
+            headers.push(Header::new(EXCHANGE, self.exchange.to_owned()));
+        }
+        let key = (!self.routing_key.is_empty()).then(|| Bytes::from(self.routing_key.to_owned()));
+        let record = Record { key, value: Some(self.body), headers, create_ts: publisher.now };
+        check_size(BatchBuilder::encoded_bytes(&record) as u64)?;
+        Ok(record)
+    }
+}
+
+pub(crate) fn check_size(bytes: u64) -> Result<()> {
+    if bytes <= RECORD_BYTES_MAX as u64 {
+        return Ok(());
+    }
+    Err(Code::PreconditionFailed.error(format!(
+        "message size {bytes} is larger than max size {RECORD_BYTES_MAX} (1 MiB, including properties)"
+    )))
+}
+
+/// Adds the form of a header that modules, bindings and other protocols can read, if it has one.
+fn add_readable(headers: &mut Vec<Header>, field: &Field<'_>) -> Result<()> {
+    let Ok(name) = str::from_utf8(field.name) else { return Ok(()) };
+    if matches!(name, "CC" | "BCC") {
+        return Err(Error::unsupported("the headers CC and BCC"));
+    }
+    if matches!(field.value, AMQPValue::Void) {
+        headers.push(Header::null(name));
+    } else if let Some((value, data_type)) = readable(&field.value) {
+        headers.push(Header::data(name, value));
+        headers.extend(data_type.map(|data_type| Header::new(type_header(name), data_type)));
+    }
+    Ok(())
+}
+
+/// The text of a simple value, and its type unless it is a string.
+pub(crate) fn readable(value: &AMQPValue) -> Option<(Vec<u8>, Option<&'static str>)> {
+    let number = match value {
+        AMQPValue::Boolean(flag) => return Some((flag.to_string().into(), Some("String.boolean"))),
+        AMQPValue::LongString(_) | AMQPValue::ByteArray(_) => {
+            return Some((properties::as_bytes(value)?.to_vec(), None));
+        }
+        AMQPValue::Float(number) if number.is_finite() => number.to_string(),
+        AMQPValue::Double(number) if number.is_finite() => number.to_string(),
+        AMQPValue::Timestamp(seconds) => seconds.to_string(),
+        other => properties::as_integer(other)?.to_string(),
+    };
+    Some((number.into(), Some("Number")))
+}
+
+/// The name of the header that has the type of another.
+pub(crate) fn type_header(name: &str) -> String {
+    [Header::SQS_TYPE_PREFIX, name].concat()
+}
+
+/// A record as a client receives it.
+#[derive(Debug)]
+pub(crate) struct Rendered<'a> {
+    pub(crate) exchange: ShortString,
+    pub(crate) routing_key: ShortString,
+    pub(crate) properties: Cow<'a, [u8]>,
+    pub(crate) body: &'a [u8],
+}
+
+/// Renders any record. Its properties are the published bytes, unless it has gained headers or died.
+pub(crate) fn render(record: &Record) -> Rendered<'_> {
+    let history = DeathHistory::from_record(record);
+    let published = record.control(EXCHANGE).map(|name| String::from_utf8_lossy(name));
+    let published = published.unwrap_or_default();
+    let exchange = history.as_ref().map_or(&*published, |history| history.exchange.as_str());
+    Rendered {
+        exchange: short(exchange),
+        routing_key: short(&String::from_utf8_lossy(record.key.as_deref().unwrap_or_default())),
+        properties: render_properties(record, history.as_ref(), &published),
+        body: record.value.as_deref().unwrap_or_default(),
+    }
+}
+
+fn render_properties<'a>(
+    record: &'a Record,
+    history: Option<&DeathHistory>,
+    exchange: &str,
+) -> Cow<'a, [u8]> {
+    // The clients of other protocols can set this header to anything.
+    let stored = record.control(PROPERTIES).and_then(|bytes| {
+        let properties = Properties::parse(bytes)?;
+        Some((&bytes[..], properties, properties.headers()?))
+    });
+    let (bytes, mut properties, fields) = match stored {
+        Some((bytes, properties, fields)) => (Some(bytes), properties, fields),
+        None => {
+            let mut properties = Properties::default();
+            properties.0[DELIVERY_MODE] = Some(PERSISTENT);
+            (None, properties, Vec::new())
+        }
+    };
+    let mut names: HashSet<&[u8]> = fields.iter().map(|field| field.name).collect();
+    let added: Vec<&Header> = record
+        .headers
+        .iter()
+        .filter(|header| is_visible(header) && names.insert(header.name.as_bytes()))
+        .collect();
+    if let Some(bytes) = bytes.filter(|_| added.is_empty() && history.is_none()) {
+        return Cow::Borrowed(bytes);
+    }
+    let mut table = match history {
+        Some(history) => {
+            properties.0[EXPIRATION] = None;
+            deaths::with_history(&fields, history, exchange)
+        }
+        None => properties.0[HEADERS].unwrap_or_default().to_vec(),
+    };
+    for header in added {
+        let value = match header.role {
+            HeaderRole::Null => AMQPValue::Void,
+            HeaderRole::Native | HeaderRole::Data => properties::text(&header.value),
+        };
+        let field = properties::encode_field(&header.name, &value).unwrap_or_default();
+        if table.len() + field.len() <= TABLE_BYTES_MAX {
+            table.extend_from_slice(&field);
+        }
+    }
+    let mut changed = Properties(properties.0);
+    changed.0[HEADERS] = Some(table.as_slice()).filter(|table| !table.is_empty());
+    Cow::Owned(changed.encode())
+}
+
+fn is_visible(header: &Header) -> bool {
+    !header.is_protocol_metadata() && !header.is_reserved() && !header.is_control(TTL_HEADER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(position: usize, value: &[u8]) -> Vec<u8> {
+        let mut properties = Properties::default();
+        properties.0[position] = Some(value);
+        properties.encode()
+    }
+
+    fn publish(properties: &[u8], reply_queue: Option<&str>) -> Result<Record> {
+        let properties = Bytes::copy_from_slice(properties);
+        let message = Message { exchange: "x", routing_key: "k", properties, body: "b".into() };
+        message.into_record(&Publisher { user: "me", reply_queue, now: Timestamp(1) })
+    }
+
+    #[test]
+    fn properties_keep_their_bytes_and_simple_headers_are_readable() {
+        // Unsorted, with a repeated name, a name that is not UTF-8, and an alternative type tag.
+        let sent = with(HEADERS, b"\x01zU\0\x07\x01aS\0\0\0\x011\x01aV\x01\xfft\x01\x01lA\0\0\0\0");
+        let record = publish(&sent, None).unwrap();
+        let expected = [
+            Header::new("z", "7"),
+            Header::new("sqs-type-z", "Number"),
+            Header::new("a", "1"),
+            Header::null("a"),
+            Header::new("amqp-properties", sent.clone()),
+            Header::new("amqp-exchange", "x"),
+        ];
+        assert_eq!(record.headers, expected);
+        let Rendered { exchange, routing_key, properties, body } = render(&record);
+        assert_eq!((exchange.as_str(), routing_key.as_str(), body), ("x", "k", b"b".as_slice()));
+        assert_eq!(properties.into_owned(), sent);
+    }
+
+    #[test]
+    fn the_headers_of_an_application_never_command_the_broker() {
+        for name in ["ttl", "deliver-at", "idempotency-key", "dlq-deaths", "amqp-x", "sqs-x"] {
+            let sent =
+                with(HEADERS, &properties::encode_field(name, &properties::text("1")).unwrap());
+            let record = publish(&sent, None).unwrap();
+            assert!(record.header(name).is_some() && record.control(name).is_none(), "{name}");
+            assert_eq!(render(&record).properties.into_owned(), sent);
+        }
+    }
+
+    #[test]
+    fn invalid_properties_are_refused() {
+        for (sent, code) in [
+            (with(USER_ID, b"you"), Code::PreconditionFailed),
+            (with(EXPIRATION, b"-1"), Code::PreconditionFailed),
+            (with(REPLY_TO, DIRECT_REPLY_TO.as_bytes()), Code::PreconditionFailed),
+            (with(HEADERS, b"\x02CCA\0\0\0\0"), Code::NotImplemented),
+            (with(HEADERS, b"\x01a?"), Code::BadFrame),
+        ] {
+            assert_eq!(publish(&sent, None).unwrap_err().code, code);
+        }
+        assert!(publish(&with(USER_ID, b"me"), None).is_ok());
+    }
+
+    #[test]
+    fn an_expiration_is_a_ttl_and_a_direct_reply_names_its_queue() {
+        let record = publish(&with(EXPIRATION, b"50"), None).unwrap();
+        assert_eq!(record.control(TTL_HEADER), Some(&Bytes::from("50")));
+        let record = publish(&with(REPLY_TO, DIRECT_REPLY_TO.as_bytes()), Some("q")).unwrap();
+        assert_eq!(render(&record).properties.into_owned(), with(REPLY_TO, b"q"));
+    }
+
+    #[test]
+    fn a_record_of_another_protocol_is_deliverable() {
+        let headers = vec![
+            Header::new(PROPERTIES, "forged"),
+            Header::new("n".repeat(256), "long"),
+            Header::new("a", "1"),
+        ];
+        let record = Record { key: Some(vec![0xff_u8; 300].into()), headers, ..Record::default() };
+        let rendered = render(&record);
+        assert_eq!(rendered.routing_key.as_str().len(), 255);
+        assert_eq!(rendered.properties.into_owned(), b"\x30\0\0\0\0\x08\x01aS\0\0\0\x011\x02");
+    }
+}

@@ -1,0 +1,394 @@
+//! The exchanges, queues and bindings of a virtual host.
+//!
+//! An exchange is a route-only topic whose labels record its declaration. In the virtual host `/`, a topic
+//! that has a plain name and no queue also acts as a topic exchange.
+
+use amq_protocol::protocol::{exchange, queue};
+use amq_protocol::types::FieldTable;
+use logmill_model::{DeploymentName, ForeignName, Right, TopicLabels, TopicName, TopicPolicy};
+use logmill_service::{
+    Binding, Caller, ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole,
+    TopicWriter, Topology, random_token,
+};
+
+use crate::arguments::{self, ExchangeType, NAME, PREFIX};
+use crate::error::{Code, Error, Result};
+use crate::message::DIRECT_REPLY_TO;
+use crate::properties::encode_field;
+
+const TYPE: &str = "amqp.type";
+const INTERNAL: &str = "amqp.internal";
+const RESERVED_PREFIX: &str = "amq.";
+const PREDECLARED: Flags = Flags { durable: true, auto_delete: false, internal: false };
+
+/// A connection's view of its virtual host. Its exclusive queues end when this is dropped.
+pub(crate) struct VirtualHost {
+    name: String,
+    namespace: String,
+    caller: Caller,
+    topology: Topology,
+}
+
+/// A topic that messages are produced to.
+#[derive(Clone)]
+pub(crate) struct Destination {
+    pub(crate) writer: TopicWriter,
+    pub(crate) partitions: u32,
+}
+
+/// A binding as a client names it.
+pub(crate) struct Route<'a> {
+    pub(crate) source: &'a str,
+    pub(crate) target: Target<'a>,
+    pub(crate) key: &'a str,
+    pub(crate) arguments: &'a FieldTable,
+}
+
+/// The destination of a binding.
+#[derive(Clone, Copy)]
+pub(crate) enum Target<'a> {
+    Queue(&'a str),
+    Exchange(&'a str),
+}
+
+/// The flags with which an exchange is declared.
+#[derive(Clone, Copy)]
+struct Flags {
+    durable: bool,
+    auto_delete: bool,
+    internal: bool,
+}
+
+struct Exchange {
+    topic: TopicName,
+    kind: ExchangeType,
+    is_internal: bool,
+    /// False for a predeclared one until its first binding.
+    has_topic: bool,
+}
+
+/// A name that the broker chooses.
+pub(crate) fn unique_name(prefix: &str) -> Result<String> {
+    Ok([prefix, &random_token()?[..32]].concat())
+}
+
+/// A count in a response.
+pub(crate) fn saturate(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+fn reserved(kind: &str, name: &str) -> Error {
+    Code::AccessRefused.error(format!("{kind} name '{name}' contains reserved prefix 'amq.*'"))
+}
+
+fn require_named(exchange: &str) -> Result<()> {
+    if exchange.is_empty() {
+        return Err(Code::AccessRefused.error("operation not permitted on the default exchange"));
+    }
+    Ok(())
+}
+
+/// The labels of an exchange.
+fn labels(name: &str, kind: ExchangeType, flags: Flags) -> TopicLabels {
+    let Flags { durable, auto_delete, internal } = flags;
+    let mut labels = TopicLabels::default();
+    labels.0.insert(NAME.to_owned(), name.to_owned());
+    labels.0.insert(TYPE.to_owned(), kind.name().to_owned());
+    for (flag, is_set) in
+        [("durable", durable), ("auto_delete", auto_delete), ("internal", internal)]
+    {
+        labels.0.insert(format!("{PREFIX}{flag}"), is_set.to_string());
+    }
+    if auto_delete {
+        labels.0.insert(TopicLabels::AUTO_DELETE.to_owned(), "true".to_owned());
+    }
+    labels
+}
+
+fn entries(labels: &TopicLabels) -> Vec<(String, String)> {
+    labels.0.clone().into_iter().collect()
+}
+
+impl VirtualHost {
+    pub(crate) fn open(caller: Caller, name: String) -> Result<Self> {
+        let namespace = if name == "/" { String::new() } else { name.clone() };
+        Ok(Self { name, namespace, topology: caller.topology()?, caller })
+    }
+
+    fn describe(&self, kind: &str, name: &str) -> String {
+        format!("{kind} '{name}' in vhost '{}'", self.name)
+    }
+
+    fn queue_name(&self, name: &str) -> DeploymentName {
+        ForeignName::Queue(name).deployment(&self.namespace)
+    }
+
+    /// Words the faults that clients parse as RabbitMQ does.
+    fn queue_error(&self, name: &str, fault: Fault) -> Error {
+        let error = Error::from(fault);
+        let queue = self.describe("queue", name);
+        match error.code {
+            Code::NotFound => Code::NotFound.error(format!("no {queue}")),
+            Code::ResourceLocked => self.locked(name),
+            _ => error,
+        }
+    }
+
+    fn locked(&self, name: &str) -> Error {
+        let queue = self.describe("queue", name);
+        Code::ResourceLocked.error(format!("cannot obtain exclusive access to locked {queue}"))
+    }
+
+    /// The topic of exactly this name, if the virtual host reaches it and the caller has a right on it.
+    fn plain_topic(&self, name: &str) -> Option<TopicName> {
+        let topic = ForeignName::Queue(name).topic(&self.namespace);
+        let is_visible = topic.as_str() == name && self.caller.principal().sees(&topic);
+        (is_visible && self.caller.topic(&topic).is_ok()).then_some(topic)
+    }
+
+    fn exchange_topic(&self, name: &str) -> TopicName {
+        ForeignName::Exchange(name).topic(&self.namespace)
+    }
+
+    fn no_exchange(&self, name: &str) -> Error {
+        Code::NotFound.error(format!("no {}", self.describe("exchange", name)))
+    }
+
+    /// Finds an exchange that is predeclared, or on which the caller has a right.
+    fn visible_exchange(&self, name: &str) -> Option<Exchange> {
+        let topic = self.exchange_topic(name);
+        let is_visible = self.caller.principal().sees(&topic);
+        if is_visible && let Ok(labels) = self.caller.topic_labels(&topic) {
+            let kind = labels.0.get(TYPE).and_then(|kind| ExchangeType::parse(kind));
+            let is_internal = labels.0.get(INTERNAL).is_some_and(|flag| flag == "true");
+            let kind = kind.unwrap_or(ExchangeType::Topic);
+            return Some(Exchange { topic, kind, is_internal, has_topic: true });
+        }
+        if let Some(kind) = ExchangeType::of_predeclared(name) {
+            return Some(Exchange { topic, kind, is_internal: false, has_topic: false });
+        }
+        let topic = self.plain_topic(name)?;
+        let has_queue = self.caller.queue(self.queue_name(name), None).is_ok();
+        let kind = ExchangeType::Topic;
+        (!has_queue).then_some(Exchange { topic, kind, is_internal: false, has_topic: true })
+    }
+
+    /// Finds an exchange. A caller without a right on its name does not learn whether it exists.
+    async fn exchange(&self, name: &str) -> Result<Exchange> {
+        require_named(name)?;
+        let found = self.visible_exchange(name);
+        let topic =
+            found.as_ref().map_or_else(|| self.exchange_topic(name), |found| found.topic.clone());
+        match Box::pin(self.topology.topic(&topic)).await {
+            Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
+            _ => found.ok_or_else(|| self.no_exchange(name)),
+        }
+    }
+
+    /// Where a message is produced to; None if it is unroutable. Only the default exchange uses the key.
+    pub(crate) fn destination(&self, exchange: &str, key: &str) -> Result<Option<Destination>> {
+        if exchange.is_empty() {
+            return self.queue_destination(key);
+        }
+        let Some(found) = self.visible_exchange(exchange) else {
+            self.caller.writer(&self.exchange_topic(exchange))?;
+            return Err(self.no_exchange(exchange));
+        };
+        let writer = self.caller.writer(&found.topic)?;
+        if found.is_internal {
+            let text =
+                format!("cannot publish to internal {}", self.describe("exchange", exchange));
+            return Err(Code::AccessRefused.error(text));
+        }
+        Ok(self.existing(&found.topic, writer))
+    }
+
+    /// The topic of the queue `name`, or else the topic of that name.
+    fn queue_destination(&self, name: &str) -> Result<Option<Destination>> {
+        let named = ForeignName::Queue(name).topic(&self.namespace);
+        let writer = self.caller.writer(&named)?;
+        let topic = match self.caller.queue(self.queue_name(name), Some(Right::Produce)) {
+            Ok(queue) => queue.settings.on.first().cloned(),
+            Err(fault)
+                if matches!(fault.code, ErrorCode::UnknownDeployment | ErrorCode::OtherShard) =>
+            {
+                self.plain_topic(name)
+            }
+            Err(fault) => return Err(fault.into()),
+        };
+        let Some(topic) = topic else { return Ok(None) };
+        let writer = if topic == named { writer } else { self.caller.writer(&topic)? };
+        Ok(self.existing(&topic, writer))
+    }
+
+    /// None if no shard has the topic. A message never creates one.
+    fn existing(&self, topic: &TopicName, writer: TopicWriter) -> Option<Destination> {
+        let partitions = match writer.record() {
+            Some(record) => record.partitions,
+            None => self.caller.topic(topic).ok()?.partitions,
+        };
+        Some(Destination { writer, partitions })
+    }
+
+    pub(crate) async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<()> {
+        let name = declare.exchange.as_str();
+        if declare.passive {
+            return self.exchange(name).await.map(drop);
+        }
+        require_named(name)?;
+        let Some(kind) = ExchangeType::parse(declare.kind.as_str()) else {
+            return Err(Code::PreconditionFailed.error(format!(
+                "unknown exchange type '{}'; Logmill supports direct, fanout, topic and headers",
+                declare.kind
+            )));
+        };
+        arguments::check_exchange(&declare.arguments)?;
+        let exchange::Declare { durable, auto_delete, internal, .. } = *declare;
+        let received = labels(name, kind, Flags { durable, auto_delete, internal });
+        let current = match ExchangeType::of_predeclared(name) {
+            Some(kind) => labels(name, kind, PREDECLARED),
+            None if name.starts_with(RESERVED_PREFIX) => return Err(reserved("exchange", name)),
+            None => self.declare_topic(&self.exchange_topic(name), received.clone()).await?,
+        };
+        let exchange = self.describe("exchange", name);
+        arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))
+    }
+
+    /// Returns the labels of the new or existing topic.
+    async fn declare_topic(&self, topic: &TopicName, labels: TopicLabels) -> Result<TopicLabels> {
+        let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+        let state = Box::pin(self.topology.declare_topic(topic, policy, labels)).await?;
+        Ok(state.record.labels.clone())
+    }
+
+    pub(crate) async fn delete_exchange(&self, name: &str, if_unused: bool) -> Result<()> {
+        require_named(name)?;
+        if name.starts_with(RESERVED_PREFIX) {
+            return Err(reserved("exchange", name));
+        }
+        match self.topology.remove_topic(self.exchange_topic(name), if_unused).await {
+            Err(fault) if fault.code == ErrorCode::UnknownTopic => Ok(()),
+            removed => Ok(removed?),
+        }
+    }
+
+    /// The binding of a route. With `creates`, the predeclared exchanges in it get their topics.
+    async fn binding(&self, route: &Route<'_>, creates: bool) -> Result<Binding> {
+        let source = self.bound_exchange(route.source, creates).await?;
+        let (destination, target) = match route.target {
+            Target::Queue(name) => (self.queue(name).await?.topic, name),
+            Target::Exchange(name) => (self.bound_exchange(name, creates).await?.topic, name),
+        };
+        let mut encoded = Vec::new();
+        for (name, value) in route.arguments.inner() {
+            let invalid = || Code::PreconditionFailed.error(format!("invalid arg '{name}'"));
+            encoded.extend(encode_field(name.as_str(), value).ok_or_else(invalid)?);
+        }
+        let [from, to, key] =
+            [source.topic.as_str(), destination.as_str(), route.key].map(str::as_bytes);
+        let name =
+            ForeignName::Binding(&[from, to, key, encoded.as_slice()]).deployment(&self.namespace);
+        let config =
+            [("source", route.source), ("destination", target), ("routing_key", route.key)]
+                .map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
+        let conditions = source.kind.conditions(route.key, route.arguments)?;
+        Ok(Binding { name, source: source.topic, destination, conditions, config: config.into() })
+    }
+
+    async fn bound_exchange(&self, name: &str, creates: bool) -> Result<Exchange> {
+        let exchange = self.exchange(name).await?;
+        if creates && !exchange.has_topic {
+            self.declare_topic(&exchange.topic, labels(name, exchange.kind, PREDECLARED)).await?;
+        }
+        Ok(exchange)
+    }
+
+    pub(crate) async fn bind(&self, route: &Route<'_>) -> Result<()> {
+        let binding = self.binding(route, true).await?;
+        // A message passes each exchange once, so a binding to itself has no effect.
+        if binding.source != binding.destination {
+            Box::pin(self.topology.bind(binding)).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn unbind(&self, route: &Route<'_>) -> Result<()> {
+        let name = match self.binding(route, false).await {
+            Err(error) if error.code == Code::NotFound => return Ok(()),
+            binding => binding?.name,
+        };
+        self.topology.unbind(name).await?;
+        Ok(())
+    }
+
+    pub(crate) async fn queue(&self, name: &str) -> Result<QueueState> {
+        let found = Box::pin(self.topology.queue(&self.queue_name(name))).await;
+        found.map_err(|fault| self.queue_error(name, fault))
+    }
+
+    /// Declares or finds the queue `name`, and returns the number of its ready messages and of its consumers.
+    pub(crate) async fn declare_queue(
+        &self,
+        name: &str,
+        declare: &queue::Declare,
+    ) -> Result<(u64, u64)> {
+        // A responder checks with this whether the requester is still there.
+        if let Some(suffix) = name.strip_prefix(DIRECT_REPLY_TO).filter(|_| !declare.exclusive) {
+            if !suffix.is_empty()
+                && let Err(error) = self.queue(name).await
+                && error.code != Code::ResourceLocked
+            {
+                return Err(error);
+            }
+            return Ok((0, 1));
+        }
+        let state = if declare.passive {
+            self.queue(name).await?
+        } else if declare.queue.as_str().starts_with(RESERVED_PREFIX) {
+            return Err(reserved("queue", name));
+        } else {
+            self.create_queue(name, declare).await?
+        };
+        Ok((state.ready, state.consumers))
+    }
+
+    async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
+        let declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
+        let received = declaration.patch.config.clone().unwrap_or_default();
+        let state = Box::pin(self.topology.declare_queue(declaration)).await;
+        let state = state.map_err(|fault| self.queue_error(name, fault))?;
+        if state.settings.queue_lifetime().holder.is_some() != declare.exclusive {
+            return Err(self.locked(name));
+        }
+        let queue = self.describe("queue", name);
+        arguments::check_equivalent(&queue, &received, &state.settings.config)?;
+        Ok(state)
+    }
+
+    /// Creates a queue for the direct replies to one consumer, and returns its name.
+    pub(crate) async fn create_reply_queue(&self) -> Result<String> {
+        let name = unique_name(&format!("{DIRECT_REPLY_TO}."))?;
+        let declare = queue::Declare { exclusive: true, auto_delete: true, ..Default::default() };
+        self.create_queue(&name, &declare).await?;
+        Ok(name)
+    }
+
+    /// Returns the number of discarded messages.
+    pub(crate) async fn purge_queue(&self, name: &str) -> Result<u64> {
+        let purged = self.topology.purge_queue(self.queue_name(name)).await;
+        purged.map_err(|fault| self.queue_error(name, fault))
+    }
+
+    /// Returns the number of discarded messages. A missing queue had none.
+    pub(crate) async fn delete_queue(&self, name: &str, only: RemoveIf) -> Result<u64> {
+        match self.topology.remove_queue(self.queue_name(name), only).await {
+            Err(fault) if fault.code == ErrorCode::UnknownDeployment => Ok(0),
+            removed => removed.map_err(|fault| self.queue_error(name, fault)),
+        }
+    }
+
+    pub(crate) async fn open_session(&self, name: &str, role: SessionRole) -> Result<QueueSession> {
+        let opened = Box::pin(self.topology.open_session(self.queue_name(name), role)).await;
+        opened.map_err(|fault| self.queue_error(name, fault))
+    }
+}
