@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use logmill_server::{KafkaAddress, Settings};
+use logmill_server::{ListenAddress, Settings};
 use logmill_tests::{Broker, get, repository, require};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -95,7 +95,7 @@ fn the_services_lead_to_the_listeners_of_the_broker() {
     assert_eq!(&set["selector"]["matchLabels"], labels);
     assert_eq!(&spec("PodDisruptionBudget", "logmill")["selector"]["matchLabels"], labels);
     let services = [brokers, spec("Service", "logmill")];
-    let KafkaAddress::At(kafka) = settings.kafka else { panic!("the Kafka listener is off") };
+    let ListenAddress::At(kafka) = settings.kafka else { panic!("the Kafka listener is off") };
     for (name, address, protocol) in
         [("quic", settings.listen, "UDP"), ("http", settings.http, "TCP"), ("kafka", kafka, "TCP")]
     {

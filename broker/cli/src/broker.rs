@@ -145,10 +145,18 @@ pub(crate) fn show_ready(output: &mut Output, server: &Server, data: &Path) -> R
     let quic = server.address();
     let http = server.http_address();
     let kafka = server.connection().kafka;
-    let ready = serde_json::json!({"quic": quic, "http": http, "kafka": kafka, "data": data});
+    let mut ready = serde_json::json!({"quic": quic, "http": http, "kafka": kafka, "data": data});
     let kafka_field = kafka.map_or_else(String::new, |address| format!(" kafka={address}"));
+    let mut amqp_field = String::new();
+    if let Some(amqp) = server.connection().amqp {
+        ready["amqp"] = amqp.to_string().into();
+        amqp_field = format!(" amqp={amqp}");
+    }
     let data = data.display();
-    output.show(&ready, format_args!("ready quic={quic} http={http}{kafka_field} data={data}"))
+    output.show(
+        &ready,
+        format_args!("ready quic={quic} http={http}{kafka_field}{amqp_field} data={data}"),
+    )
 }
 
 /// Waits for a signal to stop: SIGTERM or SIGINT (Ctrl-C).

@@ -62,6 +62,7 @@ mod tests {
         ConnectionFile {
             address: ([127, 0, 0, 1], port).into(),
             kafka: None,
+            amqp: None,
             http: ([127, 0, 0, 1], 1).into(),
             fingerprint: "ab".into(),
             server_name: None,

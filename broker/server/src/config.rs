@@ -55,9 +55,13 @@ pub struct Config {
     /// The TCP address for Kafka clients, as `IP:PORT`, or `off`; port 0 chooses a free port. An
     /// address other than loopback has the same requirements as for `listen`.
     #[schemars(with = "String")]
-    pub kafka: KafkaAddress,
+    pub kafka: ListenAddress,
     /// The `HOST:PORT` advertised to Kafka clients, if it differs from their bootstrap address.
     pub kafka_advertise: Option<String>,
+    /// The TCP address for AMQP 0-9-1 clients, as `IP:PORT`, or `off`; port 0 chooses a free port. An
+    /// address other than loopback has the same requirements as for `listen`.
+    #[schemars(with = "String")]
+    pub amqp: ListenAddress,
     /// The host advertised to clients and to the other brokers of a cluster. If unset, it is the
     /// address of `listen`. A cluster broker that listens on all addresses requires it.
     pub advertise: Option<String>,
@@ -176,8 +180,9 @@ impl Config {
             http: address(7461),
             console: None,
             http_behind_proxy: false,
-            kafka: KafkaAddress::At(address(7462)),
+            kafka: ListenAddress::At(address(7462)),
             kafka_advertise: None,
+            amqp: ListenAddress::Off,
             advertise: None,
             otlp: None,
             egress_proxy: None,
@@ -274,24 +279,24 @@ fn size_schema(_: &mut SchemaGenerator) -> Schema {
     schemars::json_schema!({"type": ["integer", "string"], "format": "size"})
 }
 
-/// The listen address for Kafka clients.
+/// The address of a listener that can be disabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 #[derive(SerializeDisplay, DeserializeFromStr)]
-pub enum KafkaAddress {
-    /// The Kafka listener is disabled.
+pub enum ListenAddress {
+    /// The listener is disabled.
     #[display("off")]
     Off,
     /// Listens on this address.
     At(SocketAddr),
 }
 
-impl KafkaAddress {
+impl ListenAddress {
     pub(crate) fn address(self) -> Option<SocketAddr> {
         if let Self::At(address) = self { Some(address) } else { None }
     }
 }
 
-impl FromStr for KafkaAddress {
+impl FromStr for ListenAddress {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
@@ -370,8 +375,8 @@ impl Settings {
         config.check_default_partitions()?;
         config.proxy()?;
         config.check_store()?;
-        let kafka = config.kafka.address().filter(|address| !address.ip().is_loopback());
-        let public = Some(config.listen).filter(|address| !address.ip().is_loopback()).or(kafka);
+        let addresses = [Some(config.listen), config.kafka.address(), config.amqp.address()];
+        let public = addresses.into_iter().flatten().find(|address| !address.ip().is_loopback());
         if let Some(public) = public {
             let certificate =
                 config.certificate().is_none().then_some("--tls-cert FILE --tls-key FILE");

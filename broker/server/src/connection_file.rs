@@ -21,6 +21,8 @@ pub struct ConnectionFile {
     pub http: SocketAddr,
     /// The address for Kafka clients, if there is one.
     pub kafka: Option<SocketAddr>,
+    /// The address for AMQP clients, if there is one.
+    pub amqp: Option<SocketAddr>,
     /// The SHA-256 of the server's certificate (DER), in hexadecimal.
     pub fingerprint: String,
     /// A host name from the operator's certificate. When that certificate is renewed, only this
@@ -92,6 +94,7 @@ mod tests {
             address: reachable("0.0.0.0:7".parse().unwrap()),
             http: reachable("[::]:8".parse().unwrap()),
             kafka: None,
+            amqp: None,
             fingerprint: "ab".to_owned(),
             server_name: None,
             token: Some("t".to_owned()),

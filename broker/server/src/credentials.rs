@@ -55,12 +55,14 @@ impl Credentials {
         address: SocketAddr,
         http: SocketAddr,
         kafka: Option<SocketAddr>,
+        amqp: Option<SocketAddr>,
         data: PathBuf,
     ) -> ConnectionFile {
         ConnectionFile {
             address,
             http,
             kafka,
+            amqp,
             fingerprint: self.identity.fingerprint(),
             server_name: self.server_name.clone(),
             token: self.token.clone(),
@@ -89,8 +91,8 @@ impl Reloader {
     /// If a file is missing or invalid. The current credentials then stay in use.
     pub fn reload(&self) -> Result<(), Error> {
         let credentials = Credentials::read(&self.settings)?;
-        let ConnectionFile { address, http, kafka, data, .. } = self.connection.clone();
-        let connection = credentials.connection_file(address, http, kafka, data);
+        let ConnectionFile { address, http, kafka, amqp, data, .. } = self.connection.clone();
+        let connection = credentials.connection_file(address, http, kafka, amqp, data);
         let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
         let tls = credentials.identity.to_quic_tls(self.link.as_ref())?;
         let is_loopback = self.settings.listen.ip().is_loopback();

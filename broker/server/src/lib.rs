@@ -20,7 +20,7 @@ mod shards;
 mod token;
 mod traces;
 
-pub use config::{Config, KafkaAddress, Settings};
+pub use config::{Config, ListenAddress, Settings};
 pub use connection_file::ConnectionFile;
 pub use credentials::Reloader;
 pub use error::Error;

@@ -27,7 +27,7 @@ use crate::identity::LinkIdentity;
 use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
 use crate::traces::SpanExporter;
-use crate::{Error, Settings, limits, preflight, private_file};
+use crate::{Error, ListenAddress, Settings, limits, preflight, private_file};
 
 /// The server's directory in the data directory.
 pub(crate) const DIRECTORY: &str = "server";
@@ -48,6 +48,7 @@ pub struct Server {
     shards: Option<ClusterShards>,
     accepting: JoinHandle<()>,
     kafka: Option<JoinHandle<()>>,
+    amqp: Option<JoinHandle<()>>,
     phase: watch::Sender<Phase>,
     http_server: HttpServer,
     pub(crate) tasks: EssentialTasks,
@@ -147,6 +148,7 @@ async fn serve_shards(
 struct Bound {
     socket: UdpSocket,
     kafka: Option<(TcpListener, SocketAddr)>,
+    amqp: Option<(TcpListener, SocketAddr)>,
     http_server: HttpServer,
     secrets: SecretsKeyFile,
     session_key: Arc<SecretsKey>,
@@ -165,15 +167,13 @@ impl Bound {
         let (phase, watched) = watch::channel(Phase::Serving);
         let socket = UdpSocket::bind(settings.listen)
             .map_err(|cause| Error::Listen { address: settings.listen, cause })?;
-        let kafka = match settings.kafka.address() {
-            Some(address) => Some(listen_for_kafka(address).await?),
-            None => None,
-        };
+        let kafka = bind_tcp(settings.kafka).await?;
+        let amqp = bind_tcp(settings.amqp).await?;
         let tasks = EssentialTasks::default();
         let http_server = HttpServer::open(settings.http, watched, &tasks)
             .await
             .map_err(|cause| Error::Listen { address: settings.http, cause })?;
-        Ok(Self { socket, kafka, http_server, secrets, session_key, proxy, phase, tasks })
+        Ok(Self { socket, kafka, amqp, http_server, secrets, session_key, proxy, phase, tasks })
     }
 
     /// Applies the server's settings to the engine options.
@@ -194,12 +194,13 @@ impl Bound {
         id: ClusterId,
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<Server, Error> {
-        let Self { socket, kafka, http_server, secrets, session_key, phase, tasks, .. } = self;
+        let Self { socket, kafka, amqp, http_server, secrets, session_key, phase, tasks, .. } =
+            self;
         let http = http_server.address;
-        let kafka_address = kafka.as_ref().map(|(_, address)| *address);
-        let listening = secrets.store().and_then(|()| {
-            listen(settings, id, socket, http, kafka_address, phase.subscribe(), cluster)
-        });
+        let tcp = [&kafka, &amqp].map(|bound| bound.as_ref().map(|(_, address)| *address));
+        let listening = secrets
+            .store()
+            .and_then(|()| listen(settings, id, socket, http, tcp, phase.subscribe(), cluster));
         let (reloader, address) = match listening {
             Ok(listening) => listening,
             Err(error) => {
@@ -228,6 +229,10 @@ impl Bound {
             let serving = logmill_kafka::serve(service, listener, tls.subscribe(), advertised);
             tasks.spawn("Kafka listener", serving)
         });
+        let amqp = amqp.map(|(listener, _)| {
+            let serving = logmill_amqp::serve(Arc::clone(service), listener, tls.subscribe());
+            tasks.spawn("AMQP listener", serving)
+        });
         let reloader = Arc::new(reloader);
         Ok(Server {
             address,
@@ -236,6 +241,7 @@ impl Bound {
             shards: None,
             accepting,
             kafka,
+            amqp,
             phase,
             http_server,
             tasks,
@@ -243,11 +249,12 @@ impl Bound {
     }
 }
 
-async fn listen_for_kafka(address: SocketAddr) -> Result<(TcpListener, SocketAddr), Error> {
+async fn bind_tcp(address: ListenAddress) -> Result<Option<(TcpListener, SocketAddr)>, Error> {
+    let Some(address) = address.address() else { return Ok(None) };
     let listen_error = |cause| Error::Listen { address, cause };
     let listener = TcpListener::bind(address).await.map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
-    Ok((listener, address))
+    Ok(Some((listener, address)))
 }
 
 /// Prepares the server's own files and opens the endpoint, whose address it also returns.
@@ -256,7 +263,7 @@ fn listen(
     id: ClusterId,
     socket: UdpSocket,
     http: SocketAddr,
-    kafka: Option<SocketAddr>,
+    [kafka, amqp]: [Option<SocketAddr>; 2],
     phase: watch::Receiver<Phase>,
     cluster: Option<Arc<dyn Cluster>>,
 ) -> Result<(Reloader, SocketAddr), Error> {
@@ -271,6 +278,7 @@ fn listen(
         reachable(address),
         reachable(http),
         kafka.map(reachable),
+        amqp.map(reachable),
         data,
     );
     let secret = credentials.identity.derive_secret(&id.0);
@@ -404,7 +412,7 @@ impl Server {
         self.phase.send_replace(Phase::Settled);
         // Closing the links leaves the outcome of the remaining requests unknown.
         let _ = timeout(limits::GOODBYE_DEADLINE, self.reloader.service.forwarding_idle()).await;
-        for task in std::iter::once(self.accepting).chain(self.kafka) {
+        for task in std::iter::once(self.accepting).chain(self.kafka).chain(self.amqp) {
             let _ = timeout(limits::GOODBYE_DEADLINE, AbortOnDropHandle::new(task)).await;
         }
         let fault = Fault::shutting_down();

@@ -36,6 +36,9 @@ pub struct ConnectionFile {
     /// The address for Kafka clients: `HOST:PORT`.
     #[serde(default)]
     pub kafka: Option<String>,
+    /// The address for AMQP clients: `HOST:PORT`.
+    #[serde(default)]
+    pub amqp: Option<String>,
     /// The fingerprint of the broker's certificate.
     pub fingerprint: Fingerprint,
     /// The certificate's host name, if the operator provides the certificate. Renewing it leaves

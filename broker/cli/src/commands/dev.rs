@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use bytesize::ByteSize;
 use logmill_client::{Client, ConnectOptions, ConnectionFile};
-use logmill_server::{Config, Server, Settings};
+use logmill_server::{Config, ListenAddress, Server, Settings};
 
 use crate::broker::{self, MissingTopics, Stop};
 use crate::connection_file::ConnectionFileGuard;
@@ -40,6 +40,9 @@ pub(crate) struct Args {
     /// Apply destructive changes of the project to the data of --data; temporary data needs no confirmation
     #[arg(long, requires = "dir", requires = "data")]
     yes: bool,
+    /// Address for AMQP 0-9-1 (RabbitMQ) clients, e.g. 127.0.0.1:5672 [default: off]
+    #[arg(long, value_name = "A:P|off")]
+    amqp: Option<ListenAddress>,
     /// Use free ports even if the standard HTTP and Kafka ports are available
     #[arg(
         long,
@@ -89,6 +92,7 @@ impl Args {
         };
         // QUIC clients read the port from the connection file.
         config.listen.set_port(0);
+        config.amqp = self.amqp.unwrap_or(config.amqp);
         config.journal_file_bytes = JOURNAL_FILE_BYTES;
         let settings = Settings::check(config)?;
         let hooks = Hooks { shared_code_cache: code_cache::dir(), ..session.hooks.clone() };

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use logmill_server::{ConsoleMode, KafkaAddress};
+use logmill_server::{ConsoleMode, ListenAddress};
 use serde::Serialize;
 
 use crate::quantity::parse_bytes;
@@ -46,10 +46,13 @@ pub(super) struct Flags {
     http_behind_proxy: Option<bool>,
     /// Address for Kafka clients, or off [default: 127.0.0.1:7462]
     #[arg(long, value_name = "A:P|off")]
-    kafka: Option<KafkaAddress>,
+    kafka: Option<ListenAddress>,
     /// Address advertised to Kafka clients, if it differs from their bootstrap address
     #[arg(long, value_name = "HOST:PORT")]
     kafka_advertise: Option<String>,
+    /// Address for AMQP 0-9-1 (RabbitMQ) clients, e.g. 127.0.0.1:5672 [default: off]
+    #[arg(long, value_name = "A:P|off")]
+    amqp: Option<ListenAddress>,
     /// OpenTelemetry collector for module traces, e.g. http://127.0.0.1:4318
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
