@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 #![expect(clippy::unwrap_used, reason = "a target reports a bug by panicking")]
 
+mod amqp;
 mod engine;
 mod http;
 mod journal;
@@ -13,6 +14,7 @@ mod model;
 mod wire;
 
 pub use self::http::{http_body, sigv4, sqs_request};
+pub use amqp::amqp_connection;
 pub use journal::journal_entry;
 pub use kafka::{kafka_batch, kafka_request};
 pub use model::{backoff, batch};

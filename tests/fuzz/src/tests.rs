@@ -31,6 +31,7 @@ targets! {
     journal_entry: 20_000,
     sigv4: 20_000,
     // These start an engine for each input.
+    amqp_connection: 0,
     kafka_batch: 0,
     kafka_request: 0,
     sqs_request: 0,
