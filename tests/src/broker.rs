@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use crate::{Connector, DataDir, KillAt, Program, kill_at, lifeline, within};
 
 const STDERR_LINES_MAX: usize = 2000;
+pub(crate) const AMQP_FLAGS: [&str; 2] = ["--amqp", "127.0.0.1:0"];
 
 /// The environment variable with the time at which a broker's clock starts, in Unix milliseconds.
 pub const START_TIME_VARIABLE: &str = "HARNESS_START_TIME";
@@ -43,6 +44,13 @@ impl Setup {
     #[must_use]
     pub fn on(data: &DataDir) -> Self {
         Self { data: data.clone(), ..Self::default() }
+    }
+
+    /// With the AMQP listener, on a free port.
+    #[must_use]
+    pub fn with_amqp(mut self) -> Self {
+        self.flags.extend(AMQP_FLAGS.map(str::to_owned));
+        self
     }
 
     /// With an unused loopback address, so a restarted broker has the same one.

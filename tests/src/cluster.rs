@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use logmill_model::ShardId;
 use logmill_wire::ClusterDescription;
 
+use crate::broker::AMQP_FLAGS;
 use crate::{Broker, DataDir, ObjectStore, Program, Setup, until};
 
 /// Brokers with one store, by number.
 #[derive(Debug)]
 pub struct Cluster {
     program: Program,
+    /// The flags of every broker, also after a restart.
+    flags: &'static [&'static str],
     /// The store that holds the log.
     pub store: ObjectStore,
     /// The running brokers.
@@ -20,7 +23,21 @@ pub struct Cluster {
 impl Cluster {
     /// Starts `count` brokers.
     pub async fn start(program: Program, store: ObjectStore, count: usize) -> Self {
-        let mut cluster = Self { program, store, brokers: BTreeMap::new() };
+        Self::start_with(program, store, count, &[]).await
+    }
+
+    /// Starts `count` brokers with AMQP listeners.
+    pub async fn with_amqp(program: Program, store: ObjectStore, count: usize) -> Self {
+        Self::start_with(program, store, count, &AMQP_FLAGS).await
+    }
+
+    async fn start_with(
+        program: Program,
+        store: ObjectStore,
+        count: usize,
+        flags: &'static [&'static str],
+    ) -> Self {
+        let mut cluster = Self { program, flags, store, brokers: BTreeMap::new() };
         for number in 0..count {
             cluster.add(number, &DataDir::new(), &[]).await;
         }
@@ -50,7 +67,7 @@ impl Cluster {
     /// Starts a broker with this data directory and these flags.
     pub async fn add(&mut self, number: usize, data: &DataDir, flags: &[&str]) {
         let url = self.store.url();
-        let flags = ["--store", &url].into_iter().chain(flags.iter().copied());
+        let flags = ["--store", &url].into_iter().chain(self.flags.iter().chain(flags).copied());
         let flags = flags.map(str::to_owned).collect();
         let setup = Setup { flags, variables: self.store.variables(), ..Setup::on(data) };
         self.brokers.insert(number, Broker::start_with(self.program, setup).await);

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 #![expect(clippy::panic, clippy::unwrap_used, reason = "the harness fails a test by panicking")]
 
+pub mod amqp;
 mod attacks;
 mod broker;
 mod cluster;
