@@ -6,6 +6,7 @@ mod e2e {
     mod access;
     mod advice;
     mod alerts;
+    mod amqp;
     mod apply;
     mod backup;
     mod bad_input;

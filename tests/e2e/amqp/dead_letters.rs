@@ -1,0 +1,118 @@
+//! TTLs, dead-letter exchanges and `x-death`.
+
+use logmill_tests::amqp::{
+    AMQPValue, Connection, Message, basic, binding, consumer, durable, exchange_of, persistent,
+    route, string, table,
+};
+
+use super::{enqueue, ready, start};
+
+/// The entries of `x-death`, as `QUEUE REASON COUNT EXCHANGE/KEY`.
+fn deaths(message: &Message) -> Vec<String> {
+    let entries = message.header("x-death").expect("x-death").as_array().unwrap();
+    let summarize = |entry: &AMQPValue| {
+        let entry = entry.as_field_table().unwrap().inner();
+        let text = |value: &AMQPValue| value.as_long_string().unwrap().to_string();
+        let [queue, reason, exchange] =
+            ["queue", "reason", "exchange"].map(|name| text(&entry[name]));
+        let key = text(&entry["routing-keys"].as_array().unwrap().as_slice()[0]);
+        let count = entry["count"].as_long_long_int().unwrap();
+        assert!(matches!(entry["time"], AMQPValue::Timestamp(_)), "{entry:?}");
+        format!("{queue} {reason} {count} {exchange}/{key}")
+    };
+    entries.as_slice().iter().map(summarize).collect()
+}
+
+fn reject(client: &mut Connection, message: &Message) {
+    client.send(basic::Reject { delivery_tag: message.tag, requeue: false });
+}
+
+#[tokio::test]
+async fn a_queue_with_a_ttl_and_no_consumer_delays_retries() {
+    let (_broker, mut client) = start().await;
+    let to = |queue: &str| {
+        vec![("x-dead-letter-exchange", string("")), ("x-dead-letter-routing-key", string(queue))]
+    };
+    client.call(durable("work", &to("wait"))).await;
+    let ttl = vec![("x-message-ttl", AMQPValue::LongInt(20))];
+    client.call(durable("wait", &[to("work"), ttl].concat())).await;
+    client.call(binding("work", "amq.direct", "job")).await;
+    client.call(consumer("work")).await;
+    let properties = persistent().with_headers(table(&[("own", AMQPValue::LongInt(1))]));
+    client.publish_with(route("amq.direct", "job"), properties, "m").await;
+    let mut message = client.message().await;
+    assert_eq!(message.header("x-death"), None);
+    // More rounds than a record may otherwise make hops.
+    for count in 1..=20 {
+        reject(&mut client, &message);
+        message = client.message().await;
+        let expected = [
+            format!("wait expired {count} /wait"),
+            format!("work rejected {count} amq.direct/job"),
+        ];
+        assert_eq!(deaths(&message), expected);
+    }
+    assert_eq!((&*message.exchange, &*message.routing_key), ("", "work"));
+    assert_eq!((message.text(), message.redelivered), ("m", false));
+    for (name, expected) in [
+        ("own", AMQPValue::LongInt(1)),
+        ("x-first-death-queue", string("work")),
+        ("x-first-death-reason", string("rejected")),
+        ("x-first-death-exchange", string("amq.direct")),
+    ] {
+        assert_eq!(message.header(name), Some(&expected), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn dead_letters_are_routed_by_their_exchange_or_dropped_without_one() {
+    let (_broker, mut client) = start().await;
+    let dlx = || ("x-dead-letter-exchange", string("dlx"));
+    // The exchange need not exist yet.
+    client.call(durable("q", &[dlx()])).await;
+    client.call(exchange_of("dlx", "direct")).await;
+    client.call(durable("dead", &[])).await;
+    for key in ["q", "limited"] {
+        client.call(binding("dead", "dlx", key)).await;
+    }
+
+    let expiring = || persistent().with_expiration("1".into());
+    client.publish_with(route("", "q"), expiring(), "expires").await;
+    let message = client.get("dead").await;
+    assert_eq!(deaths(&message), ["q expired 1 /q"]);
+    assert_eq!((&*message.exchange, &*message.routing_key), ("dlx", "q"));
+    assert_eq!(message.properties.expiration(), &None);
+    client.ack(&message);
+
+    enqueue(&mut client, "q", &["a", "b"]).await;
+    client.get("q").await;
+    let delivery_tag = client.get("q").await.tag;
+    client.send(basic::Nack { delivery_tag, multiple: true, requeue: false });
+    for body in ["a", "b"] {
+        let message = client.get("dead").await;
+        assert_eq!(message.text(), body);
+        assert_eq!(deaths(&message), ["q rejected 1 /q"]);
+        client.ack(&message);
+    }
+
+    let quorum = ("x-queue-type", string("quorum"));
+    let limit = ("x-delivery-limit", AMQPValue::LongInt(2));
+    client.call(durable("limited", &[dlx(), quorum, limit])).await;
+    enqueue(&mut client, "limited", &["poison"]).await;
+    // The limit counts redeliveries.
+    for _ in 0..3 {
+        let delivery_tag = client.get("limited").await.tag;
+        client.send(basic::Reject { delivery_tag, requeue: true });
+    }
+    let message = client.get("dead").await;
+    assert_eq!(deaths(&message), ["limited delivery_limit 1 /limited"]);
+
+    // This queue has no dead-letter exchange.
+    reject(&mut client, &message);
+    client.publish_with(route("", "dead"), expiring(), "expires").await;
+    ready(&mut client, "dead", 0).await;
+    client.replace_channel().await;
+    for queue in ["q", "limited", "dead"] {
+        assert!(client.drain(queue).await.is_empty(), "{queue}");
+    }
+}

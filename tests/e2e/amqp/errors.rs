@@ -1,0 +1,127 @@
+//! Errors close only their channel, and name their cause.
+
+use logmill_tests::amqp::{
+    AMQPValue, Closed, Scope, basic, binding, consumer, durable, exchange, exchange_of, passive,
+    persistent, queue, route, string, table, tx,
+};
+
+use super::{enqueue, start};
+
+#[tokio::test]
+async fn errors_have_the_codes_of_rabbitmq() {
+    let (_broker, mut client) = start().await;
+    client.call(durable("q", &[])).await;
+    client.call(exchange_of("x", "direct")).await;
+    client.call(exchange::Declare { internal: true, ..exchange_of("inner", "fanout") }).await;
+    client.call(binding("q", "x", "k")).await;
+    client.call(durable("busy", &[])).await;
+    client.call(basic::Consume { exclusive: true, ..consumer("busy") }).await;
+    client.open_channel().await.unwrap();
+    let delete = |name: &str| queue::Delete { queue: name.into(), ..Default::default() };
+    let remove = |name: &str| exchange::Delete { exchange: name.into(), ..Default::default() };
+
+    client.refused(passive("missing")).await.assert_channel(404, "missing");
+    client.refused(consumer("missing")).await.assert_channel(404, "missing");
+    client.refused(binding("missing", "x", "")).await.assert_channel(404, "missing");
+    client.refused(binding("q", "missing", "")).await.assert_channel(404, "missing");
+    let get = basic::Get { queue: "missing".into(), no_ack: true };
+    client.refused(get).await.assert_channel(404, "missing");
+    let exists = exchange::Declare { passive: true, ..exchange_of("missing", "direct") };
+    client.refused(exists).await.assert_channel(404, "missing");
+    client.call(delete("missing")).await;
+    client.call(remove("missing")).await;
+
+    client.refused(durable("amq.own", &[])).await.assert_channel(403, "amq.");
+    client.refused(exchange_of("amq.own", "direct")).await.assert_channel(403, "amq.");
+    client.refused(remove("amq.direct")).await.assert_channel(403, "amq.");
+    client.refused(binding("q", "", "k")).await.assert_channel(403, "default exchange");
+    client.refused(consumer("busy")).await.assert_channel(403, "exclusive");
+
+    client.call(durable("q", &[])).await;
+    client.call(exchange_of("x", "direct")).await;
+    client.refused(exchange_of("x", "topic")).await.assert_channel(406, "");
+    let ttl = |value| [("x-message-ttl", value)];
+    for different in [
+        queue::Declare { durable: false, ..durable("q", &[]) },
+        queue::Declare { auto_delete: true, ..durable("q", &[]) },
+        durable("q", &ttl(AMQPValue::LongInt(1000))),
+        durable("new", &ttl(AMQPValue::LongInt(-1))),
+        durable("new", &ttl(string("soon"))),
+    ] {
+        client.refused(different).await.assert_channel(406, "");
+    }
+    enqueue(&mut client, "q", &["m"]).await;
+    client.refused(queue::Delete { if_empty: true, ..delete("q") }).await.assert_channel(406, "");
+    let unused = queue::Delete { if_unused: true, ..delete("busy") };
+    client.refused(unused).await.assert_channel(406, "");
+    let unused = exchange::Delete { if_unused: true, ..remove("x") };
+    client.refused(unused).await.assert_channel(406, "");
+    let message = client.get("q").await;
+    client.ack(&message);
+    client.ack(&message);
+    client.closed().await.assert_channel(406, "unknown delivery tag");
+
+    for (exchange, properties, code, cause) in [
+        ("missing", persistent(), 404, "missing"),
+        ("inner", persistent(), 403, "internal"),
+        ("x", persistent().with_expiration("soon".into()), 406, "expiration"),
+        ("x", persistent().with_user_id("somebody".into()), 406, "user_id"),
+    ] {
+        client.writer.publish(client.channel, route(exchange, "k"), properties, b"refused");
+        // The broker discards what follows on a closed channel.
+        client.writer.publish(client.channel, route("x", "k"), persistent(), b"discarded");
+        client.closed().await.assert_channel(code, cause);
+    }
+    assert!(client.drain("q").await.is_empty());
+    enqueue(&mut client, "busy", &["the first channel still works"]).await;
+    assert_eq!(client.message().await.channel, 1);
+}
+
+#[track_caller]
+fn assert_names(closed: &Closed, feature: &str) {
+    let is_refusal = matches!((closed.scope, closed.code), (Scope::Channel(_), 406 | 540));
+    assert!(is_refusal && closed.text.contains(feature), "{feature}: {closed:?}");
+}
+
+#[tokio::test]
+async fn an_unsupported_feature_is_named() {
+    let (_broker, mut client) = start().await;
+    assert_names(&client.refused(tx::Select {}).await, "transaction");
+    for (name, value, feature) in [
+        ("x-max-priority", AMQPValue::LongInt(10), "x-max-priority"),
+        ("x-max-length", AMQPValue::LongInt(10), "x-max-length"),
+        ("x-max-length-bytes", AMQPValue::LongInt(10), "x-max-length-bytes"),
+        ("x-single-active-consumer", AMQPValue::Boolean(true), "x-single-active-consumer"),
+        ("x-queue-type", string("stream"), "stream"),
+    ] {
+        assert_names(&client.refused(durable("q", &[(name, value)])).await, feature);
+    }
+    client.refused(passive("q")).await.assert_channel(404, "q");
+    for kind in ["x-delayed-message", "x-consistent-hash"] {
+        assert_names(&client.refused(exchange_of("x", kind)).await, kind);
+    }
+
+    // Celery's delay queues have these.
+    let accepted = [
+        ("x-queue-type", string("quorum")),
+        ("x-overflow", string("reject-publish")),
+        ("x-dead-letter-strategy", string("at-least-once")),
+        ("x-dead-letter-exchange", string("amq.topic")),
+        ("x-message-ttl", AMQPValue::LongLongInt(1000 << 27)),
+    ];
+    client.call(durable("q", &accepted)).await;
+    let copies = |name: &str| {
+        let keys = AMQPValue::FieldArray(vec![string("other")].into());
+        persistent().with_headers(table(&[(name, keys)]))
+    };
+    for (method, properties, bytes, feature) in [
+        (basic::Publish { immediate: true, ..route("", "q") }, persistent(), 1, "immediate"),
+        (route("", "q"), copies("CC"), 1, "CC"),
+        (route("", "q"), copies("BCC"), 1, "BCC"),
+        (route("", "q"), persistent(), (1 << 20) + 1, "size"),
+    ] {
+        client.writer.publish(client.channel, method, properties, &vec![0; bytes]);
+        assert_names(&client.closed().await, feature);
+    }
+    assert!(client.drain("q").await.is_empty());
+}

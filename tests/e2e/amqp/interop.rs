@@ -1,0 +1,96 @@
+//! AMQP together with the other protocols and with operations.
+
+use logmill_tests::amqp::{
+    Connection, basic, binding, durable, exchange_of, persistent, queue, route, string, table,
+};
+use logmill_tests::{Broker, DataDir, Setup, kafka, metric, read_all, sqs, text, until};
+use serde_json::{Value, json};
+
+use super::{deleted, enqueue, start};
+use crate::PROGRAM;
+
+#[tokio::test]
+async fn a_queue_is_the_same_in_every_protocol() {
+    let (broker, mut client) = start().await;
+    client.call(durable("jobs", &[])).await;
+    client.call(binding("jobs", "amq.topic", "#")).await;
+    let properties = persistent().with_headers(table(&[("color", string("crimson"))]));
+    client.publish_with(route("amq.topic", "order.new"), properties, "from AMQP").await;
+
+    let stored = read_all(&broker.client().await, "jobs").await;
+    let record = &stored[0].record;
+    assert_eq!((record.key.as_deref(), text(record)), (Some(&b"order.new"[..]), "from AMQP"));
+    let mut kafka = kafka::Connection::authenticated(&broker, "").await;
+    let fetched = String::from_utf8_lossy(&kafka.fetch("jobs").await).into_owned();
+    // A header is its name, twice the length of its value, and that value.
+    for expected in ["order.new", "from AMQP", "color\x0ecrimson"] {
+        assert!(fetched.contains(expected), "{expected:?}: {fetched:?}");
+    }
+    let call =
+        async |operation, body| sqs(&broker, operation, &body).await.json::<Value>(200).remove(0);
+    let received = call("ReceiveMessage", json!({"QueueUrl": "jobs", "WaitTimeSeconds": 20})).await;
+    let message = &received["Messages"][0];
+    assert_eq!(message["Body"], "from AMQP");
+    call("DeleteMessage", json!({"QueueUrl": "jobs", "ReceiptHandle": message["ReceiptHandle"]}))
+        .await;
+
+    broker.run("produce jobs native --key k").await.ok();
+    assert_eq!(kafka.produce("jobs", &kafka::record("Kafka", &[("ttl", Some("0"))])).await, 0);
+    call("SendMessage", json!({"QueueUrl": "jobs", "MessageBody": "SQS"})).await;
+    let messages = [client.get("jobs").await, client.get("jobs").await, client.get("jobs").await];
+    assert_eq!(messages.each_ref().map(|message| message.text()), ["native", "Kafka", "SQS"]);
+    assert_eq!(messages[0].routing_key, "k");
+    assert_eq!(messages[1].header("ttl"), Some(&string("0")));
+}
+
+#[tokio::test]
+async fn deliveries_from_a_native_queue_are_traced_and_counted() {
+    let (broker, mut client) = start().await;
+    broker.run("queue create q --on q --backoff fixed:1ms").await.ok();
+    enqueue(&mut client, "q", &["m"]).await;
+    let delivery_tag = client.get("q").await.tag;
+    client.send(basic::Reject { delivery_tag, requeue: true });
+    let message = client.get("q").await;
+    client.ack(&message);
+    client.close().await;
+    assert_eq!(broker.settled("q").await.counts.done, 1);
+
+    let trace: Vec<Value> = broker.run("trace q 0 0 -o json").await.ok().json();
+    let last = trace.last().unwrap();
+    assert_eq!((&last["attempt"], &last["verdict"]), (&json!(2), &json!("done")), "{trace:?}");
+    for (name, count) in [("received_records", 1), ("sent_records", 2)] {
+        let series = format!("logmill_{name}_total{{protocol=\"amqp\"}}");
+        until(&series, async || (metric(&broker, &series).await == count).then_some(())).await;
+    }
+}
+
+#[tokio::test]
+async fn a_backup_has_exchanges_bindings_and_unacknowledged_messages() {
+    let (broker, mut client) = start().await;
+    client.call(exchange_of("x", "topic")).await;
+    client.call(durable("orders:new", &[])).await;
+    client.call(binding("orders:new", "x", "a.*")).await;
+    client.call(queue::Declare { exclusive: true, ..durable("own", &[]) }).await;
+    let properties = persistent().with_message_id("id".into());
+    for body in ["acknowledged", "held", "ready"] {
+        client.publish_with(route("x", "a.1"), properties.clone(), body).await;
+    }
+    let first = client.get("orders:new").await;
+    client.ack(&first);
+    client.replace_channel().await;
+    client.get("orders:new").await;
+    let to = DataDir::new();
+    broker.logmill(&["backup", to.path().to_str().unwrap()]).await.ok();
+
+    let restored = Broker::start_with(PROGRAM, Setup::on(&to).with_amqp()).await;
+    let mut client = Connection::open(&restored).await;
+    deleted(&mut client, "own").await;
+    client.refused(exchange_of("x", "direct")).await.assert_channel(406, "");
+    client.call(durable("orders:new", &[])).await;
+    client.publish_with(route("x", "a.1"), properties.clone(), "later").await;
+    for expected in [("held", true), ("ready", false), ("later", false)] {
+        let message = client.get("orders:new").await;
+        assert_eq!((message.text(), message.redelivered), expected);
+        assert_eq!((&*message.exchange, &message.properties), ("x", &properties));
+    }
+}

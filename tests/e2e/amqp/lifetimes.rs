@@ -1,0 +1,106 @@
+//! Queues that end with their connection, their last consumer or their idle time.
+
+use logmill_tests::amqp::{
+    AMQPValue, Connection, basic, binding, consumer, durable, exchange, exchange_of, passive,
+    persistent, queue, route,
+};
+use logmill_tests::until;
+
+use super::{deleted, enqueue, start};
+
+#[tokio::test]
+async fn an_exclusive_queue_belongs_to_its_connection() {
+    let (broker, mut other) = start().await;
+    let exclusive = |name: &str| queue::Declare { exclusive: true, ..durable(name, &[]) };
+    let mut owner = Connection::open(&broker).await;
+    let name = owner.call(exclusive("")).await.queue.to_string();
+    assert!(name.starts_with("amq.gen-"), "{name}");
+    assert_ne!(owner.call(exclusive("")).await.queue.as_str(), name);
+    owner.call(exclusive("own")).await;
+    owner.replace_channel().await;
+    owner.call(exclusive("own")).await;
+    owner.call(binding("own", "amq.fanout", "")).await;
+
+    other.refused(exclusive("own")).await.assert_channel(405, "own");
+    other.refused(passive("own")).await.assert_channel(405, "own");
+    other.refused(consumer("own")).await.assert_channel(405, "own");
+    other.refused(binding("own", "amq.direct", "")).await.assert_channel(405, "own");
+    other.refused(basic::Get { queue: "own".into(), no_ack: true }).await.assert_channel(405, "");
+    other
+        .refused(queue::Purge { queue: "own".into(), nowait: false })
+        .await
+        .assert_channel(405, "");
+    let delete = queue::Delete { queue: "own".into(), ..Default::default() };
+    other.refused(delete).await.assert_channel(405, "own");
+    other.publish("", &name, "reply").await;
+    assert_eq!(owner.drain(&name).await, ["reply"]);
+
+    owner.close().await;
+    deleted(&mut other, &name).await;
+    deleted(&mut other, "own").await;
+    assert!(!broker.has_topic("own").await);
+    let mandatory = basic::Publish { mandatory: true, ..route("amq.fanout", "") };
+    other.publish_with(mandatory, persistent(), "unbound").await;
+    assert_eq!(other.received().len(), 1);
+
+    let mut lost = Connection::open(&broker).await;
+    lost.call(exclusive("own")).await;
+    drop(lost);
+    deleted(&mut other, "own").await;
+}
+
+#[tokio::test]
+async fn unused_queues_and_exchanges_are_deleted_if_they_ask_for_it() {
+    let (broker, mut client) = start().await;
+    client.call(queue::Declare { auto_delete: true, ..durable("auto", &[]) }).await;
+    // Only a consumer counts.
+    enqueue(&mut client, "auto", &["m"]).await;
+    assert_eq!(client.drain("auto").await, ["m"]);
+    let consumer_tag = client.call(consumer("auto")).await.consumer_tag;
+    let mut last = Connection::open(&broker).await;
+    last.call(consumer("auto")).await;
+    client.call(basic::Cancel { consumer_tag, nowait: false }).await;
+    enqueue(&mut client, "auto", &["still there"]).await;
+    assert_eq!(last.message().await.text(), "still there");
+    last.replace_channel().await;
+    deleted(&mut client, "auto").await;
+
+    client.call(exchange::Declare { auto_delete: true, ..exchange_of("x", "fanout") }).await;
+    client.call(durable("bound", &[])).await;
+    client.call(binding("bound", "x", "")).await;
+    client.call(queue::Delete { queue: "bound".into(), ..Default::default() }).await;
+    let exists = || exchange::Declare { passive: true, ..exchange_of("x", "fanout") };
+    let closed = until("x is deleted", async || client.try_call(exists()).await.err()).await;
+    closed.assert_channel(404, "x");
+    client.open_channel().await.unwrap();
+
+    let expires = [("x-expires", AMQPValue::LongInt(2000))];
+    client.send(durable("consumed", &expires));
+    client.call(consumer("consumed")).await;
+    client.send(durable("idle", &expires));
+    client.publish("", "idle", "does not count as a use").await;
+    until("idle has expired", async || (!broker.has_topic("idle").await).then_some(())).await;
+    client.publish("", "consumed", "m").await;
+    assert_eq!(client.message().await.text(), "m");
+}
+
+#[tokio::test]
+async fn consumers_are_canceled_when_their_queue_is_deleted() {
+    let (broker, mut client) = start().await;
+    let mut other = Connection::open(&broker).await;
+    client.call(durable("q", &[])).await;
+    enqueue(&mut client, "q", &["held", "ready"]).await;
+    client.call(basic::Qos { prefetch_count: 1, global: false }).await;
+    client.call(basic::Consume { consumer_tag: "mine".into(), ..consumer("q") }).await;
+    let held = client.message().await;
+    let deletion = other.call(queue::Delete { queue: "q".into(), ..Default::default() }).await;
+    assert_eq!(deletion.message_count, 1);
+    assert_eq!(client.next::<basic::Cancel>().await.unwrap().consumer_tag.as_str(), "mine");
+
+    // The channel stays open, and the new queue inherits nothing.
+    client.ack(&held);
+    assert_eq!(client.call(durable("q", &[])).await.message_count, 0);
+    client.call(basic::Consume { consumer_tag: "again".into(), ..consumer("q") }).await;
+    broker.run("queue delete q --yes").await.ok();
+    assert_eq!(client.next::<basic::Cancel>().await.unwrap().consumer_tag.as_str(), "again");
+}

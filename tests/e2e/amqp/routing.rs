@@ -1,0 +1,223 @@
+//! Exchanges, bindings, confirms and returns.
+
+use logmill_tests::amqp::{
+    AMQPValue, Connection, Login, OPERATOR, basic, binding, durable, exchange, exchange_of,
+    passive, persistent, queue, route, string, table,
+};
+
+use super::start;
+
+/// Declares a queue and binds it with each key.
+async fn bound(client: &mut Connection, queue: &str, exchange: &str, keys: &[&str]) {
+    client.call(durable(queue, &[])).await;
+    for key in keys {
+        client.call(binding(queue, exchange, key)).await;
+    }
+}
+
+/// Publishes a message with each key, which is also its body.
+async fn publish_keys(client: &mut Connection, exchange: &str, keys: &[&str]) {
+    for key in keys {
+        client.publish(exchange, key, key).await;
+    }
+}
+
+#[tokio::test]
+async fn exchanges_route_by_key() {
+    let (_broker, mut client) = start().await;
+    let keys = ["a", "a.b", "a.b.c", "a.*", "b", ""];
+
+    client.call(exchange_of("direct", "direct")).await;
+    bound(&mut client, "exact", "direct", &["a.b", "a.b", ""]).await;
+    bound(&mut client, "literal", "direct", &["a.*", "#"]).await;
+    publish_keys(&mut client, "direct", &keys).await;
+    assert_eq!(client.drain("exact").await, ["a.b", ""]);
+    assert_eq!(client.drain("literal").await, ["a.*"]);
+
+    client.call(exchange_of("topic", "topic")).await;
+    let cases: [(&str, &[&str], &[&str]); 4] = [
+        ("one-word", &["a.*"], &["a.b", "a.*"]),
+        ("any-words", &["a.#"], &["a", "a.b", "a.b.c", "a.*"]),
+        ("everything", &["#"], &keys),
+        ("overlapping", &["*.b", "a.b", "#.b"], &["a.b", "b"]),
+    ];
+    for (queue, patterns, _) in cases {
+        bound(&mut client, queue, "topic", patterns).await;
+    }
+    publish_keys(&mut client, "topic", &keys).await;
+    for (queue, _, expected) in cases {
+        assert_eq!(client.drain(queue).await, expected, "{queue}");
+    }
+
+    // Celery gives an exchange and a queue the same name.
+    client.call(exchange_of("fanout", "fanout")).await;
+    bound(&mut client, "fanout", "fanout", &["ignored", "also ignored"]).await;
+    bound(&mut client, "w@host:é", "fanout", &[""]).await;
+    publish_keys(&mut client, "fanout", &keys).await;
+    for queue in ["fanout", "w@host:é"] {
+        assert_eq!(client.drain(queue).await, keys, "{queue}");
+        client.publish("", queue, "default").await;
+        let message = client.try_get(queue, true).await.unwrap().unwrap();
+        assert_eq!((&*message.exchange, &*message.routing_key), ("", queue));
+    }
+
+    for name in ["amq.direct", "amq.topic", "amq.fanout", "amq.headers", "amq.match"] {
+        bound(&mut client, "predeclared", name, &["k"]).await;
+        client.publish(name, "k", "m").await;
+        let message = client.try_get("predeclared", true).await.unwrap().expect(name);
+        assert_eq!((&*message.exchange, &*message.routing_key), (name, "k"));
+    }
+
+    let unbind = queue::Unbind {
+        queue: "exact".into(),
+        exchange: "direct".into(),
+        routing_key: "a.b".into(),
+        arguments: table(&[]),
+    };
+    client.call(unbind.clone()).await;
+    client.call(unbind).await;
+    publish_keys(&mut client, "direct", &keys).await;
+    assert_eq!(client.drain("exact").await, [""]);
+
+    // The bindings end with their queue, and with their exchange.
+    client.call(queue::Delete { queue: "exact".into(), ..Default::default() }).await;
+    client.call(durable("exact", &[])).await;
+    publish_keys(&mut client, "direct", &keys).await;
+    assert!(client.drain("exact").await.is_empty());
+    client.call(exchange::Delete { exchange: "topic".into(), ..Default::default() }).await;
+    client.call(exchange_of("topic", "topic")).await;
+    publish_keys(&mut client, "topic", &keys).await;
+    assert!(client.drain("everything").await.is_empty());
+}
+
+#[tokio::test]
+async fn a_headers_exchange_compares_values_with_their_types() {
+    let (_broker, mut client) = start().await;
+    client.call(exchange_of("x", "headers")).await;
+    let number = || ("n", AMQPValue::LongInt(1));
+    let color = || ("color", string("red"));
+    let cases = [
+        ("all", vec![number(), color()], vec!["both"]),
+        (
+            "any",
+            vec![("x-match", string("any")), number(), color()],
+            vec!["number", "color", "both"],
+        ),
+        ("text", vec![("x-match", string("all")), ("n", string("1"))], vec!["text"]),
+    ];
+    for (name, arguments, _) in &cases {
+        client.call(durable(name, &[])).await;
+        client.call(queue::Bind { arguments: table(arguments), ..binding(name, "x", "") }).await;
+    }
+    for (body, headers) in [
+        ("number", vec![number()]),
+        ("text", vec![("n", string("1"))]),
+        ("color", vec![color()]),
+        // The width of an integer does not matter.
+        ("both", vec![("n", AMQPValue::LongLongInt(1)), color(), ("more", true.into())]),
+        ("none", vec![]),
+    ] {
+        let properties = persistent().with_headers(table(&headers));
+        client.publish_with(route("x", "ignored"), properties, body).await;
+    }
+    for (name, _, expected) in cases {
+        assert_eq!(client.drain(name).await, expected, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn exchanges_route_to_exchanges_and_a_queue_gets_one_copy() {
+    let (_broker, mut client) = start().await;
+    client.call(exchange_of("outer", "topic")).await;
+    client.call(exchange::Declare { internal: true, ..exchange_of("inner", "fanout") }).await;
+    let link = exchange::Bind {
+        destination: "inner".into(),
+        source: "outer".into(),
+        routing_key: "a.*".into(),
+        ..Default::default()
+    };
+    client.call(link).await;
+    bound(&mut client, "behind", "inner", &[""]).await;
+    bound(&mut client, "both", "inner", &[""]).await;
+    bound(&mut client, "both", "outer", &["#"]).await;
+    publish_keys(&mut client, "outer", &["a.1", "b.1"]).await;
+    let message = client.try_get("behind", true).await.unwrap().unwrap();
+    assert_eq!((&*message.exchange, &*message.routing_key), ("outer", "a.1"));
+    assert_eq!(client.drain("both").await, ["a.1", "b.1"]);
+
+    let unlink = exchange::Unbind {
+        destination: "inner".into(),
+        source: "outer".into(),
+        routing_key: "a.*".into(),
+        ..Default::default()
+    };
+    client.call(unlink).await;
+    publish_keys(&mut client, "outer", &["a.2"]).await;
+    assert!(client.drain("behind").await.is_empty());
+}
+
+#[tokio::test]
+async fn every_message_is_confirmed_and_an_unroutable_mandatory_one_is_returned_first() {
+    const COUNT: u64 = 300;
+    let (_broker, mut client) = start().await;
+    bound(&mut client, "q", "amq.direct", &["known"]).await;
+    for (exchange, key, is_routed) in
+        [("amq.direct", "known", true), ("amq.direct", "other", false), ("", "missing", false)]
+    {
+        client.publish(exchange, key, "optional").await;
+        assert!(client.received().is_empty());
+        let mandatory = basic::Publish { mandatory: true, ..route(exchange, key) };
+        let properties = persistent().with_message_id("id".into());
+        client.publish_with(mandatory, properties.clone(), "mandatory").await;
+        let returned = client.received();
+        assert_eq!(returned.len(), usize::from(!is_routed), "{key}");
+        for message in returned {
+            assert_eq!((message.returned, message.text()), (Some(312), "mandatory"));
+            assert_eq!((&*message.exchange, &*message.routing_key), (exchange, key));
+            assert_eq!(message.properties, properties);
+        }
+    }
+    assert_eq!(client.drain("q").await, ["optional", "mandatory"]);
+
+    // Each channel numbers its own messages.
+    client.replace_channel().await;
+    let routes = [("amq.direct", "known"), ("", "q"), ("amq.direct", "other")];
+    let mut routed = Vec::new();
+    for (number, (exchange, key)) in (1..=COUNT).zip(routes.into_iter().cycle()) {
+        let body = number.to_string();
+        client.writer.publish(client.channel, route(exchange, key), persistent(), body.as_bytes());
+        routed.extend((key != "other").then_some(body));
+    }
+    let mut unconfirmed: Vec<_> = (1..=COUNT).collect();
+    while !unconfirmed.is_empty() {
+        let ack = client.next::<basic::Ack>().await.unwrap();
+        assert!(unconfirmed.contains(&ack.delivery_tag), "{ack:?}");
+        let last = ack.delivery_tag;
+        unconfirmed.retain(|&tag| if ack.multiple { tag > last } else { tag != last });
+    }
+    assert_eq!(client.drain("q").await, routed);
+
+    // A close waits for earlier messages.
+    client.writer.publish(client.channel, route("", "q"), persistent(), b"last");
+    client.replace_channel().await;
+    assert_eq!(client.drain("q").await, ["last"]);
+}
+
+#[tokio::test]
+async fn virtual_hosts_share_nothing() {
+    let (broker, mut root) = start().await;
+    let login = Login { virtual_host: "/eu".to_owned(), ..Login::of(&broker, OPERATOR) };
+    let mut other = login.connect().await.unwrap();
+    bound(&mut root, "q", "amq.fanout", &[""]).await;
+    root.call(exchange_of("x", "direct")).await;
+    other.refused(passive("q")).await.assert_channel(404, "q");
+    other.call(exchange_of("x", "topic")).await;
+    bound(&mut other, "q", "amq.fanout", &[""]).await;
+    for (client, body) in [(&mut root, "root"), (&mut other, "other")] {
+        client.publish("amq.fanout", "", body).await;
+        client.publish("", "q", body).await;
+    }
+    assert_eq!(broker.values("q").await, ["root", "root"]);
+    assert_eq!(root.drain("q").await, ["root", "root"]);
+    assert_eq!(other.drain("q").await, ["other", "other"]);
+}
