@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use logmill_client::ProducerOptions;
+use logmill_tests::amqp::{BasicProperties, Connection, binding, durable, persistent, route};
 use logmill_tests::{Broker, Setup, get, read_all, record, require, text};
 
 use crate::PROGRAM;
@@ -32,6 +33,24 @@ async fn no_ack_is_sent_before_its_sync_returns() {
             fastest = fastest.min(broker.run("produce t v").await.ok().took);
         }
         assert_eq!(fastest >= SYNC, is_slow, "acknowledged after {fastest:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs strace"]
+async fn no_amqp_confirm_is_sent_before_its_sync_returns() {
+    const SYNC: Duration = Duration::from_millis(500);
+    let slow = faulty_disk("delay_enter=500000", Path::new("/dev/null"));
+    let broker = Broker::start_with(PROGRAM, slow.with_amqp()).await;
+    let mut client = Connection::open(&broker).await;
+    client.call(durable("q", &[])).await;
+    client.call(binding("q", "amq.direct", "q")).await;
+    for exchange in ["", "amq.direct"] {
+        for properties in [persistent(), BasicProperties::default()] {
+            let started = Instant::now();
+            client.publish_with(route(exchange, "q"), properties, "m").await;
+            assert!(started.elapsed() >= SYNC, "confirmed after {:?}", started.elapsed());
+        }
     }
 }
 

@@ -2,10 +2,13 @@
 //! runtime.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
 
 use logmill_client::{Client, ConnectOptions, ErrorCode, Trust};
-use logmill_tests::{Broker, CommandResult, DataDir, Setup, get, until, within};
+use logmill_tests::{Broker, CommandResult, DEADLINE, DataDir, Setup, amqp, get, until, within};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
@@ -57,7 +60,11 @@ impl Operator {
         let flags =
             [("--tls-cert", "broker.pem"), ("--tls-key", "broker.key"), ("--token-file", "tokens")];
         let flags = flags.iter().flat_map(|(flag, file)| [(*flag).to_owned(), self.path(file)]);
-        Broker::start_with(PROGRAM, Setup { flags: flags.collect(), ..Setup::default() }).await
+        Broker::start_with(
+            PROGRAM,
+            Setup { flags: flags.collect(), ..Setup::default() }.with_amqp(),
+        )
+        .await
     }
 
     /// Connection options for an application.
@@ -219,6 +226,33 @@ async fn a_public_listener_needs_tls_and_tokens_and_the_error_names_the_flags() 
         1,
         "add --tls-cert FILE --tls-key FILE --token-file FILE, or listen on 127.0.0.1",
     );
+}
+
+#[tokio::test]
+async fn the_amqp_listener_speaks_tls_and_needs_it_to_be_public() {
+    let data = DataDir::new();
+    let args = ["serve", "--data", data.path().to_str().unwrap(), "--amqp", "0.0.0.0:0"];
+    PROGRAM.run(&args).await.rejected(1, "add --tls-cert FILE --tls-key FILE --token-file FILE");
+
+    let operator = Operator::new();
+    let broker = operator.start().await;
+    let mut trusted = rustls::RootCertStore::empty();
+    trusted.add(operator.authority.der().clone()).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(trusted)
+        .with_no_client_auth();
+    let name = "localhost".try_into().unwrap();
+    let tls = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
+    let socket = TcpStream::connect(amqp::address(&broker)).unwrap();
+    socket.set_read_timeout(Some(DEADLINE)).unwrap();
+    let mut stream = rustls::StreamOwned::new(tls, socket);
+    stream.write_all(amqp::PROTOCOL_HEADER).unwrap();
+    let mut frame = [0; 11];
+    stream.read_exact(&mut frame).unwrap();
+    assert_eq!(frame[7..], [0, 10, 0, 10], "connection.start");
 }
 
 #[tokio::test]
