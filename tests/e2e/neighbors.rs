@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use logmill_tests::kafka::{Connection, record};
-use logmill_tests::{Abuse, Attack, Broker, Connector, Neighbor, Protocol, get, sqs};
+use logmill_tests::{Abuse, Attack, Broker, Connector, Neighbor, Protocol, Setup, amqp, get, sqs};
 use serde_json::json;
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
@@ -31,9 +31,10 @@ static ATTACKING: Mutex<()> = Mutex::const_new(());
 /// Exercises every protocol during the attacks.
 async fn assert_served_during(attacks: &[Attack], memory_max: u64) {
     let _exclusive = ATTACKING.lock().await;
-    let broker = Broker::start(PROGRAM).await;
+    let broker = Broker::start_with(PROGRAM, Setup::default().with_amqp()).await;
     let mut neighbor = Neighbor::new(&broker).await;
     broker.run("queue create side --on side").await.ok();
+    broker.run("queue create amqp --on amqp").await.ok();
     for attack in attacks {
         attack.prepare(&broker).await;
     }
@@ -61,6 +62,10 @@ async fn assert_served_during(attacks: &[Attack], memory_max: u64) {
             promptly("an SQS receive", sqs(&broker, "ReceiveMessage", &receive)).await.status,
             200
         );
+        let mut amqp =
+            promptly("an AMQP connection", Box::pin(amqp::Connection::open(&broker))).await;
+        promptly("an AMQP publish", Box::pin(amqp.publish("", "amqp", "v"))).await;
+        assert_eq!(promptly("an AMQP get", Box::pin(amqp.drain("amqp"))).await, ["v"]);
         assert_eq!(promptly("a health check", get(&broker, "/healthz")).await.0, 200);
         assert_eq!(promptly("metrics", get(&broker, "/metrics")).await.0, 200);
     }
@@ -116,7 +121,7 @@ async fn slow_and_idle_clients_do_not_block_others() {
 
 #[tokio::test]
 async fn hostile_tcp_clients_do_not_block_others() {
-    for protocol in [Protocol::Kafka, Protocol::Http, Protocol::Sqs] {
+    for protocol in [Protocol::Kafka, Protocol::Http, Protocol::Sqs, Protocol::Amqp] {
         assert_served_during(&Abuse::ALL.map(|abuse| Attack::Tcp(protocol, abuse)), MEMORY_MAX)
             .await;
     }

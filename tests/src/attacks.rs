@@ -91,7 +91,7 @@ impl Attack {
                 for _ in 0..150 {
                     producer.send_batch(0, batch.clone()).await.unwrap().wait().await.unwrap();
                 }
-                if matches!(self, Self::Tcp(Protocol::Sqs, _)) {
+                if matches!(self, Self::Tcp(Protocol::Sqs | Protocol::Amqp, _)) {
                     broker.run("queue create attacked --on attacked").await.ok();
                 }
                 if self == Self::Traces {

@@ -5,6 +5,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::{RETRY_DELAY, TOPIC};
+use crate::amqp::{self, AMQPContentHeader, AMQPFrame, Closed, Login, channel};
 use crate::kafka::{self, Api, Connection, fields};
 use crate::{Connector, pause};
 
@@ -13,6 +14,8 @@ use crate::{Connector, pause};
 pub enum Protocol {
     /// Kafka.
     Kafka,
+    /// AMQP 0-9-1.
+    Amqp,
     /// Records over HTTP.
     Http,
     /// The SQS API.
@@ -63,6 +66,49 @@ impl Abuse {
         }
     }
 
+    /// Connects, and buffers the attack.
+    async fn amqp(self, login: &Login) -> Result<amqp::Connection, Closed> {
+        let mut client = match self {
+            Self::Silent | Self::Unauthenticated => {
+                amqp::Connection::without_handshake(&login.address).await?
+            }
+            _ => login.connect().await?,
+        };
+        let writer = &mut client.writer;
+        match self {
+            Self::Silent => {}
+            Self::Unauthenticated => {
+                writer.raw(amqp::PROTOCOL_HEADER);
+                writer.raw(&amqp::encode(&AMQPFrame::Body(1, vec![0; 2_000_000]))[..1_900_000]);
+            }
+            Self::Unfinished => {
+                for id in [2, 3] {
+                    writer.method(id, channel::Open {});
+                    writer.method(id, amqp::route("", TOPIC));
+                    let properties = amqp::persistent();
+                    let header =
+                        AMQPContentHeader { class_id: 60, body_size: 1_000_000, properties };
+                    writer.frame(&AMQPFrame::Header(id, header));
+                    (0..19).for_each(|_| writer.frame(&AMQPFrame::Body(id, vec![0; 50_000])));
+                }
+            }
+            Self::UnreadRecords => {
+                for id in 2..252 {
+                    writer.method(id, channel::Open {});
+                    writer.method(id, amqp::consumer(TOPIC));
+                }
+            }
+            // The protocol has no lists, so each channel gets many short responses.
+            Self::UnreadLists => {
+                for id in 2..=client.channel_max {
+                    writer.method(id, channel::Open {});
+                    (0..20).for_each(|_| writer.method(id, amqp::basic::Qos::default()));
+                }
+            }
+        }
+        Ok(client)
+    }
+
     fn http(self, protocol: Protocol, token: &str) -> Vec<u8> {
         let credentials = match self {
             Self::Unauthenticated => "x-hub-signature-256: sha256=00".to_owned(),
@@ -103,6 +149,7 @@ pub(super) async fn attack(
     let bytes = match protocol {
         Protocol::Kafka => abuse.kafka(),
         Protocol::Http | Protocol::Sqs => abuse.http(protocol, broker.token()),
+        Protocol::Amqp => return Box::pin(attack_amqp(broker, abuse, first)).await,
     };
     loop {
         let mut stream = match (protocol, abuse) {
@@ -118,6 +165,23 @@ pub(super) async fn attack(
         match abuse {
             Abuse::UnreadRecords | Abuse::UnreadLists => std::future::pending().await,
             _ => drop(stream.read_u8().await),
+        }
+        pause(10 * RETRY_DELAY).await;
+    }
+}
+
+async fn attack_amqp(broker: Connector, abuse: Abuse, mut first: Option<mpsc::Sender<()>>) {
+    let login = Login::of(&broker, amqp::OPERATOR);
+    loop {
+        let client = abuse.amqp(&login).await;
+        drop(first.take());
+        // Errors mean that the broker has closed the connection.
+        if let Ok(mut client) = client {
+            let _ = client.writer.flush().await;
+            match abuse {
+                Abuse::UnreadRecords | Abuse::UnreadLists => std::future::pending().await,
+                _ => while client.reader.event().await.is_ok() {},
+            }
         }
         pause(10 * RETRY_DELAY).await;
     }
