@@ -6,6 +6,7 @@
 #![expect(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod crash {
+    mod amqp;
     mod claims;
     mod cleaning;
     mod cluster;

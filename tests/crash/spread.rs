@@ -35,7 +35,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const VISIBILITY_TIMEOUT_SECONDS: u64 = 5;
 
 /// Other tests listen on 127.0.0.1, so they can't take the ports of this address during a restart.
-fn own_address(last: u8) -> Ipv4Addr {
+pub(super) fn own_address(last: u8) -> Ipv4Addr {
     let [.., high, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high, low, last)
 }
@@ -126,7 +126,7 @@ async fn a_spread_pipeline_has_the_results_of_a_standalone_broker_despite_failur
         machines.push(machine);
     }
     let addresses: Vec<_> = machines.iter().map(|machine| (machine.http, machine.kafka)).collect();
-    let balancer = LoadBalancer::start(own_address(245), &addresses).await;
+    let balancer = LoadBalancer::start(own_address(245), &addresses, &[]).await;
     let first = &brokers[&0];
     let client = first.client().await;
     let admin = client.admin();
