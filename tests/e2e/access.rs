@@ -2,6 +2,7 @@
 //!
 //! The table has a [`Row`] for each operation of each protocol. To add one, edit the protocol's file.
 
+mod amqp;
 mod audit;
 mod client_errors;
 mod console;
@@ -41,6 +42,7 @@ async fn every_operation_of_every_protocol_is_authorized_audited_and_counted() {
     table.run(Protocol::Sqs, sqs::rows(&fixture).await).await;
     table.run(Protocol::Console, console::rows(&fixture).await).await;
     table.run(Protocol::Quic, quic::rows(&fixture).await).await;
+    table.run(Protocol::Amqp, amqp::rows(&fixture).await).await;
     let missing = coverage::missing(&fixture.broker, &table.covered).await;
     table.mismatches.extend(missing.iter().map(|name| format!("{name}: it has no row")));
     assert!(table.mismatches.is_empty(), "{}", table.mismatches.join("\n"));
@@ -70,6 +72,7 @@ enum Request {
     Quic(quic::Request),
     Http(http::Request),
     Kafka(kafka::Request),
+    Amqp(amqp::Request),
     Sqs(sqs::Request),
 }
 
@@ -190,6 +193,7 @@ impl Request {
             Self::Quic(request) => request.send(broker, principal.token()).await,
             Self::Http(request) => request.send(broker, principal).await,
             Self::Kafka(request) => request.send(broker, principal).await,
+            Self::Amqp(request) => request.send(broker, principal).await,
             Self::Sqs(request) => request.send(broker, principal).await,
         }
     }
@@ -199,6 +203,7 @@ impl Request {
             Self::Quic(request) => request.text.clone(),
             Self::Http(request) => format!("{} {}", request.line, request.body),
             Self::Kafka(request) => String::from_utf8_lossy(&request.body.0).into_owned(),
+            Self::Amqp(request) => format!("{:?}", request.method),
             Self::Sqs(request) => request.body.to_string(),
         }
     }

@@ -7,6 +7,7 @@ mod errors;
 mod hostile;
 mod interop;
 mod lifetimes;
+mod rights;
 mod routing;
 
 use logmill_tests::amqp::{Connection, passive};

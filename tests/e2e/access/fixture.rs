@@ -3,7 +3,7 @@
 use logmill_client::{Admin, World};
 use logmill_model::{DeliverAt, ModuleDigest, Right, Rights, ScheduleId, StartPosition};
 use logmill_tests::golden::Credentials;
-use logmill_tests::{Broker, Connector, DataDir, guest, record};
+use logmill_tests::{Broker, Connector, DataDir, Setup, guest, record};
 use logmill_wire::{
     CronEntry, DeployRequest, ReplayId, ReplayRequest, ReplayState, ScheduleRequest, ops,
 };
@@ -64,7 +64,7 @@ impl Principal {
 
 impl Fixture {
     pub(super) async fn start() -> Self {
-        let broker = Broker::start(PROGRAM).await;
+        let broker = Broker::start_with(PROGRAM, Setup::default().with_amqp()).await;
         let admin = broker.admin().await;
         add_tenant(&broker, FOREIGN).await;
         let digest = add_tenant(&broker, OWN).await;
