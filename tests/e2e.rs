@@ -7,6 +7,7 @@ mod e2e {
     mod advice;
     mod alerts;
     mod amqp;
+    mod amqp_clients;
     mod apply;
     mod backup;
     mod bad_input;
