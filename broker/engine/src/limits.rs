@@ -171,6 +171,8 @@ pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 
 /// Bytes of outputs of all routers and copies of all bindings for one batch.
 pub(crate) const ROUTE_BYTES_MAX: usize = 4 << 20;
+/// Bindings in a row that a record may pass in one commit. Celery's delayed delivery chains 28 exchanges.
+pub(crate) const ROUTE_DEPTH_MAX: u8 = 32;
 /// Time that all routers together may take for one batch.
 pub(crate) const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Modules that a record may have passed through for another one to handle it.

@@ -91,6 +91,22 @@ async fn keys(engine: &Engine, topic: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_record_passes_more_route_only_topics_than_it_has_hops() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    let mut last = "t".to_owned();
+    for level in 0..28 {
+        let next = format!("level{level}");
+        engine.topics().create(&name(&next), 1, route_only()).await.unwrap();
+        bind(&engine, &last, "#", &next, None).await;
+        last = next;
+    }
+    bind(&engine, &last, "#", "copies", None).await;
+    assert!(send(&engine, "t", batch(&["a"])).await.unwrap().unrouted.is_empty());
+    assert_eq!(keys(&engine, "copies").await, "a");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_copies_are_stored_and_the_ack_lists_records_without_any() {
     let modules = tempfile::tempdir().unwrap();
     let engine = open(options(&FaultyStorage::new(), modules.path())).await;

@@ -4,7 +4,7 @@
 //! once, so cycles terminate. A copy has the constant headers of the first path that leads to it, and the
 //! conditions of the next bindings see them.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use logmill_model::{DeploymentName, DeploymentSpec, RecordConditions, TopicName, Unrouted};
@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::constant_headers::ConstantHeaders;
 use super::{FailureCounter, InvalidBinding, MatchInput, Matcher};
-use crate::limits::{BATCHES_MAX, HOPS_MAX};
+use crate::limits::{BATCHES_MAX, HOPS_MAX, ROUTE_DEPTH_MAX};
 
 /// A binding with its compiled conditions.
 #[derive(Debug)]
@@ -59,7 +59,10 @@ pub(crate) type NamedBinding = (DeploymentName, Arc<Binding>);
 
 /// The bindings of each topic that has any.
 #[derive(Debug, Default)]
-pub(crate) struct Bindings(HashMap<TopicName, Vec<NamedBinding>>);
+pub(crate) struct Bindings {
+    by_source: HashMap<TopicName, Vec<NamedBinding>>,
+    route_only: HashSet<TopicName>,
+}
 
 /// Why a record cannot get all the copies that it should.
 #[derive(Debug, PartialEq)]
@@ -74,6 +77,8 @@ pub(crate) struct NoRoute {
 pub(crate) struct Destination<'a> {
     pub(crate) topic: &'a TopicName,
     /// The fewest bindings that lead there.
+    depth: u8,
+    /// Those of them that make a copy.
     pub(crate) hops: u8,
     /// The first binding that leads there; `None` for the record's own topic.
     pub(crate) binding: Option<&'a DeploymentName>,
@@ -86,7 +91,7 @@ pub(crate) struct Destination<'a> {
 /// The topics that a record reaches.
 #[derive(Debug)]
 pub(crate) struct Destinations<'a> {
-    /// Ascending by hops. The first is the record's own topic.
+    /// Ascending by depth. The first is the record's own topic.
     pub(crate) found: Vec<Destination<'a>>,
     /// The first failure. The other bindings were evaluated nevertheless.
     pub(crate) failure: Option<NoRoute>,
@@ -112,12 +117,17 @@ impl Destinations<'_> {
 impl Bindings {
     /// Adds a binding of a topic, after its others.
     pub(crate) fn push(&mut self, topic: &TopicName, binding: NamedBinding) {
-        self.0.entry(topic.clone()).or_default().push(binding);
+        self.by_source.entry(topic.clone()).or_default().push(binding);
+    }
+
+    /// Marks a topic as route-only. A binding that leads there makes no copy, so it is not a hop.
+    pub(crate) fn mark_route_only(&mut self, topic: &TopicName) {
+        self.route_only.insert(topic.clone());
     }
 
     /// The first binding of a topic.
     pub(crate) fn first_of(&self, topic: &TopicName) -> Option<&NamedBinding> {
-        self.0.get(topic)?.first()
+        self.by_source.get(topic)?.first()
     }
 
     /// The topics that receive a copy of a record that is written to `source`.
@@ -129,6 +139,7 @@ impl Bindings {
         let mut known = HashMap::from([(source, 0_usize)]);
         let own = Destination {
             topic: source,
+            depth: 0,
             hops: 0,
             binding: None,
             headers: ConstantHeaders::default(),
@@ -137,9 +148,9 @@ impl Bindings {
         let mut found = vec![own];
         let mut failure = None;
         let mut next = 0_usize;
-        while let Some((topic, hops)) = found.get(next).map(|found| (found.topic, found.hops)) {
+        while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
             let before = &found[next].headers;
-            let is_changed = !before.is_empty() && self.0.contains_key(topic);
+            let is_changed = !before.is_empty() && self.by_source.contains_key(topic);
             let copy = if is_changed { before.encode_copy(input.record) } else { None };
             let routes = match copy.as_ref().and_then(|batch| batch.iter().next()) {
                 Some(copy) => self.next_topics(topic, &MatchInput::new(copy), &mut failure),
@@ -155,20 +166,27 @@ impl Bindings {
                     Some(set) if !set.is_empty() => before.followed_by(set),
                     _ => before.clone(),
                 };
+                let hops = hops + u8::from(!self.route_only.contains(to));
                 if !headers.fit(input.record) {
                     let detail = format!(
                         "with the headers that are set, its copy for {to} exceeds the limits of a record"
                     );
                     failure.get_or_insert_with(|| no_route(name, "output-limit", detail));
-                } else if hops == HOPS_MAX {
+                } else if hops > HOPS_MAX {
                     let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
+                    failure.get_or_insert_with(|| no_route(name, "hops", detail));
+                } else if depth == ROUTE_DEPTH_MAX {
+                    let detail = format!(
+                        "routing to {to} exceeds the limit of {ROUTE_DEPTH_MAX} bindings in a row"
+                    );
                     failure.get_or_insert_with(|| no_route(name, "hops", detail));
                 } else {
                     known.insert(to, found.len());
                     let binding = Some(name);
                     found.push(Destination {
                         topic: to,
-                        hops: hops + 1,
+                        depth: depth + 1,
+                        hops,
                         binding,
                         headers,
                         from: vec![next],
@@ -189,7 +207,7 @@ impl Bindings {
         failure: &mut Option<NoRoute>,
     ) -> Vec<(&'a DeploymentName, &'a TopicName, Option<&'a ConstantHeaders>)> {
         let mut next = Vec::new();
-        let bindings = self.0.get(topic).map_or(&[][..], Vec::as_slice);
+        let bindings = self.by_source.get(topic).map_or(&[][..], Vec::as_slice);
         for (name, binding) in bindings {
             match binding.matcher.matches(topic.as_str(), input) {
                 Ok(true) => {
@@ -252,7 +270,7 @@ mod tests {
                 permits: Arc::new(Semaphore::new(1)),
             };
             let name = format!("b{number}").parse().unwrap();
-            bindings.0.entry(topic(on)).or_default().push((name, Arc::new(binding)));
+            bindings.push(&topic(on), (name, Arc::new(binding)));
         }
         bindings
     }
@@ -280,16 +298,31 @@ mod tests {
         assert_eq!(routed(&Bindings::default(), "x").unwrap(), "");
     }
 
+    /// Bindings from `t` through `t.1` and so on to `t.LENGTH`.
+    fn chain(length: usize) -> Bindings {
+        let name = |at| if at == 0 { "t".to_owned() } else { format!("t.{at}") };
+        let lines: Vec<_> =
+            (0..length).map(|at| format!("{} # {} keep", name(at), name(at + 1))).collect();
+        bindings(&lines.iter().map(String::as_str).collect::<Vec<_>>())
+    }
+
     #[test]
     fn a_chain_of_bindings_has_a_hop_limit() {
-        let chain = |length: usize| {
-            let name = |at| if at == 0 { "t".to_owned() } else { format!("t.{at}") };
-            let lines: Vec<_> =
-                (0..length).map(|at| format!("{} # {} keep", name(at), name(at + 1))).collect();
-            bindings(&lines.iter().map(String::as_str).collect::<Vec<_>>())
-        };
         assert!(routed(&chain(16), "k").unwrap().ends_with("t.1616"));
         assert_eq!(routed(&chain(17), "k"), Err("b16 hops".to_owned()));
+    }
+
+    #[test]
+    fn a_chain_of_route_only_topics_is_one_hop_and_has_a_depth_limit() {
+        let route = |length: usize| {
+            let mut bindings = chain(length);
+            for at in 1..length {
+                bindings.mark_route_only(&topic(&format!("t.{at}")));
+            }
+            routed(&bindings, "k")
+        };
+        assert!(route(32).unwrap().ends_with("t.310 t.321"));
+        assert_eq!(route(33), Err("b32 hops".to_owned()));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use logmill_wire::ExpressionFailures;
 
 use crate::Error;
 use crate::dependencies::written_topics;
-use crate::limits::HOPS_MAX;
+use crate::limits::ROUTE_DEPTH_MAX;
 use crate::matching::bindings::{Binding, Bindings, NamedBinding};
 use crate::matching::{FailureCounter, InvalidBinding};
 use crate::modules::active_version::NotReady;
@@ -70,6 +70,9 @@ impl RoutingTable {
             blocked,
             routers,
         };
+        for (name, _) in catalog.topics().filter(|(_, topic)| topic.policy.route_only) {
+            table.bindings.mark_route_only(name);
+        }
         let temporary = temporary_topics(&catalog);
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
@@ -185,7 +188,7 @@ impl RoutingTable {
     }
 }
 
-/// Maps each topic with edges to itself and the topics within the hop limit, nearest first.
+/// Maps each topic with edges to itself and the topics within the depth limit, nearest first.
 fn closure(edges: &Graph) -> Graph {
     edges.keys().map(|topic| (topic.clone(), search(edges, topic))).collect()
 }
@@ -194,10 +197,12 @@ fn search(edges: &Graph, source: &TopicName) -> Vec<TopicName> {
     let mut known = HashSet::from([source]);
     let mut found = vec![(source, 0_u8)];
     let mut next = 0_usize;
-    while let Some((topic, hops)) = found.get(next).copied().filter(|(_, hops)| *hops < HOPS_MAX) {
+    while let Some((topic, depth)) =
+        found.get(next).copied().filter(|(_, depth)| *depth < ROUTE_DEPTH_MAX)
+    {
         next += 1;
         let destinations = edges.get(topic).into_iter().flatten();
-        found.extend(destinations.filter(|to| known.insert(*to)).map(|to| (to, hops + 1)));
+        found.extend(destinations.filter(|to| known.insert(*to)).map(|to| (to, depth + 1)));
     }
     found.into_iter().map(|(topic, _)| topic.clone()).collect()
 }
@@ -215,11 +220,12 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_reaches_each_topic_within_the_hop_limit_once() {
+    fn a_topic_reaches_each_topic_within_the_depth_limit_once() {
         let cycle = Graph::from([(topic(0), topics([1, 2])), (topic(1), topics([0, 2, 3]))]);
         let expected = [(topic(0), topics([0, 1, 2, 3])), (topic(1), topics([1, 0, 2, 3]))];
         assert_eq!(closure(&cycle), Graph::from(expected));
-        let chain: Graph = (0..2 * HOPS_MAX).map(|at| (topic(at), topics([at + 1]))).collect();
-        assert_eq!(search(&chain, &topic(0)), topics(0..=HOPS_MAX));
+        let chain: Graph =
+            (0..2 * ROUTE_DEPTH_MAX).map(|at| (topic(at), topics([at + 1]))).collect();
+        assert_eq!(search(&chain, &topic(0)), topics(0..=ROUTE_DEPTH_MAX));
     }
 }
