@@ -80,6 +80,35 @@ fn payments_tutorial() {
     run_in(root.path(), markdown, DEADLINE).unwrap_or_else(|failure| panic!("{path}:{failure}"));
 }
 
+/// What the example leaves to a browser: the console links an invoice and its order in both directions.
+const LINEAGE_IN_THE_CONSOLE: &str = r#"
+```console
+$ curl -s http://127.0.0.1:7461/topics/invoices/0/1 | grep -o 'href="/topics/orders/[^"]*"'
+href="/topics/orders/0/2"
+$ curl -s http://127.0.0.1:7461/topics/orders/0/2 > order.html
+$ grep -ao 'href="/topics/invoices/[^"]*"' order.html
+href="/topics/invoices/0/1"
+$ grep -aoE '<dt>(key|country|amqp-exchange)</dt><dd><code>[^<]*' order.html
+<dt>key</dt><dd><code>order.placed
+<dt>country</dt><dd><code>FR
+<dt>amqp-exchange</dt><dd><code>orders
+```
+"#;
+
+#[test]
+#[ignore = "needs python"]
+fn example_across_protocols() {
+    require_python("pika");
+    let path = "examples/across-protocols/README.md";
+    let markdown = fs::read_to_string(repository().join(path)).unwrap() + LINEAGE_IN_THE_CONSOLE;
+    // The page starts in a clone.
+    let root = tempfile::tempdir().unwrap();
+    let clone = root.path().join("user");
+    fs::create_dir(&clone).unwrap();
+    symlink(repository().join("examples"), clone.join("examples")).unwrap();
+    run_in(root.path(), &markdown, DEADLINE).unwrap_or_else(|failure| panic!("{path}:{failure}"));
+}
+
 #[test]
 fn declarative_setup() {
     run_page("broker/docs/guides/apply.md");
