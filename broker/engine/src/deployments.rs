@@ -153,12 +153,16 @@ impl Deployments {
             ModuleRequests::new(settings.http(), outbox).map_err(rejected)?;
         }
         if let Some(webhook) = settings.webhook() {
-            Webhook::new(name, webhook, outbox).map_err(|error| match error {
+            Webhook::new(name, settings, webhook, outbox).map_err(|error| match error {
                 SetupError::Decrypt(_, why) => {
                     rejected(format!("cannot read the secrets of that version of {name}: {why}"))
                 }
                 error => rejected(error),
             })?;
+            // The operations on other webhooks check this when the URL is set.
+            if settings.config_entry(DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER).is_some() {
+                outbox.check_url(&webhook.url, webhook.allow_private).map_err(rejected)?;
+            }
         }
         // Last, because a plan tolerates the errors of the filter.
         self.check_selection(name, settings)

@@ -33,6 +33,7 @@ use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX, STATE_QUERIES_MAX
 use crate::modules::in_flight::{InFlightFile, RUN_SLOTS};
 use crate::modules::workers::Workers;
 use crate::modules::{Modules, crash_reports};
+use crate::notifications::Notifications;
 use crate::options::runtime_of;
 use crate::rules::wait::{FormatReason, WaitReason};
 use crate::supervisor::{LaneServices, Supervisor};
@@ -320,6 +321,11 @@ impl Engine {
     /// Tokens.
     pub fn tokens(&self) -> &Tokens {
         &self.0.tokens
+    }
+
+    /// The messages that SNS subscribers get.
+    pub fn notifications(&self) -> &Notifications {
+        &self.0.supervisor.lane_services().outbox.notifications
     }
 
     /// The lineage of records.

@@ -44,6 +44,10 @@ pub(crate) enum InvalidBinding {
     FilterPolicy(#[from] InvalidFilterPolicy),
     #[error("a binding must have at least one destination topic")]
     NoDestination,
+    #[error(
+        "its destinations must be the topic of its queue, and then the one for when that queue is missing"
+    )]
+    WithoutQueue,
     #[error("{0} is both a source and a destination")]
     Loop(TopicName),
 }

@@ -11,9 +11,11 @@ mod gate;
 mod masking;
 pub(crate) mod module_requests;
 pub(crate) mod outcome;
+mod rate;
 pub(crate) mod request_key;
 pub(crate) mod sender;
 pub(crate) mod signature;
+mod sns;
 pub(crate) mod webhook;
 
 use std::sync::Arc;
@@ -31,6 +33,7 @@ use crate::egress::url::{self, InvalidUrl};
 use crate::egress::webhook_headers::InvalidHeader;
 use crate::limits::SENDING_KIB_MAX;
 use crate::matching::InvalidExpression;
+use crate::notifications::Notifications;
 use gate::Hosts;
 
 /// An error that the implementation of an [`HttpClient`] defines.
@@ -119,6 +122,10 @@ pub(crate) enum SetupError {
     Decrypt(DeploymentName, SecretsKeyError),
     #[error("bad secret; run `logmill webhook rotate {0}`")]
     BadSecret(DeploymentName),
+    #[error("only the SNS API can create a webhook that sends SNS messages; remove its config")]
+    NotASubscription,
+    #[error("its requests per second must be a positive number, got {0:?}")]
+    Rate(String),
     #[error("its key is missing; deploy it again")]
     NoKey,
 }
@@ -127,6 +134,7 @@ pub(crate) enum SetupError {
 pub(crate) struct Outbox {
     client: Option<Arc<dyn HttpClient>>,
     secrets: Secrets,
+    pub(crate) notifications: Notifications,
     hosts: Hosts,
     /// A permit for each KiB of records that are being sent.
     memory: Arc<Semaphore>,
@@ -135,7 +143,8 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub(crate) fn new(client: Option<Arc<dyn HttpClient>>, secrets: Secrets) -> Self {
         let memory = Arc::new(Semaphore::new(SENDING_KIB_MAX as usize));
-        Self { client, secrets, hosts: Hosts::default(), memory }
+        let notifications = Notifications::new(secrets.clone());
+        Self { client, secrets, notifications, hosts: Hosts::default(), memory }
     }
 
     fn client(&self) -> Result<Arc<dyn HttpClient>, SetupError> {

@@ -58,6 +58,9 @@ impl HeaderRole {
 impl Header {
     /// The names of the headers with which applications control the broker.
     pub const CONTROLS: [&str; 3] = [TTL_HEADER, DeliverAt::HEADER, Idempotency::HEADER];
+    /// The reserved header of a copy whose binding has a [mark](crate::DeploymentSpec::BINDING_MARK): the
+    /// binding's source topic, a space and the mark.
+    pub const MARK: &str = "logmill-mark";
     /// The prefix of the headers in which the SQS API keeps the metadata of messages.
     pub const SQS_PREFIX: &str = "sqs-";
     /// Followed by the name of a message attribute, the header with its data type, unless that is `String`.

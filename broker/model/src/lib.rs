@@ -32,6 +32,7 @@ mod key_text;
 mod labels;
 mod later_failure;
 pub mod limits;
+mod message;
 mod module;
 mod names;
 mod outgoing_webhook;
@@ -47,6 +48,7 @@ mod rfc3339;
 mod schedule;
 mod search;
 mod secret;
+mod sns;
 mod source_position;
 mod stream;
 mod text;
@@ -86,6 +88,7 @@ pub use kafka_settings::{KafkaChange, KafkaCodec, KafkaSettings};
 pub use key_text::{InvalidKey, format_key, parse_binary_key, parse_key};
 pub use labels::{LabelChange, TopicExtras, TopicLabels};
 pub use later_failure::LaterFailure;
+pub use message::{MessageAttribute, as_uuid};
 pub use module::{
     Failure, FailureReason, LogLevel, Message, ModuleDescription, Output, RetryRequest, Verdict,
     World,
@@ -107,6 +110,7 @@ pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};
 pub use secret::{SealedSecret, Secret};
+pub use sns::{SnsProtocol, SnsSubscriber, sns_header};
 pub use source_position::{is_source_position, split_source_position, without_source_positions};
 pub use stream::{
     Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,

@@ -6,6 +6,7 @@ pub(crate) mod queue;
 pub(crate) mod reader;
 pub(crate) mod scan;
 pub(crate) mod session;
+pub(crate) mod subscribers;
 pub(crate) mod times;
 pub(crate) mod topology;
 pub(crate) mod transaction;

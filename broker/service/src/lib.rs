@@ -50,7 +50,9 @@ pub use logmill_engine::{
     Produce, QueueDeclaration, QueueState, QueuedRecord, RemoveIf, SecretsKey, SessionRole,
     TransactionRecord, TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
-pub use logmill_engine::{InvalidFilterPolicy, check_filter_policy};
+pub use logmill_engine::{
+    InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,
+};
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};
 pub use permission::Permission;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use logmill_model::{SealedSecret, Secret};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use sha2::{Digest as _, Sha256};
 
@@ -19,6 +20,7 @@ const VERSION: u8 = 1;
 /// Bytes of a key's id, which is a hash.
 const ID_BYTES: usize = 8;
 const ID_DOMAIN: &[u8] = b"logmill secrets key";
+const DERIVATION_DOMAIN: &[u8] = b"logmill derived secrets";
 
 /// Why a secret cannot be stored or read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -52,6 +54,7 @@ pub enum SecretsKeyError {
 pub struct SecretsKey {
     id: String,
     key: LessSafeKey,
+    derivation: hmac::Key,
 }
 
 impl SecretsKey {
@@ -67,13 +70,22 @@ impl SecretsKey {
         let hash = Sha256::new().chain_update(ID_DOMAIN).chain_update(bytes).finalize();
         let id = hex::encode(&hash[..ID_BYTES]);
         let key = UnboundKey::new(&CHACHA20_POLY1305, bytes).expect("the length is that of a key");
-        Self { id, key: LessSafeKey::new(key) }
+        let extracted = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, DERIVATION_DOMAIN), bytes);
+        let derivation = hmac::Key::new(hmac::HMAC_SHA256, extracted.as_ref());
+        Self { id, key: LessSafeKey::new(key), derivation }
     }
 
     /// A short hash that identifies the key.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
+    }
+
+    /// A secret of [`BYTES`](Self::BYTES) bytes that depends only on this key and the purpose, and so need not
+    /// be stored. It reveals neither the key nor the secrets of other purposes.
+    #[must_use]
+    pub fn derive(&self, purpose: &str) -> Secret {
+        Secret::new(hmac::sign(&self.derivation, purpose.as_bytes()).as_ref().to_vec())
     }
 
     /// Encrypts a secret for one purpose, such as `webhook/orders`.

@@ -116,7 +116,8 @@ pub struct Binding {
     pub destination: TopicName,
     /// The records to copy.
     pub conditions: RecordConditions,
-    /// Texts that are stored with it, at most 64 KiB.
+    /// Texts that are stored with it, at most 64 KiB. [`DeploymentSpec::BINDING_WITHOUT_QUEUE`] may name a
+    /// second destination.
     pub config: Vec<(String, String)>,
 }
 
@@ -124,7 +125,9 @@ impl Binding {
     /// None unless the deployment is a binding with one source and one destination.
     fn find(catalog: &Catalog, name: &DeploymentName) -> Option<Self> {
         let settings = &catalog.active_version(name)?.settings;
-        match (&settings.kind, settings.on.as_slice(), settings.out.as_slice()) {
+        let has_fallback = settings.config_entry(DeploymentSpec::BINDING_WITHOUT_QUEUE).is_some();
+        let out = if has_fallback { settings.out.get(..1)? } else { settings.out.as_slice() };
+        match (&settings.kind, settings.on.as_slice(), out) {
             (DeploymentKind::Binding { conditions, .. }, [source], [destination]) => Some(Self {
                 name: name.clone(),
                 source: source.clone(),
@@ -136,10 +139,19 @@ impl Binding {
         }
     }
 
+    /// Its destination, and the one for when that has no queue.
+    fn outputs(&self) -> impl Iterator<Item = TopicName> {
+        let entry =
+            self.config.iter().find(|(key, _)| key == DeploymentSpec::BINDING_WITHOUT_QUEUE);
+        // The deploy rejects an entry that is neither empty nor a name.
+        let fallback = entry.and_then(|(_, topic)| topic.parse::<TopicName>().ok());
+        std::iter::once(self.destination.clone()).chain(fallback)
+    }
+
     fn to_request(&self) -> DeployRequest {
         let patch = DeploymentPatch {
             on: Some(vec![self.source.clone()]),
-            out: Some(vec![OutputGrant { alias: None, topic: self.destination.clone() }]),
+            out: Some(self.outputs().map(|topic| OutputGrant { alias: None, topic }).collect()),
             config: Some(self.config.clone()),
             ..DeploymentPatch::default()
         };
@@ -149,8 +161,8 @@ impl Binding {
 
     /// Checks that its topics exist, and that it leads to no queue of another holder.
     fn check_topics(&self, catalog: &Catalog, holder: Option<u64>) -> Result<(), Error> {
-        for topic in [&self.source, &self.destination] {
-            catalog.reachable_topic(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
+        for topic in std::iter::once(self.source.clone()).chain(self.outputs()) {
+            catalog.reachable_topic(&topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
         }
         match self.destination.as_str().parse::<DeploymentName>() {
             Ok(queue) => require_holder(catalog, &queue, holder),

@@ -20,6 +20,8 @@ pub(crate) struct Binding {
     matcher: Matcher,
     headers: ConstantHeaders,
     to: Vec<TopicName>,
+    /// Whether only the first destination that a queue reads gets a copy.
+    needs_queue: bool,
     unrouted: Unrouted,
     /// Permits for batches whose records it copies.
     pub(crate) permits: Arc<Semaphore>,
@@ -37,10 +39,18 @@ impl Binding {
         if let Some(same) = settings.outputs().find(|topic| settings.on.contains(topic)) {
             return Err(InvalidBinding::Loop(same.clone()));
         }
+        let fallback = settings.config_entry(DeploymentSpec::BINDING_WITHOUT_QUEUE);
+        let others = settings.out[1..].iter().map(|grant| grant.topic.as_str());
+        if fallback.is_some() && !others.eq(fallback.filter(|topic| !topic.is_empty())) {
+            return Err(InvalidBinding::WithoutQueue);
+        }
+        let mark = settings.config_entry(DeploymentSpec::BINDING_MARK);
         Ok(Self {
             matcher: Matcher::new(conditions)?,
-            headers: ConstantHeaders::new(&conditions.set_headers)?,
+            headers: ConstantHeaders::new(&conditions.set_headers)?
+                .with_mark(&settings.on, mark)?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
+            needs_queue: fallback.is_some(),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
             permits: Arc::new(Semaphore::new(BATCHES_MAX)),
         })
@@ -62,6 +72,9 @@ pub(crate) type NamedBinding = (DeploymentName, Arc<Binding>);
 pub(crate) struct Bindings {
     by_source: HashMap<TopicName, Vec<NamedBinding>>,
     route_only: HashSet<TopicName>,
+    /// The destinations that get no copies from the bindings that need a queue. None if that is not known,
+    /// so that any destination may have a copy.
+    without_queue: Option<HashSet<TopicName>>,
 }
 
 /// Why a record cannot get all the copies that it should.
@@ -123,6 +136,26 @@ impl Bindings {
     /// Marks a topic as route-only. A binding that leads there makes no copy, so it is not a hop.
     pub(crate) fn mark_route_only(&mut self, topic: &TopicName) {
         self.route_only.insert(topic.clone());
+    }
+
+    /// Finds the destinations that lack a queue which their binding needs.
+    pub(crate) fn check_queues(&mut self, has_queue: impl Fn(&TopicName) -> bool) {
+        let bindings = self.by_source.values().flatten().filter(|(_, binding)| binding.needs_queue);
+        let topics = bindings.flat_map(|(_, binding)| binding.to.iter());
+        self.without_queue = Some(topics.filter(|topic| !has_queue(topic)).cloned().collect());
+    }
+
+    /// The topics that get a copy of a record that matches a binding.
+    fn targets<'a>(&self, binding: &'a Binding) -> &'a [TopicName] {
+        let Some(without) = self.without_queue.as_ref().filter(|_| binding.needs_queue) else {
+            return &binding.to;
+        };
+        binding
+            .to
+            .iter()
+            .find(|topic| !without.contains(*topic))
+            .map(std::slice::from_ref)
+            .unwrap_or_default()
     }
 
     /// The first binding of a topic.
@@ -210,9 +243,9 @@ impl Bindings {
         let bindings = self.by_source.get(topic).map_or(&[][..], Vec::as_slice);
         for (name, binding) in bindings {
             match binding.matcher.matches(topic.as_str(), input) {
-                Ok(true) => {
-                    next.extend(binding.to.iter().map(|to| (name, to, Some(&binding.headers))))
-                }
+                Ok(true) => next.extend(
+                    self.targets(binding).iter().map(|to| (name, to, Some(&binding.headers))),
+                ),
                 Ok(false) => {}
                 Err(why) => {
                     failure.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));

@@ -4,13 +4,15 @@ use bytes::Bytes;
 use logmill_model::limits::{PRODUCED_HEADERS_MAX, RECORD_BYTES_MAX};
 use logmill_model::{
     BatchBuilder, Header, HeaderRole, PlainBatch, RECORD_OVERHEAD_BYTES, Record, RecordBatch,
-    RecordRef,
+    RecordRef, TopicName,
 };
 
 /// Headers that one binding may set.
 const HEADERS_MAX: usize = 16;
 /// The size of their names and values.
 const BYTES_MAX: usize = 4096;
+/// The size of a mark.
+const MARK_BYTES_MAX: usize = 1024;
 
 /// Why a binding cannot set these headers.
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +27,8 @@ pub(crate) enum InvalidHeaders {
     Name(String),
     #[error("the header {0:?} is set twice")]
     Repeated(String),
+    #[error("a mark requires exactly one source, and must have at most {MARK_BYTES_MAX} bytes")]
+    Mark,
 }
 
 /// The headers that a binding, or a chain of them, sets. Their names differ.
@@ -55,6 +59,22 @@ impl ConstantHeaders {
             headers.push(header);
         }
         Ok(Self::from_record(Record { headers, ..Record::default() }))
+    }
+
+    /// Adds the reserved header for the mark of a binding with these sources.
+    pub(super) fn with_mark(
+        mut self,
+        sources: &[TopicName],
+        mark: Option<&str>,
+    ) -> Result<Self, InvalidHeaders> {
+        match (sources, mark) {
+            (_, None) => Ok(self),
+            ([source], Some(mark)) if mark.len() <= MARK_BYTES_MAX => {
+                self.headers.push(Header::new(Header::MARK, format!("{source} {mark}")));
+                Ok(Self::from_record(Record { headers: self.headers, ..Record::default() }))
+            }
+            (_, Some(_)) => Err(InvalidHeaders::Mark),
+        }
     }
 
     fn from_record(record: Record) -> Self {

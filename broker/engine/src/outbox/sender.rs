@@ -39,6 +39,8 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 const NO_SLOT_MS: u64 = 100;
 /// Minimum delay for a record whose host is down, in milliseconds. Each delay costs a commit.
 const NOT_ADMITTED_MS_MIN: u64 = 500;
+/// Retry delay for a record that the broker has failed to sign, in milliseconds.
+const NOT_RENDERED_MS: u64 = 10_000;
 
 /// Sends the records of a deployment.
 pub(crate) struct Sender {
@@ -252,13 +254,28 @@ impl Sender {
             },
         };
         let _permit = gate.permits.acquire().await;
+        let mut rendered = None;
+        if let Requests::Webhook(webhook) = &self.requests {
+            if let Err(after_ms) = webhook.admit(self.clock.now()) {
+                return postponed(after_ms);
+            }
+            match webhook.sns_request(id, &record.record).await {
+                Ok(request) => rendered = request,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to render a request; it will be retried");
+                    return postponed(NOT_RENDERED_MS);
+                }
+            }
+        }
         let now = self.clock.now();
         let admitted = gate.breaker().admit(now, record.tried_ts);
         if let Err(after_ms) = admitted {
             return postponed(after_ms.max(NOT_ADMITTED_MS_MIN));
         }
         let mut request: HttpRequest = match &self.requests {
-            Requests::Webhook(webhook) => webhook.request(id, &record.record, now),
+            Requests::Webhook(webhook) => {
+                rendered.unwrap_or_else(|| webhook.request(id, &record.record, now))
+            }
             Requests::Module(requests) => requests.request(&record.record)?.0,
         };
         let key = HeaderValue::from_str(id).expect("an id is plain text");

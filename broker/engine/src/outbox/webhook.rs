@@ -1,15 +1,23 @@
 //! Webhooks: each record is the body of a signed request to one URL.
 
+use std::num::NonZeroU32;
+
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, HeaderValue, Method};
-use logmill_model::{DeploymentName, Record, Secret, SecretHeader, Timestamp, WebhookSettings};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Record, Secret, SecretHeader, Timestamp, WebhookSettings,
+};
 use logmill_state::secrets_key::{Secrets, SecretsKeyError};
+use parking_lot::Mutex;
 use ring::hmac;
 use serde::de::IgnoredAny;
 
 use super::gate::Gate;
+use super::rate::RateLimit;
+use super::sns::SnsFormat;
 use super::{HttpRequest, Outbox, SetupError, cloud_events, signature};
+use crate::Error;
 use crate::egress::url;
 use crate::egress::webhook_headers::{ID, SIGNATURE, TIMESTAMP, parse_name, parse_value};
 use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
@@ -23,6 +31,9 @@ pub(crate) struct Webhook {
     allow_private: bool,
     /// The configured headers. Secret values are marked as sensitive.
     headers: HeaderMap,
+    /// Replaces the format of Standard Webhooks.
+    sns: Option<SnsFormat>,
+    rate: Option<Mutex<RateLimit>>,
     pub(super) gate: Gate,
 }
 
@@ -52,6 +63,7 @@ impl Webhook {
     /// The reason the webhook cannot run, and how to fix it.
     pub(crate) fn new(
         name: &DeploymentName,
+        spec: &DeploymentSpec,
         settings: &WebhookSettings,
         outbox: &Outbox,
     ) -> Result<Self, SetupError> {
@@ -78,7 +90,30 @@ impl Webhook {
             headers.insert(header, value);
         }
         let gate = outbox.hosts.gate(&url::host_of(&url));
-        Ok(Self { url, keys, allow_private: *allow_private, headers, gate })
+        let sns = SnsFormat::new(name, spec, &outbox.notifications)?;
+        let rate = spec
+            .config_entry(DeploymentSpec::WEBHOOK_RATE)
+            .map(|text| text.parse::<NonZeroU32>().map_err(|_| SetupError::Rate(text.to_owned())));
+        let rate = rate.transpose()?.map(|max| Mutex::new(RateLimit::new(max)));
+        Ok(Self { url, keys, allow_private: *allow_private, headers, sns, rate, gate })
+    }
+
+    /// Counts a request toward its rate limit, or returns how long it must wait, in milliseconds.
+    pub(super) fn admit(&self, now: Timestamp) -> Result<(), u64> {
+        self.rate.as_ref().map_or(Ok(()), |rate| rate.lock().admit(now))
+    }
+
+    /// The request for a record if the webhook sends SNS messages, which take time to sign.
+    pub(super) async fn sns_request(
+        &self,
+        id: &str,
+        record: &Record,
+    ) -> Result<Option<HttpRequest>, Error> {
+        let Some(format) = &self.sns else { return Ok(None) };
+        let message = format.render(id, record).await?;
+        let mut headers = self.headers.clone();
+        format.add_headers(&message, &mut headers);
+        Ok(Some(self.post(headers, message.body)))
     }
 
     /// The secrets that no response may reveal: each secret value, with and without its first word,
@@ -110,6 +145,10 @@ impl Webhook {
         {
             headers.insert(name, HeaderValue::from_str(value).expect("it is plain text"));
         }
+        self.post(headers, body)
+    }
+
+    fn post(&self, headers: HeaderMap, body: Bytes) -> HttpRequest {
         let url = self.url.clone();
         let allow_private = self.allow_private;
         HttpRequest {

@@ -74,8 +74,12 @@ impl RoutingTable {
             table.bindings.mark_route_only(name);
         }
         let temporary = temporary_topics(&catalog);
+        let mut queued: HashSet<&TopicName> = HashSet::new();
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
+            if let DeploymentKind::Queue { .. } = version.settings.kind {
+                queued.extend(&version.settings.on);
+            }
             if let DeploymentKind::Router { .. } = version.settings.kind {
                 for topic in &version.settings.on {
                     table.routers.entry(topic.clone()).or_default().push(name.clone());
@@ -116,6 +120,10 @@ impl RoutingTable {
             }
             table.compiled.insert(name.clone(), compiled);
         }
+        // The queues of other shards are not known here.
+        table
+            .bindings
+            .check_queues(|topic| queued.contains(topic) || catalog.topic(topic).is_none());
         table.reachable = match previous.filter(|previous| previous.edges == table.edges) {
             Some(previous) => Arc::clone(&previous.reachable),
             None => Arc::new(closure(&table.edges)),

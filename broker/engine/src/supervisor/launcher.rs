@@ -179,7 +179,8 @@ impl<'a> Launcher<'a> {
 
     fn start_webhook(&mut self, settings: &WebhookSettings) -> Result<(), SetupError> {
         let outbox = &self.supervisor.lane_services.outbox;
-        let webhook = Webhook::new(&self.deployment.name, settings, outbox)?;
+        let webhook =
+            Webhook::new(&self.deployment.name, &self.version.settings, settings, outbox)?;
         let sender = self.sender(Requests::Webhook(Box::new(webhook)))?;
         for lane in self.plan_sources() {
             let selection = self.selection(&lane)?;

@@ -177,6 +177,22 @@ impl DeploymentSpec {
     pub const QUEUE_HISTORY: [&str; 3] =
         ["sqs.own-topic", "sqs.predecessor-deleted-ts", Self::QUEUE_PREDECESSOR_DELETED];
 
+    /// The [`config`](Self::config) entry with a text of at most 1,024 bytes that a binding with one source
+    /// puts in the header [`MARK`](crate::Header::MARK) of its copies. No client can set that header, and the
+    /// broker adds the source's name, so it proves where a copy comes from.
+    pub const BINDING_MARK: &str = "binding.mark";
+    /// The [`config`](Self::config) entry of a binding that copies to its first output only while a queue reads
+    /// that. Until then it copies to the topic in this entry, which must be its second output and have a queue
+    /// too, or nowhere if the entry is empty. A topic of another shard counts as having a queue.
+    pub const BINDING_WITHOUT_QUEUE: &str = "binding.without-queue";
+    /// The [`config`](Self::config) entry with the [subscriber](crate::SnsSubscriber) of a webhook that sends
+    /// SNS messages.
+    pub const WEBHOOK_SNS_SUBSCRIBER: &str = "webhook.sns-subscriber";
+    /// The [`config`](Self::config) entry with the URL of the SNS API, for the links in those messages.
+    pub const WEBHOOK_SNS_URL: &str = "webhook.sns-url";
+    /// The [`config`](Self::config) entry with the most requests that a webhook starts per second in a shard.
+    pub const WEBHOOK_RATE: &str = "webhook.requests-per-second";
+
     /// The defaults of a deployment. It has no sources yet, and a webhook no URL.
     pub fn new(name: &DeploymentName, world: World) -> Self {
         let delivery = DeliverySpec::new(name.dead_letter_topic());
@@ -309,6 +325,11 @@ impl DeploymentSpec {
     /// The topics whose partitions have cursors: its sources, then its timers topic.
     pub fn inputs(&self) -> impl Iterator<Item = &TopicName> {
         self.on.iter().chain(self.timers())
+    }
+
+    /// The value of an entry of its [`config`](Self::config).
+    pub fn config_entry(&self, key: &str) -> Option<&str> {
+        self.config.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
     /// The target of a webhook.

@@ -1,0 +1,111 @@
+//! The RSA key that signs SNS messages.
+//!
+//! It is derived from the secrets key, so all brokers of a cluster have the same one after every restart, and
+//! the log has no copy. Another release may derive another key. Receivers then fetch its certificate, because
+//! the file name changes with it.
+
+use std::convert::Infallible;
+
+use logmill_state::secrets_key::SecretsKey;
+use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+use rsa::PrivateKey;
+use rsa::pkcs8::EncodePrivateKey as _;
+use rsa::rand_core::{TryCryptoRng, TryRng};
+use sha2::{Digest as _, Sha256};
+
+/// The size that AWS uses.
+const KEY_BITS: usize = 2048;
+
+/// The self-signed certificate of the key that signs SNS messages.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SigningCertificate {
+    /// The last segment of its URL, `SimpleNotificationService-HASH.pem`.
+    pub file_name: String,
+    /// X.509 in PEM format.
+    pub pem: String,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum KeyError {
+    #[error("RSA failed: {0}")]
+    Rsa(rsa::Error),
+    #[error("cannot encode the key: {0}")]
+    Encoding(rsa::pkcs8::Error),
+    #[error("cannot create the certificate: {0}")]
+    Certificate(rcgen::Error),
+}
+
+pub(super) struct Signer {
+    key: PrivateKey,
+    pub(super) certificate: SigningCertificate,
+}
+
+impl Signer {
+    /// Blocks for about a second.
+    pub(super) fn derive(secrets: &SecretsKey) -> Result<Self, KeyError> {
+        let mut stream = KeyStream { secrets, blocks: 0 };
+        let key = PrivateKey::new(&mut stream, KEY_BITS).map_err(KeyError::Rsa)?;
+        let encoded = key.to_pkcs8_der().map_err(KeyError::Encoding)?;
+        let pair = KeyPair::try_from(encoded.as_bytes()).map_err(KeyError::Certificate)?;
+        let mut parameters = CertificateParams::default();
+        parameters.distinguished_name = DistinguishedName::new();
+        parameters.distinguished_name.push(DnType::CommonName, "Logmill SNS");
+        let pem = parameters.self_signed(&pair).map_err(KeyError::Certificate)?.pem();
+        let hash = hex::encode(&Sha256::digest(&pem)[..16]);
+        let file_name = format!("SimpleNotificationService-{hash}.pem");
+        Ok(Self { key, certificate: SigningCertificate { file_name, pem } })
+    }
+
+    /// Signs with PKCS #1 v1.5, and SHA-256 or else SHA-1.
+    pub(super) fn sign(&self, text: &[u8], is_sha256: bool) -> Result<Vec<u8>, KeyError> {
+        let signature = match is_sha256 {
+            true => self.key.pkcs1v15_sign::<rsa::sha2::Sha256>(text),
+            false => self.key.pkcs1v15_sign::<sha1::Sha1>(text),
+        };
+        signature.map_err(KeyError::Rsa)
+    }
+}
+
+/// Pseudorandom bytes that depend only on the secrets key: a key derivation in counter mode.
+struct KeyStream<'a> {
+    secrets: &'a SecretsKey,
+    blocks: u64,
+}
+
+impl TryRng for KeyStream<'_> {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        let mut bytes = [0; 4];
+        self.try_fill_bytes(&mut bytes).map(|()| u32::from_le_bytes(bytes))
+    }
+
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        let mut bytes = [0; 8];
+        self.try_fill_bytes(&mut bytes).map(|()| u64::from_le_bytes(bytes))
+    }
+
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        for chunk in bytes.chunks_mut(SecretsKey::BYTES) {
+            let block = self.secrets.derive(&format!("sns-signing-key/{}", self.blocks));
+            self.blocks += 1;
+            chunk.copy_from_slice(&block.expose()[..chunk.len()]);
+        }
+        Ok(())
+    }
+}
+
+impl TryCryptoRng for KeyStream<'_> {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_certificate_depends_only_on_the_secrets_key() {
+        let derive = |byte: u8| Signer::derive(&SecretsKey::new(&[byte; 32])).unwrap().certificate;
+        let first = derive(1);
+        assert_eq!(first, derive(1));
+        assert_ne!(first.file_name, derive(2).file_name);
+    }
+}

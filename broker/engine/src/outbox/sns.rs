@@ -1,0 +1,72 @@
+//! Webhooks that send records as Amazon SNS does to an HTTP subscriber.
+
+use http::header::{CONTENT_TYPE, USER_AGENT};
+use http::{HeaderMap, HeaderValue};
+use logmill_model::{DeploymentName, DeploymentSpec, Record, SnsSubscriber};
+
+use super::SetupError;
+use crate::Error;
+use crate::notifications::{Notification, Notifications};
+
+const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=UTF-8");
+/// Some receivers check it.
+const AGENT: HeaderValue = HeaderValue::from_static("Amazon Simple Notification Service Agent");
+
+/// The format of a webhook's requests.
+pub(super) struct SnsFormat {
+    subscriber: SnsSubscriber,
+    /// The URL of the SNS API.
+    url: String,
+    notifications: Notifications,
+}
+
+impl SnsFormat {
+    /// None for a webhook with the default format.
+    ///
+    /// The broker signs for the subscriber's topic, so the webhook's name and source must be derived from that
+    /// topic's name. A token then needs a grant that covers them.
+    pub(super) fn new(
+        name: &DeploymentName,
+        spec: &DeploymentSpec,
+        notifications: &Notifications,
+    ) -> Result<Option<Self>, SetupError> {
+        let Some(text) = spec.config_entry(DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER) else {
+            return Ok(None);
+        };
+        let subscriber = SnsSubscriber::parse(text).filter(|subscriber| {
+            subscriber.webhook() == *name && spec.on == [subscriber.webhook_topic()]
+        });
+        let url = spec.config_entry(DeploymentSpec::WEBHOOK_SNS_URL);
+        let (subscriber, url) = subscriber.zip(url).ok_or(SetupError::NotASubscription)?;
+        Ok(Some(Self { subscriber, url: url.to_owned(), notifications: notifications.clone() }))
+    }
+
+    /// Renders a record whose requests have this ID.
+    pub(super) async fn render(&self, id: &str, record: &Record) -> Result<Notification, Error> {
+        self.notifications.render(&self.subscriber, record, &self.url, id).await
+    }
+
+    /// Adds the headers of a message to the configured ones.
+    pub(super) fn add_headers(&self, message: &Notification, headers: &mut HeaderMap) {
+        headers.entry(USER_AGENT).or_insert(AGENT);
+        if message.is_confirmation() || !headers.contains_key(CONTENT_TYPE) {
+            headers.insert(CONTENT_TYPE, TEXT);
+        }
+        let arn = self.subscriber.arn();
+        let named = [
+            ("x-amz-sns-message-type", Some(message.kind)),
+            ("x-amz-sns-message-id", Some(message.id.as_str())),
+            ("x-amz-sns-topic-arn", Some(self.subscriber.topic_arn.as_str())),
+            (
+                "x-amz-sns-subscription-arn",
+                (message.kind != "SubscriptionConfirmation").then_some(arn.as_str()),
+            ),
+            ("x-amz-sns-rawdelivery", message.is_raw.then_some("true")),
+        ];
+        for (name, value) in named {
+            if let Some(value) = value {
+                headers.insert(name, HeaderValue::from_str(value).expect("it is printable ASCII"));
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! What the messages of the SQS and SNS APIs have in common.
+//!
+//! A `String` attribute is a plain header, so modules and other clients see what they expect. Any other data
+//! type is stored in a second header, `sqs-type-NAME`.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::{Header, Record};
+
+/// An attribute of a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MessageAttribute {
+    /// `String`, `Number` or `Binary`, optionally followed by a dot and a label.
+    pub data_type: String,
+    /// Never empty.
+    pub value: Bytes,
+}
+
+impl MessageAttribute {
+    /// The data type of text.
+    pub const TEXT: &str = "String";
+    /// The data type of bytes.
+    pub const BINARY: &str = "Binary";
+
+    /// Whether its value is not text.
+    pub fn is_binary(&self) -> bool {
+        self.data_type.split('.').next() == Some(Self::BINARY)
+    }
+
+    /// The size that counts toward the limit of a message, in bytes.
+    pub fn bytes(&self, name: &str) -> usize {
+        name.len() + self.data_type.len() + self.value.len()
+    }
+
+    /// The headers that store it.
+    pub fn to_headers(&self, name: &str) -> impl Iterator<Item = Header> + use<> {
+        let data_type = (self.data_type != Self::TEXT).then(|| {
+            Header::new(format!("{}{name}", Header::SQS_TYPE_PREFIX), self.data_type.clone())
+        });
+        std::iter::once(Header::data(name, self.value.clone())).chain(data_type)
+    }
+}
+
+impl Record {
+    /// Its headers as message attributes, without metadata and empty values. The first of each name wins.
+    pub fn message_attributes(&self) -> BTreeMap<String, MessageAttribute> {
+        let mut attributes = BTreeMap::new();
+        for Header { name, value, role } in &self.headers {
+            if role.is_metadata(name) || value.is_empty() || attributes.contains_key(name) {
+                continue;
+            }
+            let data_type = match self.control(&format!("{}{name}", Header::SQS_TYPE_PREFIX)) {
+                Some(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+                None if std::str::from_utf8(value).is_ok() => MessageAttribute::TEXT.to_owned(),
+                None => MessageAttribute::BINARY.to_owned(),
+            };
+            attributes.insert(name.clone(), MessageAttribute { data_type, value: value.clone() });
+        }
+        attributes
+    }
+}
+
+/// Formats the first 16 bytes as a version 8 (custom) UUID.
+///
+/// # Panics
+/// If there are fewer.
+pub fn as_uuid(bytes: &[u8]) -> String {
+    let mut digits = hex::encode(&bytes[..16]);
+    digits.replace_range(12..13, "8");
+    digits.replace_range(16..17, "8");
+    let parts = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]];
+    parts.join("-")
+}

@@ -1,0 +1,154 @@
+//! How the messages and subscribers of the Amazon SNS API are stored.
+//!
+//! A message is one record: its value is the text, its key the group ID, and its attributes are headers as
+//! for SQS. A subscription [marks](crate::DeploymentSpec::BINDING_MARK) its copies with an [`SnsSubscriber`],
+//! for which they are rendered when they are delivered.
+
+use std::fmt;
+
+use crate::{DeploymentName, ForeignName, Header, Record, TopicName, named_enum};
+
+/// The names of the headers with the metadata of an SNS message. All are optional.
+pub mod sns_header {
+    /// The ID that all subscribers see.
+    pub const MESSAGE_ID: &str = "sqs-sns-message-id";
+    /// The subject.
+    pub const SUBJECT: &str = "sqs-sns-subject";
+    /// The sequence number in a FIFO topic.
+    pub const SEQUENCE: &str = "sqs-sns-sequence";
+    /// `2` for SHA-256; otherwise the signature uses SHA-1.
+    pub const SIGNATURE_VERSION: &str = "sqs-sns-signature-version";
+    /// `SubscriptionConfirmation` or `UnsubscribeConfirmation`, in a record for one HTTP subscriber.
+    pub const TYPE: &str = "sqs-sns-type";
+    /// The token of such a record.
+    pub const TOKEN: &str = "sqs-sns-token";
+}
+
+named_enum! {
+    /// How an SNS subscriber receives messages.
+    SnsProtocol as "protocol" {
+        /// From a queue.
+        Sqs = "sqs",
+        /// As HTTP requests.
+        Http = "http",
+        /// As HTTPS requests.
+        Https = "https",
+    }
+}
+
+impl SnsProtocol {
+    /// The header whose value replaces that of the record for subscribers with this protocol.
+    pub fn message_header(self) -> String {
+        format!("sqs-sns-message-for-{self}")
+    }
+}
+
+/// The recipient of an SNS message. As text: `sns PROTOCOL raw|envelope ARN`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnsSubscriber {
+    /// How it receives messages.
+    pub protocol: SnsProtocol,
+    /// Whether it gets the text of a message without the JSON envelope.
+    pub is_raw: bool,
+    /// The ARN of the topic, whose last part is its name.
+    pub topic_arn: String,
+    /// The last part of the subscription's ARN.
+    pub id: String,
+}
+
+impl SnsSubscriber {
+    /// Parses the text form, which has only printable ASCII characters.
+    pub fn parse(text: &str) -> Option<Self> {
+        let ["sns", protocol, format @ ("raw" | "envelope"), arn] =
+            text.split(' ').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        let (topic_arn, id) = arn.rsplit_once(':')?;
+        let subscriber = Self {
+            protocol: protocol.parse().ok()?,
+            is_raw: format == "raw",
+            topic_arn: topic_arn.to_owned(),
+            id: id.to_owned(),
+        };
+        let is_part =
+            |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_graphic());
+        (arn.split(':').count() == 7 && arn.split(':').all(is_part)).then_some(subscriber)
+    }
+
+    /// The subscriber that a record was copied for. None unless the copy is from the topic that its mark
+    /// names, so that a client without rights on a topic cannot speak for it.
+    pub fn from_record(record: &Record) -> Option<Self> {
+        let mark = std::str::from_utf8(record.control(Header::MARK)?).ok()?;
+        let (source, text) = mark.split_once(' ')?;
+        let subscriber = Self::parse(text)?;
+        let topic = ForeignName::Topic(subscriber.topic_name()).topic("");
+        (topic.as_str() == source).then_some(subscriber)
+    }
+
+    /// The ARN of its subscription.
+    pub fn arn(&self) -> String {
+        format!("{}:{}", self.topic_arn, self.id)
+    }
+
+    /// The webhook of an HTTP subscriber. Its name starts with that of the topic, so one grant covers both.
+    pub fn webhook(&self) -> DeploymentName {
+        ForeignName::Topic(&self.id).deployment(self.topic_name())
+    }
+
+    /// The topic that its webhook reads.
+    pub fn webhook_topic(&self) -> TopicName {
+        ForeignName::Topic(&self.id).topic(self.topic_name())
+    }
+
+    /// The name of its topic in the SNS API.
+    pub fn topic_name(&self) -> &str {
+        self.topic_arn.rsplit(':').next().unwrap_or_default()
+    }
+}
+
+impl fmt::Display for SnsSubscriber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let format = if self.is_raw { "raw" } else { "envelope" };
+        write!(f, "sns {} {format} {}", self.protocol, self.arn())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{DeadLetter, Offset, Timestamp};
+
+    const STORED: &str = "sns https raw arn:aws:sns:eu-west-1:000000000000:orders:1a";
+
+    #[test]
+    fn a_subscriber_has_a_stable_text_and_stable_names() {
+        let subscriber = SnsSubscriber::parse(STORED).unwrap();
+        assert_eq!((subscriber.protocol, subscriber.is_raw), (SnsProtocol::Https, true));
+        assert_eq!(subscriber.to_string(), STORED);
+        assert_eq!(subscriber.webhook().as_str(), "topic..orders..1a");
+        for (good, bad) in
+            [("https", "sms"), ("raw", "xml"), ("orders", "a:b"), ("orders", ""), ("1a", "\n")]
+        {
+            assert_eq!(SnsSubscriber::parse(&STORED.replace(good, bad)), None, "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_mark_counts_only_for_its_own_topic_and_only_from_the_broker() {
+        let read = |header| {
+            SnsSubscriber::from_record(&Record { headers: vec![header], ..Record::default() })
+        };
+        assert!(read(Header::new(Header::MARK, format!("topic..orders {STORED}"))).is_some());
+        assert!(read(Header::new(Header::MARK, format!("topic..mine {STORED}"))).is_none());
+        assert!(read(Header::data(Header::MARK, format!("topic..orders {STORED}"))).is_none());
+        assert!(Header::new(Header::MARK, "x").check_produced().is_err());
+    }
+
+    #[test]
+    fn an_edited_dead_letter_loses_its_mark() {
+        let record = Record { headers: vec![Header::new(Header::MARK, "x")], ..Record::default() };
+        let edited = DeadLetter::edited(&record, "forged".into(), Offset::ZERO, Timestamp::ZERO);
+        assert_eq!(edited.control(Header::MARK), None);
+    }
+}
