@@ -1,93 +1,88 @@
-//! Message attributes, stored as record headers.
-//!
-//! A `String` attribute is a plain header, so modules and other clients see what they expect. Any
-//! other data type is stored in a second header, `sqs-type-NAME`.
+//! Validates message attributes. [`MessageAttribute`](Attribute) defines how they are stored.
 
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+pub(crate) use logmill_model::MessageAttribute as Attribute;
 use logmill_model::{Header, Record};
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Kind};
 
-const TYPE: &str = Header::SQS_TYPE_PREFIX;
 /// The header that stores a delayed message's ID. Other message IDs are computed.
 pub(crate) const MESSAGE_ID: &str = "sqs-message-id";
 /// The trace context header.
-pub(crate) const TRACE: &str = "sqs-trace";
+pub const TRACE: &str = "sqs-trace";
 /// The only system attribute that clients can send.
 pub(crate) const TRACE_ATTRIBUTE: &str = "AWSTraceHeader";
 /// Maximum attributes per message.
 const COUNT_MAX: usize = 10;
 /// Maximum length of a name or data type.
 const NAME_BYTES_MAX: usize = 256;
-const TEXT: &str = "String";
-const BINARY: &str = "Binary";
-
-/// An attribute of a message.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Attribute {
-    pub(crate) data_type: String,
-    pub(crate) value: Bytes,
-}
 
 /// The JSON form of an attribute.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct AttributeJson {
+pub struct AttributeJson {
+    /// `String`, `Number` or `Binary`, optionally followed by a dot and a label.
     #[serde(default)]
-    data_type: String,
+    pub data_type: String,
+    /// The value, unless it is binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    string_value: Option<String>,
+    pub string_value: Option<String>,
+    /// A binary value, in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    binary_value: Option<String>,
+    pub binary_value: Option<String>,
 }
 
-impl Attribute {
-    pub(crate) fn is_binary(&self) -> bool {
-        self.data_type.split('.').next() == Some(BINARY)
-    }
-
-    fn parse(name: &str, json: AttributeJson) -> Result<Self, Error> {
-        let bad = |reason: &str| Error::parameter("message attribute", name, reason);
-        let AttributeJson { data_type, string_value, binary_value } = json;
-        if data_type.len() > NAME_BYTES_MAX {
-            return Err(bad("DataType is too long"));
-        }
-        let value: Bytes = match data_type.split('.').next() {
-            Some(TEXT | "Number") => {
-                string_value.ok_or_else(|| bad("StringValue is required"))?.into()
-            }
-            Some(BINARY) => {
-                let text = binary_value.ok_or_else(|| bad("BinaryValue is required"))?;
-                BASE64_STANDARD.decode(text).map_err(|_| bad("BinaryValue must be base64"))?.into()
-            }
-            _ => return Err(bad("DataType must be String, Number or Binary")),
-        };
-        if value.is_empty() {
-            return Err(bad("the value must not be empty"));
-        }
-        Ok(Self { data_type, value })
-    }
-
-    pub(crate) fn to_json(&self) -> AttributeJson {
-        let data_type = self.data_type.clone();
-        match self.is_binary() {
-            true => AttributeJson {
+impl From<&Attribute> for AttributeJson {
+    fn from(attribute: &Attribute) -> Self {
+        let data_type = attribute.data_type.clone();
+        match attribute.is_binary() {
+            true => Self {
                 data_type,
-                binary_value: Some(BASE64_STANDARD.encode(&self.value)),
+                binary_value: Some(BASE64_STANDARD.encode(&attribute.value)),
                 string_value: None,
             },
-            false => AttributeJson {
+            false => Self {
                 data_type,
-                string_value: Some(String::from_utf8_lossy(&self.value).into_owned()),
+                string_value: Some(String::from_utf8_lossy(&attribute.value).into_owned()),
                 binary_value: None,
             },
         }
     }
+}
+
+/// Validates one attribute of an incoming message.
+///
+/// # Errors
+/// [`Kind::BadParameter`] for an invalid name or data type, or a missing or empty value.
+pub fn parse_attribute(name: &str, json: AttributeJson) -> Result<Attribute, Error> {
+    if !is_name(name) {
+        let hint = "use up to 256 characters from A-Z a-z 0-9 _ - . without a reserved AWS prefix";
+        return Err(Error::parameter("message attribute name", format!("{name:?}"), hint));
+    }
+    let bad = |reason: &str| Error::parameter("message attribute", name, reason);
+    let AttributeJson { data_type, string_value, binary_value } = json;
+    if data_type.len() > NAME_BYTES_MAX {
+        return Err(bad("DataType is too long"));
+    }
+    let value: Bytes = match data_type.split('.').next() {
+        Some(Attribute::TEXT | "Number") => {
+            string_value.ok_or_else(|| bad("StringValue is required"))?.into()
+        }
+        Some(Attribute::BINARY) => {
+            let text = binary_value.ok_or_else(|| bad("BinaryValue is required"))?;
+            BASE64_STANDARD.decode(text).map_err(|_| bad("BinaryValue must be base64"))?.into()
+        }
+        _ => return Err(bad("DataType must be String, Number or Binary")),
+    };
+    if value.is_empty() {
+        return Err(bad("the value must not be empty"));
+    }
+    Ok(Attribute { data_type, value })
 }
 
 /// Validates the attributes of an incoming message.
@@ -99,12 +94,7 @@ pub(crate) fn parse(
         return Err(Error::new(Kind::BadParameter, text));
     }
     let parsed = attributes.into_iter().map(|(name, json)| {
-        if !is_name(&name) {
-            let hint =
-                "use up to 256 characters from A-Z a-z 0-9 _ - . without a reserved AWS prefix";
-            return Err(Error::parameter("message attribute name", format!("{name:?}"), hint));
-        }
-        let attribute = Attribute::parse(&name, json)?;
+        let attribute = parse_attribute(&name, json)?;
         Ok((name, attribute))
     });
     parsed.collect()
@@ -121,14 +111,7 @@ fn is_name(name: &str) -> bool {
 
 /// Converts attributes to record headers.
 pub(crate) fn to_headers(attributes: &BTreeMap<String, Attribute>) -> Vec<Header> {
-    let mut headers = Vec::new();
-    for (name, Attribute { data_type, value }) in attributes {
-        headers.push(Header::data(name.clone(), value.clone()));
-        if data_type != TEXT {
-            headers.push(Header::new(format!("{TYPE}{name}"), data_type.clone()));
-        }
-    }
-    headers
+    attributes.iter().flat_map(|(name, attribute)| attribute.to_headers(name)).collect()
 }
 
 /// Returns the attributes that `wants` selects by name. The first header of each name wins.
@@ -136,23 +119,8 @@ pub(crate) fn from_record(
     record: &Record,
     wants: impl Fn(&str) -> bool,
 ) -> BTreeMap<String, Attribute> {
-    let mut attributes = BTreeMap::new();
-    for Header { name, value, role } in &record.headers {
-        if role.is_metadata(name)
-            || value.is_empty()
-            || !wants(name)
-            || attributes.contains_key(name)
-        {
-            continue;
-        }
-        let data_type = record.control(&format!("{TYPE}{name}"));
-        let data_type = data_type.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-        let is_text = || std::str::from_utf8(value).is_ok();
-        let default = || if is_text() { TEXT } else { BINARY }.to_owned();
-        let attribute =
-            Attribute { data_type: data_type.unwrap_or_else(default), value: value.clone() };
-        attributes.insert(name.clone(), attribute);
-    }
+    let mut attributes = record.message_attributes();
+    attributes.retain(|name, _| wants(name));
     attributes
 }
 

@@ -5,7 +5,8 @@
 //! | operations | `api.rs` |
 //! | request signatures | `signature.rs` |
 //! | conversion between messages and records | `messages.rs`, `attributes.rs`, `checksum.rs` |
-//! | queue settings | `settings.rs` |
+//! | messages from SNS topics | `notifications.rs` |
+//! | queue settings | `settings.rs`, `policy.rs` |
 //! | request handlers | `requests/`, one file per area |
 //! | errors | `error.rs` |
 //!
@@ -19,6 +20,8 @@ mod attributes;
 mod checksum;
 mod error;
 mod messages;
+mod notifications;
+mod policy;
 mod requests;
 mod settings;
 mod signature;
@@ -26,3 +29,10 @@ mod signature;
 pub use api::{Api, Client};
 pub use error::{Error, Kind};
 pub use signature::Signature;
+
+// What the SNS API has in common with this one.
+pub use attributes::{AttributeJson, TRACE, parse_attribute};
+pub use messages::{check_message_id, is_xml_character};
+pub use policy::Statement;
+pub use requests::batch::check as check_batch;
+pub use settings::{ACCOUNT, DEDUPE_WINDOW_MS, default_queue_storage, delays_when_sent};

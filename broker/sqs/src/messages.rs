@@ -12,13 +12,17 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use logmill_model::{DeadLetter, Header, Idempotency, Offset, Record, RecordOrigin, Timestamp};
+use logmill_model::{
+    DeadLetter, Header, Idempotency, Offset, Record, RecordOrigin, SnsSubscriber, Timestamp,
+    as_uuid,
+};
 use logmill_service::QueuedRecord;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
 use crate::attributes::{self, Attribute, AttributeJson, MESSAGE_ID, TRACE, TRACE_ATTRIBUTE};
 use crate::checksum;
+use crate::notifications::SENDER;
 use crate::settings::{Queue, arn};
 use crate::{Error, Kind};
 
@@ -71,9 +75,7 @@ impl NewMessage {
         let (group, duplicate_id) = self.ids(queue)?;
         let attributes = attributes::parse(self.message_attributes)?;
         let system = system_attributes(self.message_system_attributes)?;
-        let size_of = |(name, attribute): (&String, &Attribute)| {
-            name.len() + attribute.data_type.len() + attribute.value.len()
-        };
+        let size_of = |(name, attribute): (&String, &Attribute)| attribute.bytes(name);
         let size = self.message_body.len() + attributes.iter().map(size_of).sum::<usize>();
         let max = queue.attributes.number("MaximumMessageSize");
         if size as u64 > max {
@@ -99,16 +101,8 @@ impl NewMessage {
     fn ids(&self, queue: &Queue) -> Result<(Option<String>, Option<String>), Error> {
         let group = self.message_group_id.clone();
         let id = self.message_deduplication_id.clone();
-        for (name, id) in [("MessageGroupId", &group), ("MessageDeduplicationId", &id)] {
-            let is_id = |id: &String| {
-                (1..=ID_BYTES_MAX).contains(&id.len())
-                    && id.bytes().all(|byte| byte.is_ascii_graphic())
-            };
-            if let Some(id) = id.as_ref().filter(|id| !is_id(id)) {
-                let hint = "use 1 to 128 letters, digits and punctuation";
-                return Err(Error::parameter(name, format!("{id:?}"), hint));
-            }
-        }
+        check_message_id("MessageGroupId", group.as_deref())?;
+        check_message_id("MessageDeduplicationId", id.as_deref())?;
         if !queue.is_fifo() {
             return match id {
                 Some(id) => {
@@ -142,6 +136,18 @@ impl NewMessage {
     }
 }
 
+/// Validates the group ID or deduplication ID in the parameter with this name.
+///
+/// # Errors
+/// [`Kind::BadParameter`] unless it has 1 to 128 printable ASCII characters other than spaces.
+pub fn check_message_id(name: &str, id: Option<&str>) -> Result<(), Error> {
+    let Some(id) = id else { return Ok(()) };
+    if (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(());
+    }
+    Err(Error::parameter(name, format!("{id:?}"), "use 1 to 128 letters, digits and punctuation"))
+}
+
 /// Returns the deduplication ID in an idempotency key.
 fn deduplication_id<'a>(key: &'a str, group: Option<&str>) -> &'a str {
     let split = key.rsplit_once(AFTER).filter(|(_, time)| time.parse::<u64>().is_ok());
@@ -166,7 +172,7 @@ fn check_body(body: &str) -> Result<(), Error> {
     if body.is_empty() {
         return Err(Error::new(Kind::NoParameter, "MessageBody is required"));
     }
-    match body.chars().find(|character| !is_allowed(*character)) {
+    match body.chars().find(|character| !is_xml_character(*character)) {
         Some(bad) => {
             let text = format!(
                 "the message contains the invalid character U+{:04X}; encode the body, for example as base64",
@@ -178,7 +184,9 @@ fn check_body(body: &str) -> Result<(), Error> {
     }
 }
 
-fn is_allowed(character: char) -> bool {
+/// Whether XML 1.0, and so the body of a message, may contain a character.
+#[must_use]
+pub fn is_xml_character(character: char) -> bool {
     (' '..'\u{fffe}').contains(&character)
         || matches!(character, '\t' | '\n' | '\r')
         || character >= '\u{10000}'
@@ -208,15 +216,6 @@ impl MessageIds {
         }
         as_uuid(digest::digest(&digest::SHA256, &input).as_ref())
     }
-}
-
-/// Formats the first 16 bytes as a version 8 (custom) UUID.
-pub(crate) fn as_uuid(bytes: &[u8]) -> String {
-    let mut digits = hex::encode(&bytes[..16]);
-    digits.replace_range(12..13, "8");
-    digits.replace_range(16..17, "8");
-    let parts = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]];
-    parts.join("-")
 }
 
 /// The sequence number of a message in a FIFO queue. It grows within each group.
@@ -314,7 +313,7 @@ impl Received<'_> {
             attributes_sum: checksum::attributes_md5(&attributes),
             message_attributes: attributes
                 .iter()
-                .map(|(name, attribute)| (name.clone(), attribute.to_json()))
+                .map(|(name, attribute)| (name.clone(), AttributeJson::from(attribute)))
                 .collect(),
         }
     }
@@ -343,6 +342,7 @@ impl Received<'_> {
             ("MessageDeduplicationId", duplicate_id),
             ("SequenceNumber", is_fifo.then(|| sequence_number(*offset))),
             (TRACE_ATTRIBUTE, record.control(TRACE).map(text)),
+            ("SenderId", SnsSubscriber::from_record(record).map(|_| SENDER.to_owned())),
             ("DeadLetterQueueSourceArn", source),
         ];
         let all = all.into_iter().filter_map(|(name, value)| Some((name, value?)));
@@ -353,7 +353,7 @@ impl Received<'_> {
 /// Returns a record value as text, or as base64 if it is not a valid SQS body.
 fn body_text(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
-        Ok(text) if text.chars().all(is_allowed) => text.to_owned(),
+        Ok(text) if text.chars().all(is_xml_character) => text.to_owned(),
         _ => BASE64_STANDARD.encode(value),
     }
 }

@@ -1,6 +1,6 @@
 //! Request handlers.
 
-mod batch;
+pub(crate) mod batch;
 mod delay;
 pub(crate) mod moves;
 pub(crate) mod queues;

@@ -12,14 +12,15 @@ use logmill_model::{
 use logmill_service::Queue as Handle;
 use serde::Deserialize;
 
+use crate::policy::only_allows_sns;
 use crate::{Error, Kind};
 
 /// The AWS account ID. A broker has a single account.
-pub(crate) const ACCOUNT: &str = "000000000000";
+pub const ACCOUNT: &str = "000000000000";
 /// The name suffix of FIFO queues.
 const FIFO: &str = ".fifo";
-/// How long a FIFO queue remembers deduplication ids.
-const DEDUPE_WINDOW_MS: u64 = 5 * 60 * 1000;
+/// How long a FIFO queue or topic remembers deduplication ids, in milliseconds.
+pub const DEDUPE_WINDOW_MS: u64 = 5 * 60 * 1000;
 /// Maximum receives before dead-lettering without a redrive policy. This is the engine's limit.
 const ATTEMPTS_MAX: u32 = 10_000;
 const PREFIX: &str = "sqs.";
@@ -30,6 +31,7 @@ const TAGS_MAX: usize = 50;
 const VISIBILITY: &str = "VisibilityTimeout";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const REDRIVE_ALLOW: &str = "RedriveAllowPolicy";
+const POLICY: &str = "Policy";
 pub(crate) const RETENTION: &str = "MessageRetentionPeriod";
 
 /// The retention periods that SQS can express, in seconds.
@@ -114,6 +116,18 @@ impl Queue {
 
 pub(crate) fn is_fifo(name: &DeploymentName) -> bool {
     name.as_str().ends_with(FIFO)
+}
+
+/// Returns the retention and deduplication policy of the topic of a queue without attributes.
+#[must_use]
+pub fn default_queue_storage(queue: &DeploymentName) -> TopicPolicy {
+    Attributes::default().policy(queue)
+}
+
+/// Whether a queue has a delay that only `SendMessage` applies, so that other records arrive without it.
+#[must_use]
+pub fn delays_when_sent(queue: &DeploymentName, settings: &DeploymentSpec) -> bool {
+    !is_fifo(queue) && Attributes::from_settings(settings).number("DelaySeconds") > 0
 }
 
 /// Returns the ARN of a queue.
@@ -230,16 +244,17 @@ impl Attributes {
                         "must be true for queues whose names end with .fifo, and absent otherwise",
                     );
                 }
-                REDRIVE | REDRIVE_ALLOW if value.is_empty() => {
+                REDRIVE | REDRIVE_ALLOW | POLICY if value.is_empty() => {
                     self.0.remove(name);
                     return Ok(());
                 }
                 REDRIVE => drop(RedrivePolicy::parse(value)?),
                 REDRIVE_ALLOW => drop(AllowPolicy::parse(value)?),
-                "Policy" | "KmsMasterKeyId" if value.is_empty() => return Ok(()),
-                "Policy" => {
+                "KmsMasterKeyId" if value.is_empty() => return Ok(()),
+                POLICY if only_allows_sns(value) => {}
+                POLICY => {
                     return bad(
-                        "policies are not supported; grant rights with `logmill token create`",
+                        "policies are not supported, except those that only let SNS send; grant rights with `logmill token create`",
                     );
                 }
                 "KmsMasterKeyId" | "SqsManagedSseEnabled" if value != "false" => {
@@ -269,7 +284,9 @@ impl Attributes {
         let allow_policy = |attributes: &Self| {
             attributes.text(name).and_then(|text| AllowPolicy::parse(text).ok())
         };
+        let json = |attributes: &Self| attributes.text(name)?.parse::<serde_json::Value>().ok();
         Ok(match (name, choices) {
+            (POLICY, _) => json(&changed) == json(self),
             (REDRIVE, _) => changed.redrive_policy() == self.redrive_policy(),
             (REDRIVE_ALLOW, _) => allow_policy(&changed) == allow_policy(self),
             (_, Some((_, values))) => changed.text(name) == self.text(name).or(Some(values[0])),

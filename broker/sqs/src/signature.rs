@@ -92,6 +92,15 @@ impl Signature {
         }))
     }
 
+    /// The service that a request claims to be signed for, such as `sns`.
+    #[must_use]
+    pub fn service(headers: &HeaderMap) -> Option<&str> {
+        let fields = headers.get(AUTHORIZATION)?.to_str().ok()?.strip_prefix(ALGORITHM)?;
+        let credential =
+            fields.split(',').find_map(|field| field.trim().strip_prefix("Credential="))?;
+        credential.rsplit('/').nth(1)
+    }
+
     /// Checks that the owner of this secret has signed exactly this request.
     ///
     /// # Errors
@@ -118,7 +127,9 @@ impl Signature {
         // The path is percent-encoded a second time.
         let path = utf8_percent_encode(path, &PATH_ESCAPES);
         let encode = |text: &str| {
-            let text: Cow<'_, str> = percent_decode_str(text).decode_utf8_lossy();
+            // The query is a form, in which a plus sign is a space.
+            let text = text.replace('+', " ");
+            let text: Cow<'_, str> = percent_decode_str(&text).decode_utf8_lossy();
             utf8_percent_encode(&text, &QUERY_ESCAPES).to_string()
         };
         let parameters =

@@ -56,7 +56,10 @@ impl<T> Results<T> {
 }
 
 /// Validates the entry IDs of a batch.
-pub(crate) fn check<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<(), Error> {
+///
+/// # Errors
+/// Unless there are 1 to 10 distinct IDs, each of up to 80 characters from `A-Z a-z 0-9 _ -`.
+pub fn check<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<(), Error> {
     let ids: Vec<&str> = ids.into_iter().collect();
     let is_id = |id: &str| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');

@@ -1,13 +1,13 @@
 //! Delayed messages.
 
-use logmill_model::{DeliverAt, Header, Record};
+use logmill_model::{DeliverAt, Header, Record, as_uuid};
 use logmill_service::ops;
 use logmill_wire::ScheduleRequest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::api::Client;
 use crate::attributes::MESSAGE_ID;
-use crate::messages::{Sent, as_uuid};
+use crate::messages::Sent;
 use crate::settings::Queue;
 use crate::{Error, Kind};
 

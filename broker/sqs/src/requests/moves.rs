@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use logmill_model::{
     DeadLetter, DeploymentName, Header, Idempotency, LaneId, Offset, Right, Timestamp, TopicName,
+    as_uuid,
 };
 use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
 use logmill_wire::{
@@ -24,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::api::Client;
-use crate::messages::as_uuid;
+use crate::notifications::render;
 use crate::settings::{Queue, is_fifo, parse_queue_name};
 use crate::{Error, Kind};
 
@@ -115,7 +116,8 @@ pub(crate) async fn start(
     let target = match &request.destination_arn {
         Some(arn) => {
             let target = client.find_other(arn, Some(Right::Produce))?;
-            Some(client.caller.writer(target.topic()?)?)
+            let writer = client.caller.writer(target.topic()?)?;
+            Some(Target { client: client.clone(), writer, is_fifo: target.is_fifo() })
         }
         None => {
             let topic = queue.topic()?;
@@ -264,7 +266,7 @@ impl Task {
     }
 
     /// Moves what can be moved, and leaves the rest visible in the queue.
-    async fn run(&self, source: &Handle, target: Option<TopicWriter>) -> Result<(), Error> {
+    async fn run(&self, source: &Handle, target: Option<Target>) -> Result<(), Error> {
         let mut unmoved = Unmoved::default();
         let ended = self.move_all(source, target.as_ref(), &mut unmoved).await;
         let released = settle(source, &unmoved.leases(), Disposition::Release).await;
@@ -280,7 +282,7 @@ impl Task {
     async fn move_all(
         &self,
         source: &Handle,
-        target: Option<&TopicWriter>,
+        target: Option<&Target>,
         unmoved: &mut Unmoved,
     ) -> Result<(), Error> {
         let max = self.per_second.unwrap_or(RATE_MAX).min(u64::from(QueuePoll::RECORDS_MAX));
@@ -292,13 +294,13 @@ impl Task {
                 let extend = Disposition::Extend { lease_ms: LEASE_MS };
                 settle(source, &unmoved.leases(), extend).await?;
             }
-            let polled = source.receive(max, 0, Some(LEASE_MS)).await?;
+            let mut polled = source.receive(max, 0, Some(LEASE_MS)).await?;
             if polled.records.is_empty() {
                 break;
             }
             let failures = match target {
-                Some(writer) => {
-                    if let Err(error) = send(writer, &polled, &self.moved).await {
+                Some(target) => {
+                    if let Err(error) = send(target, &mut polled, &self.moved).await {
                         let leases: Vec<_> = polled.records.iter().map(|(id, _)| *id).collect();
                         settle(source, &leases, Disposition::Release).await?;
                         return Err(error);
@@ -416,8 +418,18 @@ async fn redrive(source: &Handle, polled: &Polled, task: &Task) -> Failures {
     failures
 }
 
+/// The queue that a task moves messages to.
+struct Target {
+    client: Client,
+    writer: TopicWriter,
+    is_fifo: bool,
+}
+
 /// Sends messages to another queue, as they were before they failed.
-async fn send(writer: &TopicWriter, polled: &Polled, moved: &AtomicU64) -> Result<(), Error> {
+async fn send(target: &Target, polled: &mut Polled, moved: &AtomicU64) -> Result<(), Error> {
+    let Target { client, writer, is_fifo } = target;
+    // A client cannot produce the mark for which a message from SNS is rendered.
+    render(client, *is_fifo, polled).await?;
     let original = |record| {
         let mut record = DeadLetter::original(record);
         // The target may have seen the message before it failed, and must not drop it as a

@@ -9,6 +9,7 @@ use crate::Error;
 use crate::api::{Client, json};
 use crate::attempts::{Attempt, Attempts};
 use crate::messages::{AttributeFilter, Message, MessageIds, Received};
+use crate::notifications::render;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -66,7 +67,8 @@ pub(crate) async fn receive(
     let lease_ms = (visibility > 0).then_some(visibility * 1000);
     let max = u32::try_from(max).unwrap_or(1);
     handle.key_runs = queue.is_fifo();
-    let polled = handle.receive(max, wait * 1000, lease_ms).await?;
+    let mut polled = handle.receive(max, wait * 1000, lease_ms).await?;
+    render(client, queue.is_fifo(), &mut polled).await?;
     let received = Received {
         queue: &queue,
         region: &client.region,
