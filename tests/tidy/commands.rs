@@ -9,7 +9,7 @@ use super::repository::{Repository, TextFile};
 use super::rust::production;
 
 /// The crates with texts for users.
-const CRATES: [&str; 14] = [
+const CRATES: [&str; 15] = [
     "broker/cli/src/",
     "broker/engine/src/",
     "broker/http/src/",
@@ -20,6 +20,7 @@ const CRATES: [&str; 14] = [
     "broker/state/src/",
     "broker/model/src/",
     "broker/server/src/",
+    "broker/sns/src/",
     "broker/sqs/src/",
     "broker/wasm/src/",
     "broker/wire/src/",

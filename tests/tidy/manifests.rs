@@ -59,10 +59,18 @@ const EDGES: [(&str, &[&str]); 19] = [
     ("logmill-kafka", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-amqp", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-sqs", &["logmill-model", "logmill-wire", "logmill-service"]),
+    ("logmill-sns", &["logmill-model", "logmill-wire", "logmill-service", "logmill-sqs"]),
     ("logmill-console", &["logmill-model", "logmill-wire"]),
     (
         "logmill-http",
-        &["logmill-model", "logmill-wire", "logmill-service", "logmill-console", "logmill-sqs"],
+        &[
+            "logmill-model",
+            "logmill-wire",
+            "logmill-service",
+            "logmill-console",
+            "logmill-sqs",
+            "logmill-sns",
+        ],
     ),
     (
         "logmill-server",

@@ -14,7 +14,7 @@ use logmill_wire::{ErrorCode, Fault};
 
 use super::client::{FORWARDED_HOST, Visitor};
 use super::connections::Connection;
-use super::{Endpoint, Failure, Started, sqs};
+use super::{Endpoint, Failure, Started, sns, sqs};
 
 /// How the endpoint is exposed to other machines.
 #[derive(Debug, Clone, Copy)]
@@ -45,6 +45,9 @@ pub(super) async fn check(
     };
     let visitor = match checked {
         Ok(visitor) => visitor,
+        Err(failure) if sns::is_addressed(&request) => {
+            return sns::error_response(&failure.into_fault().into());
+        }
         Err(failure) if sqs::is_addressed(&request) => return sqs::error_response(&failure.into()),
         Err(failure) => return failure.into_response(),
     };

@@ -10,7 +10,7 @@
 //! | reading the state of modules | `state.rs` |
 //! | web console | `console.rs` |
 //! | webhook signatures | `signature.rs` |
-//! | Amazon SQS API | `sqs.rs` |
+//! | Amazon SQS and SNS APIs | `sqs.rs`, `sns.rs` |
 //! | TLS, host and origin checks | `guard.rs` |
 //! | authentication | `client.rs` |
 //! | forwarding to the owner in a cluster | `forwarding.rs` |
@@ -45,6 +45,7 @@ mod path;
 mod queues;
 mod records;
 mod signature;
+mod sns;
 mod sqs;
 mod state;
 mod warnings;
@@ -209,10 +210,10 @@ fn guarded(endpoint: &Arc<Endpoint>) -> Router {
         .merge(queues::routes().into_router())
         .merge(state::routes().into_router())
         .route_layer(from_fn_with_state(Arc::clone(endpoint), forwarding::route))
-        // These forward their requests themselves: the console after it has applied its mode, and SQS
-        // after it has found the queue in the body.
+        // These forward their requests themselves: the console after it has applied its mode, SQS
+        // after it has found the queue in the body, and SNS always to shard 0.
         .merge(console::routes(endpoint))
-        .merge(sqs::routes());
+        .merge(sns::routes(sqs::routes()));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))
 }
 

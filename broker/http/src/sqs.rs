@@ -5,12 +5,13 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
+use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
 use bytes::Bytes;
-use logmill_service::{Resource, Route, Tunnel, random_token};
+use logmill_service::{Caller, MemoryPermit, Resource, Route, Shard, Tunnel, random_token};
 use logmill_sqs::{Api, Client, Error, Kind, Signature};
 use logmill_wire::Protocol;
 
@@ -23,7 +24,7 @@ const PATH: &str = "/sqs";
 const JSON: &str = "application/x-amz-json-1.0";
 const TARGET: &str = "x-amz-target";
 const TARGET_PREFIX: &str = "AmazonSQS.";
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
+pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
 /// The region for unsigned requests.
 const REGION: &str = "us-east-1";
@@ -113,21 +114,7 @@ async fn handle(
         Route::Remote(tunnel) => return Handled::forward(visitor, tunnel, request).await,
     };
     let (head, body) = request.into_parts();
-    let signature = Signature::read(&head.headers, shard.now())
-        .inspect_err(|_| visitor.peer.authentication_failed(&shard))?;
-    let max = limits::SQS_REQUEST_BYTES_MAX;
-    let (caller, (body, _memory)) = match &signature {
-        Some(signature) => {
-            // Before the body, so that only clients with a key can send a large one.
-            let key = visitor.peer.access_key(&shard, &signature.access_key)?;
-            let verify = |body: &[u8]| key.verify(|secret| signature.check(secret, &head, body));
-            receive_signed(body, max, visitor, verify).await?
-        }
-        None => (
-            visitor.sign_in(&head.headers).await?,
-            receive(body, max, &visitor.peer.requests).await?,
-        ),
-    };
+    let (caller, region, (body, _memory)) = authenticate(visitor, &shard, &head, body).await?;
     if visitor.peer.service.is_clustered()
         && let Some(resource) = Api::resource(operation, &body)
         && let Route::Remote(tunnel) = visitor.locate(&resource).await?
@@ -135,16 +122,43 @@ async fn handle(
         return Handled::forward(visitor, tunnel, Request::from_parts(head, Body::from(body)))
             .await;
     }
-    let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
-    let client = Client { caller, url: endpoint_url(visitor, &head.headers), region };
+    let url = format!("{}{PATH}", origin(visitor, &head.headers));
+    let client = Client { caller, url, region };
     let json = api.handle(&client, operation, &body).await?;
     let mut memory = visitor.peer.responses.permit();
     memory.grow(json.len(), 0).await;
     Ok(Handled::Here(charged(json, memory)))
 }
 
-/// Returns the URL at which the client reaches this API.
-fn endpoint_url(client: &Visitor, headers: &HeaderMap) -> String {
+/// Authenticates a request by its signature, or else by its bearer token. Returns the caller, its region and
+/// the body.
+pub(super) async fn authenticate(
+    visitor: &Visitor,
+    shard: &Arc<Shard>,
+    head: &Parts,
+    body: Body,
+) -> Result<(Caller, String, (Bytes, MemoryPermit)), Error> {
+    let signature = Signature::read(&head.headers, shard.now())
+        .inspect_err(|_| visitor.peer.authentication_failed(shard))?;
+    let max = limits::SQS_REQUEST_BYTES_MAX;
+    let (caller, body) = match &signature {
+        Some(signature) => {
+            // Before the body, so that only clients with a key can send a large one.
+            let key = visitor.peer.access_key(shard, &signature.access_key)?;
+            let verify = |body: &[u8]| key.verify(|secret| signature.check(secret, head, body));
+            receive_signed(body, max, visitor, verify).await?
+        }
+        None => (
+            visitor.sign_in(&head.headers).await?,
+            receive(body, max, &visitor.peer.requests).await?,
+        ),
+    };
+    let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
+    Ok((caller, region, body))
+}
+
+/// Returns the scheme, host and port at which the client reaches this broker.
+pub(super) fn origin(client: &Visitor, headers: &HeaderMap) -> String {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let forwarded = text(FORWARDED_HOST).filter(|_| client.is_behind_proxy());
     let host = forwarded.or_else(|| text(HOST)).unwrap_or("localhost");
@@ -152,7 +166,7 @@ fn endpoint_url(client: &Visitor, headers: &HeaderMap) -> String {
         true => text(HeaderName::from_static("x-forwarded-proto")) == Some("https"),
         false => client.is_tls(),
     };
-    format!("{}://{host}{PATH}", if is_tls { "https" } else { "http" })
+    format!("{}://{host}", if is_tls { "https" } else { "http" })
 }
 
 pub(super) fn error_response(error: &Error) -> Response {

@@ -1,3 +1,32 @@
-//! The API of Amazon SNS on the service layer of Logmill.
+//! The Amazon SNS API on top of the service layer, so that AWS SDKs can fan messages out to queues and URLs.
+//!
+//! | Concern | File |
+//! |---|---|
+//! | operations | `api.rs` |
+//! | request parameters, responses | `form.rs`, `xml.rs` |
+//! | ARNs | `arn.rs` |
+//! | topics, as labeled topics | `topic.rs`, `access_policy.rs` |
+//! | subscriptions, as bindings | `subscription.rs`, `delivery_policy.rs` |
+//! | conversion of messages to records | `message.rs` |
+//! | request handlers | `requests/`, one file per area |
+//! | errors | `error.rs` |
+//!
+//! This crate uses no sockets: [`Api`] maps forms to XML. It shares signatures, message attributes and its
+//! [`Client`](logmill_sqs::Client) with `logmill_sqs`. The engine renders the messages that subscribers get.
 
 #![forbid(unsafe_code)]
+
+mod access_policy;
+mod api;
+mod arn;
+mod delivery_policy;
+mod error;
+mod form;
+mod message;
+mod requests;
+mod subscription;
+mod topic;
+mod xml;
+
+pub use api::{Api, Request, Response};
+pub use error::{Error, Kind};

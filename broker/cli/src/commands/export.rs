@@ -12,7 +12,7 @@ use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_engine::clock::Clock;
 use logmill_model::{
     DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, ProjectName, ShardId,
-    StartPosition, Timestamp, TokenDescription, World,
+    SnsSubscriber, StartPosition, Timestamp, TokenDescription, World,
 };
 use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, TopicDescription};
 
@@ -47,6 +47,9 @@ impl Args {
         let mut live = Box::pin(Live::read(&admin)).await?;
         remove_temporary(&mut live);
         let mut export = Export::default();
+        if remove_subscriptions(&mut live) {
+            export.omit("the subscriptions of SNS topics");
+        }
         let text = export.file(&live, self.project, Clock::machine().now())?;
         let modules = live.deployments.iter().filter_map(|module| Some((module, module.digest?)));
         let modules: Vec<_> = modules.collect();
@@ -97,6 +100,26 @@ fn remove_temporary(live: &mut Live) {
             live.topics.retain(|other| other.name != topic);
         }
     }
+}
+
+/// Removes the bindings, webhooks and topics of SNS subscriptions, and returns whether there were any.
+fn remove_subscriptions(live: &mut Live) -> bool {
+    let has = |deployment: &DeploymentDescription, key: &str| {
+        deployment
+            .settings
+            .config_entry(key)
+            .is_some_and(|text| SnsSubscriber::parse(text).is_some())
+    };
+    let keys = [DeploymentSpec::BINDING_MARK, DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER];
+    let removed: Vec<_> = live
+        .deployments
+        .extract_if(.., |deployment| keys.iter().any(|key| has(deployment, key)))
+        .collect();
+    for webhook in removed.iter().filter(|deployment| deployment.world == World::Webhook) {
+        let dlq = webhook.name.dead_letter_topic();
+        live.topics.retain(|topic| topic.name != dlq && !webhook.settings.on.contains(&topic.name));
+    }
+    !removed.is_empty()
 }
 
 /// Writes files, but none before the replacement of existing ones is confirmed.

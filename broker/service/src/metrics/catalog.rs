@@ -77,7 +77,7 @@ const OUTCOME: Label = Label::new(
     "outcome",
     "`done`, `dropped`, `duplicates`, `retried`, `dead_lettered`, `lost` or `expired`.",
 );
-const PROTOCOL: Label = Label::new("protocol", "`quic`, `http`, `kafka`, `amqp` or `sqs`.");
+const PROTOCOL: Label = Label::new("protocol", "`quic`, `http`, `kafka`, `amqp`, `sqs` or `sns`.");
 const REFUSAL_REASON: Label = Label::new(
     "reason",
     "`connections` or `address` if the limit for the broker or for one address was reached, \

@@ -17,6 +17,8 @@ named_enum! {
         Amqp = "amqp",
         /// The Amazon SQS API.
         Sqs = "sqs",
+        /// The Amazon SNS API.
+        Sns = "sns",
         /// The web console.
         Console = "console",
     }

@@ -1,0 +1,137 @@
+//! The `Policy` of a topic.
+//!
+//! All tokens belong to the account that owns the topic, and their grants decide what they may do. So a
+//! statement that allows something to that account already holds, and no other can be honored.
+
+use logmill_sqs::{ACCOUNT, Statement};
+use serde_json::{Value, json};
+
+use crate::Error;
+use crate::arn::TopicArn;
+
+/// The actions of the default policy, which are also those that `AddPermission` can name.
+const ACTIONS: [&str; 8] = [
+    "GetTopicAttributes",
+    "SetTopicAttributes",
+    "AddPermission",
+    "RemovePermission",
+    "DeleteTopic",
+    "Subscribe",
+    "ListSubscriptionsByTopic",
+    "Publish",
+];
+const LABEL_BYTES_MAX: usize = 100;
+
+/// The policy that AWS gives a new topic.
+pub(crate) fn default_policy(topic: &TopicArn) -> String {
+    let statement = json!({
+        "Sid": "__default_statement_ID",
+        "Effect": "Allow",
+        "Principal": {"AWS": "*"},
+        "Action": ACTIONS.map(|action| format!("SNS:{action}")),
+        "Resource": topic.to_string(),
+        "Condition": {"StringEquals": {"AWS:SourceOwner": ACCOUNT}},
+    });
+    json!({"Version": "2008-10-17", "Id": "__default_policy_ID", "Statement": [statement]})
+        .to_string()
+}
+
+/// Rejects a policy that does more than allow something to the broker's account.
+pub(crate) fn check(policy: &str) -> Result<(), Error> {
+    let is_own = |statement: &Statement| {
+        let is_limited = ["aws:SourceOwner", "aws:SourceAccount"]
+            .into_iter()
+            .any(|key| statement.requires(key, |account| account == ACCOUNT));
+        statement.has_only_principals(|name| {
+            name == ACCOUNT || name == root(ACCOUNT) || (name == "*" && is_limited)
+        })
+    };
+    if Statement::parse_all(policy).is_some_and(|all| all.iter().all(is_own)) {
+        return Ok(());
+    }
+    let reason = format!(
+        "it may only allow actions to account {ACCOUNT}; grant rights with `logmill token create`"
+    );
+    Err(Error::parameter("Policy", reason))
+}
+
+/// Adds the statement of an `AddPermission`.
+pub(crate) fn with_permission(
+    policy: &str,
+    topic: &TopicArn,
+    label: &str,
+    accounts: &[String],
+    actions: &[String],
+) -> Result<String, Error> {
+    if !(1..=LABEL_BYTES_MAX).contains(&label.len()) {
+        return Err(Error::parameter("Label", format!("must have 1 to {LABEL_BYTES_MAX} bytes")));
+    }
+    if actions.is_empty() || actions.iter().any(|action| !ACTIONS.contains(&action.as_str())) {
+        return Err(Error::parameter("ActionName", format!("use {}", ACTIONS.join(", "))));
+    }
+    let statement = json!({
+        "Sid": label,
+        "Effect": "Allow",
+        "Principal": {"AWS": one_or_list(accounts.iter().map(|account| root(account)).collect())},
+        "Action": one_or_list(actions.iter().map(|action| format!("SNS:{action}")).collect()),
+        "Resource": topic.to_string(),
+    });
+    change(policy, |statements| {
+        if statements.iter().any(|other| other["Sid"] == label) {
+            return Err(Error::parameter("Label", format!("statement {label} already exists")));
+        }
+        statements.push(statement);
+        Ok(())
+    })
+}
+
+/// Removes the statement with this label, if there is one.
+pub(crate) fn without_permission(policy: &str, label: &str) -> Result<String, Error> {
+    change(policy, |statements| {
+        statements.retain(|statement| statement["Sid"] != label);
+        Ok(())
+    })
+}
+
+fn change(
+    policy: &str,
+    edit: impl FnOnce(&mut Vec<Value>) -> Result<(), Error>,
+) -> Result<String, Error> {
+    let mut policy: serde_json::Map<String, Value> =
+        serde_json::from_str(policy).map_err(|error| Error::json("Policy", &error))?;
+    let mut statements = match policy.remove("Statement") {
+        Some(Value::Array(statements)) => statements,
+        one => Vec::from_iter(one),
+    };
+    edit(&mut statements)?;
+    policy.insert("Statement".to_owned(), Value::Array(statements));
+    Ok(Value::Object(policy).to_string())
+}
+
+fn root(account: &str) -> String {
+    format!("arn:aws:iam::{account}:root")
+}
+
+fn one_or_list(mut values: Vec<String>) -> Value {
+    if values.len() == 1 { values.remove(0).into() } else { values.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_own_account_gets_permissions() {
+        let topic = TopicArn::new("r", "t").unwrap();
+        let default = default_policy(&topic);
+        let add = |policy: &str, account: &str| {
+            with_permission(policy, &topic, "a", &[account.to_owned()], &["Publish".to_owned()])
+        };
+        let own = add(&default, ACCOUNT).unwrap();
+        check(&own).unwrap();
+        assert!(add(&own, ACCOUNT).is_err());
+        assert!(check(&add(&default, "123456789012").unwrap()).is_err());
+        let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
+        assert_eq!(parse(&without_permission(&own, "a").unwrap()), parse(&default));
+    }
+}

@@ -1,0 +1,174 @@
+//! Dispatches operations by name.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use logmill_service::{Peer, Shard};
+use logmill_sqs::Client;
+use tokio::sync::Mutex;
+
+use crate::form::{Form, excerpt};
+use crate::requests::confirmations::{self, Visit};
+use crate::requests::publish::{Publisher, Sequencer};
+use crate::requests::{Context, subscriptions, topics};
+use crate::xml::{NAMESPACE, Xml};
+use crate::{Error, Kind};
+
+const VERSION: &str = "2010-03-31";
+
+/// The work of an operation, and its result unless it has none.
+type Work<'a> = Pin<Box<dyn Future<Output = Result<Option<Xml>, Error>> + Send + 'a>>;
+
+/// Handles SNS requests on the owner of shard 0. All durable state is in the engine.
+#[derive(Default)]
+pub struct Api {
+    sequencer: Sequencer,
+    /// Locked while a topic or subscription is changed, since that reads it first.
+    changes: Mutex<()>,
+}
+
+/// A decoded request.
+#[derive(Debug)]
+pub struct Request {
+    action: String,
+    form: Form,
+    /// The value of its header `X-Amzn-Trace-Id`.
+    pub trace: Option<String>,
+}
+
+/// The response to a successful request.
+#[derive(Debug)]
+pub struct Response {
+    action: String,
+    result: Option<Xml>,
+}
+
+impl Request {
+    /// Decodes the URL-encoded parameters in the query and in the body.
+    ///
+    /// # Errors
+    /// If they are malformed, repeated or more than 4,096, or name no action.
+    pub fn decode(query: &str, body: &[u8]) -> Result<Self, Error> {
+        let mut form = Form::default();
+        form.decode(query.as_bytes())?;
+        form.decode(body)?;
+        if form.take("Version").is_some_and(|version| version != VERSION) {
+            return Err(Error::parameter("Version", format!("must be {VERSION}")));
+        }
+        let missing = || Error::new(Kind::NoOperation, "the parameter Action is required");
+        Ok(Self { action: form.take("Action").ok_or_else(missing)?, form, trace: None })
+    }
+}
+
+impl Response {
+    /// Returns the response body.
+    #[must_use]
+    pub fn to_xml(&self, request_id: &str) -> String {
+        let action = &self.action;
+        let mut body = Xml::default();
+        if let Some(result) = &self.result {
+            body = body.child(&format!("{action}Result"), result);
+        }
+        let body = body.child("ResponseMetadata", &Xml::default().text("RequestId", request_id));
+        format!(r#"<{action}Response xmlns="{NAMESPACE}">{body}</{action}Response>"#)
+    }
+}
+
+impl Api {
+    /// Handles the request of an authenticated client, whose `url` is that of this API.
+    ///
+    /// # Errors
+    /// The SNS error to return to the client.
+    pub async fn handle(&self, client: &Client, request: Request) -> Result<Response, Error> {
+        let Request { action, form, trace } = request;
+        let cx = Context::new(client)?;
+        let publisher = Publisher { cx: &cx, sequencer: &self.sequencer, trace: trace.as_deref() };
+        let work = match action.as_str() {
+            "Publish" => with_result(publisher.one(form)),
+            "PublishBatch" => with_result(publisher.batch(form)),
+            "ListTopics" => with_result(topics::list(&cx, form)),
+            "GetTopicAttributes" => with_result(topics::attributes(&cx, form)),
+            "ListTagsForResource" => with_result(topics::list_tags(&cx, form)),
+            "ListSubscriptions" => with_result(subscriptions::list_all(&cx, form)),
+            "ListSubscriptionsByTopic" => with_result(subscriptions::list_by_topic(&cx, form)),
+            "GetSubscriptionAttributes" => with_result(subscriptions::attributes(&cx, form)),
+            _ => self.serialized(change(&cx, &action, form)?),
+        };
+        let result = work.await?;
+        Ok(Response { action, result })
+    }
+
+    /// Handles a request without credentials, which must be the `SubscribeURL` or the `UnsubscribeURL` of a
+    /// message. `shard` is shard 0, and `url` that of this API.
+    ///
+    /// # Errors
+    /// The SNS error to return to the client.
+    pub async fn follow_link(
+        &self,
+        peer: &Peer,
+        shard: &Arc<Shard>,
+        url: &str,
+        request: Request,
+    ) -> Result<Response, Error> {
+        let visit = Visit { peer, shard, url };
+        match request.action.as_str() {
+            "ConfirmSubscription" => {
+                let client = visit.authenticate_confirmation(&request.form)?;
+                self.handle(&client, request).await
+            }
+            "Unsubscribe" => {
+                let client = visit.authenticate_unsubscribe(&request.form)?;
+                let cx = Context::new(&client)?;
+                let work = without_result(confirmations::deactivate(&cx, request.form));
+                let result = self.serialized(work).await?;
+                Ok(Response { action: request.action, result })
+            }
+            _ => {
+                peer.authentication_failed(shard);
+                Err(Error::new(
+                    Kind::NoKey,
+                    "this operation requires credentials; sign the request",
+                ))
+            }
+        }
+    }
+
+    fn serialized<'a>(&'a self, work: Work<'a>) -> Work<'a> {
+        Box::pin(async move {
+            let _change = self.changes.lock().await;
+            work.await
+        })
+    }
+}
+
+/// The operations that change a topic or subscription.
+fn change<'a>(cx: &'a Context<'a>, action: &str, form: Form) -> Result<Work<'a>, Error> {
+    Ok(match action {
+        "CreateTopic" => with_result(topics::create(cx, form)),
+        "DeleteTopic" => without_result(topics::delete(cx, form)),
+        "SetTopicAttributes" => without_result(topics::set_attribute(cx, form)),
+        "AddPermission" => without_result(topics::add_permission(cx, form)),
+        "RemovePermission" => without_result(topics::remove_permission(cx, form)),
+        "TagResource" => with_result(topics::add_tags(cx, form)),
+        "UntagResource" => with_result(topics::remove_tags(cx, form)),
+        "Subscribe" => with_result(subscriptions::subscribe(cx, form)),
+        "ConfirmSubscription" => with_result(confirmations::confirm(cx, form)),
+        "SetSubscriptionAttributes" => without_result(subscriptions::set_attribute(cx, form)),
+        "Unsubscribe" => without_result(subscriptions::unsubscribe(cx, form)),
+        _ => {
+            let text = format!(
+                "the SNS operation {:?} does not exist or is not supported, like all for SMS, mobile push and data protection",
+                excerpt(action)
+            );
+            return Err(Error::new(Kind::NoOperation, text));
+        }
+    })
+}
+
+fn with_result<'a>(work: impl Future<Output = Result<Xml, Error>> + Send + 'a) -> Work<'a> {
+    Box::pin(async move { work.await.map(Some) })
+}
+
+fn without_result<'a>(work: impl Future<Output = Result<(), Error>> + Send + 'a) -> Work<'a> {
+    Box::pin(async move { work.await.map(|()| None) })
+}

@@ -1,0 +1,157 @@
+//! The ARNs of topics, subscriptions and queues.
+//!
+//! A broker has one account and no regions. An ARN is written with the caller's region, and any account is
+//! read as the broker's.
+
+use std::fmt;
+
+use logmill_model::{DeploymentName, ForeignName, TopicName};
+use logmill_sqs::ACCOUNT;
+
+use crate::Error;
+use crate::form::excerpt;
+
+pub(crate) const FIFO: &str = ".fifo";
+const NAME_BYTES_MAX: usize = 256;
+const REGION_BYTES_MAX: usize = 64;
+
+/// `arn:aws:sns:REGION:ACCOUNT:NAME`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TopicArn {
+    pub(crate) region: String,
+    pub(crate) name: String,
+}
+
+/// The ARN of its topic, a colon and an ID.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SubscriptionArn {
+    pub(crate) topic: TopicArn,
+    pub(crate) id: String,
+}
+
+impl TopicArn {
+    pub(crate) fn new(region: &str, name: &str) -> Result<Self, Error> {
+        if name.len() > NAME_BYTES_MAX || !is_word(name.strip_suffix(FIFO).unwrap_or(name)) {
+            let reason = format!(
+                "must be 1 to {NAME_BYTES_MAX} characters from A-Z a-z 0-9 _ -, with .fifo for a FIFO topic, got {:?}",
+                excerpt(name)
+            );
+            return Err(Error::parameter("Topic Name", reason));
+        }
+        if region.len() > REGION_BYTES_MAX || !is_word(region) {
+            return Err(Error::parameter("the region", "must be a name such as us-east-1"));
+        }
+        Ok(Self { region: region.to_owned(), name: name.to_owned() })
+    }
+
+    /// Parses the parameter with this name.
+    pub(crate) fn parse(parameter: &str, text: &str) -> Result<Self, Error> {
+        let (region, name) = split(text, "sns").ok_or_else(|| {
+            let reason =
+                format!("must be arn:aws:sns:REGION:ACCOUNT:NAME, got {:?}", excerpt(text));
+            Error::parameter(parameter, reason)
+        })?;
+        Self::new(region, name)
+    }
+
+    /// As AWS does, rejects the ARN of a region other than the client's.
+    pub(crate) fn require_region(&self, region: &str) -> Result<(), Error> {
+        if self.region == region {
+            return Ok(());
+        }
+        let reason =
+            format!("it names region {}, but the request is for {}", self.region, excerpt(region));
+        Err(Error::parameter("TopicArn", reason))
+    }
+
+    pub(crate) fn is_fifo(&self) -> bool {
+        self.name.ends_with(FIFO)
+    }
+
+    /// The topic that messages are produced to.
+    pub(crate) fn topic(&self) -> TopicName {
+        ForeignName::Topic(&self.name).topic("")
+    }
+}
+
+impl SubscriptionArn {
+    pub(crate) fn parse(text: &str) -> Result<Self, Error> {
+        let parts = text.rsplit_once(':').filter(|(topic, id)| {
+            split(topic, "sns").is_some() && id.len() <= NAME_BYTES_MAX && is_word(id)
+        });
+        let (topic, id) = parts.ok_or_else(|| {
+            let reason =
+                format!("must be arn:aws:sns:REGION:ACCOUNT:TOPIC:ID, got {:?}", excerpt(text));
+            Error::parameter("SubscriptionArn", reason)
+        })?;
+        Ok(Self { topic: TopicArn::parse("SubscriptionArn", topic)?, id: id.to_owned() })
+    }
+
+    /// The binding that stores the subscription.
+    pub(crate) fn binding(&self) -> DeploymentName {
+        ForeignName::Subscription(&[self.topic.name.as_bytes(), self.id.as_bytes()]).deployment("")
+    }
+}
+
+impl fmt::Display for TopicArn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "arn:aws:sns:{}:{ACCOUNT}:{}", self.region, self.name)
+    }
+}
+
+impl fmt::Display for SubscriptionArn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.topic, self.id)
+    }
+}
+
+/// Parses the ARN of a queue in the parameter with this name.
+pub(crate) fn parse_queue(parameter: &str, text: &str) -> Result<DeploymentName, Error> {
+    split(text, "sqs").and_then(|(_, name)| name.parse().ok()).ok_or_else(|| {
+        let reason = format!("must be arn:aws:sqs:REGION:ACCOUNT:QUEUE, got {:?}", excerpt(text));
+        Error::parameter(parameter, reason)
+    })
+}
+
+/// The region and the resource of an ARN of this service.
+fn split<'a>(arn: &'a str, service: &str) -> Option<(&'a str, &'a str)> {
+    match arn.splitn(6, ':').collect::<Vec<_>>()[..] {
+        ["arn", _, found, region, _, resource] if found == service => Some((region, resource)),
+        _ => None,
+    }
+}
+
+fn is_word(text: &str) -> bool {
+    !text.is_empty()
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_arn_names_a_topic_whatever_its_account() {
+        let arn =
+            SubscriptionArn::parse("arn:aws:sns:eu-west-1:123456789012:a_b.fifo:1-2").unwrap();
+        assert_eq!(arn.to_string(), "arn:aws:sns:eu-west-1:000000000000:a_b.fifo:1-2");
+        assert_eq!(arn.topic.topic().as_str(), "topic..a_5fb.fifo");
+        assert!(arn.topic.is_fifo() && arn.topic.require_region("us-east-1").is_err());
+    }
+
+    #[test]
+    fn malformed_arns_are_rejected() {
+        for bad in [
+            "",
+            "t",
+            "arn:aws:sns:r:t",
+            "arn:aws:sqs:r:0:t",
+            "arn:aws:sns:r:0:a.b",
+            "arn:aws:sns:r r:0:t",
+        ] {
+            assert!(TopicArn::parse("TopicArn", bad).is_err(), "{bad}");
+        }
+        assert!(SubscriptionArn::parse("arn:aws:sns:r:0:t").is_err());
+        assert!(parse_queue("Endpoint", "http://localhost/sqs/0/q").is_err());
+    }
+}

@@ -1,0 +1,263 @@
+//! The [delivery policies](https://docs.aws.amazon.com/sns/latest/dg/sns-message-delivery-retries.html) of
+//! topics and HTTP subscriptions, as the settings of a webhook. Pure.
+
+use std::num::NonZeroU32;
+
+use logmill_model::Backoff;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use serde_with::skip_serializing_none;
+
+use crate::Error;
+
+const NAME: &str = "DeliveryPolicy";
+const DELAY_SECONDS_MAX: u32 = 3600;
+const RETRIES_MAX: u32 = 100;
+const DEFAULT_CONTENT_TYPE: &str = "text/plain; charset=UTF-8";
+
+/// The attribute of a topic.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct TopicDelivery {
+    http: Defaults,
+}
+
+#[skip_serializing_none]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct Defaults {
+    default_healthy_retry_policy: Option<Retry>,
+    disable_subscription_overrides: bool,
+    default_throttle_policy: Option<Throttle>,
+    default_request_policy: Option<RequestPolicy>,
+}
+
+/// The attribute of a subscription.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct Delivery {
+    healthy_retry_policy: Option<Retry>,
+    /// AWS no longer applies this, and `guaranteed`.
+    sickly_retry_policy: Option<Retry>,
+    throttle_policy: Option<Throttle>,
+    request_policy: Option<RequestPolicy>,
+    guaranteed: bool,
+}
+
+/// Delays are in seconds.
+#[skip_serializing_none]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct Retry {
+    min_delay_target: Option<u32>,
+    max_delay_target: Option<u32>,
+    num_retries: Option<u32>,
+    num_max_delay_retries: Option<u32>,
+    num_no_delay_retries: Option<u32>,
+    num_min_delay_retries: Option<u32>,
+    backoff_function: Option<Curve>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Curve {
+    Linear,
+    Arithmetic,
+    Geometric,
+    Exponential,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Throttle {
+    max_receives_per_second: Option<NonZeroU32>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct RequestPolicy {
+    header_content_type: String,
+}
+
+impl TopicDelivery {
+    pub(crate) fn parse(text: &str) -> Result<Self, Error> {
+        let policy: Self = serde_json::from_str(text).map_err(|error| Error::json(NAME, &error))?;
+        policy.apply_to(None).check().map(|()| policy)
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        json!(self)
+    }
+
+    /// The policy with all defaults.
+    pub(crate) fn effective(&self) -> Self {
+        let Delivery { healthy_retry_policy, request_policy, .. } = self.apply_to(None);
+        let http = Defaults {
+            default_healthy_retry_policy: healthy_retry_policy,
+            default_request_policy: request_policy,
+            ..self.http.clone()
+        };
+        Self { http }
+    }
+
+    /// The effective policy of a subscription.
+    pub(crate) fn apply_to(&self, own: Option<&Delivery>) -> Delivery {
+        let defaults = &self.http;
+        let own =
+            own.filter(|_| !defaults.disable_subscription_overrides).cloned().unwrap_or_default();
+        let retry = own.healthy_retry_policy.or(defaults.default_healthy_retry_policy);
+        let request = own.request_policy.or_else(|| defaults.default_request_policy.clone());
+        let text = || RequestPolicy { header_content_type: DEFAULT_CONTENT_TYPE.to_owned() };
+        Delivery {
+            healthy_retry_policy: Some(retry.unwrap_or_default().with_defaults()),
+            throttle_policy: own.throttle_policy.or(defaults.default_throttle_policy),
+            request_policy: Some(request.unwrap_or_else(text)),
+            ..Delivery::default()
+        }
+    }
+}
+
+impl Delivery {
+    pub(crate) fn parse(text: &str) -> Result<Self, Error> {
+        let policy: Self = serde_json::from_str(text).map_err(|error| Error::json(NAME, &error))?;
+        policy.check().map(|()| policy)
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        json!(self)
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        if self.guaranteed || self.sickly_retry_policy.is_some() {
+            return Err(Error::parameter(
+                NAME,
+                "guaranteed and sicklyRetryPolicy are not supported",
+            ));
+        }
+        let content_type = self.content_type();
+        let is_printable = content_type.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+        if !is_printable || !content_type.contains('/') || content_type.len() > 256 {
+            return Err(Error::parameter(NAME, "headerContentType must be a media type"));
+        }
+        self.retries().map(drop)
+    }
+
+    /// The number of attempts, and the waits between them.
+    pub(crate) fn retries(&self) -> Result<(u32, Backoff), Error> {
+        let waits = self.healthy_retry_policy.unwrap_or_default().waits_ms()?;
+        let attempts = u32::try_from(waits.len() + 1).unwrap_or(1);
+        Ok((attempts, if waits.is_empty() { Backoff::default() } else { Backoff::List(waits) }))
+    }
+
+    pub(crate) fn requests_per_second(&self) -> Option<NonZeroU32> {
+        self.throttle_policy?.max_receives_per_second
+    }
+
+    pub(crate) fn content_type(&self) -> &str {
+        self.request_policy
+            .as_ref()
+            .map_or(DEFAULT_CONTENT_TYPE, |policy| policy.header_content_type.as_str())
+    }
+}
+
+impl Retry {
+    fn with_defaults(self) -> Self {
+        Self {
+            min_delay_target: self.min_delay_target.or(Some(20)),
+            max_delay_target: self.max_delay_target.or(Some(20)),
+            num_retries: self.num_retries.or(Some(3)),
+            num_max_delay_retries: self.num_max_delay_retries.or(Some(0)),
+            num_no_delay_retries: self.num_no_delay_retries.or(Some(0)),
+            num_min_delay_retries: self.num_min_delay_retries.or(Some(0)),
+            backoff_function: self.backoff_function.or(Some(Curve::Linear)),
+        }
+    }
+
+    /// The wait before each retry: none, the minimum, a rising one, and then the maximum.
+    fn waits_ms(self) -> Result<Vec<u64>, Error> {
+        let all = self.with_defaults();
+        let [min, max, total, at_once, at_min, at_max] = [
+            all.min_delay_target,
+            all.max_delay_target,
+            all.num_retries,
+            all.num_no_delay_retries,
+            all.num_min_delay_retries,
+            all.num_max_delay_retries,
+        ]
+        .map(Option::unwrap_or_default);
+        if min == 0 || min > max || max > DELAY_SECONDS_MAX {
+            let reason = format!(
+                "the delays must be between 1 and {DELAY_SECONDS_MAX} seconds with the minimum first, got {min} and {max}"
+            );
+            return Err(Error::parameter(NAME, reason));
+        }
+        let rising = total.checked_sub(at_once.saturating_add(at_min).saturating_add(at_max));
+        let rising = rising.filter(|_| total <= RETRIES_MAX).ok_or_else(|| {
+            let reason =
+                format!("numRetries must be at least the sum of its phases and at most {RETRIES_MAX}, got {total}");
+            Error::parameter(NAME, reason)
+        })?;
+        let curve = all.backoff_function.unwrap_or(Curve::Linear);
+        let phase = |count: u32, seconds: u32| (0..count).map(move |_| f64::from(seconds));
+        let rising = (0..rising).map(|step| curve.at(step, rising, f64::from(min), f64::from(max)));
+        let seconds =
+            phase(at_once, 0).chain(phase(at_min, min)).chain(rising).chain(phase(at_max, max));
+        Ok(seconds.map(|seconds| (seconds * 1000.0).round() as u64).collect())
+    }
+}
+
+impl Curve {
+    /// One of `steps` values from `min` to `max`. AWS documents only the shapes.
+    fn at(self, step: u32, steps: u32, min: f64, max: f64) -> f64 {
+        let step = f64::from(step);
+        let last = f64::from(steps.max(2) - 1);
+        match self {
+            Self::Linear => min + (max - min) * step / last,
+            Self::Arithmetic => min + (max - min) * (step / last).powi(2),
+            Self::Geometric => min * (max / min).powf(step / last),
+            Self::Exponential => min + (max - min) * (step.exp2() - 1.0) / (last.exp2() - 1.0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_phases_of_a_policy_become_a_backoff() {
+        let retry = json!({"minDelayTarget": 1, "maxDelayTarget": 5, "numRetries": 6, "numNoDelayRetries": 1, "numMinDelayRetries": 1, "numMaxDelayRetries": 1});
+        let policy = Delivery::parse(&json!({"healthyRetryPolicy": retry}).to_string()).unwrap();
+        assert_eq!(
+            policy.retries().unwrap(),
+            (7, Backoff::List(vec![0, 1000, 1000, 3000, 5000, 5000]))
+        );
+        let default = TopicDelivery::default().apply_to(None);
+        assert_eq!(default.retries().unwrap(), (4, Backoff::List(vec![20_000; 3])));
+    }
+
+    #[test]
+    fn a_subscription_overrides_its_topic_unless_that_is_disabled() {
+        let own =
+            Delivery::parse(r#"{"requestPolicy": {"headerContentType": "text/csv"}}"#).unwrap();
+        assert_eq!(TopicDelivery::default().apply_to(Some(&own)).content_type(), "text/csv");
+        let strict =
+            TopicDelivery::parse(r#"{"http": {"disableSubscriptionOverrides": true}}"#).unwrap();
+        assert_eq!(strict.apply_to(Some(&own)).content_type(), DEFAULT_CONTENT_TYPE);
+    }
+
+    #[test]
+    fn what_cannot_be_honored_is_rejected() {
+        for bad in [
+            r#"{"guaranteed": true}"#,
+            r#"{"other": 1}"#,
+            r#"{"healthyRetryPolicy": {"numRetries": 101}}"#,
+            r#"{"healthyRetryPolicy": {"numNoDelayRetries": 4}}"#,
+            r#"{"healthyRetryPolicy": {"minDelayTarget": 21}}"#,
+            r#"{"throttlePolicy": {"maxReceivesPerSecond": 0}}"#,
+            r#"{"requestPolicy": {"headerContentType": "a/b\r\nc: d"}}"#,
+        ] {
+            assert!(Delivery::parse(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Request handlers.
+
+pub(crate) mod confirmations;
+pub(crate) mod publish;
+pub(crate) mod subscriptions;
+pub(crate) mod topics;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use logmill_model::TopicName;
+use logmill_service::{ErrorCode, Fault, Topology, random_token};
+use logmill_sqs::Client;
+
+use crate::arn::{SubscriptionArn, TopicArn};
+use crate::form::Form;
+use crate::subscription::Subscription;
+use crate::topic::Topic;
+use crate::{Error, Kind};
+
+/// The entries in a page of a list.
+const PAGE_ENTRIES: usize = 100;
+
+/// A client's view of the topics and subscriptions.
+pub(crate) struct Context<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) topology: Topology,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn new(client: &'a Client) -> Result<Self, Error> {
+        Ok(Self { client, topology: client.caller.topology()? })
+    }
+
+    /// Takes the parameter with the ARN of a topic in the client's region.
+    fn topic_arn(&self, form: &mut Form, parameter: &str) -> Result<TopicArn, Error> {
+        let arn = TopicArn::parse(parameter, &form.require(parameter)?)?;
+        arn.require_region(&self.client.region).map(|()| arn)
+    }
+
+    fn subscription_arn(&self, form: &mut Form) -> Result<SubscriptionArn, Error> {
+        let arn = SubscriptionArn::parse(&form.require("SubscriptionArn")?)?;
+        arn.topic.require_region(&self.client.region).map(|()| arn)
+    }
+
+    async fn find_topic(&self, arn: &TopicArn) -> Result<Option<Topic>, Error> {
+        let name = arn.topic();
+        let record = unless_missing(self.topology.topic(&name).await)?;
+        Ok(record.and_then(|record| Topic::from_labels(&arn.region, name.as_str(), &record.labels)))
+    }
+
+    async fn topic(&self, arn: &TopicArn) -> Result<Topic, Error> {
+        self.find_topic(arn).await?.ok_or_else(|| {
+            Error::new(
+                Kind::NotFound,
+                format!("topic {} does not exist; create it with CreateTopic", arn.name),
+            )
+        })
+    }
+
+    /// Looks up the topic first, so that a client without a right on it is denied in any case.
+    async fn find_subscription(
+        &self,
+        arn: &SubscriptionArn,
+    ) -> Result<Option<(Topic, Subscription)>, Error> {
+        let Some(topic) = self.find_topic(&arn.topic).await? else { return Ok(None) };
+        let binding = self.topology.binding(&arn.binding()).await?;
+        let found =
+            binding.and_then(|binding| Subscription::from_binding(&arn.topic.region, &binding));
+        Ok(found.map(|subscription| (topic, subscription)))
+    }
+
+    async fn subscription(&self, arn: &SubscriptionArn) -> Result<(Topic, Subscription), Error> {
+        let missing = || Error::new(Kind::NotFound, format!("subscription {arn} does not exist"));
+        self.find_subscription(arn).await?.ok_or_else(missing)
+    }
+
+    /// The subscriptions that the client sees, by the names of their bindings: those of a topic, or all.
+    async fn subscriptions(&self, topic: Option<&TopicName>) -> Result<Vec<Subscription>, Error> {
+        let bindings = self.topology.bindings(topic).await?;
+        let region = &self.client.region;
+        Ok(bindings
+            .iter()
+            .filter_map(|binding| Subscription::from_binding(region, binding))
+            .collect())
+    }
+}
+
+/// Turns the error for a missing topic or deployment into None.
+fn unless_missing<T>(result: Result<T, Fault>) -> Result<Option<T>, Error> {
+    match result {
+        Ok(found) => Ok(Some(found)),
+        Err(Fault { code: ErrorCode::UnknownTopic | ErrorCode::UnknownDeployment, .. }) => Ok(None),
+        Err(fault) => Err(fault.into()),
+    }
+}
+
+/// A random UUID.
+fn new_id() -> Result<String, Error> {
+    let random = hex::decode(random_token()?)
+        .map_err(|error| Error::new(Kind::Internal, error.to_string()))?;
+    Ok(logmill_model::as_uuid(&random))
+}
+
+/// The position in a list, which is the key of the last entry that the client has.
+struct Page(Option<String>);
+
+impl Page {
+    fn take(form: &mut Form) -> Result<Self, Error> {
+        let Some(token) = form.take("NextToken") else { return Ok(Self(None)) };
+        let key = BASE64_STANDARD.decode(token).ok().and_then(|key| String::from_utf8(key).ok());
+        let invalid = || Error::parameter("NextToken", "it is not from an earlier response");
+        key.map(|key| Self(Some(key))).ok_or_else(invalid)
+    }
+
+    /// Selects from entries with ascending keys. Also returns the next token if more remain.
+    fn select<T>(&self, entries: Vec<T>, key: impl Fn(&T) -> String) -> (Vec<T>, Option<String>) {
+        let mut rest = entries
+            .into_iter()
+            .skip_while(|entry| self.0.as_ref().is_some_and(|last| key(entry) <= *last));
+        let page: Vec<T> = rest.by_ref().take(PAGE_ENTRIES).collect();
+        let has_more = rest.next().is_some();
+        let next = page.last().filter(|_| has_more).map(|last| BASE64_STANDARD.encode(key(last)));
+        (page, next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_cover_a_list_once() {
+        let entries = || (0..200_u32).collect::<Vec<_>>();
+        let key = |number: &u32| format!("{number:03}");
+        let (first, next) = Page(None).select(entries(), key);
+        let mut form = Form::from_text(&format!("NextToken={}", next.unwrap()));
+        let (second, next) = Page::take(&mut form).unwrap().select(entries(), key);
+        assert_eq!(([first, second].concat(), next), (entries(), None));
+        assert!(Page::take(&mut Form::from_text("NextToken=!")).is_err());
+    }
+}

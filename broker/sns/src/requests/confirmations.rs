@@ -1,0 +1,142 @@
+//! The handshake by which a URL agrees to a subscription, and the links in its messages.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use logmill_model::{Header, Record, sns_header};
+use logmill_service::{Batches, Binding, ErrorCode, Peer, Shard, random_token};
+use logmill_sqs::Client;
+
+use super::{Context, new_id};
+use crate::arn::{SubscriptionArn, TopicArn};
+use crate::form::Form;
+use crate::message::identify;
+use crate::subscription::{State, Subscription, invalid_token, named_by_token};
+use crate::topic::Topic;
+use crate::xml::Xml;
+use crate::{Error, Kind};
+
+/// Asks the URL of a subscription to confirm it.
+pub(super) async fn request(
+    cx: &Context<'_>,
+    topic: &Topic,
+    subscription: &Subscription,
+) -> Result<(), Error> {
+    let text = format!(
+        "You have chosen to subscribe to the topic {}.\nTo confirm the subscription, visit the SubscribeURL included in this message.",
+        topic.arn
+    );
+    send(cx, topic, subscription, "SubscriptionConfirmation", text).await
+}
+
+async fn send(
+    cx: &Context<'_>,
+    topic: &Topic,
+    subscription: &Subscription,
+    kind: &'static str,
+    text: String,
+) -> Result<(), Error> {
+    let caller = &cx.client.caller;
+    let mut headers = identify(topic, &new_id()?);
+    headers.push(Header::new(sns_header::TYPE, kind));
+    headers.push(Header::new(sns_header::TOKEN, subscription.token()));
+    let record = Record {
+        key: None,
+        value: Some(Bytes::from(text)),
+        headers,
+        create_ts: caller.home().now(),
+    };
+    let writer = caller.writer(&subscription.destination)?;
+    writer.publish(Batches::new(&[record], Some(0), 1)?).await?;
+    Ok(())
+}
+
+/// `ConfirmSubscription`. Succeeds again for a confirmed subscription.
+pub(crate) async fn confirm(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let topic = cx.topic_arn(&mut form, "TopicArn")?;
+    let token = form.require("Token")?;
+    let authenticates = form.flag("AuthenticateOnUnsubscribe")?;
+    form.finish()?;
+    let found = cx.find_subscription(&named_by_token(topic, &token)?).await?;
+    let (_, mut subscription) =
+        found.filter(|(_, found)| found.accepts(&token)).ok_or_else(invalid_token)?;
+    subscription.stored.state = State::Confirmed;
+    subscription.stored.is_authenticated |= authenticates;
+    cx.topology.replace_binding(subscription.to_binding()).await?;
+    Ok(Xml::default().text("SubscriptionArn", &subscription.arn.to_string()))
+}
+
+/// `Unsubscribe` through the link in a message. Anyone who has seen the message may have sent it, so the URL
+/// gets a link that undoes it.
+pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
+    let arn = cx.subscription_arn(&mut form)?;
+    form.finish()?;
+    let (topic, mut subscription) = cx.subscription(&arn).await?;
+    if subscription.stored.state != State::Confirmed {
+        return Ok(());
+    }
+    subscription.stored.state = State::Deleted;
+    subscription.stored.secret = random_token()?;
+    cx.topology.replace_binding(subscription.to_binding()).await?;
+    let text = format!(
+        "You have chosen to deactivate subscription {arn}.\nTo cancel this operation and restore the subscription, visit the SubscribeURL included in this message."
+    );
+    send(cx, &topic, &subscription, "UnsubscribeConfirmation", text).await
+}
+
+/// The sender of a request without credentials.
+pub(crate) struct Visit<'a> {
+    pub(crate) peer: &'a Peer,
+    pub(crate) shard: &'a Arc<Shard>,
+    /// The URL of the API.
+    pub(crate) url: &'a str,
+}
+
+impl Visit<'_> {
+    /// Authenticates a `SubscribeURL` by its token.
+    pub(crate) fn authenticate_confirmation(&self, form: &Form) -> Result<Client, Error> {
+        if form
+            .get("AuthenticateOnUnsubscribe")
+            .is_some_and(|text| !text.eq_ignore_ascii_case("false"))
+        {
+            return Err(Error::new(
+                Kind::Denied,
+                "AuthenticateOnUnsubscribe requires a signed request",
+            ));
+        }
+        let topic = TopicArn::parse("TopicArn", form.get("TopicArn").unwrap_or_default())?;
+        let token = form.get("Token").unwrap_or_default();
+        let arn = named_by_token(topic, token)?;
+        self.authenticate(&arn, |subscription| subscription.accepts(token))?
+            .ok_or_else(invalid_token)
+    }
+
+    /// Authenticates an `UnsubscribeURL` by the random ID in its ARN.
+    pub(crate) fn authenticate_unsubscribe(&self, form: &Form) -> Result<Client, Error> {
+        let arn = SubscriptionArn::parse(form.get("SubscriptionArn").unwrap_or_default())?;
+        let is_open = |found: &Subscription| !found.is_queue() && !found.stored.is_authenticated;
+        let text = "the subscription does not exist, or only a signed request can end it";
+        self.authenticate(&arn, is_open)?.ok_or_else(|| Error::new(Kind::Denied, text))
+    }
+
+    fn authenticate(
+        &self,
+        arn: &SubscriptionArn,
+        accepts: impl FnOnce(&Subscription) -> bool,
+    ) -> Result<Option<Client>, Error> {
+        let region = &arn.topic.region;
+        // The link must be as it was sent: its region becomes that of the subscription's messages.
+        let verify = |binding: &Binding| {
+            Subscription::from_binding(region, binding).is_some_and(|found| {
+                accepts(&found) && found.to_binding().config.first() == binding.config.first()
+            })
+        };
+        match self.peer.authenticate_link(self.shard, &arn.binding(), verify) {
+            Ok(caller) => {
+                Ok(Some(Client { caller, url: self.url.to_owned(), region: region.clone() }))
+            }
+            Err(fault) if fault.code == ErrorCode::Unauthenticated => Ok(None),
+            Err(fault) => Err(fault.into()),
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! Creates, lists, changes and deletes subscriptions.
+//!
+//! That of a queue is one commit. That of a URL takes several, and its binding exists from the second to the
+//! last. So a client can always find it, and complete an interrupted request by repeating it.
+
+use std::collections::BTreeMap;
+
+use logmill_model::{DeploymentName, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy};
+use logmill_service::{ErrorCode, Permission, ops, random_token};
+use logmill_sqs::{ACCOUNT, default_queue_storage, delays_when_sent};
+
+use super::{Context, Page, confirmations, new_id, unless_missing};
+use crate::Error;
+use crate::arn::{SubscriptionArn, parse_queue};
+use crate::form::{Form, excerpt};
+use crate::subscription::{Attributes, State, Stored, Subscription, is_fifo};
+use crate::topic::Topic;
+use crate::xml::Xml;
+
+/// How long the dead letters of a URL without a redrive policy are kept: 14 days, the maximum of SQS.
+const DEAD_LETTERS_KEPT_MS: u64 = 14 * 24 * 3_600_000;
+
+/// Creates a subscription. Succeeds without changes if the endpoint has one with these attributes, but asks an
+/// unconfirmed one for its confirmation again.
+pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let arn = cx.topic_arn(&mut form, "TopicArn")?;
+    let protocol = form.require("Protocol")?;
+    let endpoint = form.require("Endpoint")?;
+    let requested = form.attributes()?;
+    let returns_arn = form.flag("ReturnSubscriptionArn")?;
+    form.finish()?;
+    let topic = cx.topic(&arn).await?;
+    let mut attributes = Attributes::default();
+    attributes.set(&requested)?;
+    let protocol: SnsProtocol = protocol.parse().map_err(|_| {
+        let reason = format!("{:?} is not supported; use sqs, http or https", excerpt(&protocol));
+        Error::parameter("Protocol", reason)
+    })?;
+    let queue = check_endpoint(&topic, protocol, &endpoint)?;
+    let existing =
+        cx.subscriptions(Some(&arn.topic())).await?.into_iter().find(|other| match &queue {
+            Some(_) => other.queue().is_ok_and(|name| name == queue),
+            None => other.stored.endpoint == endpoint,
+        });
+    let subscription = match existing {
+        Some(existing) if existing.attributes.has(&requested)? => {
+            if existing.stored.state != State::Confirmed {
+                deploy_webhook(cx, &topic, &existing).await?;
+            }
+            existing
+        }
+        Some(_) => {
+            let reason = "the subscription already exists with different attributes; change them with SetSubscriptionAttributes";
+            return Err(Error::parameter("Attributes", reason));
+        }
+        None => Box::pin(create(cx, &topic, (protocol, endpoint), queue, attributes)).await?,
+    };
+    let is_confirmed = subscription.stored.state == State::Confirmed;
+    if !is_confirmed {
+        confirmations::request(cx, &topic, &subscription).await?;
+    }
+    let shown = match is_confirmed || returns_arn {
+        true => subscription.arn.to_string(),
+        false => "pending confirmation".to_owned(),
+    };
+    Ok(Xml::default().text("SubscriptionArn", &shown))
+}
+
+/// Returns the queue of an endpoint; None for a URL.
+fn check_endpoint(
+    topic: &Topic,
+    protocol: SnsProtocol,
+    endpoint: &str,
+) -> Result<Option<DeploymentName>, Error> {
+    let bad = |reason: &str| Err(Error::parameter("Endpoint", reason));
+    if protocol == SnsProtocol::Sqs {
+        let queue = parse_queue("Endpoint", endpoint)?;
+        if is_fifo(&queue) && !topic.arn.is_fifo() {
+            return bad("a FIFO queue cannot subscribe to a standard SNS topic");
+        }
+        return Ok(Some(queue));
+    }
+    if topic.arn.is_fifo() {
+        return bad("only queues can subscribe to a FIFO topic");
+    }
+    if !endpoint.starts_with(&format!("{protocol}://")) {
+        return bad("it must be a URL whose scheme is the protocol");
+    }
+    Ok(None)
+}
+
+async fn create(
+    cx: &Context<'_>,
+    topic: &Topic,
+    (protocol, endpoint): (SnsProtocol, String),
+    queue: Option<DeploymentName>,
+    attributes: Attributes,
+) -> Result<Subscription, Error> {
+    let caller = &cx.client.caller;
+    let source = topic.arn.topic();
+    attributes.check_endpoint(queue.as_ref())?;
+    // Before any other topic is created.
+    caller.authorize("binding.declare", &Permission::Topic(Right::Deploy, &source))?;
+    // Generates the signing key now, and not while a receiver holds leases.
+    caller.home().signing_certificate().await?;
+    let mut subscription = Subscription {
+        arn: SubscriptionArn { topic: topic.arn.clone(), id: new_id()? },
+        protocol,
+        destination: source,
+        dead_letters: dead_letter_topic(cx, &attributes).await?,
+        attributes,
+        stored: Stored {
+            endpoint,
+            principal: caller.principal().name().to_owned(),
+            ..Stored::default()
+        },
+    };
+    if let Some(queue) = queue {
+        subscription.destination = queue_topic(cx, &queue).await?;
+        subscription.stored.is_authenticated = true;
+        cx.topology.bind(subscription.to_binding()).await?;
+        return Ok(subscription);
+    }
+    subscription.destination = subscription.subscriber().webhook_topic();
+    subscription.stored.state = State::Pending;
+    subscription.stored.secret = random_token()?;
+    subscription.stored.api_url.clone_from(&cx.client.url);
+    subscription.stored.allow_private = caller.principal().is_administrator();
+    if let Err(error) = create_for_url(cx, topic, &subscription).await {
+        if let Err(cleanup) = remove(cx, &subscription).await {
+            tracing::warn!(topic = %subscription.destination, error = cleanup.text, "failed to remove a rejected SNS subscription");
+        }
+        return Err(error);
+    }
+    Ok(subscription)
+}
+
+async fn create_for_url(
+    cx: &Context<'_>,
+    topic: &Topic,
+    subscription: &Subscription,
+) -> Result<(), Error> {
+    let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
+    cx.topology.declare_topic(&subscription.destination, policy, TopicLabels::default()).await?;
+    cx.topology.bind(subscription.to_binding()).await?;
+    deploy_webhook(cx, topic, subscription).await
+}
+
+/// Creates or updates the webhook of a subscription, unless it is that of a queue.
+pub(super) async fn deploy_webhook(
+    cx: &Context<'_>,
+    topic: &Topic,
+    subscription: &Subscription,
+) -> Result<(), Error> {
+    if subscription.is_queue() {
+        return Ok(());
+    }
+    let request = subscription.to_webhook(&topic.delivery()?)?;
+    if subscription.dead_letters.is_none() {
+        let policy =
+            TopicPolicy { retention_time_ms: Some(DEAD_LETTERS_KEPT_MS), ..TopicPolicy::default() };
+        cx.topology
+            .declare_topic(&request.name.dead_letter_topic(), policy, TopicLabels::default())
+            .await?;
+    }
+    Box::pin(cx.client.caller.call(ops::ModuleDeploy(request.into()))).await?;
+    Ok(())
+}
+
+async fn dead_letter_topic(
+    cx: &Context<'_>,
+    attributes: &Attributes,
+) -> Result<Option<TopicName>, Error> {
+    match attributes.dead_letter_queue()? {
+        Some(queue) => queue_topic(cx, &queue).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// The topic of a queue in any shard. As in AWS, the queue need not exist yet: it will then adopt the topic
+/// of its name, which this creates.
+async fn queue_topic(cx: &Context<'_>, queue: &DeploymentName) -> Result<TopicName, Error> {
+    let caller = &cx.client.caller;
+    let settings = match caller.queue(queue.clone(), None) {
+        Err(fault) if matches!(fault.code, ErrorCode::OtherShard | ErrorCode::NotOwner) => {
+            caller.queues().await?.remove(queue)
+        }
+        opened => unless_missing(opened)?.map(|handle| handle.settings),
+    };
+    if settings.as_ref().is_some_and(|settings| delays_when_sent(queue, settings)) {
+        let reason = format!(
+            "queue {queue} has DelaySeconds, which applies to messages from SNS only in a FIFO queue"
+        );
+        return Err(Error::parameter("Endpoint", reason));
+    }
+    if let Some(topic) = settings.and_then(|settings| settings.on.into_iter().next()) {
+        return Ok(topic);
+    }
+    let topic =
+        queue.as_str().parse::<TopicName>().map_err(|error| Error::parameter("Endpoint", error))?;
+    if unless_missing(caller.topic(&topic))?.is_none() {
+        cx.topology
+            .declare_topic(&topic, default_queue_storage(queue), TopicLabels::default())
+            .await?;
+    }
+    Ok(topic)
+}
+
+/// Deletes a subscription, if it exists.
+pub(crate) async fn unsubscribe(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
+    let arn = cx.subscription_arn(&mut form)?;
+    form.finish()?;
+    match cx.find_subscription(&arn).await? {
+        Some((_, subscription)) => remove(cx, &subscription).await,
+        None => Ok(()),
+    }
+}
+
+/// Deletes those parts of a subscription that exist.
+pub(super) async fn remove(cx: &Context<'_>, subscription: &Subscription) -> Result<(), Error> {
+    if subscription.is_queue() {
+        cx.topology.unbind(subscription.arn.binding()).await?;
+        return Ok(());
+    }
+    let name = subscription.subscriber().webhook();
+    let dead_letters = name.dead_letter_topic();
+    unless_missing(Box::pin(cx.client.caller.call(ops::ModuleDelete { name, owner: None })).await)?;
+    unless_missing(cx.topology.remove_topic(dead_letters, false).await)?;
+    // Also deletes the binding.
+    unless_missing(cx.topology.remove_topic(subscription.destination.clone(), false).await)
+        .map(drop)
+}
+
+pub(crate) async fn list_all(cx: &Context<'_>, form: Form) -> Result<Xml, Error> {
+    list(cx, form, None).await
+}
+
+pub(crate) async fn list_by_topic(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let arn = cx.topic_arn(&mut form, "TopicArn")?;
+    cx.topic(&arn).await?;
+    list(cx, form, Some(&arn.topic())).await
+}
+
+async fn list(cx: &Context<'_>, mut form: Form, topic: Option<&TopicName>) -> Result<Xml, Error> {
+    let page = Page::take(&mut form)?;
+    form.finish()?;
+    let all = cx.subscriptions(topic).await?;
+    let (found, next) = page.select(all, |found: &Subscription| found.arn.binding().to_string());
+    let members = found.iter().map(|subscription| {
+        Xml::default()
+            .text("SubscriptionArn", &subscription.listed_arn())
+            .text("Owner", ACCOUNT)
+            .text("Protocol", subscription.protocol.as_str())
+            .text("Endpoint", &subscription.stored.endpoint)
+            .text("TopicArn", &subscription.arn.topic.to_string())
+    });
+    Ok(Xml::default().list("Subscriptions", members).optional("NextToken", next.as_deref()))
+}
+
+pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let arn = cx.subscription_arn(&mut form)?;
+    form.finish()?;
+    let (topic, subscription) = cx.subscription(&arn).await?;
+    Ok(Xml::default().map("Attributes", &subscription.shown(&topic.delivery()?)))
+}
+
+pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
+    let arn = cx.subscription_arn(&mut form)?;
+    let change = (form.require("AttributeName")?, form.take("AttributeValue").unwrap_or_default());
+    form.finish()?;
+    let (topic, mut subscription) = cx.subscription(&arn).await?;
+    subscription.attributes.set(&BTreeMap::from([change]))?;
+    subscription.attributes.check_endpoint(subscription.queue()?.as_ref())?;
+    cx.client
+        .caller
+        .authorize("binding.declare", &Permission::Topic(Right::Deploy, &arn.topic.topic()))?;
+    subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
+    // First, because it may be rejected.
+    deploy_webhook(cx, &topic, &subscription).await?;
+    Ok(cx.topology.replace_binding(subscription.to_binding()).await?)
+}

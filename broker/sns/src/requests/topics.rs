@@ -1,0 +1,194 @@
+//! Creates, lists, changes and deletes topics.
+
+use std::collections::BTreeMap;
+
+use logmill_model::{LabelChange, PolicyChange, Right, TopicLabels};
+use logmill_service::{Permission, ops};
+
+use super::{Context, Page, subscriptions, unless_missing};
+use crate::arn::TopicArn;
+use crate::form::{Form, parse_bool};
+use crate::subscription::State;
+use crate::topic::{DELIVERY_POLICY, NAME_PREFIX, POLICY, Topic};
+use crate::xml::Xml;
+use crate::{Error, Kind, access_policy};
+
+/// Creates a topic. Succeeds without changes if it exists with these attributes and tags.
+pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let arn = TopicArn::new(&cx.client.region, &form.require("Name")?)?;
+    let mut attributes = form.attributes()?;
+    let tags = form.tags()?;
+    form.finish()?;
+    let fifo = attributes.remove("FifoTopic");
+    if fifo.map_or(Ok(false), |text| parse_bool("FifoTopic", &text))? != arn.is_fifo() {
+        let reason = "it must end with .fifo if and only if the attribute FifoTopic is true";
+        return Err(Error::parameter("Topic Name", reason));
+    }
+    let wanted = configure(Topic::new(arn.clone()), &attributes, &tags)?;
+    let name = arn.topic();
+    let declared = cx.topology.declare_topic(&name, wanted.storage(), wanted.labels).await?;
+    let found = Topic::from_labels(&arn.region, name.as_str(), &declared.record.labels)
+        .ok_or_else(|| {
+            Error::parameter(
+                "Topic Name",
+                format!("topic {name} exists, and was not created through SNS"),
+            )
+        })?;
+    if configure(found.clone(), &attributes, &tags)? != found {
+        let reason = "the topic already exists with different attributes or tags; change them with SetTopicAttributes or TagResource";
+        return Err(Error::parameter("Attributes", reason));
+    }
+    Ok(Xml::default().text("TopicArn", &arn.to_string()))
+}
+
+fn configure(
+    mut topic: Topic,
+    attributes: &BTreeMap<String, String>,
+    tags: &BTreeMap<String, String>,
+) -> Result<Topic, Error> {
+    for (name, value) in attributes {
+        topic.set(name, value)?;
+    }
+    topic.add_tags(tags).map(|()| topic)
+}
+
+/// Deletes a topic with its subscriptions, if it exists.
+pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
+    let arn = cx.topic_arn(&mut form, "TopicArn")?;
+    form.finish()?;
+    if cx.find_topic(&arn).await?.is_none() {
+        return Ok(());
+    }
+    let name = arn.topic();
+    cx.client.caller.authorize("topic.remove", &Permission::Topic(Right::Deploy, &name))?;
+    // The bindings of queues end in the same commit as the topic.
+    for subscription in cx.subscriptions(Some(&name)).await? {
+        if !subscription.is_queue() {
+            subscriptions::remove(cx, &subscription).await?;
+        }
+    }
+    unless_missing(cx.topology.remove_topic(name, false).await).map(drop)
+}
+
+pub(crate) async fn list(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let page = Page::take(&mut form)?;
+    form.finish()?;
+    let records = cx.topology.topics(NAME_PREFIX).await?;
+    let arns = records.iter().filter_map(|(name, record)| {
+        Topic::from_labels(&cx.client.region, name.as_str(), &record.labels).map(|topic| topic.arn)
+    });
+    let (arns, next) = page.select(arns.collect(), |arn: &TopicArn| arn.topic().to_string());
+    let members = arns.iter().map(|arn| Xml::default().text("TopicArn", &arn.to_string()));
+    Ok(Xml::default().list("Topics", members).optional("NextToken", next.as_deref()))
+}
+
+pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let arn = cx.topic_arn(&mut form, "TopicArn")?;
+    form.finish()?;
+    let mut attributes = cx.topic(&arn).await?.shown()?;
+    let all = cx.subscriptions(Some(&arn.topic())).await?;
+    for (name, state) in [
+        ("SubscriptionsConfirmed", State::Confirmed),
+        ("SubscriptionsPending", State::Pending),
+        ("SubscriptionsDeleted", State::Deleted),
+    ] {
+        let count = all.iter().filter(|subscription| subscription.stored.state == state).count();
+        attributes.insert(name.to_owned(), count.to_string());
+    }
+    Ok(Xml::default().map("Attributes", &attributes))
+}
+
+pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
+    let arn = cx.topic_arn(&mut form, "TopicArn")?;
+    let name = form.require("AttributeName")?;
+    let value = form.take("AttributeValue").unwrap_or_default();
+    form.finish()?;
+    let topic = change(cx, cx.topic(&arn).await?, |topic| topic.set(&name, &value)).await?;
+    // Also if the policy is the same, so that a retry completes an interrupted request.
+    if name == DELIVERY_POLICY {
+        for subscription in cx.subscriptions(Some(&arn.topic())).await? {
+            subscriptions::deploy_webhook(cx, &topic, &subscription).await?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn add_permission(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
+    let arn = cx.topic_arn(&mut form, "TopicArn")?;
+    let label = form.require("Label")?;
+    let accounts = form.strings("AWSAccountId")?;
+    let actions = form.strings("ActionName")?;
+    form.finish()?;
+    let topic = cx.topic(&arn).await?;
+    let policy =
+        access_policy::with_permission(&topic.policy(), &arn, &label, &accounts, &actions)?;
+    change(cx, topic, |topic| topic.set(POLICY, &policy)).await.map(drop)
+}
+
+pub(crate) async fn remove_permission(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
+    let arn = cx.topic_arn(&mut form, "TopicArn")?;
+    let label = form.require("Label")?;
+    form.finish()?;
+    let topic = cx.topic(&arn).await?;
+    let policy = access_policy::without_permission(&topic.policy(), &label)?;
+    change(cx, topic, |topic| topic.set(POLICY, &policy)).await.map(drop)
+}
+
+pub(crate) async fn list_tags(cx: &Context<'_>, form: Form) -> Result<Xml, Error> {
+    let topic = tagged(cx, form).await?;
+    let members =
+        topic.tags().map(|(key, value)| Xml::default().text("Key", key).text("Value", value));
+    Ok(Xml::default().list("Tags", members))
+}
+
+pub(crate) async fn add_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let tags = form.tags()?;
+    change(cx, tagged(cx, form).await?, |topic| topic.add_tags(&tags)).await?;
+    Ok(Xml::default())
+}
+
+pub(crate) async fn remove_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
+    let keys = form.strings("TagKeys")?;
+    let remove = |topic: &mut Topic| {
+        keys.iter().for_each(|key| topic.remove_tag(key));
+        Ok(())
+    };
+    change(cx, tagged(cx, form).await?, remove).await?;
+    Ok(Xml::default())
+}
+
+/// The topic that the last parameter of an operation on tags names.
+async fn tagged(cx: &Context<'_>, mut form: Form) -> Result<Topic, Error> {
+    let arn = cx.topic_arn(&mut form, "ResourceArn")?;
+    form.finish()?;
+    cx.topic(&arn).await.map_err(|error| match error.kind {
+        Kind::NotFound => Error { kind: Kind::NoResource, ..error },
+        _ => error,
+    })
+}
+
+/// Stores the labels that `edit` changes, and returns the new topic.
+async fn change(
+    cx: &Context<'_>,
+    before: Topic,
+    edit: impl FnOnce(&mut Topic) -> Result<(), Error>,
+) -> Result<Topic, Error> {
+    let mut after = before.clone();
+    edit(&mut after)?;
+    let mut set = after.labels.0.clone();
+    set.retain(|name, value| before.labels.0.get(name) != Some(&*value));
+    let remove =
+        before.labels.0.into_keys().filter(|name| !after.labels.0.contains_key(name)).collect();
+    let alter = ops::TopicAlter {
+        topic: after.arn.topic(),
+        change: PolicyChange::default(),
+        kafka_settings: Default::default(),
+        labels: LabelChange { set: TopicLabels(set), remove, replace: false },
+        partitions: None,
+        accepts_moved_keys: false,
+        confirmed: false,
+        owner: None,
+    };
+    cx.client.caller.call(alter).await?;
+    Ok(after)
+}

@@ -1,0 +1,404 @@
+//! SNS subscriptions. Each is a binding, whose configuration has the rest of its settings. Pure.
+//!
+//! The binding of a queue leads to the queue's topic. That of a URL leads to a topic of its own, which a webhook
+//! reads; it copies nothing until the subscription is confirmed.
+
+use std::collections::BTreeMap;
+
+use logmill_model::{
+    DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, RecordConditions,
+    SnsProtocol, SnsSubscriber, TopicName, WebhookSettings,
+};
+use logmill_service::{Binding, check_filter_policy};
+use logmill_sqs::ACCOUNT;
+use logmill_wire::DeployRequest;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use subtle::ConstantTimeEq as _;
+
+use crate::Error;
+use crate::arn::{FIFO, SubscriptionArn, TopicArn, parse_queue};
+use crate::delivery_policy::{Delivery, TopicDelivery};
+use crate::form::{excerpt, parse_bool};
+
+/// The entry of a binding's configuration with its [`Stored`] settings, as JSON.
+const STORED: &str = "sns.subscription";
+const RAW: &str = "RawMessageDelivery";
+const FILTER_POLICY: &str = "FilterPolicy";
+const FILTER_SCOPE: &str = "FilterPolicyScope";
+const REDRIVE: &str = "RedrivePolicy";
+const DELIVERY: &str = "DeliveryPolicy";
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum State {
+    #[default]
+    Confirmed,
+    Pending,
+    /// Its endpoint has unsubscribed through the link in a message, and can undo that.
+    Deleted,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Subscription {
+    pub(crate) arn: SubscriptionArn,
+    pub(crate) protocol: SnsProtocol,
+    /// The topic that gets its copies.
+    pub(crate) destination: TopicName,
+    /// The topic of the queue in its redrive policy.
+    pub(crate) dead_letters: Option<TopicName>,
+    pub(crate) attributes: Attributes,
+    pub(crate) stored: Stored,
+}
+
+/// The attributes that a client can set.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Attributes {
+    is_raw: bool,
+    filter_policy: Option<String>,
+    filter_scope: FilterPolicyScope,
+    redrive_policy: Option<String>,
+    delivery: Option<Delivery>,
+}
+
+/// The settings that a binding has no other place for.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Stored {
+    pub(crate) endpoint: String,
+    /// The name of the token that created it.
+    pub(crate) principal: String,
+    pub(crate) state: State,
+    /// The secret part of the token that confirms it.
+    pub(crate) secret: String,
+    /// Whether only a signed request can end it.
+    pub(crate) is_authenticated: bool,
+    /// The URL of the SNS API, for the links in its messages.
+    pub(crate) api_url: String,
+    /// Whether its endpoint may have a private address.
+    pub(crate) allow_private: bool,
+}
+
+/// The JSON of the entry [`STORED`].
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    settings: Stored,
+    redrive_policy: Option<String>,
+    delivery: Option<Delivery>,
+    dead_letters: Option<TopicName>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct RedrivePolicy {
+    dead_letter_target_arn: String,
+}
+
+impl Attributes {
+    /// Sets attributes, and validates the result. The empty value removes a policy.
+    pub(crate) fn set(&mut self, changes: &BTreeMap<String, String>) -> Result<(), Error> {
+        for (name, value) in changes {
+            let policy = Some(value).filter(|value| !value.is_empty());
+            match name.as_str() {
+                RAW => self.is_raw = parse_bool(name, value)?,
+                FILTER_POLICY => self.filter_policy = policy.cloned(),
+                FILTER_SCOPE => {
+                    let invalid =
+                        |_| Error::parameter(name, "must be MessageAttributes or MessageBody");
+                    self.filter_scope = value.parse().map_err(invalid)?;
+                }
+                REDRIVE => self.redrive_policy = policy.cloned(),
+                DELIVERY => self.delivery = policy.map(|text| Delivery::parse(text)).transpose()?,
+                _ => {
+                    let reason = format!("{:?} is not an attribute that can be set", excerpt(name));
+                    return Err(Error::parameter("AttributeName", reason));
+                }
+            }
+        }
+        if let Some(policy) = &self.filter_policy {
+            check_filter_policy(policy, self.filter_scope)
+                .map_err(|reason| Error::parameter(FILTER_POLICY, reason))?;
+        }
+        self.dead_letter_queue().map(drop)
+    }
+
+    /// Whether setting these would change nothing, however their JSON is formatted.
+    pub(crate) fn has(&self, requested: &BTreeMap<String, String>) -> Result<bool, Error> {
+        let mut changed = self.clone();
+        changed.set(requested)?;
+        let normalize = |mut attributes: Self| {
+            for policy in [&mut attributes.filter_policy, &mut attributes.redrive_policy] {
+                *policy =
+                    policy.as_ref().and_then(|text| Some(text.parse::<Value>().ok()?.to_string()));
+            }
+            attributes
+        };
+        Ok(normalize(changed) == normalize(self.clone()))
+    }
+
+    /// The queue in its redrive policy.
+    pub(crate) fn dead_letter_queue(&self) -> Result<Option<DeploymentName>, Error> {
+        let Some(text) = &self.redrive_policy else { return Ok(None) };
+        let policy: RedrivePolicy =
+            serde_json::from_str(text).map_err(|error| Error::json(REDRIVE, &error))?;
+        parse_queue(REDRIVE, &policy.dead_letter_target_arn).map(Some)
+    }
+
+    /// Rejects attributes that do not fit an endpoint: this queue, or a URL for None.
+    pub(crate) fn check_endpoint(&self, queue: Option<&DeploymentName>) -> Result<(), Error> {
+        if queue.is_some() && self.delivery.is_some() {
+            return Err(Error::parameter(
+                DELIVERY,
+                "it applies only to HTTP and HTTPS subscriptions",
+            ));
+        }
+        let Some(dead_letters) = self.dead_letter_queue()? else { return Ok(()) };
+        if Some(&dead_letters) == queue {
+            return Err(Error::parameter(REDRIVE, "a queue cannot be its own dead-letter queue"));
+        }
+        if is_fifo(&dead_letters) != queue.is_some_and(is_fifo) {
+            let reason =
+                "the dead-letter queue must be a FIFO queue if and only if the endpoint is";
+            return Err(Error::parameter(REDRIVE, reason));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn is_fifo(queue: &DeploymentName) -> bool {
+    queue.as_str().ends_with(FIFO)
+}
+
+impl Subscription {
+    /// Reads a binding for a client in this region. None if it is not a subscription.
+    pub(crate) fn from_binding(region: &str, binding: &Binding) -> Option<Self> {
+        let entry =
+            |name: &str| binding.config.iter().find(|(key, _)| key == name).map(|(_, value)| value);
+        let subscriber = SnsSubscriber::parse(entry(DeploymentSpec::BINDING_MARK)?)?;
+        let Entry { settings, redrive_policy, delivery, dead_letters } =
+            serde_json::from_str(entry(STORED)?).ok()?;
+        let topic = TopicArn::new(region, subscriber.topic_name()).ok()?;
+        let subscription = Self {
+            arn: SubscriptionArn { topic, id: subscriber.id },
+            protocol: subscriber.protocol,
+            destination: binding.destination.clone(),
+            dead_letters,
+            attributes: Attributes {
+                is_raw: subscriber.is_raw,
+                filter_policy: binding.conditions.filter_policy.clone(),
+                filter_scope: binding.conditions.filter_policy_scope,
+                redrive_policy,
+                delivery,
+            },
+            stored: settings,
+        };
+        // Any client that may deploy on the topics can write such a binding.
+        let is_genuine = subscription.arn.binding() == binding.name
+            && subscription.arn.topic.topic() == binding.source
+            && (subscription.is_queue()
+                || subscription.subscriber().webhook_topic() == binding.destination);
+        is_genuine.then_some(subscription)
+    }
+
+    pub(crate) fn to_binding(&self) -> Binding {
+        let entry = Entry {
+            settings: self.stored.clone(),
+            redrive_policy: self.attributes.redrive_policy.clone(),
+            delivery: self.attributes.delivery.clone(),
+            dead_letters: self.dead_letters.clone(),
+        };
+        let mut config = vec![
+            (DeploymentSpec::BINDING_MARK.to_owned(), self.subscriber().to_string()),
+            (STORED.to_owned(), serde_json::json!(entry).to_string()),
+        ];
+        if self.is_queue() {
+            let fallback = self.dead_letters.as_ref().map(ToString::to_string).unwrap_or_default();
+            config.push((DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), fallback));
+        }
+        let conditions = RecordConditions {
+            expression: (self.stored.state != State::Confirmed).then(|| "false".to_owned()),
+            filter_policy: self.attributes.filter_policy.clone(),
+            filter_policy_scope: self.attributes.filter_scope,
+            ..RecordConditions::default()
+        };
+        Binding {
+            name: self.arn.binding(),
+            source: self.arn.topic.topic(),
+            destination: self.destination.clone(),
+            conditions,
+            config,
+        }
+    }
+
+    /// The request that creates or updates the webhook of a URL.
+    pub(crate) fn to_webhook(&self, defaults: &TopicDelivery) -> Result<DeployRequest, Error> {
+        let delivery = defaults.apply_to(self.attributes.delivery.as_ref());
+        let (max_attempts, backoff) = delivery.retries()?;
+        let subscriber = self.subscriber();
+        let name = subscriber.webhook();
+        let mut config = vec![
+            (DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER.to_owned(), subscriber.to_string()),
+            (DeploymentSpec::WEBHOOK_SNS_URL.to_owned(), self.stored.api_url.clone()),
+        ];
+        if let Some(rate) = delivery.requests_per_second() {
+            config.push((DeploymentSpec::WEBHOOK_RATE.to_owned(), rate.to_string()));
+        }
+        let target = WebhookSettings {
+            url: self.stored.endpoint.clone(),
+            allow_private: self.stored.allow_private,
+            headers: vec![("content-type".to_owned(), delivery.content_type().to_owned())],
+            ..WebhookSettings::default()
+        };
+        let patch = DeploymentPatch {
+            on: Some(vec![self.destination.clone()]),
+            config: Some(config),
+            max_attempts: Some(max_attempts),
+            backoff: Some(backoff),
+            dlq: Some(self.dead_letters.clone().unwrap_or_else(|| name.dead_letter_topic())),
+            ..DeploymentPatch::default()
+        };
+        // SNS has no confirmations, and earlier dead letters stay readable.
+        Ok(DeployRequest {
+            complete: true,
+            confirmed: true,
+            ..DeployRequest::webhook(name, target, patch)
+        })
+    }
+
+    pub(crate) fn subscriber(&self) -> SnsSubscriber {
+        SnsSubscriber {
+            protocol: self.protocol,
+            is_raw: self.attributes.is_raw,
+            topic_arn: self.arn.topic.to_string(),
+            id: self.arn.id.clone(),
+        }
+    }
+
+    pub(crate) fn is_queue(&self) -> bool {
+        self.protocol == SnsProtocol::Sqs
+    }
+
+    /// Its queue; None for a URL.
+    pub(crate) fn queue(&self) -> Result<Option<DeploymentName>, Error> {
+        self.is_queue().then(|| parse_queue("Endpoint", &self.stored.endpoint)).transpose()
+    }
+
+    /// The token that confirms it, which also identifies it.
+    pub(crate) fn token(&self) -> String {
+        format!("{}{}", self.arn.id.replace('-', ""), self.stored.secret)
+    }
+
+    pub(crate) fn accepts(&self, token: &str) -> bool {
+        !self.is_queue() && bool::from(self.token().as_bytes().ct_eq(token.as_bytes()))
+    }
+
+    /// Its ARN in lists.
+    pub(crate) fn listed_arn(&self) -> String {
+        match self.stored.state {
+            State::Confirmed => self.arn.to_string(),
+            State::Pending => "PendingConfirmation".to_owned(),
+            State::Deleted => "Deleted".to_owned(),
+        }
+    }
+
+    pub(crate) fn shown(&self, defaults: &TopicDelivery) -> BTreeMap<String, String> {
+        let Self { arn, attributes, stored, .. } = self;
+        let effective = || defaults.apply_to(attributes.delivery.as_ref()).to_json().to_string();
+        let all = [
+            ("SubscriptionArn", Some(arn.to_string())),
+            ("TopicArn", Some(arn.topic.to_string())),
+            ("Owner", Some(ACCOUNT.to_owned())),
+            (
+                "SubscriptionPrincipal",
+                Some(format!("arn:aws:iam::{ACCOUNT}:user/{}", stored.principal)),
+            ),
+            ("Protocol", Some(self.protocol.to_string())),
+            ("Endpoint", Some(stored.endpoint.clone())),
+            ("PendingConfirmation", Some((stored.state != State::Confirmed).to_string())),
+            ("ConfirmationWasAuthenticated", Some(stored.is_authenticated.to_string())),
+            (RAW, Some(attributes.is_raw.to_string())),
+            (FILTER_POLICY, attributes.filter_policy.clone()),
+            (
+                FILTER_SCOPE,
+                attributes.filter_policy.as_ref().map(|_| attributes.filter_scope.to_string()),
+            ),
+            (REDRIVE, attributes.redrive_policy.clone()),
+            (DELIVERY, attributes.delivery.as_ref().map(|policy| policy.to_json().to_string())),
+            ("EffectiveDeliveryPolicy", (!self.is_queue()).then(effective)),
+        ];
+        all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+    }
+}
+
+/// The subscription of a topic that a token claims to confirm.
+pub(crate) fn named_by_token(topic: TopicArn, token: &str) -> Result<SubscriptionArn, Error> {
+    let digits = token.get(..32).and_then(|digits| hex::decode(digits).ok());
+    let id = logmill_model::as_uuid(&digits.ok_or_else(invalid_token)?);
+    Ok(SubscriptionArn { topic, id })
+}
+
+pub(crate) fn invalid_token() -> Error {
+    Error::parameter("Token", "it belongs to no subscription of this topic")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pending() -> Subscription {
+        let id = logmill_model::as_uuid(&[7; 16]);
+        let mut subscription = Subscription {
+            arn: SubscriptionArn { topic: TopicArn::new("r", "t").unwrap(), id },
+            protocol: SnsProtocol::Http,
+            destination: "unset".parse().unwrap(),
+            dead_letters: None,
+            attributes: Attributes::default(),
+            stored: Stored { state: State::Pending, secret: "ab".to_owned(), ..Stored::default() },
+        };
+        subscription.destination = subscription.subscriber().webhook_topic();
+        subscription
+    }
+
+    fn changes(name: &str, value: &str) -> BTreeMap<String, String> {
+        BTreeMap::from([(name.to_owned(), value.to_owned())])
+    }
+
+    #[test]
+    fn a_subscription_round_trips_through_its_binding() {
+        let mut subscription = pending();
+        subscription.attributes.set(&changes(FILTER_POLICY, r#"{"a": [1]}"#)).unwrap();
+        let mut binding = subscription.to_binding();
+        assert_eq!(binding.conditions.expression.as_deref(), Some("false"));
+        let stored = r#"{"settings": {"state": "pending", "secret": "ab"}}"#;
+        assert_eq!(Subscription::from_binding("r", &binding).as_ref(), Some(&subscription));
+        binding.config[1].1 = stored.to_owned();
+        assert_eq!(Subscription::from_binding("r", &binding), Some(subscription));
+        binding.destination = "victim".parse().unwrap();
+        assert_eq!(Subscription::from_binding("r", &binding), None);
+    }
+
+    #[test]
+    fn a_token_names_its_subscription_and_needs_its_secret() {
+        let subscription = pending();
+        let token = subscription.token();
+        assert_eq!(
+            named_by_token(subscription.arn.topic.clone(), &token).unwrap(),
+            subscription.arn
+        );
+        assert!(subscription.accepts(&token) && !subscription.accepts(&token[..32]));
+    }
+
+    #[test]
+    fn attributes_are_compared_by_their_meaning() {
+        let mut attributes = Attributes::default();
+        attributes.set(&changes(FILTER_POLICY, r#"{"a": [1]}"#)).unwrap();
+        assert!(attributes.has(&changes(FILTER_POLICY, r#"{"a":[1]}"#)).unwrap());
+        assert!(attributes.has(&changes(RAW, "False")).unwrap());
+        assert!(!attributes.has(&changes(FILTER_SCOPE, "MessageBody")).unwrap());
+        for (name, value) in
+            [(RAW, ""), (REDRIVE, "{}"), (FILTER_POLICY, "{"), ("ReplayPolicy", "{}")]
+        {
+            assert!(attributes.clone().set(&changes(name, value)).is_err(), "{name}");
+        }
+    }
+}
