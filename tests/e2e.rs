@@ -76,6 +76,7 @@ mod e2e {
     mod scenarios;
     mod schedules;
     mod shards;
+    mod sns;
     mod spread;
     mod sqs;
     mod state;

@@ -14,6 +14,7 @@ mod kafka;
 mod quic;
 mod quotas;
 mod revocation;
+mod sns;
 mod sqs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +41,7 @@ async fn every_operation_of_every_protocol_is_authorized_audited_and_counted() {
     let kafka_rows = kafka_rows.chain(kafka::transaction_rows(&fixture).await);
     table.run(Protocol::Kafka, kafka_rows.collect()).await;
     table.run(Protocol::Sqs, sqs::rows(&fixture).await).await;
+    table.run(Protocol::Sns, sns::rows(&fixture).await).await;
     table.run(Protocol::Console, console::rows(&fixture).await).await;
     table.run(Protocol::Quic, quic::rows(&fixture).await).await;
     table.run(Protocol::Amqp, amqp::rows(&fixture).await).await;
@@ -74,6 +76,7 @@ enum Request {
     Kafka(kafka::Request),
     Amqp(amqp::Request),
     Sqs(sqs::Request),
+    Sns(sns::Request),
 }
 
 /// The principals that may run a row.
@@ -195,6 +198,7 @@ impl Request {
             Self::Kafka(request) => request.send(broker, principal).await,
             Self::Amqp(request) => request.send(broker, principal).await,
             Self::Sqs(request) => request.send(broker, principal).await,
+            Self::Sns(request) => request.send(broker, principal).await,
         }
     }
 
@@ -205,6 +209,7 @@ impl Request {
             Self::Kafka(request) => String::from_utf8_lossy(&request.body.0).into_owned(),
             Self::Amqp(request) => format!("{:?}", request.method),
             Self::Sqs(request) => request.body.to_string(),
+            Self::Sns(request) => request.body.clone(),
         }
     }
 }

@@ -121,7 +121,8 @@ async fn slow_and_idle_clients_do_not_block_others() {
 
 #[tokio::test]
 async fn hostile_tcp_clients_do_not_block_others() {
-    for protocol in [Protocol::Kafka, Protocol::Http, Protocol::Sqs, Protocol::Amqp] {
+    for protocol in [Protocol::Kafka, Protocol::Http, Protocol::Sqs, Protocol::Sns, Protocol::Amqp]
+    {
         assert_served_during(&Abuse::ALL.map(|abuse| Attack::Tcp(protocol, abuse)), MEMORY_MAX)
             .await;
     }

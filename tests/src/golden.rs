@@ -124,15 +124,38 @@ impl Credentials {
         operation: &str,
         body: &Value,
     ) -> HttpResponse {
-        let body = body.to_string();
-        let date = time.to_rfc3339()[..19].replace(['-', ':'], "") + "Z";
         let target = format!("AmazonSQS.{operation}");
-        let scope = format!("{}/us-east-1/sqs/aws4_request", &date[..8]);
-        let names = "host;x-amz-date;x-amz-target";
-        let canonical = format!(
-            "POST\n/sqs\n\nhost:localhost\nx-amz-date:{date}\nx-amz-target:{target}\n\n{names}\n{:x}",
-            Sha256::digest(&body)
-        );
+        let headers =
+            [("content-type", "application/x-amz-json-1.0"), ("x-amz-target", target.as_str())];
+        self.post_signed(broker, time, "sqs", &headers, &body.to_string()).await
+    }
+
+    /// Sends an SNS request, signed at `time`. It goes to the path of SQS, which its signature overrides.
+    pub async fn try_sns(&self, broker: &Connector, time: Timestamp, form: &str) -> HttpResponse {
+        let headers = [("content-type", "application/x-www-form-urlencoded")];
+        self.post_signed(broker, time, "sns", &headers, form).await
+    }
+
+    async fn post_signed(
+        &self,
+        broker: &Connector,
+        time: Timestamp,
+        service: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> HttpResponse {
+        let date = time.to_rfc3339()[..19].replace(['-', ':'], "") + "Z";
+        let scope = format!("{}/us-east-1/{service}/aws4_request", &date[..8]);
+        let mut headers = headers.to_vec();
+        headers.extend([("host", "localhost"), ("x-amz-date", date.as_str())]);
+        headers.sort_unstable();
+        let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
+        let lines = headers
+            .iter()
+            .map(|(name, value)| format!("{name}:{value}"))
+            .collect::<Vec<_>>()
+            .join("\n");
+        let canonical = format!("POST\n/sqs\n\n{lines}\n\n{names}\n{:x}", Sha256::digest(body));
         let signed = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{:x}", Sha256::digest(canonical));
         let secret = format!("AWS4{}", self.secret_key).into();
         let key = scope.split('/').fold(secret, |key: Bytes, part| hmac_sha256(&key, part));
@@ -141,13 +164,7 @@ impl Credentials {
             self.access_key,
             hmac_sha256(&key, &signed)
         );
-        let headers = [
-            ("authorization", authorization.as_str()),
-            ("content-type", "application/x-amz-json-1.0"),
-            ("host", "localhost"),
-            ("x-amz-date", &date),
-            ("x-amz-target", &target),
-        ];
+        headers.push(("authorization", authorization.as_str()));
         http(broker, "POST /sqs", &headers, body.as_bytes()).await
     }
 }

@@ -19,6 +19,16 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
+    /// The text of the first XML element with this name.
+    #[must_use]
+    #[track_caller]
+    pub fn element(&self, name: &str) -> &str {
+        let rest = self.body.split_once(&format!("<{name}>")).map(|(_, rest)| rest);
+        let text = rest.and_then(|rest| rest.split('<').next());
+        assert!(text.is_some(), "no element {name} in {}", self.body);
+        text.unwrap_or_default()
+    }
+
     /// Checks the status, and parses each line of the body as JSON.
     #[track_caller]
     #[must_use]
@@ -65,6 +75,13 @@ pub async fn sqs(broker: &Connector, operation: &str, body: &Value) -> HttpRespo
     http(broker, "POST /sqs", &headers, body.to_string().as_bytes()).await
 }
 
+/// The body of a request to the SNS API.
+#[must_use]
+pub fn form(action: &str, parameters: &[(&str, &str)]) -> String {
+    let mut form = form_urlencoded::Serializer::new(String::new());
+    form.append_pair("Action", action).extend_pairs(parameters).finish()
+}
+
 /// Sends a request, such as `GET /healthz`, with these headers. `host` and `content-length` are added if they are missing.
 pub async fn http(
     broker: &Connector,
@@ -72,7 +89,17 @@ pub async fn http(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> HttpResponse {
-    let address = broker.connection().http.clone().expect("the broker speaks HTTP");
+    let address = broker.connection().http.as_ref().expect("the broker speaks HTTP");
+    http_at(address, request, headers, body).await
+}
+
+/// Like [`http`], for an address such as that of a load balancer.
+pub async fn http_at(
+    address: &str,
+    request: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> HttpResponse {
     let has = |name: &str| headers.iter().any(|(key, _)| *key == name);
     let mut head = format!("{request} HTTP/1.1\r\nconnection: close\r\n");
     if !has("host") {
@@ -83,7 +110,7 @@ pub async fn http(
     }
     headers.iter().for_each(|(name, value)| head += &format!("{name}: {value}\r\n"));
     let exchange = async {
-        let mut stream = TcpStream::connect(&address).await.unwrap();
+        let mut stream = TcpStream::connect(address).await.unwrap();
         let (mut reader, mut writer) = stream.split();
         let send = async {
             // Fails if the broker rejects the request before reading the body.

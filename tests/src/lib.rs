@@ -49,7 +49,7 @@ pub use connector::Connector;
 pub use data_dir::{DataDir, files};
 pub use deadline::{DEADLINE, pause, until, within};
 pub use guests::{example, guest, python_guest, repository};
-pub use http::{HttpResponse, get, http, metric, scrape, sqs};
+pub use http::{HttpResponse, form, get, http, http_at, metric, scrape, sqs};
 pub use kill_at::{CountFrom, KillAt, Step};
 pub use link::{Link, Quality};
 pub use listing::listing;

@@ -15,9 +15,12 @@ pub(super) async fn missing(broker: &Connector, covered: &BTreeSet<String>) -> V
     let sqs = sources("sqs/src/api.rs").concat();
     let is_sqs_operation =
         |text: &&str| text.starts_with(char::is_uppercase) && text.chars().all(char::is_alphabetic);
+    let sns = sources("sns/src/api.rs").concat();
+    let sns =
+        sns.lines().filter_map(|line| Some(line.trim().strip_prefix('"')?.split_once("\" =>")?.0));
     let handles = [".open(\"", ".look_up(\""].into_iter();
     let handles = handles.flat_map(|call| between(&service, call, "\""));
-    let lists: [Vec<String>; 6] = [
+    let lists: [Vec<String>; 7] = [
         Request::NAMES.iter().map(|name| format!("QUIC {name}")).collect(),
         between(&quic, "StreamKind::", " ").map(|kind| format!("QUIC stream {kind}")).collect(),
         // Uploads, and the operations that only other protocols offer.
@@ -28,6 +31,7 @@ pub(super) async fn missing(broker: &Connector, covered: &BTreeSet<String>) -> V
             .filter(is_sqs_operation)
             .map(|name| format!("SQS {name}"))
             .collect(),
+        sns.map(|name| format!("SNS {name}")).collect(),
     ];
     assert!(lists.iter().all(|list| list.len() > 3), "the source code has moved: {lists:?}");
     let mut missing = lists.concat();
@@ -58,7 +62,7 @@ async fn documented_routes(broker: &Connector) -> Vec<String> {
     routes
 }
 
-/// The routes of the SQS API and the console, such as `GET /topics/{topic}`.
+/// The routes of the SQS and SNS APIs and the console, such as `GET /topics/{topic}`.
 fn routes() -> BTreeSet<String> {
     let methods = |code: &str| {
         let all = ["get", "post", "put", "patch", "delete", "any"].into_iter();

@@ -1,7 +1,7 @@
 //! A broker with two tenants, each of which has every kind of resource.
 
 use logmill_client::{Admin, World};
-use logmill_model::{DeliverAt, ModuleDigest, Right, Rights, ScheduleId, StartPosition};
+use logmill_model::{DeliverAt, Grant, ModuleDigest, Right, Rights, ScheduleId, StartPosition};
 use logmill_tests::golden::Credentials;
 use logmill_tests::{Broker, Connector, DataDir, Setup, guest, record};
 use logmill_wire::{
@@ -41,9 +41,17 @@ pub(super) struct Principal {
 
 impl Principal {
     async fn create(broker: &Connector, admin: &Admin, name: &str, topics: &str) -> Self {
+        let mut rights = Rights::new([Right::Admin], topics.parse().unwrap());
+        // The name of an SNS topic cannot have a dot.
+        if let Some(tenant) = topics.strip_suffix(".*") {
+            rights.grants.push(Grant::on_topics(
+                Right::Admin,
+                format!("topic..{tenant}-*").parse().unwrap(),
+            ));
+        }
         let create = ops::TokenCreate {
             name: name.parse().unwrap(),
-            rights: Rights::new([Right::Admin], topics.parse().unwrap()),
+            rights,
             ttl_ms: None,
             aws: true,
             replace: false,

@@ -58,3 +58,28 @@ pub fn sqs_request(input: &[u8]) -> bool {
         api.handle(&client, head.uri.path().trim_start_matches('/'), &body).await.is_ok()
     })
 }
+
+/// The form of an SNS operation, run on an engine with the topics `s` and `f.fifo`. The queue `q` subscribes to
+/// `s` with a filter policy.
+pub fn sns_request(input: &[u8]) -> bool {
+    const SETUP: [&str; 3] = [
+        "Action=CreateTopic&Name=s",
+        "Action=CreateTopic&Name=f.fifo&Attributes.entry.1.key=FifoTopic&Attributes.entry.1.value=true",
+        r#"Action=Subscribe&TopicArn=arn:aws:sns:r:0:s&Protocol=sqs&Endpoint=arn:aws:sqs:r:0:q&Attributes.entry.1.key=FilterPolicy&Attributes.entry.1.value={"n":[1]}"#,
+    ];
+    let Ok(request) = logmill_sns::Request::decode("", input) else { return false };
+    with_engine(async |caller| {
+        let client =
+            Client { caller, url: "http://localhost/sns".to_owned(), region: "r".to_owned() };
+        let api = logmill_sns::Api::default();
+        for form in SETUP {
+            // This fails if an earlier input has changed the topic or the subscription.
+            let _ = api.handle(&client, logmill_sns::Request::decode(form, b"").unwrap()).await;
+        }
+        let result = api.handle(&client, request).await;
+        let xml =
+            result.as_ref().map_or_else(|error| error.to_xml(""), |response| response.to_xml(""));
+        assert!(xml.chars().all(logmill_sqs::is_xml_character));
+        result.is_ok()
+    })
+}

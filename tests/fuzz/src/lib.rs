@@ -13,7 +13,7 @@ mod kafka;
 mod model;
 mod wire;
 
-pub use self::http::{http_body, sigv4, sqs_request};
+pub use self::http::{http_body, sigv4, sns_request, sqs_request};
 pub use amqp::amqp_connection;
 pub use journal::journal_entry;
 pub use kafka::{kafka_batch, kafka_request};

@@ -34,6 +34,7 @@ targets! {
     amqp_connection: 0,
     kafka_batch: 0,
     kafka_request: 0,
+    sns_request: 0,
     sqs_request: 0,
 }
 

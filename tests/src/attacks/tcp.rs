@@ -20,6 +20,8 @@ pub enum Protocol {
     Http,
     /// The SQS API.
     Sqs,
+    /// The SNS API.
+    Sns,
 }
 
 /// The behavior of a hostile connection.
@@ -115,7 +117,11 @@ impl Abuse {
             _ => format!("authorization: Bearer {token}"),
         };
         let head = |line: &str, operation: &str, length: usize| {
-            let line = if protocol == Protocol::Sqs { "POST /sqs" } else { line };
+            let line = match protocol {
+                Protocol::Sqs => "POST /sqs",
+                Protocol::Sns => "POST /sns?Action=ListTopics",
+                _ => line,
+            };
             format!(
                 "{line} HTTP/1.1\r\nhost: localhost\r\n{credentials}\r\nx-amz-target: AmazonSQS.{operation}\r\n\
                  content-type: application/x-ndjson\r\ncontent-length: {length}\r\n\r\n"
@@ -148,7 +154,7 @@ pub(super) async fn attack(
     let mut first = Some(first);
     let bytes = match protocol {
         Protocol::Kafka => abuse.kafka(),
-        Protocol::Http | Protocol::Sqs => abuse.http(protocol, broker.token()),
+        Protocol::Http | Protocol::Sqs | Protocol::Sns => abuse.http(protocol, broker.token()),
         Protocol::Amqp => return Box::pin(attack_amqp(broker, abuse, first)).await,
     };
     loop {

@@ -1,0 +1,359 @@
+//! The SNS API, with raw requests and with unmodified boto3.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use logmill_tests::{
+    Broker, Cluster, CommandResult, Connector, HttpResponse, LoadBalancer, ObjectStore, Receiver,
+    Reply, form, get, http_at, require_python, until,
+};
+use ring::signature::{
+    RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey,
+};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::PROGRAM;
+
+const TOPIC: &str = "arn:aws:sns:us-east-1:000000000000:orders";
+
+/// A client of both APIs with a bearer token.
+struct Aws {
+    address: String,
+    bearer: String,
+}
+
+impl Aws {
+    fn new(broker: &Connector) -> Self {
+        let address = broker.connection().http.clone().unwrap();
+        Self { address, bearer: format!("Bearer {}", broker.token()) }
+    }
+
+    async fn try_sns(&self, action: &str, parameters: &[(&str, &str)]) -> HttpResponse {
+        let headers = [("authorization", self.bearer.as_str())];
+        http_at(&self.address, "POST /sns", &headers, form(action, parameters).as_bytes()).await
+    }
+
+    async fn sns(&self, action: &str, parameters: &[(&str, &str)]) -> HttpResponse {
+        let response = self.try_sns(action, parameters).await;
+        assert_eq!(response.status, 200, "{action}: {}", response.body);
+        response
+    }
+
+    async fn try_sqs(&self, operation: &str, body: Value) -> HttpResponse {
+        let target = format!("AmazonSQS.{operation}");
+        let headers = [("authorization", self.bearer.as_str()), ("x-amz-target", target.as_str())];
+        http_at(&self.address, "POST /sqs", &headers, body.to_string().as_bytes()).await
+    }
+
+    async fn sqs(&self, operation: &str, body: Value) -> Value {
+        self.try_sqs(operation, body).await.json::<Value>(200).remove(0)
+    }
+
+    /// Creates the topic if it is missing, and returns the ARN of the subscription.
+    async fn subscribe(&self, protocol: &str, endpoint: &str) -> String {
+        self.sns("CreateTopic", &[("Name", "orders")]).await;
+        let parameters = [
+            ("TopicArn", TOPIC),
+            ("Protocol", protocol),
+            ("Endpoint", endpoint),
+            ("ReturnSubscriptionArn", "true"),
+        ];
+        self.sns("Subscribe", &parameters).await.element("SubscriptionArn").to_owned()
+    }
+
+    async fn subscribe_new_queue(&self, queue: &str) -> String {
+        self.sqs("CreateQueue", json!({"QueueName": queue})).await;
+        self.subscribe("sqs", &queue_arn(queue)).await
+    }
+
+    async fn set(&self, subscription: &str, name: &str, value: &str) {
+        let parameters =
+            [("SubscriptionArn", subscription), ("AttributeName", name), ("AttributeValue", value)];
+        self.sns("SetSubscriptionAttributes", &parameters).await;
+    }
+
+    async fn redrive_to_new_queue(&self, subscription: &str, queue: &str) {
+        self.sqs("CreateQueue", json!({"QueueName": queue})).await;
+        let policy = json!({"deadLetterTargetArn": queue_arn(queue)}).to_string();
+        self.set(subscription, "RedrivePolicy", &policy).await;
+    }
+
+    /// Returns the message's ID.
+    async fn publish(&self, message: &str) -> String {
+        let response = self.sns("Publish", &[("TopicArn", TOPIC), ("Message", message)]).await;
+        response.element("MessageId").to_owned()
+    }
+
+    /// Waits for a message, deletes it, and returns its body.
+    async fn receive(&self, queue: &str) -> String {
+        let request = json!({"QueueUrl": queue, "WaitTimeSeconds": 20});
+        let message = self.sqs("ReceiveMessage", request).await["Messages"][0].take();
+        let delete = json!({"QueueUrl": queue, "ReceiptHandle": message["ReceiptHandle"]});
+        self.sqs("DeleteMessage", delete).await;
+        message["Body"].as_str().unwrap().to_owned()
+    }
+
+    /// Waits until a queue has delivered the envelopes with these message IDs.
+    async fn receive_all(&self, queue: &str, ids: &[String]) {
+        let mut missing: BTreeSet<&str> = ids.iter().map(String::as_str).collect();
+        while !missing.is_empty() {
+            missing.remove(text(&parse(&self.receive(queue).await), "MessageId"));
+        }
+    }
+
+    /// Leases a message for a second, and never deletes it.
+    async fn abandon(&self, queue: &str) {
+        let request = json!({"QueueUrl": queue, "WaitTimeSeconds": 20, "VisibilityTimeout": 1});
+        assert!(self.sqs("ReceiveMessage", request).await["Messages"].is_array());
+    }
+}
+
+fn queue_arn(queue: &str) -> String {
+    format!("arn:aws:sqs:us-east-1:000000000000:{queue}")
+}
+
+fn parse(json: &str) -> Value {
+    serde_json::from_str(json).unwrap()
+}
+
+fn text<'a>(envelope: &'a Value, field: &str) -> &'a str {
+    envelope[field].as_str().unwrap()
+}
+
+/// Visits a URL in an envelope without credentials.
+async fn visit(broker: &Connector, envelope: &Value, field: &str) -> (u16, String) {
+    let url = text(envelope, field);
+    get(broker, &url[url.find("/sns/").unwrap()..]).await
+}
+
+/// Checks the signature of an envelope as AWS documents it.
+async fn verify(broker: &Connector, envelope: &Value) {
+    /// The start of a 2048-bit `RSAPublicKey` in DER, which has 270 bytes.
+    const KEY: [u8; 8] = [0x30, 0x82, 0x01, 0x0a, 0x02, 0x82, 0x01, 0x01];
+    let (status, pem) = visit(broker, envelope, "SigningCertURL").await;
+    assert_eq!(status, 200, "{pem}");
+    let base64: String = pem.lines().filter(|line| !line.starts_with("-----")).collect();
+    let certificate = BASE64_STANDARD.decode(base64).unwrap();
+    let start = certificate.windows(KEY.len()).position(|bytes| bytes == KEY).unwrap();
+    let algorithm = match text(envelope, "SignatureVersion") {
+        "1" => &RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY,
+        _ => &RSA_PKCS1_2048_8192_SHA256,
+    };
+    let fields = [
+        "Message",
+        "MessageId",
+        "Subject",
+        "SubscribeURL",
+        "Timestamp",
+        "Token",
+        "TopicArn",
+        "Type",
+    ];
+    let lines =
+        fields.iter().filter_map(|name| Some(format!("{name}\n{}\n", envelope[*name].as_str()?)));
+    let signature = BASE64_STANDARD.decode(text(envelope, "Signature")).unwrap();
+    let key = UnparsedPublicKey::new(algorithm, &certificate[start..start + 270]);
+    key.verify(lines.collect::<String>().as_bytes(), &signature).unwrap();
+}
+
+/// Waits for the request whose envelope has this value in a field.
+async fn envelope_with(receiver: &Receiver, field: &str, value: &str) -> Value {
+    let mut count = 0;
+    loop {
+        count += 1;
+        let request = receiver.received(count).await.remove(count - 1);
+        let envelope: Value = serde_json::from_str(&request.body).unwrap_or_default();
+        if envelope[field] == value {
+            assert_eq!(request.headers["x-amz-sns-message-type"], text(&envelope, "Type"));
+            assert_eq!(request.headers["x-amz-sns-message-id"], text(&envelope, "MessageId"));
+            assert_eq!(request.headers["x-amz-sns-topic-arn"], TOPIC);
+            return envelope;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs boto3"]
+async fn boto3_fans_out_to_standard_and_fifo_queues() {
+    let broker = Broker::start(PROGRAM).await;
+    let created: Value = broker.json("token create app --allow admin --aws").await;
+    let mut command = Command::new(require_python("boto3"));
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/sns/client.py"));
+    command.arg(format!("http://{}", broker.connection().http.as_ref().unwrap()));
+    command.args([text(&created, "access_key"), text(&created, "secret_key")]).kill_on_drop(true);
+    let result = CommandResult::run(&mut command, b"").await;
+    assert_eq!(result.code, Some(0), "{result}");
+}
+
+#[tokio::test]
+async fn a_url_gets_signed_messages_only_while_it_has_confirmed_its_subscription() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let subscription = aws.subscribe("http", &receiver.url("/events")).await;
+    let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
+    verify(&broker, &confirmation).await;
+    let token = text(&confirmation, "Token");
+    let forged =
+        format!("/sns/?Action=ConfirmSubscription&TopicArn={TOPIC}&Token={}", &token[..32]);
+    assert_eq!(get(&broker, &forged).await.0, 400);
+    aws.publish("unconfirmed").await;
+
+    let (status, body) = visit(&broker, &confirmation, "SubscribeURL").await;
+    assert!(status == 200 && body.contains(&subscription), "{body}");
+    let version =
+        [("TopicArn", TOPIC), ("AttributeName", "SignatureVersion"), ("AttributeValue", "2")];
+    aws.sns("SetTopicAttributes", &version).await;
+    let message = envelope_with(&receiver, "MessageId", &aws.publish("first").await).await;
+    assert_eq!((text(&message, "Message"), text(&message, "SignatureVersion")), ("first", "2"));
+    verify(&broker, &message).await;
+
+    assert_eq!(visit(&broker, &message, "UnsubscribeURL").await.0, 200);
+    let farewell = envelope_with(&receiver, "Type", "UnsubscribeConfirmation").await;
+    aws.publish("unconfirmed").await;
+    assert_eq!(visit(&broker, &farewell, "SubscribeURL").await.0, 200);
+    envelope_with(&receiver, "MessageId", &aws.publish("second").await).await;
+    assert!(receiver.received(4).await.iter().all(|request| !request.body.contains("unconfirmed")));
+
+    aws.sns("DeleteTopic", &[("TopicArn", TOPIC)]).await;
+    assert!(!broker.run("topic ls").await.to_string().contains("orders"));
+}
+
+#[tokio::test]
+async fn a_url_that_fails_has_its_raw_messages_redriven_to_a_queue() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|request, _| {
+        Reply::status(if request.headers.contains_key("x-amz-sns-rawdelivery") { 500 } else { 200 })
+    })
+    .await;
+    let subscription = aws.subscribe("http", &receiver.url("/")).await;
+    let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
+    aws.sns("ConfirmSubscription", &[("TopicArn", TOPIC), ("Token", text(&confirmation, "Token"))])
+        .await;
+    aws.set(&subscription, "RawMessageDelivery", "true").await;
+    let retry = json!({"numRetries": 1, "numNoDelayRetries": 1});
+    let policy =
+        json!({"healthyRetryPolicy": retry, "requestPolicy": {"headerContentType": "text/csv"}});
+    aws.set(&subscription, "DeliveryPolicy", &policy.to_string()).await;
+    aws.redrive_to_new_queue(&subscription, "failed").await;
+
+    aws.publish("a,b").await;
+    assert_eq!(aws.receive("failed").await, "a,b");
+    let mut attempts = receiver.received(3).await;
+    attempts
+        .retain(|request| request.body == "a,b" && request.headers["content-type"] == "text/csv");
+    assert_eq!(attempts.len(), 2);
+}
+
+#[tokio::test]
+async fn a_missing_queue_gets_no_messages_and_its_dead_letter_queue_gets_them_instead() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let subscription = aws.subscribe("sqs", &queue_arn("late")).await;
+    aws.publish("dropped").await;
+    aws.sqs("CreateQueue", json!({"QueueName": "late"})).await;
+    aws.publish("delivered").await;
+    assert_eq!(parse(&aws.receive("late").await)["Message"], "delivered");
+
+    aws.redrive_to_new_queue(&subscription, "failed").await;
+    aws.publish("deleted with its queue").await;
+    aws.sqs("DeleteQueue", json!({"QueueUrl": "late"})).await;
+    aws.publish("redriven").await;
+    assert_eq!(parse(&aws.receive("failed").await)["Message"], "redriven");
+}
+
+#[tokio::test]
+async fn a_hostile_client_cannot_speak_for_a_topic_or_reach_private_addresses() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let subscription = aws.subscribe_new_queue("jobs").await;
+    let mark = format!("logmill-mark=topic..orders sns sqs envelope {subscription}");
+    let produced = broker.logmill(&["produce", "jobs", "forged", "--header", mark.as_str()]).await;
+    assert_ne!(produced.code, Some(0), "{produced}");
+
+    for link in [
+        format!("/sns/?Action=Unsubscribe&SubscriptionArn={subscription}"),
+        format!("/sns/?Action=Publish&TopicArn={TOPIC}&Message=forged"),
+    ] {
+        assert_eq!(get(&broker, &link).await.0, 403, "{link}");
+    }
+
+    let tenant = Aws::new(&broker.with_token("tenant", "--allow deploy").await);
+    let private = [("TopicArn", TOPIC), ("Protocol", "http"), ("Endpoint", "http://127.0.0.1:9/")];
+    assert_eq!(tenant.try_sns("Subscribe", &private).await.element("Code"), "InvalidParameter");
+    let listed = aws.sns("ListSubscriptions", &[]).await;
+    assert_eq!(listed.body.matches("<member>").count(), 1, "{}", listed.body);
+    aws.publish("genuine").await;
+    assert_eq!(parse(&aws.receive("jobs").await)["Message"], "genuine");
+}
+
+#[tokio::test]
+async fn messages_subscriptions_and_the_signing_key_survive_a_kill() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    for queue in ["a", "b"] {
+        aws.subscribe_new_queue(queue).await;
+    }
+    let mut ids = vec![aws.publish("before").await];
+    let earlier = parse(&aws.receive("a").await);
+    aws.abandon("b").await;
+    ids.push(aws.publish("last").await);
+
+    let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
+    let aws = Aws::new(&broker);
+    ids.push(aws.publish("after").await);
+    aws.receive_all("a", &ids[1..]).await;
+    aws.receive_all("b", &ids).await;
+    verify(&broker, &earlier).await;
+}
+
+#[tokio::test]
+#[ignore = "needs HAProxy"]
+async fn no_message_is_lost_when_the_owner_behind_a_load_balancer_is_killed() {
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 3).await;
+    let owner = cluster.owner().await;
+    let addresses = cluster.brokers.values().map(|broker| {
+        let http: SocketAddr = broker.connection().http.as_ref().unwrap().parse().unwrap();
+        // The test uses no Kafka client.
+        (http, http)
+    });
+    let balancer = LoadBalancer::start(Ipv4Addr::LOCALHOST, &addresses.collect::<Vec<_>>()).await;
+    let app = cluster.brokers[&owner].with_token("app", "--allow admin").await;
+    let aws = Aws { address: balancer.http.to_string(), ..Aws::new(&app) };
+    aws.subscribe_new_queue("jobs").await;
+    let mut ids = Vec::new();
+    // Each broker gets some.
+    for _ in 0..6 {
+        ids.push(aws.publish("before").await);
+    }
+    aws.abandon("jobs").await;
+
+    cluster.brokers.remove(&owner).unwrap().kill().await;
+    let published = until("another broker publishes", async || {
+        let response = aws.try_sns("Publish", &[("TopicArn", TOPIC), ("Message", "after")]).await;
+        (response.status == 200).then(|| response.element("MessageId").to_owned())
+    });
+    ids.push(published.await);
+    aws.receive_all("jobs", &ids).await;
+}
+
+#[tokio::test]
+async fn a_queue_in_another_shard_gets_envelopes_through_any_broker() {
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
+    let broker = cluster.other(cluster.owner().await);
+    broker.run("topic create far --partitions 1 --shard 1").await.ok();
+    broker.run("queue create far --on far").await.ok();
+    let aws = Aws::new(broker);
+    aws.sns("CreateTopic", &[("Name", "orders")]).await;
+    let endpoint = queue_arn("far");
+    let parameters = [("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", endpoint.as_str())];
+    until("shard 0 knows the queue", async || {
+        (aws.try_sns("Subscribe", &parameters).await.status == 200).then_some(())
+    })
+    .await;
+    aws.receive_all("far", &[aws.publish("far").await]).await;
+}
