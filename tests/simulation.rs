@@ -73,6 +73,12 @@ fn declared_queues_end_with_their_topics_and_bindings() {
 }
 
 #[test]
+fn a_subscription_copies_to_the_first_destination_that_has_a_queue() {
+    let report = shards::subscribed::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn transactions_are_atomic_on_one_shard() {
     let report = shards::transactions::run(1).err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

@@ -17,6 +17,7 @@ pub(crate) mod processed;
 pub(crate) mod route_only;
 pub(crate) mod routed;
 pub(crate) mod sessions;
+pub(crate) mod subscribed;
 pub(crate) mod transactions;
 
 use std::future::poll_fn;

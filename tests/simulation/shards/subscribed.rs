@@ -1,0 +1,108 @@
+//! A binding that needs a queue, as that of an SNS subscription does, on a standalone broker through kills and
+//! power cuts.
+
+use logmill_engine::{Binding, Principal};
+use logmill_model::{
+    DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch, RecordConditions, ShardId,
+    TopicPolicy,
+};
+use logmill_tests::rounds;
+use logmill_wire::DeployRequest;
+
+use super::{Driver, deployment, drive, topic};
+use crate::driver::{module, panics};
+use crate::search::only_seed;
+use crate::violation::{Checked, ensure};
+
+const SEEDS: u64 = 3;
+const STEPS: u64 = 12;
+/// The destination of the binding, and its fallback. Each is also the name of a queue.
+const QUEUES: [&str; 2] = ["first", "second"];
+
+/// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
+pub(crate) fn run() -> Result<(), String> {
+    module::prepare();
+    panics::watch();
+    match only_seed() {
+        Some(seed) => run_seed(seed),
+        None => rounds(SEEDS).try_for_each(run_seed),
+    }
+}
+
+fn run_seed(seed: u64) -> Result<(), String> {
+    drive(seed, 1, async |driver: &mut Driver| Box::pin(run_steps(driver)).await)
+}
+
+async fn run_steps(driver: &mut Driver) -> Checked {
+    driver.start_all().await?;
+    Box::pin(subscribe(driver)).await?;
+    let mut exists = [false; 2];
+    let mut expected = [0_u64; 2];
+    for _ in 0..STEPS {
+        let changed = usize::from(driver.rng.once_in(2));
+        exists[changed] = !exists[changed];
+        Box::pin(set_queue(driver, QUEUES[changed], exists[changed])).await?;
+        if driver.rng.once_in(3) {
+            let crash = Box::pin(driver.crash(ShardId::FIRST)).await?;
+            driver.history.push(crash);
+            driver.start_all().await?;
+        }
+        if let Some(first) = exists.iter().position(|exists| *exists) {
+            expected[first] += 1;
+        }
+        Box::pin(publish(driver, expected)).await?;
+    }
+    Ok(())
+}
+
+async fn subscribe(driver: &Driver) -> Checked {
+    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let operator = Principal::Operator;
+    for name in ["in", QUEUES[0], QUEUES[1]] {
+        let policy = TopicPolicy { route_only: name == "in", ..TopicPolicy::default() };
+        driver.response(Box::pin(engine.topics().create(&topic(name), 1, policy))).await??;
+    }
+    let binding = Binding {
+        name: deployment("subscription"),
+        source: topic("in"),
+        destination: topic(QUEUES[0]),
+        conditions: RecordConditions::default(),
+        config: vec![(DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), QUEUES[1].to_owned())],
+    };
+    driver.response(Box::pin(engine.deployments().bind(&operator, binding, false, None))).await??;
+    Ok(())
+}
+
+/// Creates or deletes a queue. Its topic stays.
+async fn set_queue(driver: &Driver, name: &str, exists: bool) -> Checked {
+    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let operator = Principal::Operator;
+    let queue = deployment(name);
+    if exists {
+        let patch = DeploymentPatch {
+            on: Some(vec![topic(name)]),
+            on_failure: Some(FailureAction::Drop),
+            ..DeploymentPatch::default()
+        };
+        let request = DeployRequest::queue(queue, None, patch);
+        driver.response(Box::pin(engine.deployments().deploy(&operator, request))).await??;
+    } else {
+        driver.response(Box::pin(engine.deployments().delete(&queue, None))).await??;
+    }
+    Ok(())
+}
+
+/// Produces a record, and checks how many copies each destination has by then.
+async fn publish(driver: &Driver, expected: [u64; 2]) -> Checked {
+    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let source = topic("in");
+    let batch = RecordBatch::from_records([&Record::default()]).unwrap();
+    let produce = async { engine.topics().produce(&source, 0, batch).await?.await };
+    driver.response(Box::pin(produce)).await??;
+    for (name, expected) in QUEUES.into_iter().zip(expected) {
+        let copies = engine.topics().describe(&topic(name))?.partitions[0].end.0;
+        let rule = "only the first destination that has a queue gets a copy";
+        ensure!(copies == expected, rule, "{name} has {copies}, not {expected}");
+    }
+    Ok(())
+}
