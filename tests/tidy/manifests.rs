@@ -43,7 +43,7 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 19] = [
+const EDGES: [(&str, &[&str]); 20] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
     ("logmill-log", &["logmill-model"]),
