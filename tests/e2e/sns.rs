@@ -321,7 +321,8 @@ async fn no_message_is_lost_when_the_owner_behind_a_load_balancer_is_killed() {
         // The test uses no Kafka client.
         (http, http)
     });
-    let balancer = LoadBalancer::start(Ipv4Addr::LOCALHOST, &addresses.collect::<Vec<_>>()).await;
+    let balancer =
+        LoadBalancer::start(Ipv4Addr::LOCALHOST, &addresses.collect::<Vec<_>>(), &[]).await;
     let app = cluster.brokers[&owner].with_token("app", "--allow admin").await;
     let aws = Aws { address: balancer.http.to_string(), ..Aws::new(&app) };
     aws.subscribe_new_queue("jobs").await;
