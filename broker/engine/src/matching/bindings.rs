@@ -292,6 +292,7 @@ mod tests {
             };
             let pattern = Some(pattern.to_owned());
             let binding = Binding {
+                needs_queue: false,
                 matcher: Matcher::new(&RecordConditions { pattern, ..Default::default() }).unwrap(),
                 headers: ConstantHeaders::default(),
                 to: to.split(',').map(topic).collect(),
