@@ -1,7 +1,7 @@
 //! Flushes module state, writes its checkpoints, and removes what deleted deployments leave behind.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -114,7 +114,8 @@ impl StateTask {
                 }
             }
             // A deployment may have been created and deleted since the last round.
-            if self.db.states.lock().keys().any(|partition| !consumers.contains_key(partition)) {
+            let deployed = self.deployed();
+            if self.db.states.lock().keys().any(|partition| !deployed.contains(partition)) {
                 sweep_at = Instant::now();
             }
             known = consumers;
@@ -130,6 +131,12 @@ impl StateTask {
                 }
             }
         }
+    }
+
+    /// The state partitions of deployments of any kind, since a deploy also loads the empty state of a binding.
+    fn deployed(&self) -> BTreeSet<PartitionId> {
+        let catalog = self.db.views.catalog();
+        catalog.deployments().filter_map(|(_, record)| PartitionId::state_of(record.id)).collect()
     }
 
     fn consumers(&self) -> Consumers {
@@ -192,9 +199,9 @@ impl StateTask {
     /// Removes the caches of deleted deployments and of earlier replays, and unneeded checkpoints.
     pub(super) async fn sweep(&self) -> Result<(), Error> {
         let states = self.states();
-        let consumers = self.consumers();
+        let deployed = self.deployed();
         for (partition, state) in states {
-            if !consumers.contains_key(&partition) {
+            if !deployed.contains(&partition) {
                 self.db.states.lock().remove(&partition);
                 state.retire().await?;
             }

@@ -640,6 +640,19 @@ async fn written_deletions_take_the_index_along_and_a_deleted_deployment_leaves_
 }
 
 #[tokio::test]
+async fn a_sweep_does_not_close_the_state_of_a_deployment_that_is_no_consumer() {
+    let site = Site::new();
+    let broker = site.start().await;
+    let catalog = broker.db.views.catalog();
+    let mut record = DeploymentRecord::clone(catalog.deployments().next().unwrap().1);
+    drop(catalog);
+    record.world = World::Router;
+    broker.append(PartitionId::CATALOG, &deployment(Some(record))).await;
+    broker.task.sweep().await.unwrap();
+    assert!(!broker.state.is_retired());
+}
+
+#[tokio::test]
 async fn the_state_of_a_deployment_that_was_deleted_between_two_rounds_is_released() {
     async fn until(has_happened: impl Fn() -> bool) {
         let wait = async {
