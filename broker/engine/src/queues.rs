@@ -17,6 +17,7 @@ pub(crate) mod selection;
 pub(crate) mod sessions;
 mod settle;
 mod sweep;
+mod turns;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -27,6 +28,7 @@ use logmill_wire::{Disposition, LeaseId};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use self::sessions::Sessions;
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
@@ -48,6 +50,12 @@ pub(crate) struct Queue {
 /// A request to a lane. The reply fails if the lane stops first.
 pub(crate) enum QueueRequest {
     Receive(Receive),
+    /// A receive of the session with this ID, which waits for records and for its turn.
+    Wait {
+        session: u64,
+        wanted: Receive,
+        until: Instant,
+    },
     /// Returns the records of a receive that was canceled after the lane had replied.
     Release(Leased),
     /// Asks for a notification once a record may be available, which may be at once.

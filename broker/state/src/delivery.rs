@@ -271,6 +271,11 @@ impl Delivery {
         self.parked.due_records(now, max)
     }
 
+    /// The due records with the lowest offsets, however long each has been due. At most one of each key.
+    pub fn oldest_due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
+        self.parked.oldest_due_records(now, max)
+    }
+
     /// Of the due records that are first for their keys, the one that was tried least recently. One that
     /// was never tried comes before all others.
     pub fn least_recently_tried(&self, now: Timestamp) -> Option<Offset> {

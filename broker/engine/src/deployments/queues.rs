@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::session::Session;
 use super::lifetimes::require_holder;
-use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
+use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX};
 use crate::queues::{Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome};
 use crate::rules::wait::FormatReason;
 use crate::supervisor::Supervisor;
@@ -249,6 +249,8 @@ impl Queues {
         session: Option<&Session>,
         until: Instant,
     ) -> Result<Option<Polled>, Error> {
+        let max =
+            if session.is_some() { QUEUE_SESSION_RECORDS_MAX } else { QueuePoll::RECORDS_MAX };
         loop {
             if self.supervisor.stopping.is_canceled() {
                 return Ok(None);
@@ -277,7 +279,7 @@ impl Queues {
                 principal.authorize_timers(&catalog, catalog.topic_name(lane.source.topic))?;
                 let (reply, replied) = oneshot::channel();
                 let receive = Receive {
-                    records_max: poll.max.min(QueuePoll::RECORDS_MAX) as usize,
+                    records_max: poll.max.min(max) as usize,
                     bytes_max: poll.bytes_max.min(QueuePoll::BYTES_MAX) as usize,
                     lease_ms: poll.lease_ms,
                     mode: if poll.key_runs { ReceiveMode::KeyRuns } else { ReceiveMode::Default },
@@ -286,7 +288,14 @@ impl Queues {
                     reply,
                 };
                 let mut pending = PendingReceive { replied, release_to: session.map(|_| requests) };
-                let _ = requests.send(QueueRequest::Receive(receive)).await;
+                // With several lanes, a wait at one would miss the records of the others.
+                let request = match receive.session {
+                    Some(session) if queue.lanes.len() == 1 && Instant::now() < until => {
+                        QueueRequest::Wait { session, wanted: receive, until }
+                    }
+                    _ => QueueRequest::Receive(receive),
+                };
+                let _ = requests.send(request).await;
                 match (&mut pending.replied).await {
                     Ok(leased) if !leased.records.is_empty() => {
                         return Ok(Some(self.to_polled(&queue, *lane, leased)));

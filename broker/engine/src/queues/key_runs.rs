@@ -3,7 +3,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use logmill_model::{Offset, Timestamp};
-use logmill_state::delivery::{Admission, AttemptResult, NextOfKey};
+use logmill_state::delivery::{AttemptResult, NextOfKey};
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord, Receive};
@@ -54,13 +54,7 @@ impl QueueLane {
         if let Some(offset) = self.driver.delivery.due_records(filling.now, 1).pop_first() {
             return self.read_parked(offset).await;
         }
-        let Some(record) = self.next_new(filling.now).await else { return Break(()) };
-        let order = self.driver.spec.policy.order;
-        match self.driver.delivery.admit(record.offset, || record.info(order)) {
-            Admission::Now => Continue(Some(record)),
-            Admission::Later => Continue(None),
-            Admission::Full => Break(()),
-        }
+        self.admit_new(filling.now).await
     }
 
     /// The next record with the key of `first`; `None` if its run ends. Breaks if a read fails.

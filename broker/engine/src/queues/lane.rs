@@ -23,6 +23,7 @@ use super::records::DecodedBatch;
 use super::selected::Selector;
 use super::selection::Selection;
 use super::sessions::SessionsState;
+use super::turns::Turns;
 use super::{
     LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord,
 };
@@ -74,6 +75,7 @@ pub(crate) struct QueueLane {
     is_corrupt: bool,
     requests: mpsc::Receiver<QueueRequest>,
     pub(super) sessions: watch::Receiver<SessionsState>,
+    pub(super) turns: Turns,
     /// No new record is leased before this time, because of the queue's delay.
     delayed_until: Option<Timestamp>,
     /// Whether a worker polled and got no record.
@@ -117,6 +119,7 @@ impl QueueLane {
             is_corrupt: false,
             requests,
             sessions,
+            turns: Turns::default(),
             delayed_until: None,
             is_awaited: true,
             start: Offset::ZERO,
@@ -140,6 +143,7 @@ impl QueueLane {
     fn expire_sessions(&mut self) {
         let sessions = self.sessions.borrow_and_update();
         self.driver.delivery.expire_sessions(|id| sessions.is_open(id));
+        self.turns.retain(|id| sessions.is_open(id));
     }
 
     /// Runs until the lane is stopped. Earlier requests are committed first.
@@ -161,8 +165,9 @@ impl QueueLane {
             self.unattended_end = self.driver.source.end();
         }
         self.expire().await?;
+        let mut done = 0;
         match event {
-            Event::Own(Some(first)) => self.step(first).await,
+            Event::Own(Some(first)) => done = self.step(first).await,
             Event::Redrive => {
                 self.commit().await?;
                 self.outcomes().await?;
@@ -183,11 +188,12 @@ impl QueueLane {
                 return Break(());
             }
         }
+        self.serve_sessions(QUEUE_STEP_MAX.saturating_sub(done)).await;
         Continue(())
     }
 
-    /// Processes as many worker requests as fit in one commit.
-    async fn step(&mut self, first: QueueRequest) {
+    /// Processes as many worker requests as fit in one commit. Returns their number plus that of their records.
+    async fn step(&mut self, first: QueueRequest) -> usize {
         let mut next = Some(first);
         let mut done = 0;
         while let Some(request) = next {
@@ -208,6 +214,13 @@ impl QueueLane {
                                 self.release(unsent);
                             }
                         }
+                    }
+                }
+                QueueRequest::Wait { session, wanted, until } => {
+                    done += 1;
+                    // The seat of a session that has ended meanwhile would stay.
+                    if self.sessions.borrow().is_open(session) {
+                        self.turns.join(session, wanted, until);
                     }
                 }
                 QueueRequest::Release(unsent) => {
@@ -248,20 +261,30 @@ impl QueueLane {
             }
             next = if done < QUEUE_STEP_MAX { self.requests.try_recv().ok() } else { None };
         }
+        done
     }
 
-    /// Leases records to a worker: due retries first, then new records.
-    async fn receive(&mut self, wanted: &Receive) -> Leased {
+    /// Skips the records that were removed. Returns `false` if nothing may be leased now.
+    pub(super) fn prepare_lease(&mut self) -> bool {
         if self.leasing.is_paused || self.paused_until.is_some() {
-            return Leased::default();
+            return false;
         }
         if !self.driver.db.space_level().admits(CommitClass::Progress) {
             self.pause_for("disk full".to_owned().into());
-            return Leased::default();
+            return false;
         }
         let start = self.driver.source.start();
         if std::mem::replace(&mut self.start, start) != start {
             self.skip_removed();
+        }
+        true
+    }
+
+    /// Leases records to a worker: due retries first, then new records. A session gets retries in the order
+    /// of their offsets, and other workers get those that have been due the longest.
+    async fn receive(&mut self, wanted: &Receive) -> Leased {
+        if !self.prepare_lease() {
+            return Leased::default();
         }
         let now = self.driver.db.clock.now();
         let until = match wanted.session {
@@ -275,7 +298,10 @@ impl QueueLane {
         let mut leased = Leased { id, until, records: Vec::new() };
         match wanted.mode {
             ReceiveMode::Default => {
-                let due = self.driver.delivery.due_records(now, wanted.records_max);
+                let due = match wanted.session {
+                    Some(_) => self.driver.delivery.oldest_due_records(now, wanted.records_max),
+                    None => self.driver.delivery.due_records(now, wanted.records_max),
+                };
                 self.fill(wanted, due, &mut leased, now).await;
             }
             ReceiveMode::KeyRuns => self.fill_key_runs(wanted, &mut leased, now).await,
@@ -283,15 +309,25 @@ impl QueueLane {
                 self.fill_probe(wanted, &mut leased, now).await;
             }
         }
+        self.name_lessee(id, wanted, now);
+        self.note_leased();
+        leased
+    }
+
+    /// Stores who holds a lease that has all its records.
+    pub(super) fn name_lessee(&mut self, id: u64, wanted: &Receive, now: Timestamp) {
         if let Some(worker) = wanted.worker.clone() {
             self.driver
                 .delivery
                 .set_lessee(id, Lessee { worker, since: now, session: wanted.session });
         }
+    }
+
+    /// Ends a report of corruption, unless a read has just failed again.
+    pub(super) fn note_leased(&mut self) {
         if self.paused_until.is_none() && std::mem::take(&mut self.is_corrupt) {
             self.driver.status.report(None);
         }
-        leased
     }
 
     /// Leases a record that was never tried, parked or new, or else the one that was tried least recently.
@@ -341,6 +377,20 @@ impl QueueLane {
                 Admission::Later => {}
                 Admission::Now | Admission::Full => break,
             }
+        }
+    }
+
+    /// The next new record; `None` if it was parked behind its key. Breaks if there is none.
+    pub(super) async fn admit_new(
+        &mut self,
+        now: Timestamp,
+    ) -> ControlFlow<(), Option<QueuedRecord>> {
+        let Some(record) = self.next_new(now).await else { return Break(()) };
+        let order = self.driver.spec.policy.order;
+        match self.driver.delivery.admit(record.offset, || record.info(order)) {
+            Admission::Now => Continue(Some(record)),
+            Admission::Later => Continue(None),
+            Admission::Full => Break(()),
         }
     }
 
@@ -414,24 +464,31 @@ impl QueueLane {
         true
     }
 
-    /// Wakes waiting workers if a record may be available.
-    fn announce(&mut self) {
-        let has_available = || match self.remaining_delay() {
+    /// Whether a record may be available.
+    pub(super) fn has_available(&self) -> bool {
+        match self.remaining_delay() {
             Some(_) => self.driver.next_due() == Some(Duration::ZERO),
             None => self.driver.has_new() || self.driver.next_due() == Some(Duration::ZERO),
-        };
-        if self.can_deliver() && has_available() {
+        }
+    }
+
+    /// Wakes waiting workers if a record may be available.
+    fn announce(&mut self) {
+        if self.is_awaited && self.can_deliver() && self.has_available() {
             self.is_awaited = false;
             self.leasing.available.send_replace(());
         }
     }
 
     async fn next_event(&mut self) -> Event<Option<QueueRequest>> {
+        // Read first, so that a wait which ends during the checks below still sets the timer.
+        let now = Instant::now();
+        let turn = self.turns.next_end(now).map(|end| end.saturating_duration_since(now));
         let due = self.next_due();
         let delay = self.remaining_delay().filter(|_| self.can_deliver());
         let has_backlog = self.has_backlog();
         let sweep = self.next_sweep().filter(|_| has_backlog);
-        let timer = [due, delay, sweep].into_iter().flatten().min();
+        let timer = [due, delay, sweep, turn].into_iter().flatten().min();
         // The first record of a backlog starts the sweeps.
         let wants_records =
             !has_backlog || (self.can_deliver() && delay.is_none()) || self.can_drop();
@@ -483,7 +540,14 @@ impl QueueLane {
 
     /// Whether a worker is waiting and the lane may lease to it.
     fn can_deliver(&self) -> bool {
-        self.is_awaited && !self.leasing.is_paused && self.paused_until.is_none()
+        (self.is_awaited || self.can_deal(Instant::now()))
+            && !self.leasing.is_paused
+            && self.paused_until.is_none()
+    }
+
+    /// Whether it is the turn of a waiting session, and another commit may follow.
+    pub(super) fn can_deal(&self, now: Instant) -> bool {
+        self.commits.has_room() && self.turns.is_ready(now)
     }
 
     /// Finishes the commits in flight and rejects all other requests, before the lane halts.
@@ -492,6 +556,7 @@ impl QueueLane {
         // Nothing else would reply to these workers.
         let why = WaitReason::from("the queue is halted; its topic was deleted".to_owned());
         std::mem::take(&mut self.next_commit).fail(&why);
+        self.turns = Turns::default();
         self.requests.close();
         while self.requests.try_recv().is_ok() {}
         Continue(())

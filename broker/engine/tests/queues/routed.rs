@@ -1,6 +1,6 @@
 //! Queues that route their failed records, and the TTL of a queue.
 
-use logmill_engine::{Credit, Error, Principal};
+use logmill_engine::{Credit, Error, Principal, WaitReason};
 use logmill_model::{
     DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, DeploymentSpec, FailureAction,
     OnFull, OutputGrant, PolicyChange, Record, RecordBatch, RecordConditions, RetentionLimit,
@@ -127,26 +127,56 @@ async fn a_missing_destination_drops_the_record_until_it_exists() {
     bench.engine.shutdown().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_full_destination_delays_a_routed_record() {
-    let bench = Bench::new(routing(&to_topic("full"), Some(100))).await;
-    let topics = bench.engine.topics();
-    let full = name("full");
+/// Creates the topic `full`, which has one record and rejects others.
+async fn add_full_topic(bench: &Bench) {
+    let (topics, full) = (bench.engine.topics(), name("full"));
     topics.create(&full, 1, TopicPolicy::default()).await.unwrap();
     let other = RecordBatch::from_records(&[Record::default()]).unwrap();
     topics.produce(&full, 0, other).await.unwrap().await.unwrap();
-    let limit = |on_full| PolicyChange {
+    set_on_full(bench, OnFull::Reject).await;
+}
+
+async fn set_on_full(bench: &Bench, on_full: OnFull) {
+    let limit = PolicyChange {
         on_full: Some(on_full),
         retention_bytes: Some(RetentionLimit::Of(1)),
         ..PolicyChange::default()
     };
-    topics.alter(&full, &limit(OnFull::Reject), None).await.unwrap();
+    bench.engine.topics().alter(&name("full"), &limit, None).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_whose_reject_fails_returns_when_its_session_ends() {
+    let bench = Bench::new(routing(&to_topic("full"), None)).await;
+    add_full_topic(&bench).await;
+    bench.produce(&[""]).await;
+    let (queues, queue) = (bench.engine.queues(), queue());
+    let credit = Credit { records: 1, bytes: 1 << 20 };
+    for attempt in [1, 2] {
+        let session = queues.open_session(&queue, "worker".to_owned(), false, None).await.unwrap();
+        let polled = session.receive(&Principal::Operator, credit, 30_000).await.unwrap();
+        let (id, queued) = &polled.records[0];
+        assert_eq!(queued.attempt, attempt);
+        let outcomes = session.settle(vec![(*id, reject())], &WaitReason::to_string).await.unwrap();
+        assert!(matches!(outcomes[0], SettleOutcome::Failed(_)), "{outcomes:?}");
+    }
+    // That was its last attempt, so it waits for room.
+    set_on_full(&bench, OnFull::DropOldest).await;
+    described(&bench, |found| found.counts.dead_lettered == 1).await;
+    assert_eq!(stored(&bench, "full"), 2);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_destination_delays_a_routed_record() {
+    let bench = Bench::new(routing(&to_topic("full"), Some(100))).await;
+    add_full_topic(&bench).await;
     bench.produce(&[""]).await;
     let (id, _) = next(&bench, "q").await;
     assert!(matches!(bench.answer(id, reject()).await, SettleOutcome::Failed(_)));
     assert_eq!(bench.answer(id, Disposition::Release).await, SettleOutcome::Done);
     bench.mock_clock.advance(100);
-    topics.alter(&full, &limit(OnFull::DropOldest), None).await.unwrap();
+    set_on_full(&bench, OnFull::DropOldest).await;
     described(&bench, |found| found.counts.dead_lettered == 1).await;
     assert_eq!(stored(&bench, "full"), 2);
     bench.engine.shutdown().await.unwrap();

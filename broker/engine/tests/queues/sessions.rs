@@ -124,3 +124,55 @@ async fn a_session_ends_with_its_queue_although_the_name_is_reused() {
     assert!(matches!(received, Err(Error::UnknownDeployment(_))));
     bench.engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_gets_retries_in_the_order_of_their_offsets() {
+    let bench = Bench::new(settings()).await;
+    bench.produce(&["", "", ""]).await;
+    let session = open(&bench, false).await.unwrap();
+    for (id, ..) in receive(&session, CREDIT, 0).await.into_iter().rev() {
+        let retry = Disposition::Retry { after_ms: Some(0), reason: String::new() };
+        session.settle(vec![(id, retry)], &WaitReason::to_string).await.unwrap();
+        bench.mock_clock.advance(1);
+    }
+    for (records, wait_ms) in [(1, 0), (2, 30_000), (3, 0)] {
+        let received = receive(&session, Credit { records, ..CREDIT }, wait_ms).await;
+        assert_eq!(received[0].1, u64::from(records) - 1);
+    }
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_sessions_take_turns_within_their_credit() {
+    let bench = Bench::new(settings()).await;
+    let first = open(&bench, false).await.unwrap();
+    let second = open(&bench, false).await.unwrap();
+    let third = open(&bench, false).await.unwrap();
+    let offsets = async |session: &Session, records: u32| -> Vec<u64> {
+        let received = receive(session, Credit { records, ..CREDIT }, 30_000).await;
+        received.into_iter().map(|(_, offset, _)| offset).collect()
+    };
+    // The first poll of each receive sends its request to the lane.
+    let (first, second, third, _) = tokio::join!(
+        Box::pin(offsets(&first, 10)),
+        Box::pin(offsets(&second, 1)),
+        Box::pin(offsets(&third, 10)),
+        Box::pin(async {
+            // Its reply shows that the lane has the earlier requests.
+            assert_eq!(bench.receive(1).await, []);
+            bench.produce(&["", "", "", "", "", ""]).await;
+        }),
+    );
+    assert_eq!([first, second, third], [vec![0, 3, 5], vec![1], vec![2, 4]]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wait_without_records_ends_and_one_commit_leases_a_window() {
+    let bench = Bench::new(settings()).await;
+    let session = open(&bench, false).await.unwrap();
+    assert_eq!(receive(&session, CREDIT, 20).await, []);
+    bench.produce(&[""; 200]).await;
+    assert_eq!(receive(&session, Credit { records: 200, ..CREDIT }, 30_000).await.len(), 200);
+    bench.engine.shutdown().await.unwrap();
+}

@@ -159,6 +159,15 @@ impl ParkedQueue {
         due
     }
 
+    /// Up to `max` records that are first for their keys and due: those with the lowest offsets.
+    pub(super) fn oldest_due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
+        // This saves passing the records that are not due.
+        if self.first_due(now).nth(max).is_none() {
+            return self.first_due(now).collect();
+        }
+        self.records.keys().copied().filter(|offset| self.is_due(*offset, now)).take(max).collect()
+    }
+
     /// How many records are parked or leased.
     pub(super) fn len(&self) -> u64 {
         self.records.len() as u64 + self.leased

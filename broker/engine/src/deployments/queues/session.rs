@@ -163,9 +163,11 @@ impl Queues {
 }
 
 impl Session {
-    /// Leases records of one partition within `credit`, at most 100 and 1 MiB. Waits up to `wait_ms`, at
+    /// Leases records of one partition within `credit`, at most 256 and 1 MiB. Waits up to `wait_ms`, at
     /// most 30 s, for credit and for a record, and returns no records after that. It may be canceled: the
     /// records of such a call return to the queue.
+    ///
+    /// Retries come first, by offset. On a queue with one partition, the sessions that wait get records in turns.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`] once its queue is deleted; [`Error::QueueRejected`],

@@ -64,6 +64,19 @@ fn with_partition_order_one_parked_record_blocks_all_new_ones() {
 }
 
 #[test]
+fn the_oldest_due_records_do_not_depend_on_when_they_failed() {
+    let records =
+        [(1, 99), (2, 30), (3, 20), (4, 10)].map(|(at, due)| (at, record(1, failed(due))));
+    let queue = queue(Order::None, &records);
+    let oldest = |max| -> Vec<u64> {
+        queue.oldest_due_records(Timestamp(50), max).into_iter().map(|offset| offset.0).collect()
+    };
+    assert_eq!(oldest(2), [2, 3]);
+    assert_eq!(oldest(3), [2, 3, 4]);
+    assert_eq!(due(&queue, 50, 2), [3, 4]);
+}
+
+#[test]
 fn a_record_whose_key_is_unknown_blocks_all_keys() {
     assert!(queue(Order::Key, &[(3, record(UNKNOWN_KEY, failed(50)))]).blocks(7));
 }
