@@ -226,6 +226,7 @@ impl Subscription {
             source: self.arn.topic.topic(),
             destination: self.destination.clone(),
             conditions,
+            takes_unrouted: false,
             config,
         }
     }

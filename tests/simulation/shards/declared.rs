@@ -78,6 +78,7 @@ async fn declare(
         source: topic("in"),
         destination: state.topic,
         conditions: RecordConditions { set_headers, ..RecordConditions::default() },
+        takes_unrouted: false,
         config: Vec::new(),
     };
     let binding = engine.deployments().bind(&operator, binding, false, Some(holder));

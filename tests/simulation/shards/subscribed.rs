@@ -67,6 +67,7 @@ async fn subscribe(driver: &Driver) -> Checked {
         source: topic("in"),
         destination: topic(QUEUES[0]),
         conditions: RecordConditions::default(),
+        takes_unrouted: false,
         config: vec![(DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), QUEUES[1].to_owned())],
     };
     driver.response(Box::pin(engine.deployments().bind(&operator, binding, false, None))).await??;

@@ -10,6 +10,7 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::sync::OwnedMutexGuard;
 
 use super::Deployments;
+use super::topology::is_alternate;
 use crate::Error;
 
 /// What one commit deletes.
@@ -31,10 +32,16 @@ fn leads_only_from(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     settings.world() == World::Binding && settings.on.iter().all(|source| source == topic)
 }
 
-/// The sources of a binding that end with their last binding. Other deployments have none.
+/// Whether these are the settings of a binding that is no reason to keep this topic.
+fn leaves_unused(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    leads_only_to(settings, topic) || (is_alternate(settings) && leads_only_from(settings, topic))
+}
+
+/// The sources of a binding that end with their last binding. Alternates and other deployments have none.
 fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
-    let binding =
-        catalog.active_version(name).filter(|version| version.settings.world() == World::Binding);
+    let binding = catalog.active_version(name).filter(|version| {
+        version.settings.world() == World::Binding && !is_alternate(&version.settings)
+    });
     let mut sources = binding.map(|version| version.settings.on.clone()).unwrap_or_default();
     sources.retain(|source| {
         catalog.topic(source).is_some_and(|topic| {
@@ -82,7 +89,7 @@ impl Removal {
 
     /// Adds a topic with the bindings to it, unless anything else uses it. Returns whether it has.
     pub(super) fn add_if_unread(&mut self, catalog: &Catalog, topic: &TopicName) -> bool {
-        self.try_add(catalog, topic, |settings| leads_only_to(settings, topic)).is_ok()
+        self.try_add(catalog, topic, |settings| leaves_unused(settings, topic)).is_ok()
     }
 
     /// Adds a topic with the bindings to it, and with those from it unless `if_unused` is set.
@@ -96,7 +103,7 @@ impl Removal {
         if_unused: bool,
     ) -> Result<(), Error> {
         let is_dependent = |settings: &DeploymentSpec| {
-            leads_only_to(settings, topic) || (!if_unused && leads_only_from(settings, topic))
+            leaves_unused(settings, topic) || (!if_unused && leads_only_from(settings, topic))
         };
         self.try_add(catalog, topic, is_dependent)
             .map_err(|user| Error::TopicInUse { topic: topic.clone(), deployment: user.clone() })

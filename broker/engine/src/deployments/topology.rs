@@ -7,7 +7,7 @@ use std::sync::Arc;
 use logmill_model::internal::{PlacedName, TopicRecord};
 use logmill_model::{
     DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, KafkaSettings,
-    OutputGrant, RecordConditions, Right, TopicLabels, TopicName, TopicPolicy, World,
+    OutputGrant, RecordConditions, Right, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
 };
 use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
@@ -116,12 +116,39 @@ pub struct Binding {
     pub destination: TopicName,
     /// The records to copy.
     pub conditions: RecordConditions,
+    /// Whether it also copies the records that no binding of its source matches.
+    pub takes_unrouted: bool,
     /// Texts that are stored with it, at most 64 KiB. [`DeploymentSpec::BINDING_WITHOUT_QUEUE`] may name a
     /// second destination.
     pub config: Vec<(String, String)>,
 }
 
+/// Conditions that no record meets.
+fn never() -> RecordConditions {
+    RecordConditions { expression: Some("false".to_owned()), ..RecordConditions::default() }
+}
+
+/// Whether these are the settings of an [alternate](Binding::alternate).
+pub(super) fn is_alternate(settings: &DeploymentSpec) -> bool {
+    settings.unrouted().and_then(Unrouted::alternate).is_some()
+        && matches!(&settings.kind, DeploymentKind::Binding { conditions, .. } if *conditions == never())
+}
+
 impl Binding {
+    /// One that copies only the records that no other binding of `source` matches. It does not count as a
+    /// use of its source, so it neither prevents nor causes the removal of that.
+    #[must_use]
+    pub fn alternate(name: DeploymentName, source: TopicName, destination: TopicName) -> Self {
+        Self {
+            name,
+            source,
+            destination,
+            conditions: never(),
+            takes_unrouted: true,
+            config: Vec::new(),
+        }
+    }
+
     /// None unless the deployment is a binding with one source and one destination.
     fn find(catalog: &Catalog, name: &DeploymentName) -> Option<Self> {
         let settings = &catalog.active_version(name)?.settings;
@@ -133,6 +160,8 @@ impl Binding {
                 source: source.clone(),
                 destination: destination.topic.clone(),
                 conditions: conditions.clone(),
+                takes_unrouted: settings.unrouted().and_then(Unrouted::alternate)
+                    == Some(&destination.topic),
                 config: settings.config.clone(),
             }),
             _ => None,
@@ -153,6 +182,7 @@ impl Binding {
             on: Some(vec![self.source.clone()]),
             out: Some(self.outputs().map(|topic| OutputGrant { alias: None, topic }).collect()),
             config: Some(self.config.clone()),
+            unrouted: self.takes_unrouted.then(|| Unrouted::Alternate(self.destination.clone())),
             ..DeploymentPatch::default()
         };
         let request = DeployRequest::binding(self.name.clone(), self.conditions.clone(), patch);

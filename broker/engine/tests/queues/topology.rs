@@ -61,6 +61,7 @@ async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Er
         source: topic(source),
         destination: topic(destination),
         conditions: RecordConditions::default(),
+        takes_unrouted: false,
         config: Vec::new(),
     };
     Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, false, None)).await

@@ -280,6 +280,7 @@ async fn a_restricted_token_binds_its_own_topics_whatever_the_name_of_the_bindin
         source: source.parse().unwrap(),
         destination: destination.parse().unwrap(),
         conditions: RecordConditions::default(),
+        takes_unrouted: false,
         config: Vec::new(),
     };
     let denied = Some(ErrorCode::Forbidden);

@@ -169,9 +169,10 @@ impl Handler for BindingDeclare {
     }
 
     fn detail(&self) -> String {
-        let Binding { name, destination, conditions, .. } = &*self.binding;
+        let Binding { name, destination, conditions, takes_unrouted, .. } = &*self.binding;
         parameters([
             json!({"binding": name, "to": destination, "replace": self.replace.then_some(true)}),
+            json!({"takes_unrouted": takes_unrouted.then_some(true)}),
             built_in_parameters(&BuiltIn::Binding(conditions.clone())),
         ])
     }
