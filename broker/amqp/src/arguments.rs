@@ -19,6 +19,8 @@ pub(crate) const PREFIX: &str = "amqp.";
 /// The entry with the client's name for a queue or exchange.
 pub(crate) const NAME: &str = "amqp.name";
 const DURABLE: &str = "amqp.durable";
+/// The entry of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
+pub(crate) const QUORUM: &str = "amqp-quorum";
 /// The shortest idle time that a queue can have, in milliseconds. RabbitMQ also promises only a minimum.
 const EXPIRES_MS_MIN: u64 = 1000;
 
@@ -44,6 +46,20 @@ impl ExchangeType {
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let all = [Self::Direct, Self::Fanout, Self::Topic, Self::Headers];
         all.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// The type that a client declares. As in RabbitMQ, an invalid one closes the connection; that of a
+    /// plugin closes only the channel.
+    pub(crate) fn declared(name: &str) -> Result<Self> {
+        let unknown = || format!("unknown exchange type '{name}'");
+        match Self::parse(name) {
+            Some(kind) => Ok(kind),
+            None if name.starts_with("x-") => Err(Code::PreconditionFailed.error(format!(
+                "{}; Logmill supports direct, fanout, topic and headers",
+                unknown()
+            ))),
+            None => Err(Code::CommandInvalid.error(unknown())),
+        }
     }
 
     /// The type of an exchange that every virtual host has.
@@ -147,11 +163,20 @@ fn number(name: &str, value: &AMQPValue, min: u64) -> Result<u64> {
     number.filter(|number| *number >= min).ok_or_else(expected)
 }
 
-/// Checks the arguments of an exchange.
-pub(crate) fn check_exchange(arguments: &FieldTable) -> Result<()> {
-    let mut names = arguments.inner().keys().map(|name| name.as_str());
-    let feature = names.find(|name| name.starts_with("x-") || *name == "alternate-exchange");
-    feature.map_or(Ok(()), |name| Err(refused(name)))
+/// Checks the arguments of an exchange, and returns the name of its alternate exchange.
+pub(crate) fn alternate_exchange(arguments: &FieldTable) -> Result<Option<&str>> {
+    let mut alternate = None;
+    for (name, value) in arguments.inner() {
+        match name.as_str() {
+            name @ "alternate-exchange" => match text(name, value)? {
+                "" => return Err(invalid(name, "an exchange other than the default one")),
+                exchange => alternate = Some(exchange),
+            },
+            name if name.starts_with("x-") => return Err(refused(name)),
+            _ => {}
+        }
+    }
+    Ok(alternate)
 }
 
 /// Checks the arguments of a consumer.
@@ -205,6 +230,10 @@ pub(crate) fn queue_declaration(
             }
             "x-dead-letter-exchange" => String::from(*exchange.insert(text(argument, value)?)),
             "x-dead-letter-routing-key" => String::from(*key.insert(text(argument, value)?)),
+            "x-queue-type" if text(argument, value)? == "quorum" => {
+                config.push((QUORUM.to_owned(), "true".to_owned()));
+                continue;
+            }
             _ => {
                 check_without_effect(argument, value)?;
                 continue;
@@ -329,7 +358,7 @@ mod tests {
         }
         assert!(declare(&[("x-queue-type", string("stream"))]).is_err());
         assert!(declare(&[("x-queue-type", string("quorum")), ("note", string(""))]).is_ok());
-        assert!(check_exchange(&table(&[("alternate-exchange", string("x"))])).is_err());
+        assert!(alternate_exchange(&table(&[("alternate-exchange", string(""))])).is_err());
     }
 
     #[test]

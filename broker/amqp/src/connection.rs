@@ -286,14 +286,13 @@ impl Connection {
     }
 
     fn add_channel(&mut self, number: u16) -> Result<()> {
-        let max = self.terms.channels_max;
-        if number > max {
-            return Err(
-                Code::NotAllowed.error(format!("channel {number} exceeds the limit of {max}"))
-            );
-        }
         if self.channels.contains_key(&number) {
             return Err(Code::BadChannel.error("second 'channel.open' seen"));
+        }
+        // As in RabbitMQ, this limits how many channels are open, and not their numbers.
+        let max = self.terms.channels_max;
+        if self.channels.len() >= usize::from(max) {
+            return Err(Code::NotAllowed.error(format!("a connection may have {max} channels")));
         }
         let outlet = Outlet {
             channel: number,

@@ -48,6 +48,7 @@ impl Outlet {
         session: Arc<QueueSession>,
         fetched: &(LeaseId, QueuedRecord),
         no_ack: bool,
+        is_quorum: bool,
         message_count: u32,
     ) -> Result<()> {
         let (id, queued) = fetched;
@@ -56,7 +57,9 @@ impl Outlet {
             let lease = Lease { session: Arc::clone(&session), id: *id };
             let delivery_tag = if no_ack { ledger.next_tag() } else { ledger.add(lease, false) };
             let mut out = Vec::with_capacity(bytes);
-            self.put(&mut out, &queued.record, |exchange, routing_key| {
+            // RabbitMQ 3.10 sends the count with a first `basic.get` too.
+            let count = is_quorum.then_some(queued.attempt.saturating_sub(1));
+            self.put(&mut out, &queued.record, count, |exchange, routing_key| {
                 let redelivered = queued.attempt > 1;
                 let ok = basic::GetOk {
                     delivery_tag,
@@ -78,9 +81,10 @@ impl Outlet {
         &self,
         out: &mut Vec<u8>,
         record: &Record,
+        delivery_count: Option<u32>,
         method: impl FnOnce(ShortString, ShortString) -> basic::AMQPMethod,
     ) {
-        let message = render(record);
+        let message = render(record, delivery_count);
         let method = AMQPClass::Basic(method(message.exchange, message.routing_key));
         frame::put_method(out, self.channel, method);
         frame::put_content(
@@ -105,6 +109,7 @@ pub(crate) struct Control {
 pub(crate) struct Consumer {
     pub(crate) tag: ShortString,
     pub(crate) no_ack: bool,
+    pub(crate) is_quorum: bool,
     pub(crate) session: Arc<QueueSession>,
     pub(crate) outlet: Outlet,
     /// Its sender sees from the closing of this receiver that nothing more is delivered.
@@ -155,7 +160,7 @@ impl Consumer {
     }
 
     async fn deliver(&self, records: &[(LeaseId, QueuedRecord)]) -> Result<()> {
-        let Self { tag, no_ack, session, outlet, .. } = self;
+        let Self { tag, no_ack, is_quorum, session, outlet, .. } = self;
         let (bytes, permit) = outlet.charge(records).await;
         let is_connected = !outlet.outbox.is_closed();
         let mut answers = Vec::new();
@@ -173,7 +178,8 @@ impl Consumer {
                     answers.push((*id, Disposition::Release));
                     continue;
                 };
-                outlet.put(&mut out, &queued.record, |exchange, routing_key| {
+                let count = (*is_quorum && queued.attempt > 1).then(|| queued.attempt - 1);
+                outlet.put(&mut out, &queued.record, count, |exchange, routing_key| {
                     basic::AMQPMethod::Deliver(basic::Deliver {
                         consumer_tag: tag.clone(),
                         delivery_tag,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 pub(crate) use logmill_service::limits::*;
 
-/// The highest channel number.
+/// Maximum open channels of a connection.
 pub(crate) const CHANNELS_MAX: u16 = 2047;
 /// Maximum size of a frame, including its header and end marker.
 pub(crate) const FRAME_BYTES_MAX: u32 = 128 * 1024;

@@ -30,6 +30,7 @@ use crate::{deaths, limits};
 pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 const PROPERTIES: &str = "amqp-properties";
 const EXCHANGE: &str = "amqp-exchange";
+const DELIVERY_COUNT: &str = "x-delivery-count";
 const PERSISTENT: &[u8] = &[2];
 /// Headers that did not come over AMQP are omitted beyond this size, since all must fit into one frame.
 const TABLE_BYTES_MAX: usize = limits::FRAME_BYTES_MAX as usize - 4096;
@@ -144,7 +145,8 @@ pub(crate) struct Rendered<'a> {
 }
 
 /// Renders any record. Its properties are the published bytes, unless it has gained headers or died.
-pub(crate) fn render(record: &Record) -> Rendered<'_> {
+/// `delivery_count` is the number of its earlier deliveries, if it should get a header with that.
+pub(crate) fn render(record: &Record, delivery_count: Option<u32>) -> Rendered<'_> {
     let history = DeathHistory::from_record(record);
     let published = record.control(EXCHANGE).map(|name| String::from_utf8_lossy(name));
     let published = published.unwrap_or_default();
@@ -152,7 +154,7 @@ pub(crate) fn render(record: &Record) -> Rendered<'_> {
     Rendered {
         exchange: short(exchange),
         routing_key: short(&String::from_utf8_lossy(record.key.as_deref().unwrap_or_default())),
-        properties: render_properties(record, history.as_ref(), &published),
+        properties: render_properties(record, history.as_ref(), &published, delivery_count),
         body: record.value.as_deref().unwrap_or_default(),
     }
 }
@@ -161,13 +163,14 @@ fn render_properties<'a>(
     record: &'a Record,
     history: Option<&DeathHistory>,
     exchange: &str,
+    delivery_count: Option<u32>,
 ) -> Cow<'a, [u8]> {
     // The clients of other protocols can set this header to anything.
     let stored = record.control(PROPERTIES).and_then(|bytes| {
         let properties = Properties::parse(bytes)?;
         Some((&bytes[..], properties, properties.headers()?))
     });
-    let (bytes, mut properties, fields) = match stored {
+    let (bytes, mut properties, mut fields) = match stored {
         Some((bytes, properties, fields)) => (Some(bytes), properties, fields),
         None => {
             let mut properties = Properties::default();
@@ -176,12 +179,17 @@ fn render_properties<'a>(
         }
     };
     let mut names: HashSet<&[u8]> = fields.iter().map(|field| field.name).collect();
+    if delivery_count.is_some() {
+        names.insert(DELIVERY_COUNT.as_bytes());
+        fields.retain(|field| field.name != DELIVERY_COUNT.as_bytes());
+    }
     let added: Vec<&Header> = record
         .headers
         .iter()
         .filter(|header| is_visible(header) && names.insert(header.name.as_bytes()))
         .collect();
-    if let Some(bytes) = bytes.filter(|_| added.is_empty() && history.is_none()) {
+    let is_unchanged = added.is_empty() && history.is_none() && delivery_count.is_none();
+    if let Some(bytes) = bytes.filter(|_| is_unchanged) {
         return Cow::Borrowed(bytes);
     }
     let mut table = match history {
@@ -189,8 +197,12 @@ fn render_properties<'a>(
             properties.0[EXPIRATION] = None;
             deaths::with_history(&fields, history, exchange)
         }
-        None => properties.0[HEADERS].unwrap_or_default().to_vec(),
+        None => fields.iter().flat_map(|field| field.encoded).copied().collect(),
     };
+    if let Some(count) = delivery_count {
+        let count = AMQPValue::LongLongInt(count.into());
+        table.extend(properties::encode_field(DELIVERY_COUNT, &count).unwrap_or_default());
+    }
     for header in added {
         let value = match header.role {
             HeaderRole::Null => AMQPValue::Void,
@@ -240,7 +252,7 @@ mod tests {
             Header::new("amqp-exchange", "x"),
         ];
         assert_eq!(record.headers, expected);
-        let Rendered { exchange, routing_key, properties, body } = render(&record);
+        let Rendered { exchange, routing_key, properties, body } = render(&record, None);
         assert_eq!((exchange.as_str(), routing_key.as_str(), body), ("x", "k", b"b".as_slice()));
         assert_eq!(properties.into_owned(), sent);
     }
@@ -252,7 +264,7 @@ mod tests {
                 with(HEADERS, &properties::encode_field(name, &properties::text("1")).unwrap());
             let record = publish(&sent, None).unwrap();
             assert!(record.header(name).is_some() && record.control(name).is_none(), "{name}");
-            assert_eq!(render(&record).properties.into_owned(), sent);
+            assert_eq!(render(&record, None).properties.into_owned(), sent);
         }
     }
 
@@ -275,7 +287,7 @@ mod tests {
         let record = publish(&with(EXPIRATION, b"50"), None).unwrap();
         assert_eq!(record.control(TTL_HEADER), Some(&Bytes::from("50")));
         let record = publish(&with(REPLY_TO, DIRECT_REPLY_TO.as_bytes()), Some("q")).unwrap();
-        assert_eq!(render(&record).properties.into_owned(), with(REPLY_TO, b"q"));
+        assert_eq!(render(&record, None).properties.into_owned(), with(REPLY_TO, b"q"));
     }
 
     #[test]
@@ -286,7 +298,7 @@ mod tests {
             Header::new("a", "1"),
         ];
         let record = Record { key: Some(vec![0xff_u8; 300].into()), headers, ..Record::default() };
-        let rendered = render(&record);
+        let rendered = render(&record, None);
         assert_eq!(rendered.routing_key.as_str().len(), 255);
         assert_eq!(rendered.properties.into_owned(), b"\x30\0\0\0\0\x08\x01aS\0\0\0\x011\x02");
     }

@@ -18,6 +18,9 @@ use crate::properties::encode_field;
 
 const TYPE: &str = "amqp.type";
 const INTERNAL: &str = "amqp.internal";
+const ALTERNATE: &str = "amqp.alternate-exchange";
+/// Precedes the names of the topics of exchanges, in all virtual hosts.
+const EXCHANGE_TOPICS: &str = "exchange..";
 const RESERVED_PREFIX: &str = "amq.";
 const PREDECLARED: Flags = Flags { durable: true, auto_delete: false, internal: false };
 
@@ -70,6 +73,11 @@ struct Exchange {
 /// A name that the broker chooses.
 pub(crate) fn unique_name(prefix: &str) -> Result<String> {
     Ok([prefix, &random_token()?[..32]].concat())
+}
+
+/// Whether the redeliveries of a queue have the header `x-delivery-count`.
+pub(crate) fn is_quorum(queue: &QueueState) -> bool {
+    queue.settings.config_entry(arguments::QUORUM).is_some()
 }
 
 /// A count in a response.
@@ -236,22 +244,71 @@ impl VirtualHost {
             return self.exchange(name).await.map(drop);
         }
         require_named(name)?;
-        let Some(kind) = ExchangeType::parse(declare.kind.as_str()) else {
-            return Err(Code::PreconditionFailed.error(format!(
-                "unknown exchange type '{}'; Logmill supports direct, fanout, topic and headers",
-                declare.kind
-            )));
-        };
-        arguments::check_exchange(&declare.arguments)?;
+        let kind = ExchangeType::declared(declare.kind.as_str())?;
+        let alternate = arguments::alternate_exchange(&declare.arguments)?;
         let exchange::Declare { durable, auto_delete, internal, .. } = *declare;
-        let received = labels(name, kind, Flags { durable, auto_delete, internal });
+        let mut received = labels(name, kind, Flags { durable, auto_delete, internal });
+        received.0.extend(alternate.map(|alternate| (ALTERNATE.to_owned(), alternate.to_owned())));
+        let topic = self.exchange_topic(name);
+        let mut is_new = false;
         let current = match ExchangeType::of_predeclared(name) {
             Some(kind) => labels(name, kind, PREDECLARED),
             None if name.starts_with(RESERVED_PREFIX) => return Err(reserved("exchange", name)),
-            None => self.declare_topic(&self.exchange_topic(name), received.clone()).await?,
+            None => {
+                is_new = self.caller.topic_labels(&topic).is_err();
+                // Whoever creates the alternate later must not lend its rights to this caller.
+                if let Some(alternate) = alternate.filter(|_| is_new) {
+                    self.caller.writer(&self.exchange_topic(alternate))?;
+                }
+                self.declare_topic(&topic, received.clone()).await?
+            }
         };
         let exchange = self.describe("exchange", name);
-        arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))
+        arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))?;
+        if let Some(alternate) = alternate {
+            match Box::pin(self.link_alternate(topic, alternate)).await {
+                // Any right allows declaring what exists.
+                Err(error) if error.code == Code::AccessRefused && !is_new => {}
+                linked => linked?,
+            }
+        }
+        if is_new {
+            Box::pin(self.link_as_alternate(name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Binds an exchange's topic to its alternate exchange, if that exists.
+    async fn link_alternate(&self, source: TopicName, alternate: &str) -> Result<()> {
+        let destination = match self.bound_exchange(alternate, true).await {
+            Err(error) if error.code == Code::NotFound => return Ok(()),
+            found => found?.topic,
+        };
+        if source == destination {
+            return Ok(());
+        }
+        let ends = [source.as_str(), destination.as_str()].map(str::as_bytes);
+        let name = ForeignName::Binding(&ends).deployment(&self.namespace);
+        match Box::pin(self.topology.bind(Binding::alternate(name, source, destination))).await {
+            Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Binds the exchanges that name a new one as their alternate. Those that the caller may not bind wait
+    /// for their own next declaration.
+    async fn link_as_alternate(&self, name: &str) -> Result<()> {
+        for (topic, record) in self.topology.topics(EXCHANGE_TOPICS).await? {
+            let labels = &record.labels.0;
+            if labels.get(ALTERNATE).is_some_and(|alternate| alternate == name)
+                && labels.get(NAME).is_some_and(|source| self.exchange_topic(source) == topic)
+                && let Err(error) = self.link_alternate(topic, name).await
+                && error.code != Code::AccessRefused
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the labels of the new or existing topic.
@@ -292,7 +349,14 @@ impl VirtualHost {
             [("source", route.source), ("destination", target), ("routing_key", route.key)]
                 .map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
         let conditions = source.kind.conditions(route.key, route.arguments)?;
-        Ok(Binding { name, source: source.topic, destination, conditions, config: config.into() })
+        Ok(Binding {
+            name,
+            source: source.topic,
+            destination,
+            conditions,
+            takes_unrouted: false,
+            config: config.into(),
+        })
     }
 
     async fn bound_exchange(&self, name: &str, creates: bool) -> Result<Exchange> {

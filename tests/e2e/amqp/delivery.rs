@@ -218,3 +218,38 @@ async fn a_direct_reply_reaches_the_channel_that_asked() {
     server.writer.publish(server.channel, route("", "rpc"), request(), b"nobody listens");
     server.closed().await.assert_channel(406, "");
 }
+
+#[tokio::test]
+async fn a_requeued_message_returns_to_its_position() {
+    let (_broker, mut client) = start().await;
+    client.call(durable("q", &[])).await;
+    enqueue(&mut client, "q", &["a", "b", "c"]).await;
+    client.get("q").await;
+    let second = client.get("q").await;
+    client.send(basic::Reject { delivery_tag: second.tag, requeue: true });
+    client.replace_channel().await;
+    assert_eq!(client.drain("q").await, ["a", "b", "c"]);
+}
+
+#[tokio::test]
+async fn only_a_quorum_queue_counts_deliveries() {
+    const COUNT: &str = "x-delivery-count";
+    let (_broker, mut client) = start().await;
+    for (kind, counts) in [("classic", [None; 3]), ("quorum", [None, Some(1), Some(2)])] {
+        client.call(durable(kind, &[("x-queue-type", string(kind))])).await;
+        enqueue(&mut client, kind, &["m"]).await;
+        client.call(consumer(kind)).await;
+        for count in counts {
+            let message = client.message().await;
+            assert_eq!(message.header(COUNT), count.map(AMQPValue::LongLongInt).as_ref(), "{kind}");
+            client.send(basic::Reject { delivery_tag: message.tag, requeue: true });
+        }
+        client.replace_channel().await;
+    }
+
+    // The count replaces that of a message which was published again.
+    client.drain("quorum").await;
+    let properties = persistent().with_headers(table(&[(COUNT, AMQPValue::LongInt(7))]));
+    client.publish_with(route("", "quorum"), properties, "m").await;
+    assert_eq!(client.get("quorum").await.header(COUNT), Some(&AMQPValue::LongLongInt(0)));
+}

@@ -1,8 +1,8 @@
 //! Errors close only their channel, and name their cause.
 
 use logmill_tests::amqp::{
-    AMQPValue, Closed, Scope, basic, binding, consumer, durable, exchange, exchange_of, passive,
-    persistent, queue, route, string, table, tx,
+    AMQPValue, Closed, Scope, basic, binding, channel, consumer, durable, exchange, exchange_of,
+    passive, persistent, queue, route, string, table, tx,
 };
 
 use super::{enqueue, start};
@@ -75,6 +75,26 @@ async fn errors_have_the_codes_of_rabbitmq() {
     assert!(client.drain("q").await.is_empty());
     enqueue(&mut client, "busy", &["the first channel still works"]).await;
     assert_eq!(client.message().await.channel, 1);
+}
+
+#[tokio::test]
+async fn an_invalid_exchange_type_closes_the_connection() {
+    let (_broker, mut client) = start().await;
+    let closed = client.refused(exchange_of("x", "nope")).await;
+    assert_eq!((closed.scope, closed.code), (Scope::Connection, 503));
+    assert_eq!(closed.text, "COMMAND_INVALID - unknown exchange type 'nope'");
+}
+
+#[tokio::test]
+async fn any_channel_number_is_valid_and_immediate_is_refused_as_by_rabbitmq() {
+    let (_broker, mut client) = start().await;
+    let immediate = basic::Publish { immediate: true, ..route("", "q") };
+    client.writer.publish(client.channel, immediate, persistent(), b"m");
+    assert_eq!(client.closed().await.text, "NOT_IMPLEMENTED - immediate=true");
+    client.channel = u16::MAX;
+    client.send(channel::Open {});
+    client.next::<channel::OpenOk>().await.unwrap();
+    client.call(durable("q", &[])).await;
 }
 
 #[track_caller]

@@ -221,3 +221,41 @@ async fn virtual_hosts_share_nothing() {
     assert_eq!(root.drain("q").await, ["root", "root"]);
     assert_eq!(other.drain("q").await, ["other", "other"]);
 }
+
+#[tokio::test]
+async fn an_alternate_exchange_gets_what_no_binding_matches() {
+    async fn is_returned(client: &mut Connection, key: &str) -> bool {
+        let mandatory = basic::Publish { mandatory: true, ..route("main", key) };
+        client.publish_with(mandatory, persistent(), key).await;
+        !client.received().is_empty()
+    }
+    let (_broker, mut client) = start().await;
+    let main = || exchange::Declare {
+        arguments: table(&[("alternate-exchange", string("other"))]),
+        ..exchange_of("main", "direct")
+    };
+    let remove = |name: &str| exchange::Delete { exchange: name.into(), ..Default::default() };
+    client.call(main()).await;
+    client.refused(exchange_of("main", "direct")).await.assert_channel(406, "alternate-exchange");
+    bound(&mut client, "known", "main", &["k"]).await;
+    // The alternate does not exist yet, and then no longer.
+    for _ in 0..2 {
+        assert!(is_returned(&mut client, "lost").await);
+        client.call(exchange_of("other", "fanout")).await;
+        assert!(is_returned(&mut client, "unbound").await);
+        bound(&mut client, "rest", "other", &[""]).await;
+        assert!(!is_returned(&mut client, "k").await);
+        assert!(!is_returned(&mut client, "stray").await);
+        assert_eq!(client.drain("known").await, ["k"]);
+        assert_eq!(client.drain("rest").await, ["stray"]);
+        client.call(remove("other")).await;
+    }
+
+    // An exchange without bindings uses its alternate, and counts as unused.
+    client.call(remove("main")).await;
+    client.call(exchange_of("other", "fanout")).await;
+    bound(&mut client, "rest", "other", &[""]).await;
+    client.call(main()).await;
+    assert!(!is_returned(&mut client, "k").await);
+    client.call(exchange::Delete { if_unused: true, ..remove("main") }).await;
+}

@@ -15,7 +15,7 @@ use crate::consumer::{self, Consumer, Control, Lease, Outlet};
 use crate::error::{Code, Result};
 use crate::frame::short;
 use crate::message::DIRECT_REPLY_TO;
-use crate::topology::{saturate, unique_name};
+use crate::topology::{is_quorum, saturate, unique_name};
 use crate::{arguments, limits};
 
 /// A connection's handle on a running consumer.
@@ -98,6 +98,7 @@ impl Connection {
             queue = self.host.create_reply_queue().await?;
             channel.replies = Some((tag.clone(), queue.clone()));
         }
+        let is_quorum = is_quorum(&self.host.queue(&queue).await?);
         let role = if consume.exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
         let session = Arc::new(self.host.open_session(&queue, role).await?);
         if !consume.nowait {
@@ -109,7 +110,8 @@ impl Connection {
         let subscription = Subscription { control: sender, session: Arc::clone(&session) };
         channel.subscriptions.insert(tag.clone(), subscription);
         let (no_ack, outlet) = (consume.no_ack, channel.outlet.clone());
-        let mut consumer = Consumer { tag: tag.clone(), no_ack, session, outlet, control };
+        let mut consumer =
+            Consumer { tag: tag.clone(), no_ack, is_quorum, session, outlet, control };
         self.consumers.spawn(async move {
             let end = Box::pin(consumer.run()).await;
             drop(consumer);
@@ -151,8 +153,9 @@ impl Connection {
         let session = Arc::new(self.host.open_session(&queue, SessionRole::Passive).await?);
         let polled = Box::pin(session.receive(Credit { records: 1, bytes: u64::MAX }, 0)).await?;
         let Some(fetched) = polled.records.first() else { return Ok(false) };
-        let remaining = saturate(self.host.queue(&queue).await?.ready);
-        channel.outlet.send_fetched(session, fetched, get.no_ack, remaining).await?;
+        let state = self.host.queue(&queue).await?;
+        let (is_quorum, remaining) = (is_quorum(&state), saturate(state.ready));
+        channel.outlet.send_fetched(session, fetched, get.no_ack, is_quorum, remaining).await?;
         Ok(true)
     }
 

@@ -171,7 +171,8 @@ fn react(fault: &Fault, messages: usize, can_nack: bool, is_overdue: bool) -> Re
 impl Connection {
     pub(super) fn begin_publish(&mut self, number: u16, publish: basic::Publish) -> Result<()> {
         if publish.immediate {
-            return Err(Error::unsupported("immediate=true"));
+            // Clients compare this text with RabbitMQ's.
+            return Err(Code::NotImplemented.error("immediate=true"));
         }
         let incoming = Incoming { publish, header: None, body: Vec::new() };
         open_channel(&mut self.channels, number)?.incoming = Some(incoming);
@@ -330,7 +331,7 @@ impl Connection {
             let Some(channel) = self.channels.get(&last.channel) else { continue };
             let unroutable = run.iter().filter(|message| matches!(message.fate, Fate::Unroutable));
             for record in unroutable.filter_map(|message| message.returnable.as_ref()) {
-                channel.outlet.put(&mut out, record, |exchange, routing_key| {
+                channel.outlet.put(&mut out, record, None, |exchange, routing_key| {
                     let (reply_code, reply_text) = (NO_ROUTE, short("NO_ROUTE"));
                     let returned = basic::Return { reply_code, reply_text, exchange, routing_key };
                     basic::AMQPMethod::Return(returned)
