@@ -53,6 +53,8 @@ pub(crate) const QUEUE_TURN_WAIT: Duration = Duration::from_millis(50);
 pub(crate) const QUEUE_REMOVAL_REPORTED_MS: u64 = 24 * 60 * 60 * 1000;
 /// Requests that wait for a queue's lane.
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
+/// How long a failed record that its route cannot take stays in its queue until it is due again, in milliseconds.
+pub(crate) const QUEUE_UNROUTABLE_MS: u64 = 60_000;
 /// Dead letters and replies of a queue that may wait for its next commit, in bytes.
 pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
 /// How long a worker's request waits for a queue that is being changed.

@@ -20,6 +20,7 @@ use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch, RecordIndex};
 use logmill_state::commit::fingerprints;
 use logmill_state::database::Database;
 use logmill_state::database::peers::Definitions;
+use logmill_state::delivery::RecordWrite;
 use logmill_state::{Append, Rejection};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::OwnedSemaphorePermit;
@@ -161,6 +162,20 @@ impl Rules {
         let unrouted = route_only::find_unrouted(&table.catalog, &appends[..count], passed_on);
         route_only::omit_records(&table.catalog, appends);
         Ok((permit, unrouted))
+    }
+
+    /// Whether a commit has room for all copies of one record. A failed record is stored without them otherwise.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`].
+    pub(crate) async fn fits_copies(&self, write: &RecordWrite) -> Result<bool, Error> {
+        let table = self.table();
+        let Some(binding) = table.bindings.first_of(&write.topic).map(|(name, _)| name.clone())
+        else {
+            return Ok(true);
+        };
+        let write = write.clone();
+        self.pool.run(Some(binding), move || copies::fit(&table, &write)).await?
     }
 
     /// Adds the copies and their keys. Adds the records of route-only topics that have copies to `passed_on`.

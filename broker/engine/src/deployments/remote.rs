@@ -49,6 +49,15 @@ impl Deployments {
         }
         let mut catalog = Catalog::clone(&self.db.views.catalog());
         let active = catalog.active_version(name).map(|version| version.settings.clone());
+        let routed = |settings: &DeploymentSpec| settings.dead_letter_route()?.topic(None);
+        if let Some(topic) = routed(settings)
+            && active.as_ref().and_then(routed).as_ref() != Some(&topic)
+            && self.db.find_remote_topic(&topic).await?.is_some()
+        {
+            return Err(rejected(format!(
+                "topic {topic} is in another shard, so {name} cannot route failed records to it; route them to a topic in its own shard, and add a binding"
+            )));
+        }
         for topic in settings.topics().collect::<BTreeSet<_>>() {
             // A topic that is in use cannot have moved, so its shard need not be available.
             let is_in_use =

@@ -23,6 +23,13 @@ pub(super) struct ExpiryIndex {
 }
 
 impl ExpiryIndex {
+    /// Keeps sweeps from expiring an indexed record before `until`.
+    pub(super) fn postpone(&mut self, offset: Offset, until: Timestamp) {
+        if let Some(time) = self.times.get_mut(&offset) {
+            *time = until.max(*time);
+        }
+    }
+
     /// The first expiry after `now`.
     pub(super) fn next_after(&self, now: Timestamp) -> Option<Timestamp> {
         self.times.values().copied().filter(|time| *time > now).min()

@@ -61,6 +61,8 @@ pub(crate) struct QueueLane {
     /// No record is dead-lettered before this time, for this reason. Until then, leases on final
     /// attempts do not expire.
     pub(super) undeliverable: Option<(Instant, WaitReason)>,
+    /// The last failed record that the route could not take, and why.
+    pub(super) unroutable: Option<(Offset, WaitReason)>,
     pub(super) expiries: ExpiryIndex,
     /// The records before this offset arrived while no session was open.
     pub(super) unattended_end: Offset,
@@ -110,6 +112,7 @@ impl QueueLane {
             must_commit: false,
             writes: BatchAccumulator::default(),
             undeliverable: None,
+            unroutable: None,
             expiries: ExpiryIndex::default(),
             unattended_end,
             last_failures: LastFailures::default(),
@@ -157,6 +160,7 @@ impl QueueLane {
         self.commit().await?;
         self.sweep().await?;
         self.announce();
+        self.report_unroutable();
         let LaneDriver { delivery, status, .. } = &self.driver;
         let records = delivery.open_records();
         status.set_limit(delivery.describe_limit().map(|reason| ReachedLimit { records, reason }));

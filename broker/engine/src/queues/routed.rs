@@ -1,17 +1,28 @@
 //! Routes the failed records of a queue that has a [`DeadLetterRoute`] instead of a dead-letter topic.
 //!
 //! A destination that does not exist drops the record. One that cannot take it now keeps it in the queue.
+//! If the obstacle concerns only that record, or lasts until the configuration changes, the other records pass it.
 
 use logmill_model::{
-    DeadLetterRoute, DeadRecord, DeathReason, DeploymentName, Offset, PartitionId, RouteTarget,
-    TopicName, World,
+    DeadLetterRoute, DeadRecord, DeathReason, DeploymentName, LogLevel, Offset, PartitionId,
+    RouteTarget, TopicName, World,
 };
-use logmill_state::delivery::RecordWrite;
+use logmill_state::delivery::{AttemptResult, RecordWrite};
 
 use super::lane::QueueLane;
 use super::records::StoredRecord;
 use crate::lanes::driver::LaneDriver;
+use crate::limits::{QUEUE_UNROUTABLE_MS, ROUTE_BYTES_MAX};
 use crate::rules::wait::WaitReason;
+
+/// What a route does with a failed record.
+pub(super) enum Routing {
+    Write(RecordWrite),
+    /// It leads nowhere.
+    Drop,
+    /// It cannot take the record, for this reason.
+    Keep(WaitReason),
+}
 
 impl QueueLane {
     /// Checks the destination that all dead letters share, if there is one.
@@ -23,16 +34,16 @@ impl QueueLane {
         topic.map_or(Ok(()), |topic| self.check_topic(&topic))
     }
 
-    /// The write that routes a failed record; `None` if it is dropped.
+    /// Decides where a failed record goes.
     ///
     /// # Errors
     /// If its destination cannot take it now.
-    pub(super) fn route_failed(
-        &self,
+    pub(super) async fn route_failed(
+        &mut self,
         route: &DeadLetterRoute,
         stored: &StoredRecord,
         reason: DeathReason,
-    ) -> Result<Option<RecordWrite>, WaitReason> {
+    ) -> Result<Routing, WaitReason> {
         let LaneDriver { spec, db, .. } = &self.driver;
         let dead = DeadRecord {
             record: &stored.record,
@@ -41,15 +52,72 @@ impl QueueLane {
             reason,
             time: db.clock.now(),
         };
-        let routed = dead.route(route).filter(|(topic, _)| self.has_destination(route, topic));
-        let Some((topic, record)) = routed else { return Ok(None) };
+        let Some((topic, record)) = dead.route(route) else { return Ok(Routing::Drop) };
+        let keep = |topic: &TopicName, obstacle: &str| {
+            Routing::Keep(WaitReason::for_topic(topic, format!("topic {topic} {obstacle}")))
+        };
+        if !self.has_destination(route, &topic) {
+            let is_remote =
+                db.directory.cluster.is_some() && db.find_remote_topic(&topic).await?.is_some();
+            return Ok(match is_remote {
+                true => keep(&topic, "is in another shard; route to one in the queue's shard"),
+                false => Routing::Drop,
+            });
+        }
+        if !self.commits.rules.table().routers_of(&topic).is_empty() {
+            return Ok(keep(
+                &topic,
+                "has a router, which sees only produced records; replace it with a binding",
+            ));
+        }
         self.check_topic(&topic)?;
         // A loop through a rejection needs a worker, and the history ends those of expiries.
         let hops = match reason {
             DeathReason::Rejected | DeathReason::Expired => 0,
             DeathReason::DeliveryLimit => stored.hops.saturating_add(1),
         };
-        Ok(Some(RecordWrite { topic, record, hops, deliver_at: None }))
+        let write = RecordWrite { topic, record, hops, deliver_at: None };
+        if self.commits.rules.fits_copies(&write).await? {
+            return Ok(Routing::Write(write));
+        }
+        let obstacle = format!(
+            "would copy it to more than {ROUTE_BYTES_MAX} bytes; remove some of its bindings"
+        );
+        Ok(keep(&write.topic, &obstacle))
+    }
+
+    /// Returns a leased record that cannot be routed to the queue, without counting an attempt. It is neither
+    /// delivered nor expired for a while.
+    pub(super) fn keep_unroutable(&mut self, lease: u64, offset: Offset, why: WaitReason) {
+        let now = self.driver.db.clock.now();
+        let result = AttemptResult::Postponed { at: now, after_ms: QUEUE_UNROUTABLE_MS };
+        self.driver.delivery.settle_leased(lease, offset, result);
+        self.expiries.postpone(offset, now.plus_ms(QUEUE_UNROUTABLE_MS));
+        self.spans.remove(&offset);
+        let spec = &self.driver.spec;
+        let text = format!(
+            "the failed record at offset {offset} of {} stays, because it cannot be routed",
+            spec.topic
+        );
+        spec.log.write(now, LogLevel::Warn, None, &text);
+        let why = why.context("cannot route a failed record");
+        self.driver.status.report(Some(why.clone()));
+        self.unroutable = Some((offset, why));
+    }
+
+    /// Keeps the reason for the last unroutable record in the status, until that record has an outcome.
+    pub(super) fn report_unroutable(&mut self) {
+        let Some((offset, why)) = &self.unroutable else { return };
+        let LaneDriver { delivery, status, .. } = &self.driver;
+        let shown = status.get().waiting;
+        if delivery.first_unsettled(*offset) != *offset {
+            if shown.as_ref() == Some(why) {
+                status.set_waiting(None);
+            }
+            self.unroutable = None;
+        } else if shown.is_none() {
+            status.set_waiting(Some(why.clone()));
+        }
     }
 
     /// Adds a routed record to the next commit, and returns its partition. Counts one without a destination.

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::lane::QueueLane;
 use super::records::StoredRecord;
+use super::routed::Routing;
 use super::{SettleOutcome, SettledRecord};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
@@ -290,7 +291,7 @@ impl QueueLane {
     }
 
     /// Reads a record whose last attempt has failed, and checks its destination. Breaks with the outcome
-    /// if the record no longer exists, or if its dead letter cannot be written now.
+    /// if the record no longer exists, if it stays in the queue, or if its dead letter cannot be written now.
     async fn prepare_dead_letter(
         &mut self,
         lease: u64,
@@ -313,10 +314,16 @@ impl QueueLane {
             self.skip_missing(offset);
             return Break(SettleOutcome::Done);
         };
-        let prepared = match &self.leasing.route {
-            Some(route) => {
-                self.route_failed(route, &stored, reason.into()).map(PreparedLetter::Routed)
-            }
+        let prepared = match self.leasing.route.clone() {
+            Some(route) => match self.route_failed(&route, &stored, reason.into()).await {
+                Ok(Routing::Write(write)) => Ok(PreparedLetter::Routed(Some(write))),
+                Ok(Routing::Drop) => Ok(PreparedLetter::Routed(None)),
+                Ok(Routing::Keep(why)) => {
+                    self.keep_unroutable(lease, offset, why);
+                    return Break(SettleOutcome::Done);
+                }
+                Err(why) => Err(why),
+            },
             None => self.check_dead_letter_topic().map(|()| PreparedLetter::Stored(stored)),
         };
         match prepared {

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    DeadLetter, DeathHistory, DeploymentName, Idempotency, PlainBatch, RecordIndex, RecordRef,
-    TopicName,
+    DeadLetter, DeathHistory, DeploymentName, Idempotency, PlainBatch, RecordBatch, RecordIndex,
+    RecordRef, TopicName,
 };
 use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
@@ -94,11 +94,7 @@ impl<'a> Copier<'a> {
         let table = self.table;
         let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
-        let others = destinations.found[1..].iter();
-        let stored = others.filter(|to| stores(table, to.topic, deaths.as_ref()));
-        let (copies, bytes) = stored.fold((0_usize, 0), |(copies, bytes), to| {
-            (copies + 1, bytes + record.encoded().len() + to.headers.bytes())
-        });
+        let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
         let too_large =
             || failure("output-limit", format!("more than {ROUTE_BYTES_MAX} bytes for one batch"));
         let has_failed = deaths.is_some() || record.control(DeadLetter::MARKER).is_some();
@@ -210,6 +206,30 @@ impl Source<'_> {
         let mut sources = self.append.sources.iter().flat_map(|outputs| &outputs.sources);
         sources.find(|(output, _)| *output == index).map_or(index, |(_, source)| source.index)
     }
+}
+
+/// The number and the bytes of the copies of a record that are stored.
+fn measure(
+    table: &RoutingTable,
+    destinations: &Destinations<'_>,
+    record: RecordRef<'_>,
+    deaths: Option<&DeathHistory>,
+) -> (usize, usize) {
+    let stored = destinations.found[1..].iter().filter(|to| stores(table, to.topic, deaths));
+    stored.fold((0, 0), |(copies, bytes), to| {
+        (copies + 1, bytes + record.encoded().len() + to.headers.bytes())
+    })
+}
+
+/// Whether the copies of a record are within [`ROUTE_BYTES_MAX`].
+pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<bool, Error> {
+    let records = RecordBatch::from_records([&write.record])?.decompressed(BATCH_BYTES_MAX)?;
+    let Some(record) = records.iter().next() else { return Ok(true) };
+    let input = MatchInput::new(record);
+    let destinations = table.bindings.destinations(&write.topic, &input);
+    let deaths = DeathHistory::from_record(&write.record);
+    let (_, bytes) = measure(table, &destinations, record, deaths.as_ref());
+    Ok(bytes <= ROUTE_BYTES_MAX)
 }
 
 /// Whether a topic stores its copy of a record with this history.

@@ -10,6 +10,7 @@ use logmill_state::internal::VersionRecord;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::ExpressionFailures;
 
+use super::route_only::is_route_only;
 use crate::Error;
 use crate::dependencies::written_topics;
 use crate::limits::ROUTE_DEPTH_MAX;
@@ -157,8 +158,12 @@ impl RoutingTable {
 
     /// Like [`fan_out`](Self::fan_out), for a version that may not be active.
     pub(crate) fn fan_out_of(&self, settings: &DeploymentSpec) -> usize {
-        let routed = settings.dead_letter_route().and_then(|route| route.topic(None));
-        let topics = written_topics(settings).chain(&routed);
+        let route = settings.dead_letter_route();
+        let routed = route.as_ref().and_then(|route| route.topic(None));
+        // A key may name the topic of any queue.
+        let by_key = (route.is_some() && routed.is_none())
+            .then(|| self.reachable.keys().filter(|topic| !is_route_only(&self.catalog, topic)));
+        let topics = written_topics(settings).chain(&routed).chain(by_key.into_iter().flatten());
         topics.map(|topic| self.reachable(topic).len()).max().unwrap_or(1)
     }
 

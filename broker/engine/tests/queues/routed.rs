@@ -1,10 +1,10 @@
 //! Queues that route their failed records, and the TTL of a queue.
 
-use logmill_engine::{Credit, Error, Principal, WaitReason};
+use logmill_engine::{Credit, Error, Principal, Token, WaitReason};
 use logmill_model::{
     DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, DeploymentSpec, FailureAction,
-    OnFull, OutputGrant, PolicyChange, Record, RecordBatch, RecordConditions, RetentionLimit,
-    RouteTarget, TopicName, TopicPolicy,
+    Header, Idempotency, OnFull, OutputGrant, PolicyChange, Record, RecordBatch, RecordConditions,
+    RetentionLimit, Right, Rights, RouteTarget, TopicName, TopicPolicy,
 };
 use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome};
 
@@ -208,6 +208,82 @@ async fn a_route_excludes_dropping_and_a_dead_letter_topic() {
     ] {
         let result = deploy(&bench, DeployRequest { patch, ..settings() }).await;
         assert!(matches!(result, Err(Error::DeploymentRejected(_))), "{result:?}");
+    }
+    bench.engine.shutdown().await.unwrap();
+}
+
+async fn produce(bench: &Bench, topic: &str, records: &[Record]) {
+    let batch = RecordBatch::from_records(records).unwrap();
+    bench.engine.topics().produce(&name(topic), 0, batch).await.unwrap().await.unwrap();
+}
+
+fn keyed(value: impl Into<String>) -> Record {
+    let value: String = value.into();
+    Record { key: Some("k".into()), value: Some(value.into()), ..Record::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_with_too_many_copies_stays_and_lets_others_expire() {
+    let bench = Bench::new(routing(&to_topic("x"), Some(100))).await;
+    let queues = ["c1", "c2", "c3", "c4", "c5"];
+    for text in queues {
+        add_queue(&bench, text, None).await;
+    }
+    add_exchange(&bench, &queues).await;
+    produce(&bench, "t", &[keyed("x".repeat(900_000)), keyed("small")]).await;
+    bench.mock_clock.advance(100);
+    assert_eq!(next(&bench, "c1").await.1.value, Some("small".into()));
+    let found = described(&bench, |found| {
+        let reason = found.lanes[0].waiting.as_deref().unwrap_or_default();
+        found.counts.dead_lettered > 0 && reason.contains("cannot route a failed record")
+    })
+    .await;
+    assert_eq!(found.counts.dead_lettered, 1);
+
+    let out = Some(vec![OutputGrant { alias: None, topic: name("c2") }]);
+    let patch = DeploymentPatch { on: Some(vec![name("x")]), out, ..Default::default() };
+    let conditions = RecordConditions { pattern: Some("#".to_owned()), ..Default::default() };
+    let fewer = DeployRequest::binding("b".parse().unwrap(), conditions, patch);
+    deploy(&bench, DeployRequest { confirmed: true, ..fewer }).await.unwrap();
+    bench.mock_clock.advance(60_000);
+    described(&bench, |found| found.counts.dead_lettered == 2).await;
+    assert_eq!(stored(&bench, "c2"), 2);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dedupe_window_does_not_drop_a_routed_record() {
+    let bench = Bench::new(routing(&to_topic("once"), None)).await;
+    let policy = TopicPolicy { dedupe_window_ms: Some(60_000), ..TopicPolicy::default() };
+    bench.engine.topics().create(&name("once"), 1, policy).await.unwrap();
+    let records = [Record { headers: vec![Header::new(Idempotency::HEADER, "a")], ..keyed("v") }];
+    for topic in ["once", "t"] {
+        produce(&bench, topic, &records).await;
+    }
+    let (id, _) = next(&bench, "q").await;
+    assert_eq!(bench.answer(id, reject()).await, SettleOutcome::Done);
+    assert_eq!(stored(&bench, "once"), 2);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_route_needs_a_right_on_each_topic_that_it_may_reach() {
+    let bench = Bench::new(settings()).await;
+    let rights = Rights::new([Right::Deploy], "own*".parse().unwrap());
+    let tenant = Principal::Token(Token::transient("tenant".parse().unwrap(), rights));
+    bench.engine.topics().create(&name("own"), 1, TopicPolicy::default()).await.unwrap();
+    for (route, is_allowed) in [
+        (to_topic("foreign"), false),
+        (DeadLetterRoute::for_exchange("", "own", "", Some("foreign")), false),
+        (DeadLetterRoute::for_exchange("", "own", "", None), false),
+        (to_topic("own-failed"), true),
+    ] {
+        let (on, config) = (Some(vec![name("own")]), config(&route, None));
+        let patch = DeploymentPatch { on, config, ..Default::default() };
+        let request = DeployRequest::queue("own".parse().unwrap(), None, patch);
+        let result = Box::pin(bench.engine.deployments().deploy(&tenant, request)).await.map(drop);
+        let is_forbidden = matches!(result, Err(Error::Forbidden { .. }));
+        assert_eq!((result.is_ok(), is_forbidden), (is_allowed, !is_allowed), "{result:?}");
     }
     bench.engine.shutdown().await.unwrap();
 }
