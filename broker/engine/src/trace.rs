@@ -10,6 +10,7 @@
 mod copies;
 mod forwarded;
 mod links;
+mod routed;
 pub(crate) mod timeline;
 
 use std::sync::Arc;
@@ -146,7 +147,7 @@ impl Traces {
     ) -> Result<Option<Source>, Error> {
         let db = &self.db;
         let envelope = envelope_at(db, partition, offset).await?;
-        let Some(envelope) = envelope.filter(|envelope| envelope.hops > 0) else { return Ok(None) };
+        let Some(envelope) = envelope else { return Ok(None) };
         let csn = envelope.csn;
         let ts = envelope.append_ts;
         let Some(first) = find_in_commit(db, partition, csn, ts, 0).await? else {
@@ -162,8 +163,18 @@ impl Traces {
     async fn decisions_in_commit(
         &self,
         partition: PartitionId,
+        commit: (Csn, Timestamp),
+        quota: &ScanQuota,
+    ) -> Result<Option<(DeploymentName, DecisionsRecord)>, Error> {
+        self.find_decisions(commit, quota, |decisions| decisions.outputs_to(partition) > 0).await
+    }
+
+    /// The first decisions of a commit that are wanted, with their consumer.
+    async fn find_decisions(
+        &self,
         (csn, ts): (Csn, Timestamp),
         quota: &ScanQuota,
+        is_wanted: impl Fn(&DecisionsRecord) -> bool,
     ) -> Result<Option<(DeploymentName, DecisionsRecord)>, Error> {
         let db = &self.db;
         let catalog = db.views.catalog();
@@ -175,7 +186,7 @@ impl Traces {
             let stored = batches.iter().find_map(|stored| stored.batch.plain());
             for record in stored.iter().flatten() {
                 let decisions = DecisionsRecord::decode(record.value)?;
-                if decisions.outputs_to(partition) > 0 {
+                if is_wanted(&decisions) {
                     return Ok(Some((name.clone(), decisions)));
                 }
             }

@@ -56,9 +56,12 @@ impl<'a> Lineage<'a> {
     ) -> Result<Links, Error> {
         let traces = self.traces;
         let envelope = envelope_at(&traces.db, partition, offset).await?;
-        let Some(envelope) = envelope.filter(|envelope| envelope.hops > 0) else {
+        let Some(envelope) = envelope else { return Ok(Links::default()) };
+        let routed = self.routed_record(partition, offset).await?;
+        // Routing may restart the count of hops.
+        if envelope.hops == 0 && routed.is_none() {
             return Ok(Links::default());
-        };
+        }
         if envelope.origin().is_some() {
             return self.ask_origin((partition, offset), &envelope, Direction::Source).await;
         }
@@ -66,10 +69,14 @@ impl<'a> Lineage<'a> {
             return Ok(Links { source: Some(source), ..Links::default() });
         }
         let catalog = traces.db.views.catalog();
-        match LinkSearch::new(self, &catalog, (partition, offset)).await? {
-            Some(search) => Box::pin(search.run(Direction::Source)).await,
-            None => Ok(Links::default()),
+        let mut links = match LinkSearch::new(self, &catalog, (partition, offset)).await? {
+            Some(search) => Box::pin(search.run(Direction::Source)).await?,
+            None => Links::default(),
+        };
+        if let Some(copy) = routed.filter(|_| links.source.is_none()) {
+            links.source = Box::pin(self.failed_source(&envelope, &copy)).await?;
         }
+        Ok(links)
     }
 
     /// The source of a source, in any shard.

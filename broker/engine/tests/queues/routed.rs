@@ -1,10 +1,10 @@
 //! Queues that route their failed records, and the TTL of a queue.
 
-use logmill_engine::{Credit, Error, Principal, Token, WaitReason};
+use logmill_engine::{Credit, Error, Principal, ScanQuota, Token, WaitReason};
 use logmill_model::{
     DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, DeploymentSpec, FailureAction,
-    Header, Idempotency, OnFull, OutputGrant, PolicyChange, Record, RecordBatch, RecordConditions,
-    RetentionLimit, Right, Rights, RouteTarget, TopicName, TopicPolicy,
+    Header, Idempotency, Offset, OnFull, OutputGrant, PolicyChange, Record, RecordBatch,
+    RecordConditions, RetentionLimit, Right, Rights, RouteTarget, TopicName, TopicPolicy,
 };
 use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome};
 
@@ -286,4 +286,23 @@ async fn a_route_needs_a_right_on_each_topic_that_it_may_reach() {
         assert_eq!((result.is_ok(), is_forbidden), (is_allowed, !is_allowed), "{result:?}");
     }
     bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_links_a_routed_record_to_the_failed_one() {
+    for target in ["other", "x"] {
+        let bench = Bench::new(routing(&to_topic(target), Some(100))).await;
+        add_queue(&bench, "other", None).await;
+        add_exchange(&bench, &["other"]).await;
+        produce(&bench, "t", &[keyed("first"), keyed("second")]).await;
+        bench.mock_clock.advance(100);
+        described(&bench, |found| found.counts.dead_lettered == 2).await;
+        let (other, quota) = (name("other"), ScanQuota::unlimited());
+        let trace =
+            bench.engine.traces().trace(&other, 0, Offset(1), |_| true, &quota).await.unwrap();
+        let sources: Vec<_> =
+            trace.sources.into_iter().map(|at| (at.deployment, at.offset)).collect();
+        assert_eq!(sources, [(queue(), Offset(1))], "{target}");
+        bench.engine.shutdown().await.unwrap();
+    }
 }
