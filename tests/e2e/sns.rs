@@ -358,3 +358,19 @@ async fn a_queue_in_another_shard_gets_envelopes_through_any_broker() {
     .await;
     aws.receive_all("far", &[aws.publish("far").await]).await;
 }
+
+#[tokio::test]
+async fn the_delay_of_a_standard_queue_applies_to_its_subscription() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    aws.sqs("CreateQueue", json!({"QueueName": "slow", "Attributes": {"DelaySeconds": "900"}}))
+        .await;
+    aws.subscribe("sqs", &queue_arn("slow")).await;
+    aws.publish("delayed").await;
+    aws.sqs("SendMessage", json!({"QueueUrl": "slow", "MessageBody": "now", "DelaySeconds": 0}))
+        .await;
+    assert_eq!(aws.receive("slow").await, "now");
+    let found =
+        aws.sqs("GetQueueAttributes", json!({"QueueUrl": "slow", "AttributeNames": ["All"]})).await;
+    assert_eq!(found["Attributes"]["ApproximateNumberOfMessagesDelayed"], "1");
+}

@@ -22,7 +22,7 @@ mod turns;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{DeadLetterRoute, LaneId, Offset, Record, Timestamp};
+use logmill_model::{DeadLetter, DeadLetterRoute, Header, LaneId, Offset, Record, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_wire::{Disposition, LeaseId};
 use ring::hmac;
@@ -164,6 +164,15 @@ pub struct QueuedRecord {
     pub record: Record,
 }
 
+/// Whether a record is a message of SNS or AMQP, whose publisher does not know the delay of its queue.
+pub(crate) fn takes_default_delay(record: &Record) -> bool {
+    let is_amqp = |header: &Header| {
+        header.name.starts_with(Header::AMQP_PREFIX) && header.is_control(&header.name)
+    };
+    (record.control(Header::MARK).is_some() || record.headers.iter().any(is_amqp))
+        && record.control(DeadLetter::MARKER).is_none()
+}
+
 /// How a lane leases its records.
 #[derive(Clone)]
 pub(crate) struct Leasing {
@@ -172,6 +181,8 @@ pub(crate) struct Leasing {
     pub(crate) lease_ms: u64,
     /// How long after its append a record is first delivered.
     pub(crate) delay_ms: u64,
+    /// The same for the records that [take it](takes_default_delay), if there is no delay for all.
+    pub(crate) default_delay_ms: u64,
     /// How long after its append a record expires, at the latest.
     pub(crate) ttl_ms: Option<u64>,
     /// Where failed records go, instead of the dead-letter topic.

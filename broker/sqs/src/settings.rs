@@ -124,12 +124,6 @@ pub fn default_queue_storage(queue: &DeploymentName) -> TopicPolicy {
     Attributes::default().policy(queue)
 }
 
-/// Whether a queue has a delay that only `SendMessage` applies, so that other records arrive without it.
-#[must_use]
-pub fn delays_when_sent(queue: &DeploymentName, settings: &DeploymentSpec) -> bool {
-    !is_fifo(queue) && Attributes::from_settings(settings).number("DelaySeconds") > 0
-}
-
 /// Returns the ARN of a queue.
 pub(crate) fn arn(region: &str, queue: &str) -> String {
     format!("arn:aws:sqs:{region}:{ACCOUNT}:{queue}")

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentSpec, LaneId, Right, StartPosition, Timestamp, TopicName,
-    World, as_ms,
+    Backoff, DeploymentName, DeploymentSpec, LaneId, RecordBatch, Right, StartPosition, Timestamp,
+    TopicName, World, as_ms,
 };
 use logmill_state::database::Database;
 use logmill_state::views::cursors::LaneCursor;
@@ -21,8 +22,12 @@ use tokio::time::{Instant, timeout_at};
 
 use self::session::Session;
 use super::lifetimes::require_holder;
-use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX};
-use crate::queues::{Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome};
+use crate::limits::{
+    LEASE_MS_RANGE, QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX, QUEUE_SWEEP_BYTES,
+};
+use crate::queues::{
+    Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome, takes_default_delay,
+};
 use crate::rules::wait::FormatReason;
 use crate::supervisor::Supervisor;
 use crate::{Error, Principal, QueuedRecord};
@@ -158,20 +163,39 @@ impl Queues {
         Ok(skipped)
     }
 
-    /// Counts the records that are in a queue's topics, but whose delay has not passed.
+    /// Counts the records that are in a queue's topics, but whose delay has not passed. If only some records
+    /// have a delay, it examines the first 4 MiB of each partition within it.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; an error of reading the log.
     pub async fn count_delayed(&self, name: &DeploymentName) -> Result<u64, Error> {
-        let Some(age_ms) = self.settings(name)?.queue_delay_ms().checked_sub(1) else {
-            return Ok(0);
-        };
+        let settings = self.settings(name)?;
+        let (for_all_ms, default_ms) =
+            (settings.queue_delay_ms(), settings.queue_default_delay_ms());
+        let delay_ms = if for_all_ms > 0 { for_all_ms } else { default_ms };
+        let Some(age_ms) = delay_ms.checked_sub(1) else { return Ok(0) };
         let id = self.db.views.catalog().existing(name)?.id;
         let mut delayed = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
             let first = self.db.position(lane.source, StartPosition::Ago(age_ms)).await?;
-            delayed +=
-                first.max(cursor.record.next).distance_to(self.db.log.end_offset(lane.source));
+            let end = self.db.log.end_offset(lane.source);
+            if for_all_ms > 0 {
+                delayed += first.max(cursor.record.next).distance_to(end);
+            } else if first < end {
+                let batches = self.db.read(lane.source, first, QUEUE_SWEEP_BYTES).await?;
+                for stored in batches.iter().filter(|stored| stored.envelope.records > 0) {
+                    let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+                    for record in &records {
+                        let offset = RecordBatch::offset_at(
+                            stored.envelope.base_offset,
+                            record.offset_delta,
+                        );
+                        let is_delayed = takes_default_delay(&record.to_record(records.bytes()))
+                            && cursor.waiting(name, offset).is_some();
+                        delayed += u64::from(is_delayed);
+                    }
+                }
+            }
         }
         Ok(delayed)
     }

@@ -26,6 +26,7 @@ use super::sessions::SessionsState;
 use super::turns::Turns;
 use super::{
     LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord,
+    takes_default_delay,
 };
 use crate::Error;
 use crate::lanes::driver::{Event, LaneDriver, Redriven};
@@ -398,11 +399,21 @@ impl QueueLane {
         }
     }
 
-    /// The next new record, once the queue's delay has passed. If the read fails, the lane pauses.
+    /// The next new record whose delay has passed. If the read fails, the lane pauses.
     pub(super) async fn next_new(&mut self, now: Timestamp) -> Option<QueuedRecord> {
-        let record = self.read_new().await?;
-        self.delayed_until = Some(self.due_at(&record)).filter(|due| *due > now);
-        self.delayed_until.is_none().then_some(record)
+        // Unless all records have the same delay, a later one may be due earlier.
+        let may_pass = self.leasing.delay_ms == 0 && self.driver.spec.policy.order == Order::None;
+        for _ in 0..QUEUE_SCAN_MAX {
+            let record = self.read_new().await?;
+            self.delayed_until = Some(self.due_at(&record)).filter(|due| *due > now);
+            let Some(due) = self.delayed_until else { return Some(record) };
+            let info = record.info(Order::None);
+            if !(may_pass && self.driver.delivery.pass_over(record.offset, info, now, due)) {
+                break;
+            }
+            self.delayed_until = None;
+        }
+        None
     }
 
     /// The next new record, even if it is delayed. If the read fails, the lane pauses.
@@ -416,9 +427,13 @@ impl QueueLane {
 
     /// When a new record may be delivered.
     pub(super) fn due_at(&self, record: &QueuedRecord) -> Timestamp {
-        match self.leasing.delay_ms {
-            0 => Timestamp::ZERO,
-            delay_ms => record.append_ts.plus_ms(delay_ms),
+        let Leasing { delay_ms, default_delay_ms, .. } = self.leasing;
+        if delay_ms > 0 {
+            record.append_ts.plus_ms(delay_ms)
+        } else if default_delay_ms > 0 && takes_default_delay(&record.record) {
+            record.append_ts.plus_ms(default_delay_ms)
+        } else {
+            Timestamp::ZERO
         }
     }
 

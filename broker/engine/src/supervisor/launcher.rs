@@ -348,6 +348,7 @@ impl<'a> Launcher<'a> {
             holder,
             lease_ms,
             delay_ms,
+            default_delay_ms: self.version.settings.queue_default_delay_ms(),
             ttl_ms: self.version.settings.queue_ttl_ms(),
             route: self.version.settings.dead_letter_route().map(Arc::new),
             is_paused,

@@ -64,3 +64,23 @@ async fn a_queue_delivers_a_record_only_after_its_delay() {
     assert_eq!(attempts(&receive(&bench, 10).await), [(0, 1), (1, 1)]);
     bench.engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_default_delay_applies_only_to_messages_of_other_protocols() {
+    use logmill_model::{Header, Record, RecordBatch};
+
+    let mut request = super::settings();
+    request.patch.config = Some(vec![("sqs.DelaySeconds".to_owned(), "20".to_owned())]);
+    let bench = Bench::new(request).await;
+    let amqp = Record { headers: vec![Header::new("amqp-properties", "p")], ..Record::default() };
+    let batch = RecordBatch::from_records(&[amqp, Record::default()]).unwrap();
+    bench.engine.topics().produce(&crate::harness::topic(), 0, batch).await.unwrap().await.unwrap();
+    assert_eq!(bench.engine.queues().count_delayed(&queue()).await.unwrap(), 1);
+    let early = bench.receive(10).await;
+    assert_eq!(early.iter().map(|leased| leased.1).collect::<Vec<_>>(), [1]);
+    assert_eq!(bench.engine.queues().count_delayed(&queue()).await.unwrap(), 1);
+    bench.mock_clock.advance(20_000);
+    let late = bench.receive(10).await;
+    assert_eq!(late.iter().map(|leased| (leased.1, leased.2)).collect::<Vec<_>>(), [(0, 1)]);
+    bench.engine.shutdown().await.unwrap();
+}

@@ -342,6 +342,12 @@ impl DeploymentSpec {
         self.queue_number(Self::QUEUE_DELAY).unwrap_or(0)
     }
 
+    /// The `DelaySeconds` of an SQS queue, in milliseconds; 0 for other kinds. `SendMessage` applies it before
+    /// the append, and the queue applies it to the messages of SNS and AMQP.
+    pub fn queue_default_delay_ms(&self) -> u64 {
+        self.queue_number("sqs.DelaySeconds").unwrap_or(0).saturating_mul(1000)
+    }
+
     /// The value of [`QUEUE_TTL`](Self::QUEUE_TTL); `None` for other kinds.
     pub fn queue_ttl_ms(&self) -> Option<u64> {
         self.queue_number(Self::QUEUE_TTL)

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use logmill_model::{DeploymentName, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy};
 use logmill_service::{ErrorCode, Permission, ops, random_token};
-use logmill_sqs::{ACCOUNT, default_queue_storage, delays_when_sent};
+use logmill_sqs::{ACCOUNT, default_queue_storage};
 
 use super::{Context, Page, confirmations, new_id, unless_missing};
 use crate::Error;
@@ -187,12 +187,6 @@ async fn queue_topic(cx: &Context<'_>, queue: &DeploymentName) -> Result<TopicNa
         }
         opened => unless_missing(opened)?.map(|handle| handle.settings),
     };
-    if settings.as_ref().is_some_and(|settings| delays_when_sent(queue, settings)) {
-        let reason = format!(
-            "queue {queue} has DelaySeconds, which applies to messages from SNS only in a FIFO queue"
-        );
-        return Err(Error::parameter("Endpoint", reason));
-    }
     if let Some(topic) = settings.and_then(|settings| settings.on.into_iter().next()) {
         return Ok(topic);
     }
