@@ -374,3 +374,28 @@ async fn the_delay_of_a_standard_queue_applies_to_its_subscription() {
         aws.sqs("GetQueueAttributes", json!({"QueueUrl": "slow", "AttributeNames": ["All"]})).await;
     assert_eq!(found["Attributes"]["ApproximateNumberOfMessagesDelayed"], "1");
 }
+
+#[tokio::test]
+async fn a_duplicate_gets_the_id_and_sequence_number_of_its_original() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let fifo = [
+        ("Name", "orders.fifo"),
+        ("Attributes.entry.1.key", "FifoTopic"),
+        ("Attributes.entry.1.value", "true"),
+    ];
+    let topic = aws.sns("CreateTopic", &fifo).await.element("TopicArn").to_owned();
+    let mut results = Vec::new();
+    for id in ["a", "b", "a"] {
+        let message = [
+            ("TopicArn", topic.as_str()),
+            ("Message", "m"),
+            ("MessageGroupId", "g"),
+            ("MessageDeduplicationId", id),
+        ];
+        let response = aws.sns("Publish", &message).await;
+        results.push(["MessageId", "SequenceNumber"].map(|name| response.element(name).to_owned()));
+    }
+    assert_eq!(results[0], results[2]);
+    assert_ne!(results[0], results[1]);
+}

@@ -378,6 +378,25 @@ impl TopicWriter {
         Ok((matches!(waited, Ok(Ok(()))), positions(&acks, &sizes)))
     }
 
+    /// The record that a duplicate was dropped for; None if it is no duplicate, or retention has removed the
+    /// original. The caller may lack the right to consume, so show a client only what identifies it.
+    ///
+    /// # Errors
+    /// Unknown topic, corrupt.
+    pub async fn original(&self, record: Published) -> Result<Option<Record>> {
+        let Published { partition, offset, append_ts: None, .. } = record else { return Ok(None) };
+        let topics = self.cx.engine().topics();
+        let chunk = match topics
+            .read_partition(&self.topic, partition, offset, 1, Isolation::Committed)
+            .await
+        {
+            Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
+            chunk => chunk?,
+        };
+        let Some(stored) = chunk.batches.first() else { return Ok(None) };
+        Ok(stored.record_at(offset).map_err(Error::from)?)
+    }
+
     /// When a published record or its original was appended; None if retention has removed it.
     ///
     /// # Errors

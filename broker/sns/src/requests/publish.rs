@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use logmill_model::{Header, Record, Timestamp, TopicName, sns_header};
-use logmill_service::{Batches, Produce};
+use logmill_service::{Batches, Stored};
 use logmill_sqs::{TRACE, check_batch};
 use parking_lot::Mutex;
 
@@ -98,7 +98,8 @@ impl Publisher<'_> {
         Ok(Xml::default().list("Successful", successful).list("Failed", Vec::new()))
     }
 
-    /// Returns the ID and the sequence number of each message, once all are durable.
+    /// Returns the ID and the sequence number of each message, once all are durable. A duplicate has those of
+    /// its original.
     async fn publish(&self, topic: &Topic, messages: Vec<Message>) -> Result<Vec<Xml>, Error> {
         let caller = &self.cx.client.caller;
         let name = topic.arn.topic();
@@ -110,27 +111,37 @@ impl Publisher<'_> {
         };
         let now = caller.home().now();
         let mut records: Vec<Record> = Vec::new();
-        let mut results = Vec::new();
         for message in messages {
             let id = new_id()?;
             let sequence = ordering.is_some().then(|| self.sequencer.next(now).to_string());
-            results.push(
-                Xml::default()
-                    .text("MessageId", &id)
-                    .optional("SequenceNumber", sequence.as_deref()),
-            );
             let mut record = message.into_record(topic, &id, now)?;
             record.headers.extend(sequence.map(|number| Header::new(sns_header::SEQUENCE, number)));
             record.headers.extend(self.trace.map(|trace| Header::new(TRACE, trace.to_owned())));
             records.push(record);
         }
-        let batches = Batches::new(&records, Some(0), 1)?;
-        let batches: Vec<_> = batches.iter().map(|batch| Produce::new(0, batch.clone())).collect();
-        let durable = writer.append(batches).await?;
+        let durable = writer.submit(Batches::new(&records, Some(0), 1)?).await?;
         drop(ordering);
-        durable.await?;
-        Ok(results)
+        if let Stored::At(positions) = durable.await? {
+            for (record, position) in records.iter_mut().zip(positions) {
+                let original = writer.original(position).await?;
+                // Another protocol may have produced it.
+                if let Some(original) =
+                    original.filter(|found| found.control(sns_header::MESSAGE_ID).is_some())
+                {
+                    *record = original;
+                }
+            }
+        }
+        Ok(records.iter().map(to_result).collect())
     }
+}
+
+/// The ID and the sequence number of a message.
+fn to_result(record: &Record) -> Xml {
+    let text = |name: &str| record.control(name).and_then(|value| std::str::from_utf8(value).ok());
+    Xml::default()
+        .optional("MessageId", text(sns_header::MESSAGE_ID))
+        .optional("SequenceNumber", text(sns_header::SEQUENCE))
 }
 
 #[cfg(test)]
