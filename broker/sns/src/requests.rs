@@ -7,7 +7,7 @@ pub(crate) mod topics;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use logmill_model::TopicName;
+use logmill_model::{Timestamp, TopicName};
 use logmill_service::{ErrorCode, Fault, Topology, random_token};
 use logmill_sqs::Client;
 
@@ -29,6 +29,10 @@ pub(crate) struct Context<'a> {
 impl<'a> Context<'a> {
     pub(crate) fn new(client: &'a Client) -> Result<Self, Error> {
         Ok(Self { client, topology: client.caller.topology()? })
+    }
+
+    fn now(&self) -> Timestamp {
+        self.client.caller.home().now()
     }
 
     /// Takes the parameter with the ARN of a topic in the client's region.
@@ -66,6 +70,7 @@ impl<'a> Context<'a> {
         let binding = self.topology.binding(&arn.binding()).await?;
         let found =
             binding.and_then(|binding| Subscription::from_binding(&arn.topic.region, &binding));
+        let found = found.filter(|subscription| !subscription.is_expired(self.now()));
         Ok(found.map(|subscription| (topic, subscription)))
     }
 
@@ -76,6 +81,17 @@ impl<'a> Context<'a> {
 
     /// The subscriptions that the client sees, by the names of their bindings: those of a topic, or all.
     async fn subscriptions(&self, topic: Option<&TopicName>) -> Result<Vec<Subscription>, Error> {
+        let mut all = self.stored_subscriptions(topic).await?;
+        let now = self.now();
+        all.retain(|subscription| !subscription.is_expired(now));
+        Ok(all)
+    }
+
+    /// Like [`subscriptions`](Self::subscriptions), with the expired ones.
+    async fn stored_subscriptions(
+        &self,
+        topic: Option<&TopicName>,
+    ) -> Result<Vec<Subscription>, Error> {
         let bindings = self.topology.bindings(topic).await?;
         let region = &self.client.region;
         Ok(bindings

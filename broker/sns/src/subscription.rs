@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, RecordConditions,
-    SnsProtocol, SnsSubscriber, TopicName, WebhookSettings,
+    SnsProtocol, SnsSubscriber, Timestamp, TopicName, WebhookSettings,
 };
 use logmill_service::{Binding, check_filter_policy};
 use logmill_sqs::ACCOUNT;
@@ -28,6 +28,8 @@ const FILTER_POLICY: &str = "FilterPolicy";
 const FILTER_SCOPE: &str = "FilterPolicyScope";
 const REDRIVE: &str = "RedrivePolicy";
 const DELIVERY: &str = "DeliveryPolicy";
+/// How long an endpoint has to confirm a subscription: two days, as in AWS.
+const CONFIRM_WITHIN_MS: u64 = 48 * 3_600_000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -71,6 +73,9 @@ pub(crate) struct Stored {
     pub(crate) state: State,
     /// The secret part of the token that confirms it.
     pub(crate) secret: String,
+    /// When its endpoint was last asked to confirm it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) asked_ts: Option<Timestamp>,
     /// Whether only a signed request can end it.
     pub(crate) is_authenticated: bool,
     /// The URL of the SNS API, for the links in its messages.
@@ -293,6 +298,12 @@ impl Subscription {
         !self.is_queue() && bool::from(self.token().as_bytes().ct_eq(token.as_bytes()))
     }
 
+    /// Whether its endpoint has failed to confirm it in time. It then counts as deleted.
+    pub(crate) fn is_expired(&self, now: Timestamp) -> bool {
+        self.stored.state != State::Confirmed
+            && self.stored.asked_ts.is_some_and(|asked| asked.plus_ms(CONFIRM_WITHIN_MS) <= now)
+    }
+
     /// Its ARN in lists.
     pub(crate) fn listed_arn(&self) -> String {
         match self.stored.state {
@@ -387,6 +398,19 @@ mod tests {
             subscription.arn
         );
         assert!(subscription.accepts(&token) && !subscription.accepts(&token[..32]));
+    }
+
+    #[test]
+    fn an_unconfirmed_subscription_expires_after_two_days() {
+        let mut subscription = pending();
+        subscription.stored.asked_ts = Some(Timestamp(1));
+        let binding = subscription.to_binding();
+        assert!(binding.config[1].1.contains(r#""asked_ts":1"#));
+        let mut subscription = Subscription::from_binding("r", &binding).unwrap();
+        let end = Timestamp(1 + CONFIRM_WITHIN_MS);
+        assert!(subscription.is_expired(end) && !subscription.is_expired(end.minus_ms(1)));
+        subscription.stored.state = State::Confirmed;
+        assert!(!subscription.is_expired(end));
     }
 
     #[test]

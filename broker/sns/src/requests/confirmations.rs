@@ -76,6 +76,7 @@ pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), E
         return Ok(());
     }
     subscription.stored.state = State::Deleted;
+    subscription.stored.asked_ts = Some(cx.now());
     subscription.stored.secret = random_token()?;
     cx.topology.replace_binding(subscription.to_binding()).await?;
     let text = format!(

@@ -37,15 +37,18 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         Error::parameter("Protocol", reason)
     })?;
     let queue = check_endpoint(&topic, protocol, &endpoint)?;
+    Box::pin(remove_expired(cx, &arn.topic())).await?;
     let existing =
         cx.subscriptions(Some(&arn.topic())).await?.into_iter().find(|other| match &queue {
             Some(_) => other.queue().is_ok_and(|name| name == queue),
             None => other.stored.endpoint == endpoint,
         });
     let subscription = match existing {
-        Some(existing) if existing.attributes.has(&requested)? => {
+        Some(mut existing) if existing.attributes.has(&requested)? => {
             if existing.stored.state != State::Confirmed {
                 deploy_webhook(cx, &topic, &existing).await?;
+                existing.stored.asked_ts = Some(cx.now());
+                cx.topology.replace_binding(existing.to_binding()).await?;
             }
             existing
         }
@@ -64,6 +67,18 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         false => "pending confirmation".to_owned(),
     };
     Ok(Xml::default().text("SubscriptionArn", &shown))
+}
+
+/// Deletes what is left of the expired subscriptions of a topic, so that they do not accumulate.
+async fn remove_expired(cx: &Context<'_>, topic: &TopicName) -> Result<(), Error> {
+    for subscription in cx.stored_subscriptions(Some(topic)).await? {
+        if subscription.is_expired(cx.now())
+            && let Err(error) = remove(cx, &subscription).await
+        {
+            tracing::warn!(topic = %subscription.destination, error = error.text, "failed to remove an expired SNS subscription");
+        }
+    }
+    Ok(())
 }
 
 /// Returns the queue of an endpoint; None for a URL.
@@ -123,6 +138,7 @@ async fn create(
     }
     subscription.destination = subscription.subscriber().webhook_topic();
     subscription.stored.state = State::Pending;
+    subscription.stored.asked_ts = Some(cx.now());
     subscription.stored.secret = random_token()?;
     subscription.stored.api_url.clone_from(&cx.client.url);
     subscription.stored.allow_private = caller.principal().is_administrator();

@@ -62,7 +62,7 @@ pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error
     let name = arn.topic();
     cx.client.caller.authorize("topic.remove", &Permission::Topic(Right::Deploy, &name))?;
     // The bindings of queues end in the same commit as the topic.
-    for subscription in cx.subscriptions(Some(&name)).await? {
+    for subscription in cx.stored_subscriptions(Some(&name)).await? {
         if !subscription.is_queue() {
             subscriptions::remove(cx, &subscription).await?;
         }
