@@ -399,3 +399,25 @@ async fn a_duplicate_gets_the_id_and_sequence_number_of_its_original() {
     assert_eq!(results[0], results[2]);
     assert_ne!(results[0], results[1]);
 }
+
+#[tokio::test]
+async fn a_private_address_needs_an_administrator_who_asks_for_it() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    aws.sns("CreateTopic", &[("Name", "orders")]).await;
+    let subscribe =
+        |url: &'static str| vec![("TopicArn", TOPIC), ("Protocol", "http"), ("Endpoint", url)];
+    let metadata = aws.try_sns("Subscribe", &subscribe("http://169.254.169.254/")).await;
+    assert_eq!(metadata.element("Code"), "InvalidParameter");
+
+    // Private, but not loopback.
+    let mut asked = subscribe("http://0.0.0.0:9/");
+    assert_eq!(aws.try_sns("Subscribe", &asked).await.status, 400);
+    asked.extend([
+        ("Attributes.entry.1.key", "AllowPrivateEndpoint"),
+        ("Attributes.entry.1.value", "true"),
+    ]);
+    let tenant = Aws::new(&broker.with_token("tenant", "--allow deploy").await);
+    assert_eq!(tenant.try_sns("Subscribe", &asked).await.status, 403);
+    aws.sns("Subscribe", &asked).await;
+}

@@ -4,6 +4,7 @@
 //! last. So a client can always find it, and complete an interrupted request by repeating it.
 
 use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use logmill_model::{DeploymentName, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy};
 use logmill_service::{ErrorCode, Permission, ops, random_token};
@@ -12,13 +13,15 @@ use logmill_sqs::{ACCOUNT, default_queue_storage};
 use super::{Context, Page, confirmations, new_id, unless_missing};
 use crate::Error;
 use crate::arn::{SubscriptionArn, parse_queue};
-use crate::form::{Form, excerpt};
+use crate::form::{Form, excerpt, parse_bool};
 use crate::subscription::{Attributes, State, Stored, Subscription, is_fifo};
 use crate::topic::Topic;
 use crate::xml::Xml;
 
 /// How long the dead letters of a URL without a redrive policy are kept: 14 days, the maximum of SQS.
 const DEAD_LETTERS_KEPT_MS: u64 = 14 * 24 * 3_600_000;
+/// The attribute of `Subscribe` that corresponds to `--allow-private` of a webhook. AWS has none.
+const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
 /// Creates a subscription. Succeeds without changes if the endpoint has one with these attributes, but asks an
 /// unconfirmed one for its confirmation again.
@@ -26,7 +29,11 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let protocol = form.require("Protocol")?;
     let endpoint = form.require("Endpoint")?;
-    let requested = form.attributes()?;
+    let mut requested = form.attributes()?;
+    let private = requested
+        .remove(ALLOW_PRIVATE)
+        .map(|value| parse_bool(ALLOW_PRIVATE, &value))
+        .transpose()?;
     let returns_arn = form.flag("ReturnSubscriptionArn")?;
     form.finish()?;
     let topic = cx.topic(&arn).await?;
@@ -37,6 +44,12 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         Error::parameter("Protocol", reason)
     })?;
     let queue = check_endpoint(&topic, protocol, &endpoint)?;
+    if queue.is_some() && private.is_some() {
+        return Err(Error::parameter(
+            ALLOW_PRIVATE,
+            "it applies only to HTTP and HTTPS subscriptions",
+        ));
+    }
     Box::pin(remove_expired(cx, &arn.topic())).await?;
     let existing =
         cx.subscriptions(Some(&arn.topic())).await?.into_iter().find(|other| match &queue {
@@ -44,7 +57,10 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             None => other.stored.endpoint == endpoint,
         });
     let subscription = match existing {
-        Some(mut existing) if existing.attributes.has(&requested)? => {
+        Some(mut existing)
+            if existing.attributes.has(&requested)?
+                && private.is_none_or(|wanted| wanted == existing.stored.allow_private) =>
+        {
             if existing.stored.state != State::Confirmed {
                 deploy_webhook(cx, &topic, &existing).await?;
                 existing.stored.asked_ts = Some(cx.now());
@@ -56,7 +72,9 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             let reason = "the subscription already exists with different attributes; change them with SetSubscriptionAttributes";
             return Err(Error::parameter("Attributes", reason));
         }
-        None => Box::pin(create(cx, &topic, (protocol, endpoint), queue, attributes)).await?,
+        None => {
+            Box::pin(create(cx, &topic, (protocol, endpoint), queue, attributes, private)).await?
+        }
     };
     let is_confirmed = subscription.stored.state == State::Confirmed;
     if !is_confirmed {
@@ -110,6 +128,7 @@ async fn create(
     (protocol, endpoint): (SnsProtocol, String),
     queue: Option<DeploymentName>,
     attributes: Attributes,
+    allow_private: Option<bool>,
 ) -> Result<Subscription, Error> {
     let caller = &cx.client.caller;
     let source = topic.arn.topic();
@@ -141,7 +160,11 @@ async fn create(
     subscription.stored.asked_ts = Some(cx.now());
     subscription.stored.secret = random_token()?;
     subscription.stored.api_url.clone_from(&cx.client.url);
-    subscription.stored.allow_private = caller.principal().is_administrator();
+    subscription.stored.allow_private = allow_private.unwrap_or_else(|| {
+        caller.principal().is_administrator()
+            && is_loopback(&cx.client.url)
+            && is_loopback(&subscription.stored.endpoint)
+    });
     if let Err(error) = create_for_url(cx, topic, &subscription).await {
         if let Err(cleanup) = remove(cx, &subscription).await {
             tracing::warn!(topic = %subscription.destination, error = cleanup.text, "failed to remove a rejected SNS subscription");
@@ -149,6 +172,17 @@ async fn create(
         return Err(error);
     }
     Ok(subscription)
+}
+
+/// Whether a URL plainly names this machine, so that no DNS server decides its address.
+fn is_loopback(url: &str) -> bool {
+    let Some((_, rest)) = url.split_once("://") else { return false };
+    let authority = rest.split(['/', '?']).next().unwrap_or_default();
+    let is_port = |port: &str| port.parse::<u16>().is_ok();
+    matches!(authority, "localhost" | "[::1]")
+        || authority.strip_prefix("localhost:").is_some_and(is_port)
+        || authority.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+        || authority.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
 }
 
 async fn create_for_url(
@@ -288,4 +322,19 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     // First, because it may be rejected.
     deploy_webhook(cx, &topic, &subscription).await?;
     Ok(cx.topology.replace_binding(subscription.to_binding()).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_plain_loopback_host_is_this_machine() {
+        for host in ["localhost", "localhost:80", "127.0.0.1", "127.0.0.1:9", "[::1]", "[::1]:9"] {
+            assert!(is_loopback(&format!("http://{host}/a")), "{host}");
+        }
+        for host in ["localhost.example.com", "localhost:80@10.0.0.1", "169.254.169.254", "app"] {
+            assert!(!is_loopback(&format!("http://{host}/localhost")), "{host}");
+        }
+    }
 }
