@@ -264,6 +264,12 @@ async fn a_missing_queue_gets_no_messages_and_its_dead_letter_queue_gets_them_in
     aws.sqs("DeleteQueue", json!({"QueueUrl": "late"})).await;
     aws.publish("redriven").await;
     assert_eq!(parse(&aws.receive("failed").await)["Message"], "redriven");
+
+    aws.sqs("CreateQueue", json!({"QueueName": "late"})).await;
+    let found = aws.sqs("ReceiveMessage", json!({"QueueUrl": "late"})).await;
+    assert!(found["Messages"][0].is_null(), "{found}");
+    aws.publish("again").await;
+    assert_eq!(parse(&aws.receive("late").await)["Message"], "again");
 }
 
 #[tokio::test]
@@ -420,4 +426,28 @@ async fn a_private_address_needs_an_administrator_who_asks_for_it() {
     let tenant = Aws::new(&broker.with_token("tenant", "--allow deploy").await);
     assert_eq!(tenant.try_sns("Subscribe", &asked).await.status, 403);
     aws.sns("Subscribe", &asked).await;
+}
+
+#[tokio::test]
+async fn topics_are_in_shard_0_and_a_route_stays_in_its_shard() {
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
+    let broker = cluster.other(cluster.owner().await);
+    Aws::new(broker).sns("CreateTopic", &[("Name", "orders")]).await;
+    for (topic, shard) in [("near", 0), ("far", 1)] {
+        broker.run(&format!("topic create {topic} --partitions 1 --shard {shard}")).await.ok();
+    }
+    let across = broker.run("queue create far --on far --route-to topic..orders").await;
+    assert!(across.stderr.contains("is in another shard"), "{across}");
+
+    broker
+        .run("queue create near --on near --route-to topic..orders --route-key k --ttl 5s")
+        .await
+        .ok();
+    let config = broker.describe("near").await.settings.config;
+    let entries: BTreeSet<_> =
+        config.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let expected = ["queue.route.topic=topic..orders", "queue.route.key=k", "queue.ttl-ms=5000"];
+    assert_eq!(entries, BTreeSet::from(expected.map(str::to_owned)));
+    broker.run("queue create near --no-route --no-ttl").await.ok();
+    assert!(broker.describe("near").await.settings.config.is_empty());
 }
