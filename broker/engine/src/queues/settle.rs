@@ -315,15 +315,17 @@ impl QueueLane {
             return Break(SettleOutcome::Done);
         };
         let prepared = match self.leasing.route.clone() {
-            Some(route) => match self.route_failed(&route, &stored, reason.into()).await {
-                Ok(Routing::Write(write)) => Ok(PreparedLetter::Routed(Some(write))),
-                Ok(Routing::Drop) => Ok(PreparedLetter::Routed(None)),
-                Ok(Routing::Keep(why)) => {
-                    self.keep_unroutable(lease, offset, why);
-                    return Break(SettleOutcome::Done);
+            Some(route) => {
+                match Box::pin(self.route_failed(&route, &stored, reason.into())).await {
+                    Ok(Routing::Write(write)) => Ok(PreparedLetter::Routed(Some(write))),
+                    Ok(Routing::Drop) => Ok(PreparedLetter::Routed(None)),
+                    Ok(Routing::Keep(why)) => {
+                        self.keep_unroutable(lease, offset, why);
+                        return Break(SettleOutcome::Done);
+                    }
+                    Err(why) => Err(why),
                 }
-                Err(why) => Err(why),
-            },
+            }
             None => self.check_dead_letter_topic().map(|()| PreparedLetter::Stored(stored)),
         };
         match prepared {

@@ -48,7 +48,7 @@ impl Lineage<'_> {
             .filter(|attempt| matches!(attempt.decision, Decision::DeadLettered(_)))
             .map(|attempt| attempt.position)
             .collect();
-        if failed.len() > TRACE_EQUAL_MAX {
+        if failed.len() as u64 > TRACE_EQUAL_MAX {
             return Ok(None);
         }
         let mut equal = Vec::new();

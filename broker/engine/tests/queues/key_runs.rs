@@ -1,6 +1,6 @@
 //! Leasing several records of a key together, and a queue's delay.
 
-use logmill_model::DeploymentSpec;
+use logmill_model::{DeploymentSpec, Header, Record, RecordBatch};
 use logmill_wire::SettleOutcome::Done;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 
@@ -67,8 +67,6 @@ async fn a_queue_delivers_a_record_only_after_its_delay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_default_delay_applies_only_to_messages_of_other_protocols() {
-    use logmill_model::{Header, Record, RecordBatch};
-
     let mut request = super::settings();
     request.patch.config = Some(vec![("sqs.DelaySeconds".to_owned(), "20".to_owned())]);
     let bench = Bench::new(request).await;
