@@ -11,16 +11,18 @@ mod publishing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
+use std::sync::Weak;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
 use amq_protocol::types::ShortString;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use logmill_service::{Caller, MemoryPermit};
+use logmill_model::DeploymentName;
+use logmill_service::{Caller, MemoryPermit, QueueSession};
 use logmill_wire::Disposition;
 use tokio::io::AsyncRead;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
@@ -56,6 +58,8 @@ pub(crate) struct Connection {
     /// The settlements that are not submitted yet, with their channels.
     settlements: Vec<(u16, Lease, Disposition)>,
     settling: JoinSet<(u16, Result<()>)>,
+    /// For each queue with refusals in flight, what closes when the last of them has its outcome.
+    refusing: BTreeMap<DeploymentName, oneshot::Receiver<()>>,
     /// Each yields its channel and its tag.
     consumers: JoinSet<(u16, ShortString, Result<()>)>,
 }
@@ -69,6 +73,8 @@ struct Channel {
     /// The prefetch of its next consumer; 0 for none.
     prefetch: u16,
     subscriptions: BTreeMap<ShortString, Subscription>,
+    /// The queue and the session of its last `basic.get`. Only unacknowledged messages keep that open.
+    fetching: Option<(String, Weak<QueueSession>)>,
     /// The queue that an empty name stands for.
     last_queue: Option<String>,
     /// The tag and the queue of its consumer of direct replies.
@@ -121,6 +127,7 @@ impl Connection {
             incomplete_memory: None,
             settlements: Vec::new(),
             settling: JoinSet::new(),
+            refusing: BTreeMap::new(),
             consumers: JoinSet::new(),
         }
     }
@@ -307,6 +314,7 @@ impl Connection {
             published: None,
             prefetch: 0,
             subscriptions: BTreeMap::new(),
+            fetching: None,
             last_queue: None,
             replies: None,
         };

@@ -84,11 +84,14 @@ async fn dead_letters_are_routed_by_their_exchange_or_dropped_without_one() {
     assert_eq!(message.properties.expiration(), &None);
     client.ack(&message);
 
-    enqueue(&mut client, "q", &["a", "b"]).await;
+    enqueue(&mut client, "q", &["a", "b", "c"]).await;
+    client.get("q").await;
+    // After a get from another queue, the next messages belong to another session.
+    assert!(client.drain("dead").await.is_empty());
     client.get("q").await;
     let delivery_tag = client.get("q").await.tag;
     client.send(basic::Nack { delivery_tag, multiple: true, requeue: false });
-    for body in ["a", "b"] {
+    for body in ["a", "b", "c"] {
         let message = client.get("dead").await;
         assert_eq!(message.text(), body);
         assert_eq!(deaths(&message), ["q rejected 1 /q"]);

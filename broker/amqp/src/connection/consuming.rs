@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::ShortString;
-use logmill_service::{Credit, QueueSession, SessionRole};
-use logmill_wire::{Disposition, LeaseId, QueuePoll};
-use tokio::sync::watch;
+use logmill_model::DeploymentName;
+use logmill_service::{QueueSession, SessionRole};
+use logmill_wire::{Disposition, ErrorCode, LeaseId, QueuePoll};
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinError;
 
 use super::{Channel, Connection, open_channel, panicked};
@@ -150,8 +152,23 @@ impl Connection {
     pub(super) async fn get(&mut self, number: u16, get: &basic::Get) -> Result<bool> {
         let channel = open_channel(&mut self.channels, number)?;
         let queue = channel.queue_name(&get.queue)?;
-        let session = Arc::new(self.host.open_session(&queue, SessionRole::Passive).await?);
-        let polled = Box::pin(session.receive(Credit { records: 1, bytes: u64::MAX }, 0)).await?;
+        // Messages that share a session can be settled in one commit.
+        let last = channel.fetching.take().filter(|(name, _)| *name == queue);
+        let mut reused = None;
+        if let Some(session) = last.and_then(|(_, session)| session.upgrade()) {
+            match session.receive_one().await {
+                // The name may belong to a later queue by now.
+                Err(fault) if fault.code == ErrorCode::UnknownDeployment => {}
+                polled => reused = Some((polled?, session)),
+            }
+        }
+        let (polled, session) = if let Some(reused) = reused {
+            reused
+        } else {
+            let session = Arc::new(self.host.open_session(&queue, SessionRole::Passive).await?);
+            (session.receive_one().await?, session)
+        };
+        channel.fetching = Some((queue.clone(), Arc::downgrade(&session)));
         let Some(fetched) = polled.records.first() else { return Ok(false) };
         let state = self.host.queue(&queue).await?;
         let (is_quorum, remaining) = (is_quorum(&state), saturate(state.ready));
@@ -188,7 +205,7 @@ impl Connection {
             return;
         }
         let requeued = leases.into_iter().map(|lease| (outlet.channel, lease, refusal(true)));
-        for (_, session, answers) in by_session(requeued) {
+        for (_, session, answers) in by_session(requeued, |_| false) {
             if let Err(error) = consumer::settle(&self.caller, &session, answers).await {
                 tracing::debug!(%error, "failed to requeue the messages of an AMQP channel");
                 return;
@@ -196,16 +213,33 @@ impl Connection {
         }
     }
 
+    /// Requests run concurrently, except that those with refusals take turns per queue.
     pub(super) async fn submit_settlements(&mut self) {
-        for (number, session, answers) in by_session(std::mem::take(&mut self.settlements)) {
+        self.refusing.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
+        let settlements = std::mem::take(&mut self.settlements);
+        for (number, session, answers) in by_session(settlements, is_refusal) {
             if self.settling.len() >= limits::IN_FLIGHT_MAX
                 && let Some(joined) = self.settling.join_next().await
             {
                 self.note_settled(joined);
             }
             let caller = self.caller.clone();
-            self.settling
-                .spawn(async move { (number, consumer::settle(&caller, &session, answers).await) });
+            let (turn, ended) = oneshot::channel::<()>();
+            let has_refusal = answers.iter().any(|(_, disposition)| is_refusal(disposition));
+            let previous = if has_refusal {
+                self.refusing.insert(session.queue_name().clone(), ended)
+            } else {
+                None
+            };
+            self.settling.spawn(async move {
+                if let Some(previous) = previous {
+                    // It only ever closes.
+                    let _ = previous.await;
+                }
+                let settled = consumer::settle(&caller, &session, answers).await;
+                drop(turn);
+                (number, settled)
+            });
         }
     }
 
@@ -218,20 +252,40 @@ impl Connection {
     }
 }
 
-/// Groups settlements into requests, in the order of their first ones.
-fn by_session(settlements: impl IntoIterator<Item = (u16, Lease, Disposition)>) -> Vec<Answers> {
+/// Whether it passes the message on, so that a client can observe its order.
+fn is_refusal(disposition: &Disposition) -> bool {
+    !matches!(disposition, Disposition::Ack)
+}
+
+/// Groups settlements into requests, in the order of their first ones. Those that are `is_ordered` keep
+/// their order per queue.
+fn by_session(
+    settlements: impl IntoIterator<Item = (u16, Lease, Disposition)>,
+    is_ordered: fn(&Disposition) -> bool,
+) -> Vec<Answers> {
     let mut requests: Vec<Answers> = Vec::new();
     // The index of the request that each session is filling.
-    let mut filling = BTreeMap::new();
+    let mut filling: BTreeMap<usize, usize> = BTreeMap::new();
+    // The index of the request with the last ordered settlement of each queue.
+    let mut last_ordered: BTreeMap<DeploymentName, usize> = BTreeMap::new();
     for (number, Lease { session, id }, disposition) in settlements {
         let key = Arc::as_ptr(&session).addr();
-        let at = *filling.entry(key).or_insert_with(|| {
+        let queue = is_ordered(&disposition).then(|| session.queue_name().clone());
+        let earliest =
+            queue.as_ref().and_then(|queue| last_ordered.get(queue)).copied().unwrap_or(0);
+        let open = filling.get(&key).copied().filter(|at| *at >= earliest);
+        let at = open.unwrap_or_else(|| {
             requests.push((number, session, Vec::new()));
             requests.len() - 1
         });
+        if let Some(queue) = queue {
+            last_ordered.insert(queue, at);
+        }
         requests[at].2.push((id, disposition));
         if requests[at].2.len() == QueuePoll::ANSWERS_MAX {
             filling.remove(&key);
+        } else {
+            filling.insert(key, at);
         }
     }
     requests

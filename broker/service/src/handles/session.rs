@@ -1,6 +1,7 @@
 //! Sessions on queues, for protocols whose leases last as long as a connection.
 
 use logmill_engine::{Credit, Polled, QueueHolder, Session, SessionRole, WaitReason};
+use logmill_model::DeploymentName;
 use logmill_wire::{Disposition, Fault, LeaseId, SettleOutcome};
 
 use super::queue::Queue;
@@ -75,6 +76,21 @@ impl QueueSession {
         let format = |reason: &WaitReason| cx.format_wait_reason(reason);
         let outcomes = self.session.settle(answers, &format).await;
         cx.confirmed(outcomes).await
+    }
+
+    /// Leases one further record if one is ready, however many are unsettled.
+    ///
+    /// # Errors
+    /// As [`receive`](Self::receive).
+    pub async fn receive_one(&self) -> Result<Polled> {
+        let records = u32::try_from(self.session.unsettled_count() + 1).unwrap_or(u32::MAX);
+        Box::pin(self.receive(Credit { records, bytes: u64::MAX }, 0)).await
+    }
+
+    /// The name of its queue.
+    #[must_use]
+    pub fn queue_name(&self) -> &DeploymentName {
+        &self.queue.name
     }
 
     /// Makes it [passive](SessionRole::Passive), for a canceled consumer that keeps its leases.

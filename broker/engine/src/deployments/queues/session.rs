@@ -251,6 +251,12 @@ impl Session {
         Ok(outcomes?.iter().map(|outcome| outcome.to_wire(format)).collect())
     }
 
+    /// The number of its leases that use credit.
+    #[must_use]
+    pub fn unsettled_count(&self) -> usize {
+        self.unsettled.borrow().sizes.len()
+    }
+
     /// Makes it [passive](SessionRole::Passive). It keeps its leases.
     pub fn make_passive(&self) {
         self.sessions.touch(self.queues.db.clock.now());
