@@ -255,7 +255,10 @@ impl VirtualHost {
             Some(kind) => labels(name, kind, PREDECLARED),
             None if name.starts_with(RESERVED_PREFIX) => return Err(reserved("exchange", name)),
             None => {
-                is_new = self.caller.topic_labels(&topic).is_err();
+                is_new = match Box::pin(self.topology.topic(&topic)).await {
+                    Err(fault) if fault.code == ErrorCode::UnknownTopic => true,
+                    found => found.map(|_| false)?,
+                };
                 // Whoever creates the alternate later must not lend its rights to this caller.
                 if let Some(alternate) = alternate.filter(|_| is_new) {
                     self.caller.writer(&self.exchange_topic(alternate))?;

@@ -28,19 +28,18 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     let remove = exchange::Delete { exchange: x.into(), ..Default::default() };
     // The lookup of a resource precedes its use.
     let on_queue = |row: Row| row.denied_as("queue.open");
-    let on_exchange = |row: Row| row.denied_as("topic.describe");
-    let declared = |row: Row| row.denied_as("topic.open");
+    let on_exchange = |row: Row| row.denied_as("topic.open");
     vec![
         on_queue(row(durable(q, &[]), "queue.declare").audited()),
         on_queue(row(durable(q, &[]), "queue.open")),
         on_queue(row(passive(q), "queue.open")).shows(q),
-        declared(row(exchange_of(x, "fanout"), "topic.declare").audited()),
-        declared(row(exchange_of(y, "fanout"), "topic.declare").audited()),
-        declared(row(exchange_of(x, "fanout"), "topic.open")),
+        on_exchange(row(exchange_of(x, "fanout"), "topic.declare").audited()),
+        on_exchange(row(exchange_of(y, "fanout"), "topic.declare").audited()),
+        on_exchange(row(exchange_of(x, "fanout"), "topic.open")),
         on_exchange(row(binding(q, x, ""), "binding.declare").audited()),
         on_exchange(row(link, "binding.declare").audited()),
-        on_exchange(row(route(x, ""), "produce")),
-        on_queue(row(route("", q), "produce")),
+        row(route(x, ""), "produce"),
+        row(route("", q), "produce"),
         on_queue(row(basic::Get { queue: q.into(), no_ack: true }, "queue.poll"))
             .shows("acme-payload"),
         on_queue(row(consumer(q), "queue.poll")),
