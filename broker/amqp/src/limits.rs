@@ -24,6 +24,8 @@ pub(crate) const BUFFERED_BYTES_MAX: usize = 512 * 1024;
 pub(crate) const BUFFERED_DESTINATIONS_MAX: usize = 64;
 /// Maximum batches of a connection's messages, and of its settlements, that are not durable yet.
 pub(crate) const IN_FLIGHT_MAX: usize = 16;
+/// Maximum exchanges whose alternate a connection remembers, to link it if it creates that later.
+pub(crate) const ALTERNATES_MAX: usize = 1024;
 /// The unsent bytes from which a connection's consumers lease nothing.
 pub(crate) const UNSENT_DELIVERY_BYTES_MAX: usize = 256 * 1024;
 /// The unsent bytes, apart from deliveries, from which a connection is not read.

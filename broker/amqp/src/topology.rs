@@ -3,6 +3,8 @@
 //! An exchange is a route-only topic whose labels record its declaration. In the virtual host `/`, a topic
 //! that has a plain name and no queue also acts as a topic exchange.
 
+use std::collections::BTreeMap;
+
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::FieldTable;
 use logmill_model::{DeploymentName, ForeignName, Right, TopicLabels, TopicName, TopicPolicy};
@@ -10,17 +12,17 @@ use logmill_service::{
     Binding, Caller, ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole,
     TopicWriter, Topology, random_token,
 };
+use tokio::sync::Mutex;
 
 use crate::arguments::{self, ExchangeType, NAME, PREFIX};
 use crate::error::{Code, Error, Result};
+use crate::limits;
 use crate::message::DIRECT_REPLY_TO;
 use crate::properties::encode_field;
 
 const TYPE: &str = "amqp.type";
 const INTERNAL: &str = "amqp.internal";
 const ALTERNATE: &str = "amqp.alternate-exchange";
-/// Precedes the names of the topics of exchanges, in all virtual hosts.
-const EXCHANGE_TOPICS: &str = "exchange..";
 const RESERVED_PREFIX: &str = "amq.";
 const PREDECLARED: Flags = Flags { durable: true, auto_delete: false, internal: false };
 
@@ -30,6 +32,8 @@ pub(crate) struct VirtualHost {
     namespace: String,
     caller: Caller,
     topology: Topology,
+    /// The alternate of each exchange that this connection has declared with one.
+    alternates: Mutex<BTreeMap<String, String>>,
 }
 
 /// A topic that messages are produced to.
@@ -120,7 +124,13 @@ fn entries(labels: &TopicLabels) -> Vec<(String, String)> {
 impl VirtualHost {
     pub(crate) fn open(caller: Caller, name: String) -> Result<Self> {
         let namespace = if name == "/" { String::new() } else { name.clone() };
-        Ok(Self { name, namespace, topology: caller.topology()?, caller })
+        Ok(Self {
+            name,
+            namespace,
+            topology: caller.topology()?,
+            caller,
+            alternates: Mutex::default(),
+        })
     }
 
     fn describe(&self, kind: &str, name: &str) -> String {
@@ -259,7 +269,7 @@ impl VirtualHost {
                     Err(fault) if fault.code == ErrorCode::UnknownTopic => true,
                     found => found.map(|_| false)?,
                 };
-                // Whoever creates the alternate later must not lend its rights to this caller.
+                // Checked first, so that a denial creates nothing.
                 if let Some(alternate) = alternate.filter(|_| is_new) {
                     self.caller.writer(&self.exchange_topic(alternate))?;
                 }
@@ -269,6 +279,7 @@ impl VirtualHost {
         let exchange = self.describe("exchange", name);
         arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))?;
         if let Some(alternate) = alternate {
+            self.remember_alternate(name, alternate).await;
             match Box::pin(self.link_alternate(topic, alternate)).await {
                 // Any right allows declaring what exists.
                 Err(error) if error.code == Code::AccessRefused && !is_new => {}
@@ -298,13 +309,28 @@ impl VirtualHost {
         }
     }
 
-    /// Binds the exchanges that name a new one as their alternate. Those that the caller may not bind wait
-    /// for their own next declaration.
+    async fn remember_alternate(&self, name: &str, alternate: &str) {
+        let mut alternates = self.alternates.lock().await;
+        if alternates.len() >= limits::ALTERNATES_MAX && !alternates.contains_key(name) {
+            alternates.pop_first();
+        }
+        alternates.insert(name.to_owned(), alternate.to_owned());
+    }
+
+    /// Binds the exchanges that this connection has declared with a new one as their alternate. A label
+    /// alone is no reason to use the caller's rights, since another client may have written it.
     async fn link_as_alternate(&self, name: &str) -> Result<()> {
-        for (topic, record) in self.topology.topics(EXCHANGE_TOPICS).await? {
-            let labels = &record.labels.0;
-            if labels.get(ALTERNATE).is_some_and(|alternate| alternate == name)
-                && labels.get(NAME).is_some_and(|source| self.exchange_topic(source) == topic)
+        let sources: Vec<TopicName> = (self.alternates.lock().await.iter())
+            .filter(|(_, alternate)| *alternate == name)
+            .map(|(source, _)| self.exchange_topic(source))
+            .collect();
+        for topic in sources {
+            let record = match Box::pin(self.topology.topic(&topic)).await {
+                Err(fault) if fault.code == ErrorCode::UnknownTopic => continue,
+                found => found?,
+            };
+            // It may have been deleted, and declared differently.
+            if record.labels.0.get(ALTERNATE).is_some_and(|alternate| alternate == name)
                 && let Err(error) = self.link_alternate(topic, name).await
                 && error.code != Code::AccessRefused
             {

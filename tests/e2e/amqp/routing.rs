@@ -229,7 +229,7 @@ async fn an_alternate_exchange_gets_what_no_binding_matches() {
         client.publish_with(mandatory, persistent(), key).await;
         !client.received().is_empty()
     }
-    let (_broker, mut client) = start().await;
+    let (broker, mut client) = start().await;
     let main = || exchange::Declare {
         arguments: table(&[("alternate-exchange", string("other"))]),
         ..exchange_of("main", "direct")
@@ -250,6 +250,16 @@ async fn an_alternate_exchange_gets_what_no_binding_matches() {
         assert_eq!(client.drain("rest").await, ["stray"]);
         client.call(remove("other")).await;
     }
+
+    // A connection links only what it has declared itself.
+    let mut stranger = Connection::open(&broker).await;
+    stranger.call(exchange_of("other", "fanout")).await;
+    bound(&mut client, "rest", "other", &[""]).await;
+    assert!(is_returned(&mut client, "unlinked").await);
+    client.call(main()).await;
+    assert!(!is_returned(&mut client, "linked").await);
+    assert_eq!(client.drain("rest").await, ["linked"]);
+    client.call(remove("other")).await;
 
     // An exchange without bindings uses its alternate, and counts as unused.
     client.call(remove("main")).await;
