@@ -270,6 +270,12 @@ async fn a_missing_queue_gets_no_messages_and_its_dead_letter_queue_gets_them_in
     assert!(found["Messages"][0].is_null(), "{found}");
     aws.publish("again").await;
     assert_eq!(parse(&aws.receive("late").await)["Message"], "again");
+
+    aws.sqs("DeleteQueue", json!({"QueueUrl": "late"})).await;
+    broker.run("topic describe late").await.ok();
+    aws.sns("Unsubscribe", &[("SubscriptionArn", subscription.as_str())]).await;
+    assert_ne!(broker.run("topic describe late").await.code, Some(0));
+    broker.run("topic describe failed").await.ok();
 }
 
 #[tokio::test]

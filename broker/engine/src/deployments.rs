@@ -398,7 +398,7 @@ impl Deployments {
         if lifetimes::is_temporary(&self.db.views.catalog(), name) {
             return Box::pin(self.delete_with_topics(name, None)).await.map(drop);
         }
-        if removal::has_auto_delete_source(&self.db.views.catalog(), name) {
+        if removal::has_dependent_topics(&self.db.views.catalog(), name) {
             return Box::pin(self.delete_binding(name, lock)).await;
         }
         self.supervisor.stop_lanes(name).await;

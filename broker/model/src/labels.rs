@@ -12,7 +12,7 @@ const NAME_BYTES_MAX: usize = 255;
 const BYTES_MAX: usize = 8192;
 
 /// Texts by name that are stored with a topic, and that the engine does not interpret, except for
-/// [`AUTO_DELETE`](Self::AUTO_DELETE).
+/// [`AUTO_DELETE`](Self::AUTO_DELETE) and [`FOR_QUEUE`](Self::FOR_QUEUE).
 ///
 /// A topic has at most 64, with at most 8,192 bytes of names and values. A name has 1 to 255 bytes and
 /// no control characters.
@@ -51,6 +51,15 @@ impl TopicLabels {
     /// Whether [`AUTO_DELETE`](Self::AUTO_DELETE) is `true`.
     pub fn is_auto_delete(&self) -> bool {
         self.0.get(Self::AUTO_DELETE).is_some_and(|value| value == "true")
+    }
+
+    /// If this label is `true`, the topic was created only for a later queue of its name. It is deleted with
+    /// the last subscription that leads to it, unless anything else uses it.
+    pub const FOR_QUEUE: &str = "logmill.for-queue";
+
+    /// Whether [`FOR_QUEUE`](Self::FOR_QUEUE) is `true`.
+    pub fn is_for_queue(&self) -> bool {
+        self.0.get(Self::FOR_QUEUE).is_some_and(|value| value == "true")
     }
 
     /// A change that results in exactly these labels.

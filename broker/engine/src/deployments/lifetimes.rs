@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId, Timestamp, TopicId,
     TopicName,
@@ -14,7 +15,7 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::time::timeout;
 
 use super::Deployments;
-use super::removal::Removal;
+use super::removal::{Removal, exists_for_queue};
 use super::topology::{RemoveIf, not_empty};
 use crate::Error;
 use crate::limits::QUEUE_LIFETIME_CHECK;
@@ -100,6 +101,25 @@ fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> 
     let sources = &catalog.active_version(name)?.settings.on;
     let source = sources.iter().find(|source| source.as_str() == name.as_str())?;
     catalog.topic(source)?.policy.remove_processed.then(|| source.clone())
+}
+
+/// Records the deletion of a queue in the topic of its name, if that exists for it and outlives it, so that
+/// a later queue starts empty.
+fn mark_deleted(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    removal: &Removal,
+    now: Timestamp,
+) -> Option<CatalogRecord> {
+    let sources = &catalog.active_version(name)?.settings.on;
+    let source = sources.iter().find(|source| source.as_str() == name.as_str())?;
+    let topic = catalog.topic(source)?;
+    let is_kept =
+        !removal.topics.contains(source) && topic.moving.is_none() && topic.layout.is_none();
+    (is_kept && (topic.policy.remove_processed || exists_for_queue(topic))).then(|| {
+        let topic = TopicRecord { queue_deleted_ts: Some(now), ..(**topic).clone() };
+        CatalogRecord::Topic(source.clone(), Some(topic))
+    })
 }
 
 /// The topics that are deleted with a queue, unless something else uses them.
@@ -258,7 +278,7 @@ impl Deployments {
     }
 
     /// Only the first shard knows the consumer groups.
-    fn may_have_groups(&self, topic: &TopicName) -> bool {
+    pub(super) fn may_have_groups(&self, topic: &TopicName) -> bool {
         self.db.directory.shard != ShardId::FIRST
             || self.groups.names().iter().any(|group| self.groups.topics_of(group).contains(topic))
     }
@@ -282,6 +302,7 @@ impl Deployments {
         }
         let mut change = self.plan_removal(catalog, &mut removal)?;
         change.catalog.extend(pass_on_topics(catalog, &record.own_topics, &removal));
+        change.catalog.extend(mark_deleted(catalog, name, &removal, self.db.now()));
         let if_empty = requested.is_some_and(|only| only.empty);
         if if_empty {
             // Read before the count, so that a record is either counted or rejects the commit.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use logmill_model::internal::TopicRecord;
 use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicName, Unrouted, World};
 use logmill_state::database::CatalogChange;
 use logmill_state::database::directory::remote_wiring;
@@ -51,8 +52,29 @@ fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicNam
     sources
 }
 
-pub(super) fn has_auto_delete_source(catalog: &Catalog, name: &DeploymentName) -> bool {
-    !auto_delete_sources(catalog, name).is_empty()
+/// Whether a topic was created for a queue that did not exist yet, or has outlived its queue.
+pub(super) fn exists_for_queue(topic: &TopicRecord) -> bool {
+    topic.labels.is_for_queue() || topic.queue_deleted_ts.is_some()
+}
+
+/// The outputs of a binding to queues that exist only for those. Other deployments have none.
+fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
+    let Some(version) = catalog.active_version(name) else { return Vec::new() };
+    let settings = &version.settings;
+    if settings.world() != World::Binding
+        || settings.config_entry(DeploymentSpec::BINDING_WITHOUT_QUEUE).is_none()
+    {
+        return Vec::new();
+    }
+    let is_for_queue = |output: &&TopicName| {
+        catalog.topic(output).is_some_and(|topic| topic.layout.is_none() && exists_for_queue(topic))
+    };
+    settings.outputs().filter(is_for_queue).cloned().collect()
+}
+
+/// Whether this is a binding with which topics may end.
+pub(super) fn has_dependent_topics(catalog: &Catalog, name: &DeploymentName) -> bool {
+    !auto_delete_sources(catalog, name).is_empty() || !queue_outputs(catalog, name).is_empty()
 }
 
 impl Removal {
@@ -134,7 +156,8 @@ impl Deployments {
             && !self.replays.writes_to(topic)
     }
 
-    /// Adds the auto-delete topics to a removal, and returns the change that applies it.
+    /// Adds to a removal the auto-delete topics, and the topics of missing queues that lose their last user.
+    /// Returns the change that applies it.
     pub(super) fn plan_removal(
         &self,
         catalog: &CatalogCopy,
@@ -146,6 +169,19 @@ impl Deployments {
                 && remote_wiring(&contents, self.db.shard())
                     .all(|(_, wiring)| !wiring.outputs.contains(topic))
         });
+        let outputs: BTreeSet<TopicName> =
+            removal.deployments.iter().flat_map(|name| queue_outputs(catalog, name)).collect();
+        for topic in outputs {
+            if removal.remaining_users(catalog, &topic).is_empty()
+                && self.is_removable(catalog, &topic)
+                && !self.may_have_groups(&topic)
+                && remote_wiring(&contents, self.db.shard()).all(|(_, wiring)| {
+                    !wiring.outputs.contains(&topic) && !wiring.on.contains(&topic)
+                })
+            {
+                removal.topics.insert(topic);
+            }
+        }
         let mut change =
             CatalogChange { class: CommitClass::Housekeeping, ..CatalogChange::default() };
         for name in &removal.deployments {

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use logmill_model::internal::{PlacedName, TopicRecord};
 use logmill_model::{
     DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, KafkaSettings,
-    OutputGrant, RecordConditions, Right, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
+    OutputGrant, RecordConditions, Right, StartPosition, TopicLabels, TopicName, TopicPolicy,
+    Unrouted, World,
 };
 use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
@@ -321,7 +322,15 @@ impl Deployments {
     ) -> Result<(), Error> {
         self.db.require_first_shard()?;
         let topic: TopicName = declaration.name.as_str().parse()?;
-        let request = declaration.to_request(&topic, holder)?;
+        let mut request = declaration.to_request(&topic, holder)?;
+        let deleted_ts =
+            self.db.views.catalog().topic(&topic).and_then(|kept| kept.queue_deleted_ts);
+        // The records of a deleted queue do not become messages again.
+        if let Some(time) = deleted_ts {
+            request.patch.from = Some(StartPosition::Time(time.plus_ms(1)));
+            let entry = (DeploymentSpec::QUEUE_PREDECESSOR_DELETED.to_owned(), time.0.to_string());
+            request.config_set.extend([entry]);
+        }
         let policy = declaration.policy.check()?;
         if policy.route_only {
             return Err(rejected("the topic of a queue cannot be route-only"));

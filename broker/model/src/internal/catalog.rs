@@ -36,7 +36,7 @@ pub struct TopicRecord {
     pub identity: Option<u64>,
     /// Allows producing with signed webhook requests over HTTP.
     pub webhook: Option<WebhookRecord>,
-    /// When the SQS queue that created it, or a later one of that name, was last deleted. A new one skips
+    /// When the queue that it was created for, or a later one of that name, was last deleted. A new one skips
     /// the records up to this time.
     pub queue_deleted_ts: Option<Timestamp>,
     /// The project and environment that created it, if any.

@@ -31,7 +31,9 @@ pub struct TopicPlacement {
     pub partitions: u32,
     /// Its policy.
     pub policy: TopicPolicy,
-    /// When its SQS queue was last deleted.
+    /// Whether it was created only for a later queue of its name.
+    pub is_for_queue: bool,
+    /// When its queue was last deleted.
     pub queue_deleted_ts: Option<Timestamp>,
 }
 
@@ -44,6 +46,7 @@ impl TopicPlacement {
             spread_over: topic.shards().len(),
             partitions: topic.partitions,
             policy: topic.policy,
+            is_for_queue: topic.labels.is_for_queue(),
             queue_deleted_ts: topic.queue_deleted_ts,
         }
     }

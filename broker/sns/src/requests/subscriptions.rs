@@ -243,9 +243,8 @@ async fn queue_topic(cx: &Context<'_>, queue: &DeploymentName) -> Result<TopicNa
     let topic =
         queue.as_str().parse::<TopicName>().map_err(|error| Error::parameter("Endpoint", error))?;
     if unless_missing(caller.topic(&topic))?.is_none() {
-        cx.topology
-            .declare_topic(&topic, default_queue_storage(queue), TopicLabels::default())
-            .await?;
+        let labels = TopicLabels([(TopicLabels::FOR_QUEUE.to_owned(), "true".to_owned())].into());
+        cx.topology.declare_topic(&topic, default_queue_storage(queue), labels).await?;
     }
     Ok(topic)
 }

@@ -101,7 +101,11 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     match created {
         Ok(_) => attributes.set_own_topic(caller.topic(&topic)?.id),
         Err(fault) if fault.code == ErrorCode::TopicExists => {
-            let TopicPlacement { policy, queue_deleted_ts, .. } = caller.topic(&topic)?;
+            let TopicPlacement { id, policy, is_for_queue, queue_deleted_ts, .. } =
+                caller.topic(&topic)?;
+            if is_for_queue {
+                attributes.set_own_topic(id);
+            }
             // The topic's records become the first messages, except those of a deleted queue.
             from = queue_deleted_ts.map(|time| StartPosition::Time(time.plus_ms(1)));
             if let Some(time) = queue_deleted_ts {
