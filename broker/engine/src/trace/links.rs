@@ -1,8 +1,8 @@
 //! Links records to the copies that bindings made of them.
 //!
 //! A binding stores no decisions, so a link is inferred: a copy equals its source apart from the headers
-//! that the binding sets, is in the same commit, and has one more hop for each binding. A link skips the
-//! route-only topics between them.
+//! that the binding sets, is in the same commit, and has one more hop. A link skips the route-only topics
+//! between them.
 //! A binding of that time must also route the record there. If equal records leave
 //! more than one explanation, there is no link. The search runs in the shard of the commit, and includes the
 //! records that it has forwarded.
@@ -42,7 +42,7 @@ struct Step {
     version: u32,
     from: TopicName,
     to: TopicName,
-    /// The number of its bindings.
+    /// The hops that it adds.
     hops: u8,
     headers: ConstantHeaders,
 }
@@ -251,6 +251,9 @@ impl<'a> LinkSearch<'a> {
         // The routing table lacks paused bindings and earlier versions.
         let mut compiled = Bindings::default();
         let passed = self.with_route_only(topic, Direction::Copies);
+        for route_only in passed.iter().filter(|passed| *passed != topic) {
+            compiled.mark_route_only(route_only);
+        }
         for (name, _, version) in &self.bindings {
             let settings = &version.settings;
             if let DeploymentKind::Binding { conditions, .. } = &settings.kind
