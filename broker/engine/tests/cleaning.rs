@@ -126,7 +126,10 @@ async fn a_compacted_topic_shrinks_by_itself_and_keeps_its_last_values() {
     drop(engine);
     storage.restart();
     let again = open(&storage, &modules).await;
-    assert_eq!(read(&again).await, (state, records));
+    let (recovered, remaining) = read(&again).await;
+    assert_eq!(recovered, state);
+    // The cleaner has continued since the first read.
+    assert!(remaining <= records, "{remaining} records, after {records}");
     again.shutdown().await.unwrap();
 }
 
