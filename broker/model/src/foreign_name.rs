@@ -7,6 +7,8 @@
 //! | A queue with a plain name, in the default namespace | `NAME` |
 //! | Any other in the default namespace | `KIND..NAME` |
 //! | Any in another namespace | `KIND..NAMESPACE..NAME` |
+//! | A [private](PrivateName) queue in another namespace | `NAME..HASH`, with 96 bits of the namespace's SHA-256 |
+//! | A subscriber | The name of its topic, `_s` and its ID |
 //!
 //! A plain name is a deployment name of at most 96 bytes that neither contains `..` nor ends with
 //! `.timers`. It may end with `.dlq`: such a queue reads the dead letters of another in any protocol.
@@ -18,7 +20,7 @@
 
 use sha2::{Digest as _, Sha256};
 
-use crate::{DeploymentName, TopicName, limits};
+use crate::{DeploymentName, PrivateName, TopicName, limits};
 
 /// Leaves room for a queue on the dead-letter topic.
 const BYTES_MAX: usize = limits::DEPLOYMENT_NAME_BYTES_MAX - ".dlq".len();
@@ -26,6 +28,9 @@ const SEPARATOR: &str = "..";
 /// No escape looks like this, because `h` is not a hexadecimal digit.
 const HASH_MARKER: &str = "_h";
 const HASH_BYTES: usize = 16;
+/// Neither an escape nor a separator, so no pattern for a namespace matches a subscriber.
+const SUBSCRIBER_MARKER: &str = "_s";
+const NAMESPACE_HASH_BYTES: usize = 12;
 
 /// A resource as the client of another protocol identifies it. Any text of any length is valid.
 ///
@@ -39,6 +44,8 @@ pub enum ForeignName<'a> {
     Exchange(&'a str),
     /// A topic that fans out to subscriptions, by its name.
     Topic(&'a str),
+    /// The pending messages of one subscriber of such a topic, by the topic's name and the subscriber's ID.
+    Subscriber(&'a str, &'a str),
     /// A binding, by the values that identify it, such as source, destination and key. Their order matters.
     Binding(&'a [&'a [u8]]),
     /// A subscription, by the values that identify it, such as topic and endpoint. Their order matters.
@@ -61,12 +68,22 @@ impl ForeignName<'_> {
         matches!(name.as_str().split_once(SEPARATOR), Some(("binding" | "subscription", _)))
     }
 
+    /// Whether a name has the prefix of an exchange, or of a topic that fans out to subscriptions.
+    pub fn is_fan_out(name: &TopicName) -> bool {
+        matches!(name.as_str().split_once(SEPARATOR), Some(("exchange" | "topic", _)))
+    }
+
     fn encode(self, namespace: &str) -> String {
         match self {
             Self::Queue(name) if namespace.is_empty() && is_plain(name) => name.to_owned(),
+            Self::Queue(name) if PrivateName::parse(name).is_some_and(PrivateName::is_bare) => {
+                let hash = Sha256::digest(namespace.as_bytes());
+                format!("{name}{SEPARATOR}{}", hex::encode(&hash[..NAMESPACE_HASH_BYTES]))
+            }
             Self::Queue(name) => named("queue", namespace, name),
             Self::Exchange(name) => named("exchange", namespace, name),
             Self::Topic(name) => named("topic", namespace, name),
+            Self::Subscriber(topic, id) => subscriber(namespace, topic, id),
             Self::Binding(identity) => hashed("binding", namespace, "", identity),
             Self::Subscription(identity) => hashed("subscription", namespace, "", identity),
         }
@@ -88,6 +105,17 @@ fn named(kind: &str, namespace: &str, name: &str) -> String {
         text.push_str(&format!("_{:02x}", u32::from(last)));
     }
     if text.len() <= BYTES_MAX { text } else { hashed(kind, namespace, name, &[name.as_bytes()]) }
+}
+
+fn subscriber(namespace: &str, topic: &str, id: &str) -> String {
+    // Without dots, it cannot end like the name of a dead-letter or timers topic.
+    let escaped = escape(id).replace('.', "_2e");
+    let text = format!("{}{SUBSCRIBER_MARKER}{escaped}", join("topic", namespace, topic));
+    if text.len() <= BYTES_MAX {
+        text
+    } else {
+        hashed("topic", namespace, topic, &[topic.as_bytes(), id.as_bytes()])
+    }
 }
 
 /// As much of the escaped name as fits before the hash of the identity.
@@ -130,7 +158,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::ForeignName::{Binding, Exchange, Queue, Subscription, Topic};
+    use super::ForeignName::{Binding, Exchange, Queue, Subscriber, Subscription, Topic};
     use super::*;
 
     #[test]
@@ -180,6 +208,7 @@ mod tests {
                     (Queue(second), first.as_str()),
                     (Exchange(second), first.as_str()),
                     (Topic(second), first.as_str()),
+                    (Subscriber(first, second), ""),
                     (Binding(&both), ""),
                     (Binding(&both[1..]), first.as_str()),
                     (Subscription(&both), ""),

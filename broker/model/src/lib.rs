@@ -40,6 +40,7 @@ mod owner;
 mod partitioner;
 mod pointer;
 mod position;
+mod private_name;
 mod producer;
 mod read;
 mod record;
@@ -102,6 +103,7 @@ pub use owner::Owner;
 pub use partitioner::{Partitioner, murmur2, partition_of_key};
 pub use pointer::Pointer;
 pub use position::StartPosition;
+pub use private_name::{PrivateKind, PrivateName};
 pub use producer::{
     BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, RecordIndex, SequencedBatch,
 };

@@ -93,12 +93,12 @@ impl SnsSubscriber {
 
     /// The webhook of an HTTP subscriber. Its name starts with that of the topic, so one grant covers both.
     pub fn webhook(&self) -> DeploymentName {
-        ForeignName::Topic(&self.id).deployment(self.topic_name())
+        ForeignName::Subscriber(self.topic_name(), &self.id).deployment("")
     }
 
     /// The topic that its webhook reads.
     pub fn webhook_topic(&self) -> TopicName {
-        ForeignName::Topic(&self.id).topic(self.topic_name())
+        ForeignName::Subscriber(self.topic_name(), &self.id).topic("")
     }
 
     /// The name of its topic in the SNS API.
@@ -126,7 +126,7 @@ mod tests {
         let subscriber = SnsSubscriber::parse(STORED).unwrap();
         assert_eq!((subscriber.protocol, subscriber.is_raw), (SnsProtocol::Https, true));
         assert_eq!(subscriber.to_string(), STORED);
-        assert_eq!(subscriber.webhook().as_str(), "topic..orders..1a");
+        assert_eq!(subscriber.webhook().as_str(), "topic..orders_s1a");
         for (good, bad) in
             [("https", "sms"), ("raw", "xml"), ("orders", "a:b"), ("orders", ""), ("1a", "\n")]
         {
