@@ -457,3 +457,33 @@ async fn topics_are_in_shard_0_and_a_route_stays_in_its_shard() {
     broker.run("queue create near --no-route --no-ttl").await.ok();
     assert!(broker.describe("near").await.settings.config.is_empty());
 }
+
+#[tokio::test]
+async fn a_queue_subscribes_with_the_right_to_consume_and_denials_name_the_missing_right() {
+    let broker = Broker::start(PROGRAM).await;
+    Aws::new(&broker).subscribe_new_queue("foreign").await;
+    let flags = "--grant consume:topic:topic..orders --grant deploy:topic:own";
+    let subscriber = Aws::new(&broker.with_token("subscriber", flags).await);
+    let (own, foreign) = (queue_arn("own"), queue_arn("foreign"));
+    let subscribe = [("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", own.as_str())];
+    let arn = subscriber.sns("Subscribe", &subscribe).await.element("SubscriptionArn").to_owned();
+    subscriber.sns("Unsubscribe", &[("SubscriptionArn", arn.as_str())]).await;
+
+    let deploy = "lacks the deploy right";
+    for (protocol, endpoint) in [("sqs", foreign.as_str()), ("https", "https://example.com/")] {
+        let parameters = [("TopicArn", TOPIC), ("Protocol", protocol), ("Endpoint", endpoint)];
+        subscriber.try_sns("Subscribe", &parameters).await.rejected(403, deploy);
+    }
+    let on_body = [
+        ("Attributes.entry.1.key", "FilterPolicyScope"),
+        ("Attributes.entry.1.value", "MessageBody"),
+        ("Attributes.entry.2.key", "FilterPolicy"),
+        ("Attributes.entry.2.value", r#"{"a":[1]}"#),
+    ];
+    let parameters = [&subscribe[..], &on_body[..]].concat();
+    subscriber.try_sns("Subscribe", &parameters).await.rejected(403, deploy);
+
+    let stranger = Aws::new(&broker.with_token("stranger", "--allow produce --topic other").await);
+    let publish = [("TopicArn", TOPIC), ("Message", "m")];
+    stranger.try_sns("Publish", &publish).await.rejected(403, "lacks the produce right");
+}

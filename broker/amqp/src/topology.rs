@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::FieldTable;
-use logmill_model::{DeploymentName, ForeignName, Right, TopicLabels, TopicName, TopicPolicy};
+use logmill_model::{
+    DeploymentName, ForeignName, PrivateKind, PrivateName, Right, TopicLabels, TopicName,
+    TopicPolicy,
+};
 use logmill_service::{
     Binding, Caller, ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole,
     TopicWriter, Topology, random_token,
@@ -191,13 +194,14 @@ impl VirtualHost {
         (!has_queue).then_some(Exchange { topic, kind, is_internal: false, has_topic: true })
     }
 
-    /// Finds an exchange. A caller without a right on its name does not learn whether it exists.
-    async fn exchange(&self, name: &str) -> Result<Exchange> {
+    /// Finds an exchange. A caller without a right on its name does not learn whether it exists, and
+    /// is told that it lacks the `needed` one.
+    async fn exchange(&self, name: &str, needed: Option<Right>) -> Result<Exchange> {
         require_named(name)?;
         let found = self.visible_exchange(name);
         let topic =
             found.as_ref().map_or_else(|| self.exchange_topic(name), |found| found.topic.clone());
-        match Box::pin(self.topology.topic(&topic)).await {
+        match Box::pin(self.topology.topic_for(&topic, needed)).await {
             Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
             _ => found.ok_or_else(|| self.no_exchange(name)),
         }
@@ -225,6 +229,11 @@ impl VirtualHost {
     fn queue_destination(&self, name: &str) -> Result<Option<Destination>> {
         let named = ForeignName::Queue(name).topic(&self.namespace);
         let writer = self.caller.writer(&named)?;
+        // A responder may write to the topic of a private queue, but cannot open the queue.
+        if PrivateName::parse(name).is_some() {
+            let partitions = writer.record().map(|record| record.partitions);
+            return Ok(partitions.map(|partitions| Destination { writer, partitions }));
+        }
         let topic = match self.caller.queue(self.queue_name(name), Some(Right::Produce)) {
             Ok(queue) => queue.settings.on.first().cloned(),
             Err(fault)
@@ -251,7 +260,7 @@ impl VirtualHost {
     pub(crate) async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<()> {
         let name = declare.exchange.as_str();
         if declare.passive {
-            return self.exchange(name).await.map(drop);
+            return self.exchange(name, None).await.map(drop);
         }
         require_named(name)?;
         let kind = ExchangeType::declared(declare.kind.as_str())?;
@@ -265,7 +274,7 @@ impl VirtualHost {
             Some(kind) => labels(name, kind, PREDECLARED),
             None if name.starts_with(RESERVED_PREFIX) => return Err(reserved("exchange", name)),
             None => {
-                is_new = match Box::pin(self.topology.topic(&topic)).await {
+                is_new = match Box::pin(self.topology.topic_for(&topic, None)).await {
                     Err(fault) if fault.code == ErrorCode::UnknownTopic => true,
                     found => found.map(|_| false)?,
                 };
@@ -294,7 +303,7 @@ impl VirtualHost {
 
     /// Binds an exchange's topic to its alternate exchange, if that exists.
     async fn link_alternate(&self, source: TopicName, alternate: &str) -> Result<()> {
-        let destination = match self.bound_exchange(alternate, true).await {
+        let destination = match self.bound_exchange(alternate, true, Right::Deploy).await {
             Err(error) if error.code == Code::NotFound => return Ok(()),
             found => found?.topic,
         };
@@ -360,10 +369,12 @@ impl VirtualHost {
 
     /// The binding of a route. With `creates`, the predeclared exchanges in it get their topics.
     async fn binding(&self, route: &Route<'_>, creates: bool) -> Result<Binding> {
-        let source = self.bound_exchange(route.source, creates).await?;
+        let source = self.bound_exchange(route.source, creates, Right::Consume).await?;
         let (destination, target) = match route.target {
-            Target::Queue(name) => (self.queue(name).await?.topic, name),
-            Target::Exchange(name) => (self.bound_exchange(name, creates).await?.topic, name),
+            Target::Queue(name) => (self.queue_for(name, Right::Deploy).await?.topic, name),
+            Target::Exchange(name) => {
+                (self.bound_exchange(name, creates, Right::Deploy).await?.topic, name)
+            }
         };
         let mut encoded = Vec::new();
         for (name, value) in route.arguments.inner() {
@@ -388,10 +399,13 @@ impl VirtualHost {
         })
     }
 
-    async fn bound_exchange(&self, name: &str, creates: bool) -> Result<Exchange> {
-        let exchange = self.exchange(name).await?;
+    async fn bound_exchange(&self, name: &str, creates: bool, needed: Right) -> Result<Exchange> {
+        let exchange = self.exchange(name, Some(needed)).await?;
         if creates && !exchange.has_topic {
-            self.declare_topic(&exchange.topic, labels(name, exchange.kind, PREDECLARED)).await?;
+            let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+            let labels = labels(name, exchange.kind, PREDECLARED);
+            Box::pin(self.topology.declare_predefined_topic(&exchange.topic, policy, labels))
+                .await?;
         }
         Ok(exchange)
     }
@@ -415,7 +429,11 @@ impl VirtualHost {
     }
 
     pub(crate) async fn queue(&self, name: &str) -> Result<QueueState> {
-        let found = Box::pin(self.topology.queue(&self.queue_name(name))).await;
+        self.queue_for(name, Right::Consume).await
+    }
+
+    async fn queue_for(&self, name: &str, needed: Right) -> Result<QueueState> {
+        let found = Box::pin(self.topology.queue_for(&self.queue_name(name), needed)).await;
         found.map_err(|fault| self.queue_error(name, fault))
     }
 
@@ -458,9 +476,14 @@ impl VirtualHost {
         Ok(state)
     }
 
+    /// The name for a queue that is declared without one.
+    pub(crate) fn server_name(&self) -> Result<String> {
+        Ok(self.topology.private_name(PrivateKind::ServerNamed)?)
+    }
+
     /// Creates a queue for the direct replies to one consumer, and returns its name.
     pub(crate) async fn create_reply_queue(&self) -> Result<String> {
-        let name = unique_name(&format!("{DIRECT_REPLY_TO}."))?;
+        let name = self.topology.private_name(PrivateKind::Replies)?;
         let declare = queue::Declare { exclusive: true, auto_delete: true, ..Default::default() };
         self.create_queue(&name, &declare).await?;
         Ok(name)

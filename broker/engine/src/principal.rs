@@ -11,8 +11,8 @@ use std::sync::{Arc, LazyLock};
 
 use itertools::Itertools as _;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, ForeignName, ResourceKind, Right, Rights, Timestamp, TokenName,
-    TopicName,
+    DeploymentName, DeploymentSpec, ForeignName, Grant, PrivateName, ResourceKind, Right, Rights,
+    Timestamp, TokenName, TopicName,
 };
 use logmill_state::internal::TokenRecord;
 use logmill_state::views::catalog::Catalog;
@@ -60,6 +60,60 @@ impl Principal {
             Self::Operator => None,
             Self::Token(token) => Some(token.name()),
         }
+    }
+
+    /// Whether it has a right on a topic.
+    #[must_use]
+    pub fn allows(&self, right: Right, topic: &TopicName) -> bool {
+        self.allows_name(right, ResourceKind::Topic, topic.as_str())
+    }
+
+    /// Like [`Rights::allows_name`], but no pattern covers the topic or deployment of a private queue.
+    /// Without `admin` on all topics, only its owner has rights on it: `consume` and `deploy`.
+    #[must_use]
+    pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
+        let is_granted = Rights::allows_name(self, right, kind, name);
+        if matches!(kind, ResourceKind::Topic | ResourceKind::Deployment)
+            && PrivateName::parse(name).is_some()
+        {
+            return (is_granted && self.allows_everywhere(Right::Admin))
+                || (matches!(right, Right::Consume | Right::Deploy) && self.owns(name));
+        }
+        is_granted
+    }
+
+    /// Whether this is the name of a private queue that was made for its token.
+    #[must_use]
+    pub fn is_creator(&self, name: &str) -> bool {
+        let private = PrivateName::parse(name).zip(self.token_name());
+        private.is_some_and(|(private, token)| private.belongs_to(token))
+    }
+
+    /// Whether it is the creator of a private queue, and may have one: it can produce or consume something.
+    #[must_use]
+    pub fn owns(&self, name: &str) -> bool {
+        self.is_creator(name) && (self.has(Right::Produce) || self.has(Right::Consume))
+    }
+
+    /// The least right with which a plain binding from a topic can be created or deleted. A binding can delay
+    /// or reject the writes to its source, so `consume` is enough only where subscribers are expected.
+    #[must_use]
+    pub fn right_to_bind(source: &TopicName) -> Right {
+        if ForeignName::is_fan_out(source) { Right::Consume } else { Right::Deploy }
+    }
+
+    /// Whether it has that right on the source of a binding, or `deploy`.
+    #[must_use]
+    pub fn may_bind_from(&self, source: &TopicName) -> bool {
+        self.allows(Right::Deploy, source) || self.allows(Self::right_to_bind(source), source)
+    }
+
+    /// The same principal with the right to deploy on one more topic, for one change.
+    pub(crate) fn deploying_on(&self, topic: &TopicName) -> Result<Self, Error> {
+        let Self::Token(token) = self else { return Ok(Self::Operator) };
+        let mut rights = token.rights().clone();
+        rights.grants.push(Grant::on_topics(Right::Deploy, topic.as_str().parse()?));
+        Ok(Self::Token(Token::transient(token.name.clone(), rights)))
     }
 
     /// The name of its token, unless it has this right on all topics. Such a token has a quota of shared memory.
@@ -156,14 +210,16 @@ impl Principal {
         except: Option<&DeploymentName>,
     ) -> (u64, u64) {
         let manages = |name: &DeploymentName| {
-            (self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
-                || ForeignName::is_generated(name))
-                && catalog.active_version(name).is_some_and(|version| {
-                    version
-                        .settings
-                        .sources_and_outputs()
-                        .all(|topic| self.allows(Right::Deploy, topic))
-                })
+            let Some(version) = catalog.active_version(name) else { return false };
+            let settings = &version.settings;
+            let may_deploy = |topic: &TopicName| self.allows(Right::Deploy, topic);
+            if ForeignName::is_generated(name) {
+                return settings.on.iter().all(|source| self.may_bind_from(source))
+                    && settings.outputs().all(may_deploy)
+                    && (!settings.out.is_empty() || settings.on.iter().all(may_deploy));
+            }
+            self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
+                && settings.sources_and_outputs().all(may_deploy)
         };
         let managed =
             catalog.deployments().filter(|(name, _)| Some(*name) != except && manages(name));
@@ -296,7 +352,32 @@ impl Principal {
         Ok(())
     }
 
-    /// Authorizes running a version on its tables, and on the timers topics of other deployments.
+    /// Requires `admin` on all topics to use the topic of an exclusive queue other than through that queue.
+    pub(crate) fn authorize_exclusive<'a>(
+        &self,
+        catalog: &Catalog,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<(), Error> {
+        if self.allows_everywhere(Right::Admin) {
+            return Ok(());
+        }
+        match topics.into_iter().find(|topic| is_exclusive(catalog, topic)) {
+            Some(topic) => Err(self.exclusive_denial(topic.as_str())),
+            None => Ok(()),
+        }
+    }
+
+    /// The error for using an exclusive queue other than through its connection.
+    #[must_use]
+    pub fn exclusive_denial(&self, queue: &str) -> Error {
+        let resource = format!(
+            "all topics, which is required because queue {queue} is exclusive to a connection"
+        );
+        self.denial(Right::Admin, &resource)
+    }
+
+    /// Authorizes running a version on its tables, and on the timers topics and exclusive topics of other
+    /// deployments.
     pub(crate) fn authorize_reads(
         &self,
         catalog: &Catalog,
@@ -309,6 +390,7 @@ impl Principal {
             Right::Deploy,
             tables.iter().filter(|table| catalog.reachable_topic(table).is_none()),
         )?;
+        self.authorize_exclusive(catalog, settings.on.iter().chain(tables))?;
         self.authorize_timers(catalog, settings.on.iter().chain(tables))
     }
 
@@ -349,7 +431,14 @@ impl Principal {
         if let Some(route) = settings.dead_letter_route() {
             match route.topic(None) {
                 Some(topic) if !self.allows(Right::Deploy, &topic) => {
-                    return Err(self.denial(Right::Deploy, "the topic for failed records"));
+                    // An administrator may have chosen another tenant's topic.
+                    let current = active.and_then(DeploymentSpec::dead_letter_route);
+                    let current = current.and_then(|current| current.topic(None));
+                    let resource = match current.as_ref() == Some(&topic) {
+                        true => "the current topic for failed records".to_owned(),
+                        false => format!("topic {topic}, the topic for failed records"),
+                    };
+                    return Err(self.denial(Right::Deploy, &resource));
                 }
                 None if !self.is_administrator() => {
                     let resource = "all topics, which is required to route failed records to any queue that their keys name";
@@ -377,6 +466,16 @@ impl Principal {
         }
         Ok(())
     }
+}
+
+/// Whether a topic was created with an exclusive queue of its name. Declaring such a queue on an existing topic
+/// does not lock that topic's readers out.
+pub(crate) fn is_exclusive(catalog: &Catalog, topic: &TopicName) -> bool {
+    let Ok(name) = topic.as_str().parse::<DeploymentName>() else { return false };
+    catalog.deployment(&name).zip(catalog.active_version(&name)).is_some_and(|(queue, version)| {
+        queue.own_topics.iter().any(|id| catalog.topic_name(*id) == Some(topic))
+            && version.settings.queue_lifetime().holder.is_some()
+    })
 }
 
 /// Whether a host gets a secret or private-network access that the active version does not give it.

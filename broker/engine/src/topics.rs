@@ -415,7 +415,8 @@ impl Topics {
             .await
     }
 
-    /// Authorizes reading topics beyond the right to consume them: a timers topic holds module state.
+    /// Authorizes reading topics beyond the right to consume them: a timers topic holds module state, and that
+    /// of an exclusive queue is for one connection.
     ///
     /// # Errors
     /// [`Error::Forbidden`].
@@ -424,7 +425,18 @@ impl Topics {
         principal: &Principal,
         topics: impl IntoIterator<Item = &'a TopicName>,
     ) -> Result<(), Error> {
-        principal.authorize_timers(&self.db.views.catalog(), topics)
+        let catalog = self.db.views.catalog();
+        topics.into_iter().try_for_each(|topic| {
+            principal.authorize_exclusive(&catalog, [topic])?;
+            principal.authorize_timers(&catalog, [topic])
+        })
+    }
+
+    /// Whether a name is that of an exclusive queue, and of the topic that was created with it.
+    #[must_use]
+    pub fn is_exclusive(&self, name: &str) -> bool {
+        name.parse::<TopicName>()
+            .is_ok_and(|topic| crate::principal::is_exclusive(&self.db.views.catalog(), &topic))
     }
 
     /// The users' topics, by name.

@@ -29,6 +29,11 @@ pub enum Permission<'a> {
     Topic(Right, &'a TopicName),
     /// Any right on a topic, other than `read-state`.
     Describe(&'a TopicName),
+    /// The same, as the first step of a request that needs this right, which a denial names. None is a
+    /// declaration, which needs `deploy` only if the topic is missing.
+    Find(Option<Right>, &'a TopicName),
+    /// Binding from a topic. The engine authorizes the destination and the conditions.
+    Bind(&'a TopicName),
     /// Registering a producer name, which fences its current holder.
     Producer(&'a ProducerName),
     /// Using a transactional ID, which needs the same rights.
@@ -63,7 +68,10 @@ impl Permission<'_> {
     /// The topic or deployment that the operation is about.
     pub(crate) fn subject(&self) -> Option<PlacedName> {
         match *self {
-            Self::Topic(_, name) | Self::Describe(name) => Some(PlacedName::Topic(name.clone())),
+            Self::Topic(_, name)
+            | Self::Describe(name)
+            | Self::Find(_, name)
+            | Self::Bind(name) => Some(PlacedName::Topic(name.clone())),
             Self::Deployment(name)
             | Self::DeadLetters(name)
             | Self::History(name)
@@ -122,8 +130,22 @@ impl Permission<'_> {
                 require(Consume, principal.allows(Consume, topic))?;
                 engine.topics().authorize_read(principal, [topic])
             }
-            Self::Topic(right, topic) => require(right, principal.allows(right, topic)),
+            Self::Topic(Admin, topic) => {
+                require(Admin, principal.allows(Admin, topic))?;
+                authorize_exclusive(principal, engine, topic.as_str())
+            }
+            // Owning a private queue allows no cron entries or further topics.
+            Self::Topic(right, topic) => {
+                require(right, principal.has(right) && principal.allows(right, topic))
+            }
             Self::Describe(topic) => require(Consume, principal.sees(topic)),
+            Self::Find(Some(right), topic) => require(right, principal.sees(topic)),
+            Self::Find(None, topic) => principal.sees(topic).then_some(()).ok_or_else(|| {
+                principal.denial(Deploy, &format!("{self} (if it exists, any right is enough)"))
+            }),
+            Self::Bind(topic) => {
+                require(Principal::right_to_bind(topic), principal.may_bind_from(topic))
+            }
             Self::Producer(name) => {
                 named(Produce, ResourceKind::Producer, name.as_str())?;
                 topics(Produce, &engine.topics().topics_of_producer(name)?)
@@ -150,27 +172,7 @@ impl Permission<'_> {
             }
             Self::State(name) => authorize_state(principal, engine, name, missing),
             Self::Queue(right, name) | Self::LocalQueue(right, name) => {
-                match right {
-                    // Sending to a queue is producing to its topic.
-                    Produce => {}
-                    Consume => deployment(Consume, name)?,
-                    ReadState | Deploy | Admin => deployment(Deploy, name)?,
-                }
-                let used = engine.deployments().topics_of(name);
-                topics(right, &used)?;
-                if right == Consume {
-                    engine.topics().authorize_read(principal, &used)?;
-                }
-                if !used.is_empty()
-                    || principal.allows_name(right, ResourceKind::Topic, name.as_str())
-                {
-                    return Ok(());
-                }
-                match (self, engine.redirect(Error::UnknownDeployment(name.clone()))) {
-                    // Only the queue's shard knows its topics.
-                    (Self::Queue(..), Error::OtherShard { .. }) => Ok(()),
-                    _ => Err(foreign(right)),
-                }
+                self.check_queue(principal, engine, right, name)
             }
             Self::Member(group, ref requested) => {
                 named(Consume, ResourceKind::Group, group.as_str())?;
@@ -191,6 +193,91 @@ impl Permission<'_> {
             Self::Cron(name) => topics(Deploy, engine.schedules().topic_of_cron(name).as_slice()),
         }
     }
+
+    fn check_queue(
+        &self,
+        principal: &Principal,
+        engine: &Engine,
+        right: Right,
+        name: &DeploymentName,
+    ) -> Result<(), Error> {
+        let is_local = matches!(self, Self::LocalQueue(..));
+        // The owner of a private queue needs neither right on any other topic.
+        if principal.is_creator(name.as_str())
+            && !principal.allows_everywhere(Admin)
+            && (right == Consume || (right == Deploy && is_local))
+        {
+            return authorize_private(principal, engine, name);
+        }
+        let may_use = |right| principal.allows_name(right, ResourceKind::Deployment, name.as_str());
+        let missing = match right {
+            // Sending to a queue is producing to its topic.
+            Produce => None,
+            Consume => Some(Consume),
+            ReadState | Deploy | Admin => Some(Deploy),
+        };
+        let missing = missing.filter(|right| !may_use(*right));
+        if let Some(right) = missing.or_else(|| (!principal.has(right)).then_some(right)) {
+            return Err(principal.denial(right, &self.to_string()));
+        }
+        let foreign = || principal.denial(right, &format!("a topic of {self}"));
+        let used = engine.deployments().topics_of(name);
+        principal.require(right, &used).map_err(|_| foreign())?;
+        if right == Consume {
+            authorize_sources(principal, engine, name, &used)?;
+        } else if right == Admin || (right == Deploy && !is_local) {
+            authorize_exclusive(principal, engine, name.as_str())?;
+        }
+        if !used.is_empty() || principal.allows_name(right, ResourceKind::Topic, name.as_str()) {
+            return Ok(());
+        }
+        match (self, engine.redirect(Error::UnknownDeployment(name.clone()))) {
+            // Only the queue's shard knows its topics.
+            (Self::Queue(..), Error::OtherShard { .. }) => Ok(()),
+            _ => Err(foreign()),
+        }
+    }
+}
+
+/// Authorizes the use of a private queue by its creator.
+fn authorize_private(
+    principal: &Principal,
+    engine: &Engine,
+    name: &DeploymentName,
+) -> Result<(), Error> {
+    if !principal.owns(name.as_str()) {
+        let resource = "any topic (a server-named queue needs that, or the produce right)";
+        return Err(principal.denial(Consume, resource));
+    }
+    let used = engine.deployments().topics_of(name);
+    let foreign = |_| principal.denial(Consume, &format!("a topic of queue {name}"));
+    principal.require(Consume, &used).map_err(foreign)?;
+    authorize_sources(principal, engine, name, &used)
+}
+
+/// Authorizes reading the topics of a queue through it. An exclusive queue checks the connection itself.
+fn authorize_sources(
+    principal: &Principal,
+    engine: &Engine,
+    name: &DeploymentName,
+    topics: &[TopicName],
+) -> Result<(), Error> {
+    let others = topics.iter().filter(|topic| {
+        topic.as_str() != name.as_str() || !engine.topics().is_exclusive(name.as_str())
+    });
+    engine.topics().authorize_read(principal, Vec::from_iter(others))
+}
+
+/// Authorizes changing a queue or its topic other than through a connection, in case it is exclusive.
+pub(crate) fn authorize_exclusive(
+    principal: &Principal,
+    engine: &Engine,
+    name: &str,
+) -> Result<(), Error> {
+    if !principal.allows_everywhere(Admin) && engine.topics().is_exclusive(name) {
+        return Err(principal.exclusive_denial(name));
+    }
+    Ok(())
 }
 
 /// Authorizes reading a deployment's state.
@@ -224,7 +311,10 @@ impl fmt::Display for Permission<'_> {
             Self::AnyTopic(_) => f.write_str("any topic"),
             Self::Monitor => f.write_str("all topics"),
             Self::Token(name) => write!(f, "token {name}"),
-            Self::Topic(_, name) | Self::Describe(name) => write!(f, "topic {name}"),
+            Self::Topic(_, name)
+            | Self::Describe(name)
+            | Self::Find(_, name)
+            | Self::Bind(name) => write!(f, "topic {name}"),
             Self::Producer(name) => write!(f, "producer {name}"),
             Self::Transaction(id) => write!(f, "producer {id} (a transactional ID)"),
             Self::Deployment(name)

@@ -7,7 +7,7 @@ pub(crate) mod topics;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use logmill_model::{Timestamp, TopicName};
+use logmill_model::{Right, Timestamp, TopicName};
 use logmill_service::{ErrorCode, Fault, Topology, random_token};
 use logmill_sqs::Client;
 
@@ -46,14 +46,19 @@ impl<'a> Context<'a> {
         arn.topic.require_region(&self.client.region).map(|()| arn)
     }
 
-    async fn find_topic(&self, arn: &TopicArn) -> Result<Option<Topic>, Error> {
+    /// Any right on the topic is enough to find it. A denial names the one that the request needs.
+    async fn find_topic(&self, arn: &TopicArn, needed: Right) -> Result<Option<Topic>, Error> {
         let name = arn.topic();
-        let record = unless_missing(self.topology.topic(&name).await)?;
+        let record = unless_missing(self.topology.topic_for(&name, Some(needed)).await)?;
         Ok(record.and_then(|record| Topic::from_labels(&arn.region, name.as_str(), &record.labels)))
     }
 
     async fn topic(&self, arn: &TopicArn) -> Result<Topic, Error> {
-        self.find_topic(arn).await?.ok_or_else(|| {
+        self.topic_for(arn, Right::Consume).await
+    }
+
+    async fn topic_for(&self, arn: &TopicArn, needed: Right) -> Result<Topic, Error> {
+        self.find_topic(arn, needed).await?.ok_or_else(|| {
             Error::new(
                 Kind::NotFound,
                 format!("topic {} does not exist; create it with CreateTopic", arn.name),
@@ -66,7 +71,9 @@ impl<'a> Context<'a> {
         &self,
         arn: &SubscriptionArn,
     ) -> Result<Option<(Topic, Subscription)>, Error> {
-        let Some(topic) = self.find_topic(&arn.topic).await? else { return Ok(None) };
+        let Some(topic) = self.find_topic(&arn.topic, Right::Consume).await? else {
+            return Ok(None);
+        };
         let binding = self.topology.binding(&arn.binding()).await?;
         let found =
             binding.and_then(|binding| Subscription::from_binding(&arn.topic.region, &binding));

@@ -40,6 +40,8 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         on_exchange(row(link, "binding.declare").audited()),
         row(route(x, ""), "produce"),
         row(route("", q), "produce"),
+        // Any producer may reply to a private queue.
+        row(route("", &format!("amq.gen-{}", "0".repeat(48))), "produce").access(Authenticated),
         on_queue(row(basic::Get { queue: q.into(), no_ack: true }, "queue.poll"))
             .shows("acme-payload"),
         on_queue(row(consumer(q), "queue.poll")),

@@ -1,10 +1,10 @@
 //! The rights that AMQP applications need. `access/amqp.rs` checks each method against a foreign token.
 
-use logmill_tests::Connector;
 use logmill_tests::amqp::{
-    Connection, Login, basic, binding, consumer, durable, exchange_of, persistent, queue, route,
-    string,
+    Connection, Login, basic, binding, consumer, durable, exchange, exchange_of, passive,
+    persistent, queue, route, string,
 };
+use logmill_tests::{Connector, get};
 
 use super::start;
 
@@ -82,4 +82,82 @@ async fn a_restricted_token_reaches_no_foreign_queue() {
     outside.refused(consumer("q")).await.assert_channel(403, "");
     assert_cannot_publish(&mut outside, "x", "k").await;
     assert!(operator.drain("q").await.is_empty());
+}
+
+#[tokio::test]
+async fn a_server_named_queue_needs_no_grant_and_is_private() {
+    let (broker, _operator) = start().await;
+    let mut owner = connect(&broker, "owner", "--allow produce --topic rpc", "/").await;
+    let mut server = connect(&broker, "server", "--allow produce --topic other", "/").await;
+    let spy = broker.with_token("spy", "--allow consume --allow deploy").await;
+    let mut spying = Login::of(&spy, "spy").connect().await.unwrap();
+    for exclusive in [true, false] {
+        let declare = queue::Declare { exclusive, ..durable("", &[]) };
+        let name = owner.call(declare).await.queue.to_string();
+        server.publish("", &name, "secret").await;
+        server.refused(passive(&name)).await.assert_channel(405, "");
+
+        let delete = || queue::Delete { queue: name.as_str().into(), ..Default::default() };
+        spying.refused(consumer(&name)).await.assert_channel(403, "");
+        spying.refused(binding(&name, "amq.fanout", "")).await.assert_channel(403, "");
+        spying.refused(delete()).await.assert_channel(403, "");
+        assert_cannot_publish(&mut spying, "", &name).await;
+        assert_eq!(get(&spy, &format!("/topics/{name}/records?from=earliest")).await.0, 403);
+        for list in ["topic ls", "queue ls"] {
+            assert!(!spy.run(list).await.ok().stdout.contains(&name), "{list}");
+        }
+
+        assert_eq!(owner.drain(&name).await, ["secret"]);
+        owner.call(queue::Purge { queue: name.as_str().into(), nowait: false }).await;
+        owner.call(delete()).await;
+    }
+    owner.call(basic::Consume { no_ack: true, ..consumer("amq.rabbitmq.reply-to") }).await;
+    let mut deployer = connect(&broker, "deployer", "--allow deploy", "/").await;
+    deployer.refused(durable("", &[])).await.assert_channel(403, "server-named");
+}
+
+#[tokio::test]
+async fn an_exclusive_queue_is_not_reached_through_its_topic() {
+    let (broker, _operator) = start().await;
+    let flags = "--allow admin --topic own*";
+    let mut owner = connect(&broker, "owner", flags, "/").await;
+    owner.call(queue::Declare { exclusive: true, ..durable("own", &[]) }).await;
+    owner.publish("", "own", "secret").await;
+    let other = broker.with_token("other", flags).await;
+    assert_eq!(get(&other, "/topics/own/records?from=earliest").await.0, 403);
+    for line in ["queue delete own --yes", "queue create own-copy --on own"] {
+        other.run(line).await.rejected(1, "exclusive");
+    }
+    assert_eq!(owner.drain("own").await, ["secret"]);
+}
+
+#[tokio::test]
+async fn a_subscriber_binds_with_the_right_to_consume_and_within_its_quota() {
+    let (broker, mut operator) = start().await;
+    declare(&mut operator).await;
+    operator.call(exchange_of("hidden", "direct")).await;
+    let flags = "--allow consume --topic exchange..x --topic exchange..amq.* --max-deployments 3";
+    let mut client = connect(&broker, "subscriber", flags, "/").await;
+    let name = client.call(durable("", &[])).await.queue.to_string();
+    for source in ["x", "amq.topic"] {
+        client.call(binding(&name, source, "k")).await;
+        operator.publish(source, "k", source).await;
+    }
+    assert_eq!(client.drain(&name).await, ["x", "amq.topic"]);
+    assert!(client.refused(binding(&name, "x", "more")).await.text.contains("quota"));
+
+    let unbind = |target: &str| queue::Unbind {
+        queue: target.into(),
+        exchange: "x".into(),
+        routing_key: "k".into(),
+        ..Default::default()
+    };
+    client.call(unbind(&name)).await;
+    let (consume, deploy) = ("lacks the consume right", "lacks the deploy right");
+    client.refused(binding(&name, "hidden", "k")).await.assert_channel(403, consume);
+    client.refused(unbind("q")).await.assert_channel(403, deploy);
+    client.refused(durable("new", &[])).await.assert_channel(403, deploy);
+    client.refused(exchange_of("hidden", "direct")).await.assert_channel(403, "any right");
+    let delete = exchange::Delete { exchange: "x".into(), ..Default::default() };
+    client.refused(delete).await.assert_channel(403, deploy);
 }

@@ -8,7 +8,7 @@ use super::consuming::refusal;
 use super::{Channel, Connection, open_channel};
 use crate::error::{Code, Error, Result};
 use crate::frame::short;
-use crate::topology::{Route, Target, saturate, unique_name};
+use crate::topology::{Route, Target, saturate};
 
 fn unexpected() -> Error {
     Code::CommandInvalid.error("a client cannot send this method on a channel")
@@ -123,7 +123,7 @@ impl Connection {
         let (nowait, reply) = match method {
             M::Declare(declare) => {
                 let name = if declare.queue.is_empty() && !declare.passive {
-                    unique_name("amq.gen-")?
+                    host.server_name()?
                 } else {
                     channel.queue_name(&declare.queue)?
                 };

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use logmill_model::internal::{PlacedName, TopicRecord};
 use logmill_model::{
-    DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, KafkaSettings,
-    OutputGrant, RecordConditions, Right, StartPosition, TopicLabels, TopicName, TopicPolicy,
-    Unrouted, World,
+    DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
+    FilterPolicyScope, KafkaSettings, OutputGrant, RecordConditions, Right, StartPosition,
+    TopicLabels, TopicName, TopicPolicy, Unrouted, World,
 };
 use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
@@ -188,6 +188,16 @@ impl Binding {
         };
         let request = DeployRequest::binding(self.name.clone(), self.conditions.clone(), patch);
         DeployRequest { complete: true, confirmed: true, ..request }
+    }
+
+    /// Whether it only subscribes to its source: it takes no records from others, changes none, and does not
+    /// parse their values for a filter policy. Any other binding needs `deploy` on its source.
+    fn only_subscribes(&self) -> bool {
+        let RecordConditions { filter_policy, filter_policy_scope, set_headers, .. } =
+            &self.conditions;
+        let reads_value =
+            filter_policy.is_some() && *filter_policy_scope == FilterPolicyScope::MessageBody;
+        !self.takes_unrouted && !reads_value && set_headers.is_empty()
     }
 
     /// Checks that its topics exist, and that it leads to no queue of another holder.
@@ -458,7 +468,8 @@ impl Deployments {
     }
 
     /// Creates a binding unless it exists, and returns whether it has. With `replace`, changes an existing
-    /// one instead, and creates none. It never creates a topic.
+    /// one instead, and creates none. It never creates a topic. For a binding that only subscribes,
+    /// [less than `deploy`](Principal::may_bind_from) on its source may be enough.
     ///
     /// # Errors
     /// Those of a [deploy](Self::deploy) and of [`is_bound`](Self::is_bound); [`Error::UnknownTopic`];
@@ -470,7 +481,11 @@ impl Deployments {
         replace: bool,
         holder: Option<&QueueHolder>,
     ) -> Result<bool, Error> {
-        let principal = principal.clone();
+        let principal = if binding.only_subscribes() && principal.may_bind_from(&binding.source) {
+            principal.deploying_on(&binding.source)?
+        } else {
+            principal.clone()
+        };
         let holder = holder.map(QueueHolder::id);
         let this = self.clone();
         self.run_change(binding.name.clone(), async move {
@@ -496,7 +511,8 @@ impl Deployments {
     /// Deletes a binding, and returns whether it existed.
     ///
     /// # Errors
-    /// [`Error::Forbidden`] without the right to deploy on its topics; [`Error::QueueLocked`].
+    /// [`Error::Forbidden`] without the right to deploy on its destination, and to
+    /// [bind from](Principal::may_bind_from) its source; [`Error::QueueLocked`].
     pub async fn unbind(
         &self,
         principal: &Principal,
@@ -510,10 +526,17 @@ impl Deployments {
             let (_change, lock) = this.supervisor.control.lock(&name).await;
             let catalog = this.db.views.catalog();
             let Some(binding) = Binding::find(&catalog, &name) else { return Ok(false) };
-            let denial = |_| principal.denial(Right::Deploy, &format!("a topic of binding {name}"));
-            principal
-                .require(Right::Deploy, [&binding.source, &binding.destination])
-                .map_err(denial)?;
+            let denial =
+                |right, end| principal.denial(right, &format!("the {end} of binding {name}"));
+            if !principal.allows(Right::Deploy, &binding.destination) {
+                return Err(denial(Right::Deploy, "destination"));
+            }
+            if binding.takes_unrouted && !principal.allows(Right::Deploy, &binding.source) {
+                return Err(denial(Right::Deploy, "source"));
+            }
+            if !principal.may_bind_from(&binding.source) {
+                return Err(denial(Principal::right_to_bind(&binding.source), "source"));
+            }
             binding.check_topics(&catalog, holder)?;
             match Box::pin(this.delete_binding(&name, lock)).await {
                 // It was deleted with one of its topics.

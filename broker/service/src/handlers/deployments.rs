@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::{Result, list, parameters, redact_topic, report_all};
 use crate::caller::{Context, Cost, Handler};
-use crate::permission::Permission;
+use crate::permission::{Permission, authorize_exclusive};
 
 /// Compiles and stores a module. It has no effect until it is deployed.
 #[derive(Debug, Clone)]
@@ -257,6 +257,7 @@ impl Handler for ops::ModuleDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        authorize_exclusive(cx.principal(), cx.engine(), self.name.as_str())?;
         cx.engine().deployments().delete(&self.name, self.owner.as_ref()).await
     }
 }

@@ -113,11 +113,16 @@ pub(crate) struct TopicDeclare {
     pub(crate) topic: TopicName,
     pub(crate) policy: TopicPolicy,
     pub(crate) labels: TopicLabels,
+    /// Whether the protocol defines it, so that the right to bind from it is enough.
+    pub(crate) is_predefined: bool,
 }
 operation!("topic.declare" TopicDeclare -> (), Admin);
 
 impl Handler for TopicDeclare {
     fn permission(&self) -> Permission<'_> {
+        if self.is_predefined {
+            return Permission::Bind(&self.topic);
+        }
         Permission::Topic(Right::Deploy, &self.topic)
     }
 
@@ -126,7 +131,7 @@ impl Handler for TopicDeclare {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { topic, policy, labels } = self;
+        let Self { topic, policy, labels, .. } = self;
         let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
         cx.engine().topics().create_in(None, &topic, 1, policy, &extras, None).await.map(drop)
     }
@@ -165,7 +170,7 @@ operation!("binding.declare" BindingDeclare -> bool, Admin);
 
 impl Handler for BindingDeclare {
     fn permission(&self) -> Permission<'_> {
-        Permission::Topic(Right::Deploy, &self.binding.source)
+        Permission::Bind(&self.binding.source)
     }
 
     fn detail(&self) -> String {
@@ -194,7 +199,7 @@ operation!("binding.remove" BindingRemove -> bool, Admin);
 
 impl Handler for BindingRemove {
     fn permission(&self) -> Permission<'_> {
-        Permission::AnyTopic(Right::Deploy)
+        Permission::Authenticated
     }
 
     fn detail(&self) -> String {

@@ -53,8 +53,25 @@ impl Caller {
     /// # Errors
     /// Forbidden, unknown deployment, other shard.
     pub fn queue(&self, name: DeploymentName, right: Option<Right>) -> Result<Queue> {
+        self.open_queue(name, right, Right::Consume)
+    }
+
+    /// Opens a queue on which it has any right, for a request that needs this one, which a denial names.
+    ///
+    /// # Errors
+    /// As [`queue`](Self::queue).
+    pub fn queue_for(&self, name: DeploymentName, needed: Right) -> Result<Queue> {
+        self.open_queue(name, None, needed)
+    }
+
+    fn open_queue(
+        &self,
+        name: DeploymentName,
+        right: Option<Right>,
+        needed: Right,
+    ) -> Result<Queue> {
         let cx = self.route(|engine| !engine.deployments().topics_of(&name).is_empty());
-        let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(Right::Consume);
+        let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(needed);
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
             cx.engine().queues().settings(&name).map_err(|error| open_fault(&cx, error))
         })?;

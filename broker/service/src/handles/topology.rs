@@ -2,14 +2,19 @@
 
 use std::sync::Arc;
 
-use logmill_engine::{Binding, Error, QueueDeclaration, QueueState, RemoveIf, SessionRole};
+use logmill_engine::{
+    Binding, Error, Principal, QueueDeclaration, QueueState, RemoveIf, SessionRole,
+};
 use logmill_model::internal::TopicRecord;
-use logmill_model::{DeploymentName, Right, ShardId, TopicLabels, TopicName, TopicPolicy};
+use logmill_model::{
+    DeploymentName, PrivateKind, PrivateName, Right, ShardId, TopicLabels, TopicName, TopicPolicy,
+};
 use logmill_wire::{ErrorCode, Fault};
 
 use super::queue::any_right;
 use super::session::QueueSession;
 use crate::Result;
+use crate::authentication::random_token;
 use crate::caller::{Caller, Context, Handler};
 use crate::handlers::topology::{
     BindingDeclare, BindingRemove, Holder, QueueDeclare, QueueRemove, QueueSkipReady, TopicDeclare,
@@ -20,7 +25,7 @@ use crate::permission::Permission;
 /// A connection's view of the queues, topics and bindings in shard 0.
 ///
 /// Finding or redeclaring one needs any right on it. Creating or removing one needs `deploy`; for a binding,
-/// on its two topics and not on its name. Only changes are audited. A name that belongs to another shard is a
+/// on its destination and not on its name, and [`Permission::Bind`] on its source. Only changes are audited. A name that belongs to another shard is a
 /// bad request. The connection's exclusive queues end when the last clone is dropped.
 #[derive(Clone)]
 pub struct Topology {
@@ -62,12 +67,40 @@ fn reject_redirect(fault: Fault) -> Fault {
 }
 
 impl Topology {
+    /// A new name for a queue that is private to the caller's token, and needs no grant.
+    ///
+    /// # Errors
+    /// Internal, without random numbers.
+    pub fn private_name(&self, kind: PrivateKind) -> Result<String> {
+        Ok(kind.name(&random_token()?, self.cx.principal().token_name()))
+    }
+
     /// Describes a queue, and restarts its idle time.
     ///
     /// # Errors
     /// Forbidden, unknown deployment, queue locked; bad request if it is no queue, or is spread over shards.
     pub async fn queue(&self, name: &DeploymentName) -> Result<QueueState> {
-        let right = any_right(&self.cx, name).unwrap_or(Right::Consume);
+        self.queue_for(name, Right::Consume).await
+    }
+
+    /// Like [`queue`](Self::queue), for a request that needs this right, which a denial names.
+    ///
+    /// # Errors
+    /// As [`queue`](Self::queue). To a producer, the private queue of another token is locked.
+    pub async fn queue_for(&self, name: &DeploymentName, needed: Right) -> Result<QueueState> {
+        let granted = any_right(&self.cx, name);
+        // Whoever may reply to it may learn whether it still exists.
+        if granted.is_none()
+            && PrivateName::parse(name.as_str()).is_some()
+            && self.cx.principal().has(Right::Produce)
+        {
+            let find = || -> Result<QueueState, Error> {
+                self.cx.engine().queues().settings(name)?;
+                Err(Error::QueueLocked(name.clone()))
+            };
+            return self.find("queue.open", &Permission::AnyTopic(Right::Produce), find).await;
+        }
+        let right = granted.unwrap_or(needed);
         let find = || self.cx.engine().deployments().queue_state(name, self.holder.get());
         self.find("queue.open", &Permission::LocalQueue(right, name), find).await
     }
@@ -78,7 +111,7 @@ impl Topology {
     /// As [`queue`](Self::queue); deployment refused or bad request for invalid settings; quota exceeded.
     pub async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<QueueState> {
         let declaration = Box::new(declaration);
-        match self.queue(&declaration.name).await {
+        match self.queue_for(&declaration.name, Right::Deploy).await {
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {}
             found => return found,
         }
@@ -122,8 +155,21 @@ impl Topology {
     /// # Errors
     /// Forbidden, unknown topic.
     pub async fn topic(&self, name: &TopicName) -> Result<Arc<TopicRecord>> {
+        self.topic_for(name, Some(Right::Consume)).await
+    }
+
+    /// Like [`topic`](Self::topic), for a request that needs this right, which a denial names. None is a
+    /// declaration.
+    ///
+    /// # Errors
+    /// As [`topic`](Self::topic).
+    pub async fn topic_for(
+        &self,
+        name: &TopicName,
+        needed: Option<Right>,
+    ) -> Result<Arc<TopicRecord>> {
         let find = || self.cx.engine().topics().record(name);
-        self.find("topic.open", &Permission::Describe(name), find).await
+        self.find("topic.open", &Permission::Find(needed, name), find).await
     }
 
     /// The topics with this prefix on which the caller has a right, by name.
@@ -150,16 +196,36 @@ impl Topology {
         policy: TopicPolicy,
         labels: TopicLabels,
     ) -> Result<TopicState> {
-        match self.topic(name).await {
+        self.declare(TopicDeclare { topic: name.clone(), policy, labels, is_predefined: false })
+            .await
+    }
+
+    /// Like [`declare_topic`](Self::declare_topic), for whoever may bind from it. Pass only a topic that the
+    /// protocol defines, with none of the client's settings.
+    ///
+    /// # Errors
+    /// As [`declare_topic`](Self::declare_topic).
+    pub async fn declare_predefined_topic(
+        &self,
+        name: &TopicName,
+        policy: TopicPolicy,
+        labels: TopicLabels,
+    ) -> Result<TopicState> {
+        self.declare(TopicDeclare { topic: name.clone(), policy, labels, is_predefined: true })
+            .await
+    }
+
+    async fn declare(&self, declare: TopicDeclare) -> Result<TopicState> {
+        let name = declare.topic.clone();
+        match self.topic_for(&name, None).await {
             Err(fault) if fault.code == ErrorCode::UnknownTopic => {}
             found => return found.map(|record| TopicState { is_created: false, record }),
         }
-        let is_created =
-            match self.change(TopicDeclare { topic: name.clone(), policy, labels }).await {
-                Err(fault) if fault.code == ErrorCode::TopicExists => false,
-                created => created.map(|()| true)?,
-            };
-        Ok(TopicState { is_created, record: self.topic(name).await? })
+        let is_created = match self.change(declare).await {
+            Err(fault) if fault.code == ErrorCode::TopicExists => false,
+            created => created.map(|()| true)?,
+        };
+        Ok(TopicState { is_created, record: self.topic(&name).await? })
     }
 
     /// Deletes a topic with the bindings to and from it in one commit. It needs only `deploy`, so pass no
@@ -179,9 +245,12 @@ impl Topology {
     /// if its topics are the same.
     pub async fn bind(&self, binding: Binding) -> Result<bool> {
         let binding = Box::new(binding);
-        self.cx.caller.authorize("binding.open", &Permission::Describe(&binding.destination))?;
+        let to = Permission::Find(Some(Right::Deploy), &binding.destination);
+        self.cx.caller.authorize("binding.open", &to)?;
+        let from =
+            Permission::Find(Some(Principal::right_to_bind(&binding.source)), &binding.source);
         let find = || self.cx.engine().deployments().is_bound(&binding, self.holder.get());
-        if self.find("binding.open", &Permission::Describe(&binding.source), find).await? {
+        if self.find("binding.open", &from, find).await? {
             return Ok(false);
         }
         self.change(BindingDeclare { binding, replace: false, holder: Arc::clone(&self.holder) })

@@ -15,10 +15,10 @@ use logmill_engine::{Ack, Error, Isolation, Produce, TransactionError};
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, Offset, Record, RecordBatch, Right, ShardId, Timestamp, TopicName,
+    BatchBuilder, Offset, PrivateName, Record, RecordBatch, Right, ShardId, Timestamp, TopicName,
     partition_of_key,
 };
-use logmill_wire::{ErrorCode, Fault};
+use logmill_wire::{ErrorCode, Fault, Protocol};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -90,16 +90,21 @@ impl Stored {
 pub type Storing = Pin<Box<dyn Future<Output = Result<Stored>> + Send>>;
 
 impl Caller {
-    /// Opens a topic for producing.
+    /// Opens a topic for producing. Over AMQP, which never creates a topic for a message, the unguessable name
+    /// of a private queue allows any producer to reply to it.
     ///
     /// # Errors
     /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
     pub fn writer(&self, topic: &TopicName) -> Result<TopicWriter> {
         let cx = self.route(|engine| engine.topics().id(topic).is_ok());
-        Ok(TopicWriter {
-            cx: cx.open("produce", &Permission::Topic(Right::Produce, topic))?,
-            topic: topic.clone(),
-        })
+        let is_reply =
+            self.peer().protocol == Protocol::Amqp && PrivateName::parse(topic.as_str()).is_some();
+        let permission = if is_reply {
+            Permission::AnyTopic(Right::Produce)
+        } else {
+            Permission::Topic(Right::Produce, topic)
+        };
+        Ok(TopicWriter { cx: cx.open("produce", &permission)?, topic: topic.clone() })
     }
 
     pub(crate) fn record_received(&self, records: u32, bytes: usize) {

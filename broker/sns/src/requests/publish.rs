@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use logmill_model::{Header, Record, Timestamp, TopicName, sns_header};
+use logmill_model::{Header, Record, Right, Timestamp, TopicName, sns_header};
 use logmill_service::{Batches, Stored};
 use logmill_sqs::{TRACE, check_batch};
 use parking_lot::Mutex;
@@ -69,7 +69,7 @@ impl Publisher<'_> {
         let arn = self.cx.topic_arn(&mut form, parameter)?;
         let message = Message::take(&mut form)?;
         form.finish()?;
-        let topic = self.cx.topic(&arn).await?;
+        let topic = self.cx.topic_for(&arn, Right::Produce).await?;
         Ok(self.publish(&topic, vec![message]).await?.pop().unwrap_or_default())
     }
 
@@ -92,7 +92,7 @@ impl Publisher<'_> {
             );
             return Err(Error::new(Kind::LongBatch, text));
         }
-        let topic = self.cx.topic(&arn).await?;
+        let topic = self.cx.topic_for(&arn, Right::Produce).await?;
         let results = self.publish(&topic, messages).await?;
         let successful = results.into_iter().zip(&ids).map(|(result, id)| result.text("Id", id));
         Ok(Xml::default().list("Successful", successful).list("Failed", Vec::new()))

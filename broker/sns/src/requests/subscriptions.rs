@@ -36,7 +36,8 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         .transpose()?;
     let returns_arn = form.flag("ReturnSubscriptionArn")?;
     form.finish()?;
-    let topic = cx.topic(&arn).await?;
+    let needed = if protocol == SnsProtocol::Sqs.as_str() { Right::Consume } else { Right::Deploy };
+    let topic = cx.topic_for(&arn, needed).await?;
     let mut attributes = Attributes::default();
     attributes.set(&requested)?;
     let protocol: SnsProtocol = protocol.parse().map_err(|_| {
@@ -134,7 +135,7 @@ async fn create(
     let source = topic.arn.topic();
     attributes.check_endpoint(queue.as_ref())?;
     // Before any other topic is created.
-    caller.authorize("binding.declare", &Permission::Topic(Right::Deploy, &source))?;
+    caller.authorize("binding.declare", &permission(&source, queue.is_some()))?;
     // Generates the signing key now, and not while a receiver holds leases.
     caller.home().signing_certificate().await?;
     let mut subscription = Subscription {
@@ -156,6 +157,9 @@ async fn create(
         return Ok(subscription);
     }
     subscription.destination = subscription.subscriber().webhook_topic();
+    // Otherwise, the removal of a rejected subscription would be denied too.
+    caller
+        .authorize("topic.declare", &Permission::Topic(Right::Deploy, &subscription.destination))?;
     subscription.stored.state = State::Pending;
     subscription.stored.asked_ts = Some(cx.now());
     subscription.stored.secret = random_token()?;
@@ -172,6 +176,11 @@ async fn create(
         return Err(error);
     }
     Ok(subscription)
+}
+
+/// What creating or changing a subscription needs on its topic.
+fn permission(topic: &TopicName, is_queue: bool) -> Permission<'_> {
+    if is_queue { Permission::Bind(topic) } else { Permission::Topic(Right::Deploy, topic) }
 }
 
 /// Whether a URL plainly names this machine, so that no DNS server decides its address.
@@ -231,7 +240,7 @@ async fn dead_letter_topic(
 /// of its name, which this creates.
 async fn queue_topic(cx: &Context<'_>, queue: &DeploymentName) -> Result<TopicName, Error> {
     let caller = &cx.client.caller;
-    let settings = match caller.queue(queue.clone(), None) {
+    let settings = match caller.queue_for(queue.clone(), Right::Deploy) {
         Err(fault) if matches!(fault.code, ErrorCode::OtherShard | ErrorCode::NotOwner) => {
             caller.queues().await?.remove(queue)
         }
@@ -316,7 +325,7 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     subscription.attributes.check_endpoint(subscription.queue()?.as_ref())?;
     cx.client
         .caller
-        .authorize("binding.declare", &Permission::Topic(Right::Deploy, &arn.topic.topic()))?;
+        .authorize("binding.declare", &permission(&arn.topic.topic(), subscription.is_queue()))?;
     subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
     // First, because it may be rejected.
     deploy_webhook(cx, &topic, &subscription).await?;

@@ -56,7 +56,7 @@ fn configure(
 pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     form.finish()?;
-    if cx.find_topic(&arn).await?.is_none() {
+    if cx.find_topic(&arn, Right::Deploy).await?.is_none() {
         return Ok(());
     }
     let name = arn.topic();
@@ -103,7 +103,9 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let name = form.require("AttributeName")?;
     let value = form.take("AttributeValue").unwrap_or_default();
     form.finish()?;
-    let topic = change(cx, cx.topic(&arn).await?, |topic| topic.set(&name, &value)).await?;
+    let topic =
+        change(cx, cx.topic_for(&arn, Right::Admin).await?, |topic| topic.set(&name, &value))
+            .await?;
     // Also if the policy is the same, so that a retry completes an interrupted request.
     if name == DELIVERY_POLICY {
         for subscription in cx.subscriptions(Some(&arn.topic())).await? {
@@ -119,7 +121,7 @@ pub(crate) async fn add_permission(cx: &Context<'_>, mut form: Form) -> Result<(
     let accounts = form.strings("AWSAccountId")?;
     let actions = form.strings("ActionName")?;
     form.finish()?;
-    let topic = cx.topic(&arn).await?;
+    let topic = cx.topic_for(&arn, Right::Admin).await?;
     let policy =
         access_policy::with_permission(&topic.policy(), &arn, &label, &accounts, &actions)?;
     change(cx, topic, |topic| topic.set(POLICY, &policy)).await.map(drop)
@@ -129,13 +131,13 @@ pub(crate) async fn remove_permission(cx: &Context<'_>, mut form: Form) -> Resul
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let label = form.require("Label")?;
     form.finish()?;
-    let topic = cx.topic(&arn).await?;
+    let topic = cx.topic_for(&arn, Right::Admin).await?;
     let policy = access_policy::without_permission(&topic.policy(), &label)?;
     change(cx, topic, |topic| topic.set(POLICY, &policy)).await.map(drop)
 }
 
 pub(crate) async fn list_tags(cx: &Context<'_>, form: Form) -> Result<Xml, Error> {
-    let topic = tagged(cx, form).await?;
+    let topic = tagged(cx, form, Right::Consume).await?;
     let members =
         topic.tags().map(|(key, value)| Xml::default().text("Key", key).text("Value", value));
     Ok(Xml::default().list("Tags", members))
@@ -143,7 +145,7 @@ pub(crate) async fn list_tags(cx: &Context<'_>, form: Form) -> Result<Xml, Error
 
 pub(crate) async fn add_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let tags = form.tags()?;
-    change(cx, tagged(cx, form).await?, |topic| topic.add_tags(&tags)).await?;
+    change(cx, tagged(cx, form, Right::Admin).await?, |topic| topic.add_tags(&tags)).await?;
     Ok(Xml::default())
 }
 
@@ -153,15 +155,15 @@ pub(crate) async fn remove_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml,
         keys.iter().for_each(|key| topic.remove_tag(key));
         Ok(())
     };
-    change(cx, tagged(cx, form).await?, remove).await?;
+    change(cx, tagged(cx, form, Right::Admin).await?, remove).await?;
     Ok(Xml::default())
 }
 
 /// The topic that the last parameter of an operation on tags names.
-async fn tagged(cx: &Context<'_>, mut form: Form) -> Result<Topic, Error> {
+async fn tagged(cx: &Context<'_>, mut form: Form, needed: Right) -> Result<Topic, Error> {
     let arn = cx.topic_arn(&mut form, "ResourceArn")?;
     form.finish()?;
-    cx.topic(&arn).await.map_err(|error| match error.kind {
+    cx.topic_for(&arn, needed).await.map_err(|error| match error.kind {
         Kind::NotFound => Error { kind: Kind::NoResource, ..error },
         _ => error,
     })
