@@ -1,15 +1,16 @@
 //! The exchanges, queues and bindings of a virtual host.
 //!
 //! An exchange is a route-only topic whose labels record its declaration. In the virtual host `/`, a topic
-//! that has a plain name and no queue also acts as a topic exchange.
+//! that has a plain name and no queue also acts as a topic exchange, unless an exchange of that name was
+//! declared before it. Clients can declare such a native exchange, but neither change nor delete it.
 
 use std::collections::BTreeMap;
 
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::FieldTable;
 use logmill_model::{
-    DeploymentName, ForeignName, PrivateKind, PrivateName, Right, TopicLabels, TopicName,
-    TopicPolicy,
+    DeadLetterRoute, DeploymentName, ForeignName, PrivateKind, PrivateName, Right, TopicLabels,
+    TopicName, TopicPolicy,
 };
 use logmill_service::{
     Binding, Caller, ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole,
@@ -26,6 +27,7 @@ use crate::properties::encode_field;
 const TYPE: &str = "amqp.type";
 const INTERNAL: &str = "amqp.internal";
 const ALTERNATE: &str = "amqp.alternate-exchange";
+const DEAD_LETTER_EXCHANGE: &str = "amqp.x-dead-letter-exchange";
 const RESERVED_PREFIX: &str = "amq.";
 const PREDECLARED: Flags = Flags { durable: true, auto_delete: false, internal: false };
 
@@ -189,9 +191,33 @@ impl VirtualHost {
             return Some(Exchange { topic, kind, is_internal: false, has_topic: false });
         }
         let topic = self.plain_topic(name)?;
-        let has_queue = self.caller.queue(self.queue_name(name), None).is_ok();
+        let placement = self.caller.topic(&topic).ok()?;
+        let has_queue = placement.is_for_queue
+            || placement.queue_deleted_ts.is_some()
+            || self.caller.queue(self.queue_name(name), None).is_ok();
         let kind = ExchangeType::Topic;
         (!has_queue).then_some(Exchange { topic, kind, is_internal: false, has_topic: true })
+    }
+
+    /// The topic of exactly this name, if that acts as the exchange.
+    fn native_exchange(&self, name: &str) -> Option<TopicName> {
+        let topic = self.visible_exchange(name)?.topic;
+        (topic != self.exchange_topic(name)).then_some(topic)
+    }
+
+    /// Refuses what a native exchange cannot do.
+    fn native_error(&self, name: &str, why: &str) -> Error {
+        let exchange = self.describe("exchange", name);
+        Code::PreconditionFailed.error(format!("{exchange} is a Logmill topic, {why}"))
+    }
+
+    /// Refuses a new exchange that would replace a native one on which the caller has no right.
+    fn check_hides_nothing(&self, name: &str) -> Result<()> {
+        let plain = ForeignName::Queue(name).topic(&self.namespace);
+        if plain.as_str() == name && self.topology.would_hide(&self.exchange_topic(name), &plain) {
+            return Err(self.native_error(name, "on which the token has no right"));
+        }
+        Ok(())
     }
 
     /// Finds an exchange. A caller without a right on its name does not learn whether it exists, and
@@ -266,6 +292,13 @@ impl VirtualHost {
         let kind = ExchangeType::declared(declare.kind.as_str())?;
         let alternate = arguments::alternate_exchange(&declare.arguments)?;
         let exchange::Declare { durable, auto_delete, internal, .. } = *declare;
+        if self.native_exchange(name).is_some() {
+            if kind != ExchangeType::Topic || auto_delete || internal || alternate.is_some() {
+                let why = "which can only be declared with type 'topic', and without auto-delete, internal or an alternate exchange";
+                return Err(self.native_error(name, why));
+            }
+            return Ok(());
+        }
         let mut received = labels(name, kind, Flags { durable, auto_delete, internal });
         received.0.extend(alternate.map(|alternate| (ALTERNATE.to_owned(), alternate.to_owned())));
         let topic = self.exchange_topic(name);
@@ -278,6 +311,9 @@ impl VirtualHost {
                     Err(fault) if fault.code == ErrorCode::UnknownTopic => true,
                     found => found.map(|_| false)?,
                 };
+                if is_new {
+                    self.check_hides_nothing(name)?;
+                }
                 // Checked first, so that a denial creates nothing.
                 if let Some(alternate) = alternate.filter(|_| is_new) {
                     self.caller.writer(&self.exchange_topic(alternate))?;
@@ -360,6 +396,9 @@ impl VirtualHost {
         require_named(name)?;
         if name.starts_with(RESERVED_PREFIX) {
             return Err(reserved("exchange", name));
+        }
+        if self.native_exchange(name).is_some() {
+            return Err(self.native_error(name, "which only `logmill topic delete` deletes"));
         }
         match self.topology.remove_topic(self.exchange_topic(name), if_unused).await {
             Err(fault) if fault.code == ErrorCode::UnknownTopic => Ok(()),
@@ -463,9 +502,35 @@ impl VirtualHost {
         Ok((state.ready, state.consumers))
     }
 
+    /// Refuses a new queue that would take over a native exchange that has bindings.
+    async fn check_takes_no_exchange(&self, name: &str) -> Result<()> {
+        let Some(topic) = self.native_exchange(name) else { return Ok(()) };
+        // The topic of a declared queue may outlive it.
+        if self.caller.topic(&topic)?.policy.remove_processed
+            || self.topology.bindings(Some(&topic)).await?.is_empty()
+        {
+            return Ok(());
+        }
+        let why = "which has bindings, and would stop being an exchange with a queue of its name; name the queue differently";
+        Err(self.native_error(name, why))
+    }
+
+    /// Points the route in a queue's config at its dead-letter exchange, if that is a native one.
+    fn resolve_route(&self, config: &mut [(String, String)]) {
+        let exchange = config.iter().find(|(key, _)| key == DEAD_LETTER_EXCHANGE);
+        let native = exchange.and_then(|(_, exchange)| self.native_exchange(exchange));
+        let target = config.iter_mut().find(|(key, _)| key == DeadLetterRoute::TOPIC);
+        if let Some(((_, target), native)) = target.zip(native) {
+            *target = native.to_string();
+        }
+    }
+
     async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
-        let declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
-        let received = declaration.patch.config.clone().unwrap_or_default();
+        let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
+        Box::pin(self.check_takes_no_exchange(name)).await?;
+        let config = declaration.patch.config.get_or_insert_default();
+        self.resolve_route(config);
+        let received = config.clone();
         let state = Box::pin(self.topology.declare_queue(declaration)).await;
         let state = state.map_err(|fault| self.queue_error(name, fault))?;
         if state.settings.queue_lifetime().holder.is_some() != declare.exclusive {

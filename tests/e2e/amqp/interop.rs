@@ -1,7 +1,8 @@
 //! AMQP together with the other protocols and with operations.
 
 use logmill_tests::amqp::{
-    Connection, basic, binding, durable, exchange_of, persistent, queue, route, string, table,
+    Connection, basic, binding, durable, exchange, exchange_of, persistent, queue, route, string,
+    table,
 };
 use logmill_tests::{Broker, DataDir, Setup, kafka, metric, read_all, sqs, text, until};
 use serde_json::{Value, json};
@@ -93,4 +94,44 @@ async fn a_backup_has_exchanges_bindings_and_unacknowledged_messages() {
         assert_eq!((message.text(), message.redelivered), expected);
         assert_eq!((&*message.exchange, &message.properties), ("x", &properties));
     }
+}
+
+#[tokio::test]
+async fn declaring_a_topic_as_an_exchange_keeps_it_connected() {
+    let (broker, mut client) = start().await;
+    broker.run("topic create orders").await.ok();
+    client.call(durable("shipping", &[])).await;
+    client.call(binding("shipping", "orders", "eu.*")).await;
+
+    client.call(exchange_of("orders", "topic")).await;
+    client.refused(exchange_of("orders", "fanout")).await.assert_channel(406, "a Logmill topic");
+    let delete = exchange::Delete { exchange: "orders".into(), ..Default::default() };
+    client.refused(delete).await.assert_channel(406, "logmill topic delete");
+    client.refused(durable("orders", &[])).await.assert_channel(406, "has bindings");
+    client.publish("orders", "eu.de", "published").await;
+    assert_eq!(client.get("shipping").await.text(), "published");
+    assert_eq!(read_all(&broker.client().await, "orders").await.len(), 1);
+
+    client.call(durable("work", &[("x-dead-letter-exchange", string("orders"))])).await;
+    client.call(binding("work", "amq.topic", "#")).await;
+    client.publish("amq.topic", "eu.fr", "rejected").await;
+    let delivery_tag = client.get("work").await.tag;
+    client.send(basic::Reject { delivery_tag, requeue: false });
+    assert_eq!(client.get("shipping").await.text(), "rejected");
+}
+
+#[tokio::test]
+async fn an_exchange_keeps_its_name_when_a_topic_gets_it_too() {
+    let (broker, mut client) = start().await;
+    client.call(exchange_of("orders", "fanout")).await;
+    client.call(durable("q", &[])).await;
+    client.call(binding("q", "orders", "")).await;
+    broker.run("topic create orders").await.ok();
+    broker.run("produce orders native").await.ok();
+
+    client.call(exchange_of("orders", "fanout")).await;
+    client.publish("orders", "", "m").await;
+    assert_eq!(client.get("q").await.text(), "m");
+    client.call(exchange::Delete { exchange: "orders".into(), ..Default::default() }).await;
+    assert_eq!(read_all(&broker.client().await, "orders").await.len(), 1);
 }

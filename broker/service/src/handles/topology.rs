@@ -172,6 +172,24 @@ impl Topology {
         self.find("topic.open", &Permission::Find(needed, name), find).await
     }
 
+    /// Whether creating the topic `new` would hide `existing`, a topic that belongs to no queue, from the
+    /// clients that know both by one name. The caller needs no right on `existing`, so the answer is `false`
+    /// unless it may create `new`.
+    #[must_use]
+    pub fn would_hide(&self, new: &TopicName, existing: &TopicName) -> bool {
+        let engine = self.cx.engine();
+        let has_queue = |name: DeploymentName| {
+            let state = engine.deployments().queue_state(&name, None);
+            !matches!(state, Err(Error::UnknownDeployment(_) | Error::NotAQueue { .. }))
+        };
+        let is_free = |record: Arc<TopicRecord>| {
+            !record.labels.is_for_queue() && record.queue_deleted_ts.is_none()
+        };
+        self.cx.principal().require(Right::Deploy, [new]).is_ok()
+            && engine.topics().record(existing).is_ok_and(is_free)
+            && !existing.as_str().parse::<DeploymentName>().is_ok_and(has_queue)
+    }
+
     /// The topics with this prefix on which the caller has a right, by name.
     ///
     /// # Errors
