@@ -135,3 +135,30 @@ async fn an_exchange_keeps_its_name_when_a_topic_gets_it_too() {
     client.call(exchange::Delete { exchange: "orders".into(), ..Default::default() }).await;
     assert_eq!(read_all(&broker.client().await, "orders").await.len(), 1);
 }
+
+#[tokio::test]
+async fn an_export_reproduces_what_clients_have_declared() {
+    async fn declare(client: &mut Connection) {
+        client.call(exchange_of("x", "topic")).await;
+        client.call(durable("orders:new", &[("x-dead-letter-exchange", string("x"))])).await;
+        client.call(binding("orders:new", "x", "a.*")).await;
+        client.call(exchange::Declare { auto_delete: true, ..exchange_of("brief", "topic") }).await;
+        client.call(binding("orders:new", "brief", "#")).await;
+    }
+    let (broker, mut client) = start().await;
+    declare(&mut client).await;
+    let dir = DataDir::new();
+    let path = dir.path().to_str().unwrap();
+    let exported = broker.logmill(&["export", "--dir", path]).await.ok();
+    assert!(exported.stderr.contains("not exported: exclusive and auto-delete"), "{exported}");
+    let text = std::fs::read_to_string(dir.path().join("logmill.toml")).unwrap();
+    assert!(!text.contains("brief"), "{text}");
+    let plan = broker.logmill(&["plan", path]).await.ok();
+    assert!(plan.stdout.contains("No changes"), "{plan}");
+
+    let (fresh, mut client) = start().await;
+    fresh.logmill(&["apply", path]).await.ok();
+    client.publish("x", "a.1", "m").await;
+    assert_eq!(client.get("orders:new").await.text(), "m");
+    declare(&mut client).await;
+}

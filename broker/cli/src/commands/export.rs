@@ -12,7 +12,7 @@ use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_engine::clock::Clock;
 use logmill_model::{
     DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, ProjectName, ShardId,
-    SnsSubscriber, StartPosition, Timestamp, TokenDescription, World,
+    SnsSubscriber, StartPosition, Timestamp, TokenDescription, TopicName, World,
 };
 use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, TopicDescription};
 
@@ -45,8 +45,10 @@ impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let admin = session.admin().await?;
         let mut live = Box::pin(Live::read(&admin)).await?;
-        remove_temporary(&mut live);
         let mut export = Export::default();
+        if remove_temporary(&mut live) {
+            export.omit("exclusive and auto-delete queues and exchanges, and their bindings");
+        }
         if remove_subscriptions(&mut live) {
             export.omit("the subscriptions of SNS topics");
         }
@@ -83,22 +85,39 @@ impl Args {
     }
 }
 
-/// Removes the temporary queues, with the topics and bindings that end with them.
-fn remove_temporary(live: &mut Live) {
+/// Removes the temporary queues and topics, with what ends with them, and returns whether there were any.
+fn remove_temporary(live: &mut Live) -> bool {
+    let count = |live: &Live| live.deployments.len() + live.topics.len();
+    let before = count(live);
     let temporary =
         live.deployments.extract_if(.., |queue| queue.settings.queue_lifetime().is_temporary());
     let own: Vec<_> = temporary.flat_map(|queue| queue.own_topics).collect();
-    for topic in own {
-        let uses = |user: &DeploymentDescription| user.settings.topics().any(|used| *used == topic);
-        let ends_too = |user: &DeploymentDescription| {
-            user.world == World::Binding
-                && !user.sources.contains(&topic)
-                && user.settings.outputs().all(|output| *output == topic)
-        };
-        if live.deployments.iter().all(|user| !uses(user) || ends_too(user)) {
-            live.deployments.retain(|user| !uses(user));
-            live.topics.retain(|other| other.name != topic);
-        }
+    for topic in &own {
+        remove_with_bindings(live, topic, false);
+    }
+    // A project that declares such a topic keeps it.
+    let auto_delete = live.topics.iter().filter(|topic| {
+        topic.policy.route_only && topic.labels.is_auto_delete() && topic.owner.is_none()
+    });
+    let auto_delete: Vec<_> = auto_delete.map(|topic| topic.name.clone()).collect();
+    for topic in &auto_delete {
+        remove_with_bindings(live, topic, true);
+    }
+    count(live) < before
+}
+
+/// Removes a topic with the bindings to it, and with those from it if `is_source`, unless it has other users.
+fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
+    let uses = |user: &DeploymentDescription| user.settings.topics().any(|used| used == topic);
+    let ends_too = |user: &DeploymentDescription| {
+        let leads_to =
+            !user.sources.contains(topic) && user.settings.outputs().all(|output| output == topic);
+        let leads_from = is_source && user.sources.iter().all(|source| source == topic);
+        user.world == World::Binding && (leads_to || leads_from)
+    };
+    if live.deployments.iter().all(|user| !uses(user) || ends_too(user)) {
+        live.deployments.retain(|user| !uses(user));
+        live.topics.retain(|other| other.name != *topic);
     }
 }
 
@@ -169,6 +188,12 @@ impl Export {
         }
         for deployment in &live.deployments {
             self.add_deployment(deployment)?;
+        }
+        let has_own_topic = |queue: &DeploymentDescription| {
+            queue.settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC).is_some()
+        };
+        if live.deployments.iter().any(has_own_topic) {
+            self.omit("that SQS queues own their topics; on another broker, DeleteQueue keeps the topic, and `retention_time` replaces MessageRetentionPeriod");
         }
         live.crons.iter().for_each(|entry| self.add_cron(entry));
         live.tokens.iter().for_each(|token| self.add_token(token, now));

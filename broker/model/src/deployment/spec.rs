@@ -172,10 +172,12 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry with the time at which an earlier SQS queue on the same topic
     /// was deleted, in milliseconds since 1970. The queue drops the delayed messages of that one.
     pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
+    /// The [`config`](Self::config) entry that identifies the topic that the SQS API created for a queue.
+    pub const QUEUE_OWN_TOPIC: &str = "sqs.own-topic";
     /// The [`config`](Self::config) entries in which the SQS API keeps a queue's history. They are not
     /// settings, and mean nothing to another broker.
     pub const QUEUE_HISTORY: [&str; 3] =
-        ["sqs.own-topic", "sqs.predecessor-deleted-ts", Self::QUEUE_PREDECESSOR_DELETED];
+        [Self::QUEUE_OWN_TOPIC, "sqs.predecessor-deleted-ts", Self::QUEUE_PREDECESSOR_DELETED];
 
     /// The [`config`](Self::config) entry with a text of at most 1,024 bytes that a binding with one source
     /// puts in the header [`MARK`](crate::Header::MARK) of its copies. No client can set that header, and the

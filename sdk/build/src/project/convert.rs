@@ -97,6 +97,7 @@ impl Binding {
         DeploymentPatch {
             on: Some(on),
             out: Some(to.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
+            config: (!self.config.is_empty()).then(|| self.config.clone()),
             unrouted: Some(alternate.map(Unrouted::Alternate).or(unrouted).unwrap_or_default()),
             built_in: Some(BuiltIn::Binding(RecordConditions {
                 key: self.key.clone(),
@@ -146,6 +147,7 @@ impl Binding {
             unrouted,
             alternate,
             paused,
+            config: spec.config.clone(),
         }
     }
 }

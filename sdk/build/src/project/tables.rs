@@ -160,8 +160,8 @@ table! {
         "expires" expires_ms: Option<u64> as Option<Millis> = None;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.
         "paused" paused: Option<bool> = None;
-        /// The attributes of a queue that was created through the SQS API, as `logmill export` writes them.
-        /// Default: none.
+        /// The attributes and arguments of a queue that an SQS or AMQP client created, as `logmill export` writes
+        /// them. Default: none.
         "config" config: Vec<(String, String)> = Vec::new();
     }
 }
@@ -202,6 +202,9 @@ table! {
         "alternate" alternate: Option<TopicName> = None;
         /// `true` pauses the binding, and `false` resumes it. Default: it starts running, and a later pause is kept.
         "paused" paused: Option<bool> = None;
+        /// The names and the routing key with which an AMQP client created the binding, as `logmill export` writes
+        /// them. Default: none.
+        "config" config: Vec<(String, String)> = Vec::new();
     }
 }
 
