@@ -90,6 +90,7 @@ async fn a_reader_before_the_start_gets_the_available_range_and_offsets_are_neve
     let read = broker.json::<Value>("consume t").await;
     assert_eq!((&read["offset"], &read["value"]), (&json!(3), &json!("d")));
     broker.run("consume t --from 2").await.rejected(1, "valid range is 3 to 4; read from earliest");
+    broker.run("trace t 0 2").await.rejected(1, "earlier records were removed");
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ use crate::{deaths, limits};
 
 /// The pseudo-queue of direct reply-to.
 pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
-const PROPERTIES: &str = "amqp-properties";
+const PROPERTIES: &str = logmill_model::amqp_properties::HEADER;
 const EXCHANGE: &str = "amqp-exchange";
 const DELIVERY_COUNT: &str = "x-delivery-count";
 const PERSISTENT: &[u8] = &[2];

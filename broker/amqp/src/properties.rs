@@ -7,16 +7,13 @@ use amq_protocol::frame::WriteContext;
 use amq_protocol::types::AMQPValue;
 use amq_protocol::types::generation::gen_value;
 use amq_protocol::types::parsing::parse_value;
+use logmill_model::amqp_properties::{COUNT, PRIORITY, TIMESTAMP, flag, split, split_sized};
+pub(crate) use logmill_model::amqp_properties::{DELIVERY_MODE, HEADERS};
 
 /// The position of a property.
-pub(crate) const HEADERS: usize = 2;
-pub(crate) const DELIVERY_MODE: usize = 3;
-const PRIORITY: usize = 4;
 pub(crate) const REPLY_TO: usize = 6;
 pub(crate) const EXPIRATION: usize = 7;
-const TIMESTAMP: usize = 9;
 pub(crate) const USER_ID: usize = 11;
-const COUNT: usize = 14;
 
 /// The values of the properties by position, without their lengths.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,16 +28,6 @@ pub(crate) struct Field<'a> {
     pub(crate) encoded: &'a [u8],
 }
 
-fn flag(position: usize) -> u16 {
-    0x8000 >> position
-}
-
-/// Splits off a value that follows its big-endian length of `width` bytes.
-fn split_sized(bytes: &[u8], width: usize) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_at_checked(width)?;
-    rest.split_at_checked(length.iter().fold(0, |sum, byte| (sum << 8) | usize::from(*byte)))
-}
-
 fn put_sized(out: &mut Vec<u8>, value: &[u8], width: usize) {
     out.extend_from_slice(&(value.len() as u64).to_be_bytes()[8 - width..]);
     out.extend_from_slice(value);
@@ -49,20 +36,7 @@ fn put_sized(out: &mut Vec<u8>, value: &[u8], width: usize) {
 impl<'a> Properties<'a> {
     /// Splits the flags and the property list; None if they are malformed.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (flags, mut rest) = bytes.split_first_chunk::<2>()?;
-        let flags = u16::from_be_bytes(*flags);
-        let mut properties = Self::default();
-        for position in (0..COUNT).filter(|position| flags & flag(*position) != 0) {
-            let (value, after) = match position {
-                HEADERS => split_sized(rest, 4)?,
-                DELIVERY_MODE | PRIORITY => rest.split_at_checked(1)?,
-                TIMESTAMP => rest.split_at_checked(8)?,
-                _ => split_sized(rest, 1)?,
-            };
-            properties.0[position] = Some(value);
-            rest = after;
-        }
-        (rest.is_empty() && flags.trailing_zeros() >= 2).then_some(properties)
+        split(bytes).map(Self)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -28,7 +28,8 @@ fn line(record: &Record, text: fn(&Bytes) -> String, headers_max: usize) -> Stri
         line.push_str("  ");
     }
     for header in record.headers.iter().take(headers_max) {
-        line.push_str(&format!("{}={}  ", escaped(&header.name), text(&header.value)));
+        let value = text(&header.readable_value());
+        line.push_str(&format!("{}={value}  ", escaped(&header.name)));
     }
     if record.headers.len() > headers_max {
         line.push_str(&format!("… ({} headers; -o json shows all)  ", record.headers.len()));

@@ -95,7 +95,10 @@ async fn show(
     let logs = failure_logs(&*broker, &trace, &topic, partition, offset).await?;
     let record = &stored.record;
     let headers = record.headers.iter().map(|header| {
-        (value::preview(Some(header.name.as_bytes())), value::preview(Some(&header.value)))
+        let readable = header.readable_value();
+        // A preview would cut off most of a decoded value.
+        let shown = if readable == header.value { value::preview } else { value::text };
+        (value::preview(Some(header.name.as_bytes())), shown(Some(&readable[..])))
     });
     let frame = Frame::new(&*broker, "/topics", format!("{topic}/{partition}@{offset}"));
     render(&Show {

@@ -2,6 +2,8 @@
 //!
 //! It is stored as CBOR in one header, which no client or module can set.
 
+use std::fmt;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -130,6 +132,20 @@ impl DeathHistory {
         let is_complete = self.deaths.len() <= Self::DEATHS_MAX;
         self.deaths.truncate(Self::DEATHS_MAX);
         is_complete || self.deaths.iter().any(|death| death.reason == DeathReason::Rejected)
+    }
+}
+
+/// Its deaths, most recent first, such as `expired in wait (2 times), rejected in work`.
+impl fmt::Display for DeathHistory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, Death { queue, reason, count, .. }) in self.deaths.iter().enumerate() {
+            let separator = if index == 0 { "" } else { ", " };
+            write!(f, "{separator}{} in {queue}", reason.as_str())?;
+            if *count > 1 {
+                write!(f, " ({count} times)")?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -110,6 +110,19 @@ impl Header {
         self.role == HeaderRole::Native && self.name == name
     }
 
+    /// Its value for people to read: as text if it is a valid [history](crate::DeathHistory) or has valid
+    /// [AMQP properties](crate::amqp_properties), and otherwise unchanged. It may have control characters.
+    pub fn readable_value(&self) -> Bytes {
+        let text = if self.is_control(crate::DeathHistory::HEADER) {
+            crate::DeathHistory::decode(&self.value).map(|history| history.to_string())
+        } else if self.is_control(crate::amqp_properties::HEADER) {
+            crate::amqp_properties::to_json(&self.value).map(|json| json.to_string())
+        } else {
+            None
+        };
+        text.map_or_else(|| self.value.clone(), Bytes::from)
+    }
+
     /// Whether it is the `ttl` control with a value that is not a duration. Older brokers stored those.
     pub fn is_invalid_ttl(&self) -> bool {
         self.is_control(TTL_HEADER) && expiry::parse(&self.value).is_none()

@@ -156,7 +156,8 @@ pub enum Error {
     Invalid(#[from] logmill_model::Error),
     /// The offset is not in the partition: it was never written, or retention has removed it.
     #[error(
-        "offset out of range: requested {asked}, valid range is {start} to {end}; read from earliest or from an offset in this range"
+        "offset out of range: requested {asked}, valid range is {start} to {end}; read from earliest or from an offset in this range{hint}",
+        hint = removal_hint(.asked, .start)
     )]
     OffsetOutOfRange {
         /// The requested offset.
@@ -490,6 +491,14 @@ pub enum MemberError {
     /// The group has too many members.
     #[error("the group is full")]
     Full,
+}
+
+fn removal_hint(asked: &Offset, start: &Offset) -> &'static str {
+    if asked < start {
+        " (earlier records were removed: by retention, or once processed if the topic has remove_processed, as that of an AMQP queue does)"
+    } else {
+        ""
+    }
 }
 
 fn advice_when_full(frees_space: &bool) -> &'static str {

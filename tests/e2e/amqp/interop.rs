@@ -162,3 +162,31 @@ async fn an_export_reproduces_what_clients_have_declared() {
     assert_eq!(client.get("orders:new").await.text(), "m");
     declare(&mut client).await;
 }
+
+#[tokio::test]
+async fn commands_explain_a_routed_failure() {
+    let (broker, mut client) = start().await;
+    let to_parking =
+        [("x-dead-letter-exchange", string("")), ("x-dead-letter-routing-key", string("parking"))];
+    client.call(durable("parking", &[])).await;
+    client.call(durable("work", &to_parking)).await;
+    client.call(binding("work", "amq.topic", "#")).await;
+    client.publish("amq.topic", "k", "m").await;
+    let delivery_tag = client.get("work").await.tag;
+    client.send(basic::Reject { delivery_tag, requeue: false });
+    client.close().await;
+
+    for (command, expected) in [
+        ("consume parking", "dlq-deaths=rejected in work"),
+        ("consume parking", r#"amqp-properties={"delivery_mode":2}"#),
+        ("trace parking 0 0", "rejected in work"),
+        ("dlq ls", "none, failed records are routed to parking"),
+        ("status", "(routes failures)"),
+        ("status", "exchange..amq.topic → work"),
+    ] {
+        let output = broker.run(command).await.ok();
+        assert!(output.stdout.contains(expected), "{output}");
+    }
+    broker.run("dlq show work").await.rejected(1, "its failed records are routed to parking");
+    broker.run("dlq redrive parking").await.rejected(1, "its failed records are dropped");
+}

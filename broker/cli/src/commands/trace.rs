@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 
+use logmill_client::SubscribeOptions;
 use logmill_model::{
-    DeploymentKind, DeploymentName, FailureReason, Offset, StartPosition, TopicName,
+    DeathHistory, DeploymentKind, DeploymentName, FailureReason, Offset, StartPosition, TopicName,
 };
 use logmill_wire::{
     DeadLetterStatus, DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedCopy,
@@ -90,6 +91,9 @@ impl Args {
         let (topic, partition, offset) = self.position()?;
         let admin = session.admin().await?;
         let trace = admin.trace(topic.clone(), partition, offset).await?;
+        if let Err(error) = Box::pin(show_deaths(session, &topic, partition, offset)).await {
+            terminal::note(&format!("cannot read the history of the record: {error}"));
+        }
         show(&mut session.output, &trace)?;
         if trace.attempts.is_empty() && trace.waiting.is_empty() {
             show_untraced(session, &topic, &trace).await?;
@@ -101,6 +105,30 @@ impl Args {
             }
         }
         follow(session, &trace).await
+    }
+}
+
+/// Shows where a routed record has failed. The records that it was made from are often removed already.
+async fn show_deaths(
+    session: &mut Session,
+    topic: &TopicName,
+    partition: u32,
+    offset: Offset,
+) -> Result<()> {
+    let client = session.client().await?;
+    let deployments = client.admin().deployments().await?;
+    if deployments.iter().all(|queue| queue.settings.dead_letter_route().is_none()) {
+        return Ok(());
+    }
+    let options = SubscribeOptions::new(topic.clone()).partition(partition);
+    let options = options.from(StartPosition::Offset(offset)).until_end();
+    let mut records = client.subscribe(options).await?;
+    let read = records.next().await.transpose()?.filter(|read| read.offset == offset);
+    match read.and_then(|read| DeathHistory::from_record(&read.record)) {
+        Some(history) => {
+            session.output.text(format!("failed before, most recently first: {history}"))
+        }
+        None => Ok(()),
     }
 }
 

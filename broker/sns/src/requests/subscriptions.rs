@@ -222,7 +222,12 @@ pub(super) async fn deploy_webhook(
             .declare_topic(&request.name.dead_letter_topic(), policy, TopicLabels::default())
             .await?;
     }
-    Box::pin(cx.client.caller.call(ops::ModuleDeploy(request.into()))).await?;
+    let deployed = Box::pin(cx.client.caller.call(ops::ModuleDeploy(request.into()))).await;
+    deployed.map_err(|mut fault| {
+        let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");
+        fault.text = fault.text.replace("a grant with --allow-private", &remedy);
+        fault
+    })?;
     Ok(())
 }
 

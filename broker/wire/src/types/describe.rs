@@ -171,6 +171,13 @@ impl DeploymentDescription {
         self.settings.dlq().cloned().unwrap_or_else(|| self.name.dead_letter_topic())
     }
 
+    /// The destination of an AMQP binding or an SNS subscription, whose name is only a hash.
+    #[must_use]
+    pub fn unnamed_destination(&self) -> Option<&TopicName> {
+        let is_unnamed = self.world == World::Binding && self.name.as_str().contains(".._h");
+        self.settings.outputs().next().filter(|_| is_unnamed)
+    }
+
     /// The total lag of its lanes, in records.
     #[must_use]
     pub fn lag(&self) -> u64 {

@@ -14,6 +14,36 @@ use crate::Result;
 /// Maximum statuses per request.
 const STATUSES_MAX: u32 = 1000;
 
+/// What a queue without a dead-letter topic does with its failed records. None if the deployment has one,
+/// or if the one from an earlier version still exists.
+pub(super) async fn other_fate(
+    admin: &Admin,
+    deployment: &DeploymentDescription,
+) -> Result<Option<String>> {
+    let settings = &deployment.settings;
+    let fate = match settings.dead_letter_route().map(|route| route.topic(None)) {
+        Some(Some(topic)) => format!("routed to {topic}"),
+        Some(None) => "routed to the queue that their key names".to_owned(),
+        None if settings.drops_failed() => "dropped".to_owned(),
+        None => return Ok(None),
+    };
+    match admin.topic(deployment.dlq()).await {
+        Ok(_) => Ok(None),
+        Err(Error::Rejected { code: ErrorCode::UnknownTopic | ErrorCode::Forbidden, .. }) => {
+            Ok(Some(format!("failed records are {fate}")))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Fails for a queue that has no dead-letter topic.
+pub(super) async fn require_topic(admin: &Admin, deployment: &DeploymentDescription) -> Result<()> {
+    match other_fate(admin, deployment).await? {
+        Some(fate) => anyhow::bail!("queue {} has no dead letters: its {fate}", deployment.name),
+        None => Ok(()),
+    }
+}
+
 /// A dead letter: its record, its cause and its status.
 #[derive(Debug)]
 pub(crate) struct DeadLetterEntry {

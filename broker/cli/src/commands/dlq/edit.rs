@@ -46,6 +46,7 @@ impl Args {
         let value = read(&self.value_file)?;
         let admin = session.admin().await?;
         let deployment = admin.deployment(self.name.clone()).await?;
+        Box::pin(super::dead_letters::require_topic(&admin, &deployment)).await?;
         let topic = admin.topic(deployment.dlq()).await?;
         let partition = match (self.partition, topic.partitions.len()) {
             (Some(partition), _) => partition,

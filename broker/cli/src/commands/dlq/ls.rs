@@ -7,6 +7,7 @@ use logmill_client::{Error, ErrorCode};
 use logmill_model::{DeploymentName, TopicName};
 use serde::Serialize;
 
+use super::dead_letters::other_fate;
 use super::selection::{Filter, Selection};
 use crate::output::row;
 use crate::{Result, Session, terminal};
@@ -14,7 +15,11 @@ use crate::{Result, Session, terminal};
 #[derive(Debug, Serialize)]
 struct Summary {
     deployment: DeploymentName,
-    topic: TopicName,
+    /// None for a queue that routes or drops its failed records.
+    topic: Option<TopicName>,
+    /// What happens to them then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
     open: u64,
     /// By the reason of the first failure, which `logmill dlq show --reason` selects.
     reasons: BTreeMap<String, u64>,
@@ -28,9 +33,15 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
     let mut summaries = Vec::new();
     let mut deployments = admin.deployments().await?;
     deployments.retain(|deployment| deployment.world.has_lanes());
-    for deployment in deployments.into_iter().map(|deployment| deployment.name) {
+    for description in deployments {
+        let note = Box::pin(other_fate(&admin, &description)).await?;
+        let deployment = description.name;
         let mut reasons = BTreeMap::new();
         let mut labels = BTreeMap::new();
+        if note.is_some() {
+            summaries.push(Summary { deployment, topic: None, note, open: 0, reasons, labels });
+            continue;
+        }
         let mut selection =
             match Selection::open(admin.clone(), &deployment, Filter::default()).await {
                 Err(error)
@@ -54,10 +65,19 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
             }
         }
         let open = reasons.values().sum();
-        summaries.push(Summary { deployment, topic: selection.topic, open, reasons, labels });
+        summaries.push(Summary {
+            deployment,
+            topic: Some(selection.topic),
+            note,
+            open,
+            reasons,
+            labels,
+        });
     }
     session.output.list(&summaries, &["deployment", "topic", "open", "reasons"], |summary| {
         let reasons = summary.labels.iter().map(|(why, count)| format!("{count} {why}"));
-        row![summary.deployment, summary.topic, summary.open, reasons.format(", ")]
+        let none = || format!("none, {}", summary.note.as_deref().unwrap_or_default());
+        let topic = summary.topic.as_ref().map_or_else(none, ToString::to_string);
+        row![summary.deployment, topic, summary.open, reasons.format(", ")]
     })
 }

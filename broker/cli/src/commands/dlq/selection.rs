@@ -9,6 +9,7 @@ use logmill_client::{
     TopicDescription, TopicName,
 };
 
+use super::dead_letters::require_topic;
 use super::reasons;
 use crate::{Result, usage};
 
@@ -60,6 +61,7 @@ impl Selection {
             world.has_lanes(),
             "{name} is a {world}, and only consumers and queues have dead letters"
         );
+        Box::pin(require_topic(&admin, &deployment)).await?;
         let topic = deployment.dlq();
         let rest = match admin.topic(topic.clone()).await {
             Ok(description) => ranges(&description, &filter)?,

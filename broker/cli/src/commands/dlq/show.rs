@@ -4,6 +4,7 @@ use logmill_client::ConsumedRecord;
 use logmill_model::{DeadLetter, DeploymentName, LaterFailure};
 use logmill_wire::DeadLetterStatus;
 
+use super::dead_letters::require_topic;
 use super::{DeadLetterEntry, DeadLetterPages, reasons};
 use crate::quantity::{counted, format_time};
 use crate::record_json::PositionedRecord;
@@ -32,6 +33,7 @@ impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let client = session.client().await?;
         let deployment = client.admin().deployment(self.name.clone()).await?;
+        Box::pin(require_topic(&client.admin(), &deployment)).await?;
         let topic = deployment.dlq().to_string();
         let mut dead_letters = DeadLetterPages::open(&client, &deployment).await?;
         let mut rest = self.max.unwrap_or(usize::MAX);

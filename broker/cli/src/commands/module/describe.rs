@@ -43,9 +43,17 @@ fn summary(deployment: &DeploymentDescription) -> Vec<String> {
     // As `module new` calls it.
     let world = if deployment.settings.stream().is_some() { "stream" } else { world.as_str() };
     let state = deployment.display_state();
-    let on = deployment.sources.iter().join(",");
-    let [lag, done, dead_lettered] = [deployment.lag(), counts.done, counts.dead_lettered]
+    let mut on = deployment.sources.iter().join(",");
+    if let Some(destination) = deployment.unnamed_destination() {
+        on = format!("{on} → {destination}");
+    }
+    let [lag, done, mut dead_lettered] = [deployment.lag(), counts.done, counts.dead_lettered]
         .map(|count| lane_figure(deployment.world, count));
+    if deployment.settings.dead_letter_route().is_some() {
+        dead_lettered.push_str(" (routes failures)");
+    } else if deployment.settings.drops_failed() {
+        dead_lettered.push_str(" (drops failures)");
+    }
     row![name, world, state, active_version, on, lag, done, dead_lettered]
 }
 
