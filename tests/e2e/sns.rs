@@ -296,7 +296,9 @@ async fn a_hostile_client_cannot_speak_for_a_topic_or_reach_private_addresses() 
 
     let tenant = Aws::new(&broker.with_token("tenant", "--allow deploy").await);
     let private = [("TopicArn", TOPIC), ("Protocol", "http"), ("Endpoint", "http://127.0.0.1:9/")];
-    assert_eq!(tenant.try_sns("Subscribe", &private).await.element("Code"), "InvalidParameter");
+    let denied = tenant.try_sns("Subscribe", &private).await;
+    assert_eq!(denied.element("Code"), "InvalidParameter");
+    assert!(denied.element("Message").contains("AllowPrivateEndpoint=true"));
     let listed = aws.sns("ListSubscriptions", &[]).await;
     assert_eq!(listed.body.matches("<member>").count(), 1, "{}", listed.body);
     aws.publish("genuine").await;

@@ -192,9 +192,10 @@ impl VirtualHost {
         }
         let topic = self.plain_topic(name)?;
         let placement = self.caller.topic(&topic).ok()?;
+        let queue = self.caller.queue(self.queue_name(name), None);
         let has_queue = placement.is_for_queue
             || placement.queue_deleted_ts.is_some()
-            || self.caller.queue(self.queue_name(name), None).is_ok();
+            || queue.err().is_none_or(|fault| fault.code == ErrorCode::QueueLocked);
         let kind = ExchangeType::Topic;
         (!has_queue).then_some(Exchange { topic, kind, is_internal: false, has_topic: true })
     }
@@ -505,10 +506,7 @@ impl VirtualHost {
     /// Refuses a new queue that would take over a native exchange that has bindings.
     async fn check_takes_no_exchange(&self, name: &str) -> Result<()> {
         let Some(topic) = self.native_exchange(name) else { return Ok(()) };
-        // The topic of a declared queue may outlive it.
-        if self.caller.topic(&topic)?.policy.remove_processed
-            || self.topology.bindings(Some(&topic)).await?.is_empty()
-        {
+        if self.topology.bindings(Some(&topic)).await?.is_empty() {
             return Ok(());
         }
         let why = "which has bindings, and would stop being an exchange with a queue of its name; name the queue differently";
@@ -517,7 +515,8 @@ impl VirtualHost {
 
     /// Points the route in a queue's config at its dead-letter exchange, if that is a native one.
     fn resolve_route(&self, config: &mut [(String, String)]) {
-        let exchange = config.iter().find(|(key, _)| key == DEAD_LETTER_EXCHANGE);
+        let exchange =
+            config.iter().find(|(key, name)| key == DEAD_LETTER_EXCHANGE && !name.is_empty());
         let native = exchange.and_then(|(_, exchange)| self.native_exchange(exchange));
         let target = config.iter_mut().find(|(key, _)| key == DeadLetterRoute::TOPIC);
         if let Some(((_, target), native)) = target.zip(native) {

@@ -1,8 +1,8 @@
 //! AMQP together with the other protocols and with operations.
 
 use logmill_tests::amqp::{
-    Connection, basic, binding, durable, exchange, exchange_of, persistent, queue, route, string,
-    table,
+    Connection, Login, basic, binding, durable, exchange, exchange_of, persistent, queue, route,
+    string, table,
 };
 use logmill_tests::{Broker, DataDir, Setup, kafka, metric, read_all, sqs, text, until};
 use serde_json::{Value, json};
@@ -108,6 +108,9 @@ async fn declaring_a_topic_as_an_exchange_keeps_it_connected() {
     let delete = exchange::Delete { exchange: "orders".into(), ..Default::default() };
     client.refused(delete).await.assert_channel(406, "logmill topic delete");
     client.refused(durable("orders", &[])).await.assert_channel(406, "has bindings");
+    let token = broker.with_token("old", "--grant deploy:topic:exchange..*").await;
+    let mut old = Login::of(&token, "old").connect().await.unwrap();
+    old.refused(exchange_of("orders", "topic")).await.assert_channel(406, "has no right");
     client.publish("orders", "eu.de", "published").await;
     assert_eq!(client.get("shipping").await.text(), "published");
     assert_eq!(read_all(&broker.client().await, "orders").await.len(), 1);
