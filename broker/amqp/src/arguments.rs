@@ -21,6 +21,25 @@ pub(crate) const NAME: &str = "amqp.name";
 const DURABLE: &str = "amqp.durable";
 /// The entry of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
 pub(crate) const QUORUM: &str = "amqp-quorum";
+/// The beginnings of the names of RabbitMQ's queue arguments.
+const QUEUE_ARGUMENTS: [&str; 16] = [
+    "x-consumer-timeout",
+    "x-dead-letter-",
+    "x-delivery-limit",
+    "x-expires",
+    "x-ha-policy",
+    "x-initial-cluster-size",
+    "x-max-age",
+    "x-max-in-memory-",
+    "x-max-length",
+    "x-max-priority",
+    "x-message-ttl",
+    "x-overflow",
+    "x-queue-",
+    "x-quorum-",
+    "x-single-active-consumer",
+    "x-stream-",
+];
 /// The shortest idle time that a queue can have, in milliseconds. RabbitMQ also promises only a minimum.
 const EXPIRES_MS_MIN: u64 = 1000;
 
@@ -172,6 +191,8 @@ pub(crate) fn alternate_exchange(arguments: &FieldTable) -> Result<Option<&str>>
                 "" => return Err(invalid(name, "an exchange other than the default one")),
                 exchange => alternate = Some(exchange),
             },
+            // They have no effect on an exchange in RabbitMQ either. MassTransit sends them.
+            name if QUEUE_ARGUMENTS.iter().any(|start| name.starts_with(start)) => {}
             name if name.starts_with("x-") => return Err(refused(name)),
             _ => {}
         }
@@ -359,6 +380,17 @@ mod tests {
         assert!(declare(&[("x-queue-type", string("stream"))]).is_err());
         assert!(declare(&[("x-queue-type", string("quorum")), ("note", string(""))]).is_ok());
         assert!(alternate_exchange(&table(&[("alternate-exchange", string(""))])).is_err());
+    }
+
+    #[test]
+    fn an_exchange_accepts_the_arguments_of_queues_but_not_those_of_plugins() {
+        let is_accepted = |name: &str| alternate_exchange(&table(&[(name, string("1"))])).is_ok();
+        for name in ["x-expires", "x-message-ttl", "x-queue-type", "x-max-length-bytes"] {
+            assert!(is_accepted(name), "{name}");
+        }
+        for name in ["x-delayed-type", "x-cache-size", "x-max-hops"] {
+            assert!(!is_accepted(name), "{name}");
+        }
     }
 
     #[test]
