@@ -29,6 +29,7 @@ use crate::Error;
 use crate::limits::INLINE_RECORDS_MAX;
 use crate::modules::pool::Pool;
 use copies::Copier;
+pub(crate) use copies::Fit;
 use table::RoutingTable;
 use unapplied::Unapplied;
 
@@ -164,15 +165,15 @@ impl Rules {
         Ok((permit, unrouted))
     }
 
-    /// Whether a commit has room for all copies of one record. A failed record is stored without them otherwise.
+    /// Which commits have room for all copies of one record. A failed record is stored without them otherwise.
     ///
     /// # Errors
     /// [`Error::ShuttingDown`].
-    pub(crate) async fn fits_copies(&self, write: &RecordWrite) -> Result<bool, Error> {
+    pub(crate) async fn fits_copies(&self, write: &RecordWrite) -> Result<Fit, Error> {
         let table = self.table();
         let Some(binding) = table.bindings.first_of(&write.topic).map(|(name, _)| name.clone())
         else {
-            return Ok(true);
+            return Ok(Fit::Shared);
         };
         let write = write.clone();
         self.pool.run(Some(binding), move || copies::fit(&table, &write)).await?

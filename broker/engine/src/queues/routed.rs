@@ -12,12 +12,15 @@ use logmill_state::delivery::{AttemptResult, RecordWrite};
 use super::lane::QueueLane;
 use super::records::StoredRecord;
 use crate::lanes::driver::LaneDriver;
-use crate::limits::{QUEUE_UNROUTABLE_MS, ROUTE_BYTES_MAX};
+use crate::limits::{LONE_RECORD_BYTES_MAX, QUEUE_UNROUTABLE_MS};
+use crate::rules::Fit;
 use crate::rules::wait::WaitReason;
 
 /// What a route does with a failed record.
 pub(super) enum Routing {
     Write(RecordWrite),
+    /// Its copies need a commit without other records.
+    WriteAlone(RecordWrite),
     /// It leads nowhere.
     Drop,
     /// It cannot take the record, for this reason.
@@ -77,13 +80,17 @@ impl QueueLane {
             DeathReason::DeliveryLimit => stored.hops.saturating_add(1),
         };
         let write = RecordWrite { topic, record, hops, deliver_at: None };
-        if self.commits.rules.fits_copies(&write).await? {
-            return Ok(Routing::Write(write));
-        }
-        let obstacle = format!(
-            "would copy it to more than {ROUTE_BYTES_MAX} bytes; remove some of its bindings"
-        );
-        Ok(keep(&write.topic, &obstacle))
+        let fit = self.commits.rules.fits_copies(&write).await?;
+        Ok(match fit {
+            Fit::Shared => Routing::Write(write),
+            Fit::Alone => Routing::WriteAlone(write),
+            Fit::Never => {
+                let obstacle = format!(
+                    "would copy it to more than {LONE_RECORD_BYTES_MAX} bytes; remove some of its bindings"
+                );
+                keep(&write.topic, &obstacle)
+            }
+        })
     }
 
     /// Returns a leased record that cannot be routed to the queue, without counting an attempt. It is neither

@@ -14,11 +14,21 @@ use super::OnFailure;
 use super::route_only::is_route_only;
 use super::table::RoutingTable;
 use crate::Error;
-use crate::limits::{HOPS_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
+use crate::limits::{HOPS_MAX, LONE_RECORD_BYTES_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
 use crate::matching::MatchInput;
 use crate::matching::bindings::{Destinations, NoRoute};
 use crate::modules::outputs::{BatchAccumulator, TopicMissing};
 use crate::modules::pool::yield_if_preempted;
+
+/// The commits that have room for all copies of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fit {
+    /// Also one with other records.
+    Shared,
+    /// Only one without other records.
+    Alone,
+    Never,
+}
 
 /// Copies the records of one commit.
 pub(super) struct Copier<'a> {
@@ -29,6 +39,8 @@ pub(super) struct Copier<'a> {
     copied: Vec<RecordIndex>,
     /// Size of the outputs of routers, and of the copies of records that may be rejected, in bytes.
     bytes: usize,
+    /// Whether the commit has only one record.
+    is_lone: bool,
     started: Instant,
     /// Whether a skipped copy was logged. Once per commit is enough.
     has_logged: bool,
@@ -61,6 +73,7 @@ impl<'a> Copier<'a> {
             copies: BatchAccumulator::after(appends.len(), is_transactional),
             copied: Vec::new(),
             bytes: routed.map(|append| append.batch.bytes().len()).sum(),
+            is_lone: matches!(appends, [only] if only.batch.record_count() == 1),
             started: Instant::now(),
             has_logged: false,
         };
@@ -95,11 +108,15 @@ impl<'a> Copier<'a> {
         let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
+        let bytes_max = match self.is_lone {
+            true => lone_bytes_max(table, source.topic, record),
+            false => ROUTE_BYTES_MAX,
+        };
         let too_large =
-            || failure("output-limit", format!("more than {ROUTE_BYTES_MAX} bytes for one batch"));
+            || failure("output-limit", format!("more than {bytes_max} bytes for one batch"));
         let has_failed = deaths.is_some() || record.control(DeadLetter::MARKER).is_some();
         if self.on_failure == OnFailure::Store || has_failed {
-            if bytes > ROUTE_BYTES_MAX {
+            if bytes > bytes_max {
                 self.report_skipped(source.topic, &too_large());
                 return Ok(());
             }
@@ -113,7 +130,7 @@ impl<'a> Copier<'a> {
                 failure("deadline", format!("more than {seconds} s for one batch"))
             };
             let failure = destinations.failure.take();
-            let failure = failure.or_else(|| (self.bytes > ROUTE_BYTES_MAX).then(too_large));
+            let failure = failure.or_else(|| (self.bytes > bytes_max).then(too_large));
             let failure =
                 failure.or_else(|| (self.started.elapsed() > ROUTE_TIME_MAX).then(too_slow));
             if let Some(NoRoute { binding, reason, detail }) = failure {
@@ -221,15 +238,27 @@ fn measure(
     })
 }
 
-/// Whether the copies of a record are within [`ROUTE_BYTES_MAX`].
-pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<bool, Error> {
+/// The bytes that are left for the copies of a record that is alone in its commit.
+fn lone_bytes_max(table: &RoutingTable, topic: &TopicName, record: RecordRef<'_>) -> usize {
+    let own = if is_route_only(&table.catalog, topic) { 0 } else { record.encoded().len() };
+    LONE_RECORD_BYTES_MAX - own
+}
+
+/// Which commits have room for the copies of a record.
+pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Error> {
     let records = RecordBatch::from_records([&write.record])?.decompressed(BATCH_BYTES_MAX)?;
-    let Some(record) = records.iter().next() else { return Ok(true) };
+    let Some(record) = records.iter().next() else { return Ok(Fit::Shared) };
     let input = MatchInput::new(record);
     let destinations = table.bindings.destinations(&write.topic, &input);
     let deaths = DeathHistory::from_record(&write.record);
     let (_, bytes) = measure(table, &destinations, record, deaths.as_ref());
-    Ok(bytes <= ROUTE_BYTES_MAX)
+    Ok(if bytes <= ROUTE_BYTES_MAX {
+        Fit::Shared
+    } else if bytes <= lone_bytes_max(table, &write.topic, record) {
+        Fit::Alone
+    } else {
+        Fit::Never
+    })
 }
 
 /// Whether a topic stores its copy of a record with this history.

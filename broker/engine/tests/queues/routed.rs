@@ -223,9 +223,28 @@ fn keyed(value: impl Into<String>) -> Record {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_record_with_large_copies_gets_its_own_commit() {
+    let bench = Bench::new(routing(&to_topic("x"), Some(100))).await;
+    let queues = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8"];
+    for text in queues {
+        add_queue(&bench, text, None).await;
+    }
+    add_exchange(&bench, &queues).await;
+    let large = || keyed("x".repeat(900_000));
+    produce(&bench, "x", &[large()]).await;
+    produce(&bench, "t", &[keyed("before"), large(), keyed("after")]).await;
+    bench.mock_clock.advance(100);
+    described(&bench, |found| found.counts.dead_lettered == 3).await;
+    for text in queues {
+        assert_eq!(stored(&bench, text), 4, "{text}");
+    }
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_record_with_too_many_copies_stays_and_lets_others_expire() {
     let bench = Bench::new(routing(&to_topic("x"), Some(100))).await;
-    let queues = ["c1", "c2", "c3", "c4", "c5"];
+    let queues = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8", "c9"];
     for text in queues {
         add_queue(&bench, text, None).await;
     }
