@@ -11,7 +11,7 @@ use logmill_model::{
 use logmill_service::QueueDeclaration;
 
 use crate::error::{Code, Error, Result};
-use crate::message::{readable, type_header};
+use crate::message::readable;
 use crate::properties::{as_bytes, as_integer};
 
 /// Precedes the names of the config entries and labels that record a declaration.
@@ -105,7 +105,7 @@ impl ExchangeType {
 }
 
 /// The CEL expression of a headers binding; None if it matches all. Plain header conditions cannot tell 1
-/// from "1", or test for presence.
+/// from "1", or test for presence. It has few spaces, since its size is limited.
 fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
     let mode = arguments.inner().get("x-match").map(|value| text("x-match", value)).transpose()?;
     let (is_any, with_x) = match mode.unwrap_or("all") {
@@ -121,9 +121,9 @@ fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
         if name == "x-match" || (name.starts_with("x-") && !with_x) {
             continue;
         }
-        let (header, typed) = (quote(name), quote(&type_header(name)));
+        let name = quote(name);
         if matches!(value, AMQPValue::Void) {
-            terms.push(format!("({header} in headers)"));
+            terms.push(format!("{name} in fields"));
             continue;
         }
         let simple = readable(value)
@@ -133,20 +133,19 @@ fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
                 "bindings on arrays, tables, decimals or binary values",
             ));
         };
-        let equals = |header: &str, value: &str| {
-            format!("{header} in headers && headers[{header}] == {}", quote(value))
+        let literal = match data_type {
+            None => quote(&value),
+            // An integer literal has only 64 bits.
+            Some("Number") if !value.contains('.') && value.parse::<i64>().is_err() => value + ".0",
+            Some(_) => value,
         };
-        let has_type = match data_type {
-            Some(data_type) => equals(&typed, data_type),
-            None => format!("!({typed} in headers)"),
-        };
-        terms.push(format!("({} && {has_type})", equals(&header, &value)));
+        terms.push(format!("{name} in fields&&fields[{name}]=={literal}"));
     }
     Ok(match (terms.is_empty(), is_any) {
         (true, true) => Some("false".to_owned()),
         (true, false) => None,
-        (false, true) => Some(terms.join(" || ")),
-        (false, false) => Some(terms.join(" && ")),
+        (false, true) => Some(terms.join("||")),
+        (false, false) => Some(terms.join("&&")),
     })
 }
 
@@ -364,10 +363,7 @@ mod tests {
         let expression = |value| headers_expression(&table(&[("a", value)])).unwrap().unwrap();
         assert_eq!(expression(AMQPValue::LongInt(1)), expression(AMQPValue::ShortInt(1)));
         assert_ne!(expression(AMQPValue::LongInt(1)), expression(string("1")));
-        assert_eq!(
-            expression(string("\"")),
-            r#"("a" in headers && headers["a"] == "\u0022" && !("sqs-type-a" in headers))"#
-        );
+        assert_eq!(expression(string("\"")), r#""a" in fields&&fields["a"]=="\u0022""#);
         assert!(headers_expression(&table(&[("x-match", string("some"))])).is_err());
     }
 

@@ -5,8 +5,6 @@ use logmill_model::{Death, DeathHistory};
 
 use crate::properties::{Field, as_integer, encode_field, text};
 
-const X_DEATH: &str = "x-death";
-
 /// Encodes a message's headers with its history. `exchange` is the one that it was published to.
 ///
 /// If a client has published it again with its `x-death`, the counts continue.
@@ -18,7 +16,7 @@ pub(crate) fn with_history(
     let mut table = Vec::new();
     let mut earlier: Vec<AMQPValue> = Vec::new();
     for field in fields {
-        if field.name != X_DEATH.as_bytes() {
+        if field.name != DeathHistory::X_DEATH.as_bytes() {
             table.extend_from_slice(field.encoded);
         } else if let AMQPValue::FieldArray(entries) = &field.value {
             earlier = entries.as_slice().to_vec();
@@ -34,13 +32,11 @@ pub(crate) fn with_history(
         entries.push(entry(death, before.unwrap_or(0), exchange));
     }
     entries.extend(earlier);
-    table.extend(encode_field(X_DEATH, &AMQPValue::FieldArray(entries.into())).unwrap_or_default());
-    let first = &history.first;
-    for (name, value) in [
-        ("x-first-death-exchange", first.exchange.as_deref().unwrap_or(exchange)),
-        ("x-first-death-queue", first.queue.as_str()),
-        ("x-first-death-reason", first.reason.as_str()),
-    ] {
+    table.extend(
+        encode_field(DeathHistory::X_DEATH, &AMQPValue::FieldArray(entries.into()))
+            .unwrap_or_default(),
+    );
+    for (name, value) in history.first_death_headers(exchange) {
         if fields.iter().all(|field| field.name != name.as_bytes()) {
             table.extend(encode_field(name, &text(value)).unwrap_or_default());
         }

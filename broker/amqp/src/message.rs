@@ -7,6 +7,7 @@
 //! | exchange | header `amqp-exchange`; none for the default exchange |
 //! | properties, including all headers | header `amqp-properties`, as on the wire |
 //! | a header with a simple value | also a data header with its text, and one with its type as in SQS |
+//! | any other header | also its name in a header `amqp-opaque` |
 //! | `expiration` | also the control header `ttl` |
 
 use std::borrow::Cow;
@@ -29,7 +30,6 @@ use crate::{deaths, limits};
 /// The pseudo-queue of direct reply-to.
 pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 const PROPERTIES: &str = logmill_model::amqp_properties::HEADER;
-const EXCHANGE: &str = "amqp-exchange";
 const DELIVERY_COUNT: &str = "x-delivery-count";
 const PERSISTENT: &[u8] = &[2];
 /// Headers that did not come over AMQP are omitted beyond this size, since all must fit into one frame.
@@ -82,7 +82,7 @@ impl Message<'_> {
         };
         headers.push(Header::new(PROPERTIES, stored));
         if !self.exchange.is_empty() {
-            headers.push(Header::new(EXCHANGE, self.exchange.to_owned()));
+            headers.push(Header::new(Header::AMQP_EXCHANGE, self.exchange.to_owned()));
         }
         let key = (!self.routing_key.is_empty()).then(|| Bytes::from(self.routing_key.to_owned()));
         let record = Record { key, value: Some(self.body), headers, create_ts: publisher.now };
@@ -100,7 +100,7 @@ pub(crate) fn check_size(bytes: u64) -> Result<()> {
     )))
 }
 
-/// Adds the form of a header that modules, bindings and other protocols can read, if it has one.
+/// Adds the form of a header that modules, bindings and other protocols can read, or else its name.
 fn add_readable(headers: &mut Vec<Header>, field: &Field<'_>) -> Result<()> {
     let Ok(name) = str::from_utf8(field.name) else { return Ok(()) };
     if matches!(name, "CC" | "BCC") {
@@ -111,6 +111,8 @@ fn add_readable(headers: &mut Vec<Header>, field: &Field<'_>) -> Result<()> {
     } else if let Some((value, data_type)) = readable(&field.value) {
         headers.push(Header::data(name, value));
         headers.extend(data_type.map(|data_type| Header::new(type_header(name), data_type)));
+    } else {
+        headers.push(Header::new(Header::AMQP_OPAQUE, name.to_owned()));
     }
     Ok(())
 }
@@ -131,7 +133,7 @@ pub(crate) fn readable(value: &AMQPValue) -> Option<(Vec<u8>, Option<&'static st
 }
 
 /// The name of the header that has the type of another.
-pub(crate) fn type_header(name: &str) -> String {
+fn type_header(name: &str) -> String {
     [Header::SQS_TYPE_PREFIX, name].concat()
 }
 
@@ -148,7 +150,7 @@ pub(crate) struct Rendered<'a> {
 /// `delivery_count` is the number of its earlier deliveries, if it should get a header with that.
 pub(crate) fn render(record: &Record, delivery_count: Option<u32>) -> Rendered<'_> {
     let history = DeathHistory::from_record(record);
-    let published = record.control(EXCHANGE).map(|name| String::from_utf8_lossy(name));
+    let published = record.control(Header::AMQP_EXCHANGE).map(|name| String::from_utf8_lossy(name));
     let published = published.unwrap_or_default();
     let exchange = history.as_ref().map_or(&*published, |history| history.exchange.as_str());
     Rendered {
@@ -248,6 +250,7 @@ mod tests {
             Header::new("sqs-type-z", "Number"),
             Header::new("a", "1"),
             Header::null("a"),
+            Header::new("amqp-opaque", "l"),
             Header::new("amqp-properties", sent.clone()),
             Header::new("amqp-exchange", "x"),
         ];

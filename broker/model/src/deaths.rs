@@ -97,6 +97,8 @@ pub struct DeadRecord<'a> {
 impl DeathHistory {
     /// The control header. It takes the place of a [`DeadLetter`]'s provenance, and the reverse.
     pub const HEADER: &str = "dlq-deaths";
+    /// The name under which AMQP clients see the [`deaths`](Self::deaths).
+    pub const X_DEATH: &str = "x-death";
     /// Maximum number of [`deaths`](Self::deaths). The least recent one is removed first.
     pub const DEATHS_MAX: usize = 48;
     /// Longest name or key in a history, in bytes: an AMQP short string.
@@ -110,6 +112,16 @@ impl DeathHistory {
     /// Decodes the value of the [header](Self::HEADER); `None` if it is invalid.
     pub fn decode(value: &[u8]) -> Option<Self> {
         minicbor_serde::from_slice(value).ok()
+    }
+
+    /// The names and values of RabbitMQ's headers `x-first-death-*`. `published` is the exchange that the
+    /// record's producer sent it to.
+    pub fn first_death_headers<'a>(&'a self, published: &'a str) -> [(&'static str, &'a str); 3] {
+        [
+            ("x-first-death-exchange", self.first.exchange.as_deref().unwrap_or(published)),
+            ("x-first-death-queue", self.first.queue.as_str()),
+            ("x-first-death-reason", self.first.reason.as_str()),
+        ]
     }
 
     /// Whether the record must not enter a topic, because it has died there and no worker has rejected it

@@ -67,6 +67,10 @@ impl Header {
     pub const SQS_TYPE_PREFIX: &str = "sqs-type-";
     /// The prefix of the headers in which the AMQP listener keeps the metadata of messages.
     pub const AMQP_PREFIX: &str = "amqp-";
+    /// The header with the exchange that an AMQP message was published to, unless that is the default one.
+    pub const AMQP_EXCHANGE: &str = "amqp-exchange";
+    /// Repeated with the name of each header of an AMQP message that has no text, such as an array.
+    pub const AMQP_OPAQUE: &str = "amqp-opaque";
     /// The header of a delayed SQS message that names the topic it was sent to.
     pub const SQS_DELAYED_FOR: &str = "sqs-delayed-for";
 

@@ -126,6 +126,39 @@ async fn a_headers_exchange_compares_values_with_their_types() {
 }
 
 #[tokio::test]
+async fn a_headers_exchange_sees_the_headers_that_a_consumer_would() {
+    let (_broker, mut client) = start().await;
+    client.call(exchange_of("x", "headers")).await;
+    let death =
+        vec![("x-match", string("all-with-x")), ("x-first-death-reason", string("rejected"))];
+    let cases = [
+        ("present", vec![("a", AMQPValue::Void)], vec!["table", "void", "empty"]),
+        ("empty", vec![("a", string(""))], vec!["empty"]),
+        ("internal", vec![("amqp-exchange", string("x"))], vec![]),
+        ("dead", death, vec!["rejected"]),
+    ];
+    for (name, arguments, _) in &cases {
+        client.call(durable(name, &[])).await;
+        client.call(queue::Bind { arguments: table(arguments), ..binding(name, "x", "") }).await;
+    }
+    for (body, value) in [
+        ("table", AMQPValue::FieldTable(table(&[]))),
+        ("void", AMQPValue::Void),
+        ("empty", string("")),
+    ] {
+        let properties = persistent().with_headers(table(&[("a", value)]));
+        client.publish_with(route("x", ""), properties, body).await;
+    }
+    client.call(durable("q", &[("x-dead-letter-exchange", string("x"))])).await;
+    client.publish("", "q", "rejected").await;
+    let message = client.try_get("q", false).await.unwrap().unwrap();
+    client.send(basic::Reject { delivery_tag: message.tag, requeue: false });
+    for (name, _, expected) in cases {
+        assert_eq!(client.drain(name).await, expected, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn exchanges_route_to_exchanges_and_a_queue_gets_one_copy() {
     let (_broker, mut client) = start().await;
     client.call(exchange_of("outer", "topic")).await;

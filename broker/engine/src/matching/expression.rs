@@ -192,6 +192,7 @@ impl VariableResolver for Variables<'_, '_> {
             "key" => Some(CowVal::Borrowed(self.input.key())),
             "value" => Some(CowVal::Borrowed(self.input.value())),
             "headers" => Some(CowVal::Borrowed(self.input.headers())),
+            "fields" => Some(CowVal::Borrowed(self.input.fields())),
             "topic" => Some(CowVal::owned(CelString::from(self.topic))),
             _ => None,
         }

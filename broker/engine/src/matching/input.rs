@@ -1,4 +1,4 @@
-//! A record as conditions see it: `key`, `headers`, `value` and `topic`, and its message attributes.
+//! A record as conditions see it: `key`, `headers`, `fields`, `value` and `topic`, and its message attributes.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use cel::common::types::{
     CelBool, CelBytes, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString,
 };
 use cel::common::value::Val;
-use logmill_model::{Header, HeaderRole, RecordRef};
+use logmill_model::{DeathHistory, Header, HeaderRole, RecordRef, TTL_HEADER};
 use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
@@ -21,13 +21,14 @@ pub(crate) struct MatchInput<'r> {
     key: OnceLock<Box<dyn Val + 'r>>,
     value: OnceLock<Box<dyn Val + 'r>>,
     headers: OnceLock<Box<dyn Val + 'r>>,
+    fields: OnceLock<Box<dyn Val + 'r>>,
     attributes: OnceLock<Box<dyn Val + 'r>>,
 }
 
 impl<'r> MatchInput<'r> {
     pub(crate) fn new(record: RecordRef<'r>) -> Self {
-        let (key, value, headers, attributes) = Default::default();
-        Self { record, key, value, headers, attributes }
+        let (key, value, headers, fields, attributes) = Default::default();
+        Self { record, key, value, headers, fields, attributes }
     }
 
     /// A string; bytes if it isn't UTF-8; null if there is none.
@@ -57,9 +58,58 @@ impl<'r> MatchInput<'r> {
         &**self.headers.get_or_init(convert)
     }
 
+    /// A map of the application's headers with their types, as a headers exchange of AMQP sees them.
+    pub(super) fn fields(&self) -> &(dyn Val + 'r) {
+        &**self.fields.get_or_init(|| fields(self.record))
+    }
+
     /// A map of the headers that SQS shows as message attributes, without binary ones; null if there are none.
     pub(super) fn attributes(&self) -> &(dyn Val + 'r) {
         &**self.attributes.get_or_init(|| attributes(self.record))
+    }
+}
+
+fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
+    let mut types: HashMap<&'r str, &'r [u8]> = HashMap::new();
+    for (role, name, value) in record.headers_with_roles() {
+        if let (HeaderRole::Native, Some(name)) = (role, name.strip_prefix(Header::SQS_TYPE_PREFIX))
+        {
+            types.entry(name).or_insert(value);
+        }
+    }
+    let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
+    let mut add = |name: &'r str, value: Box<dyn Val + 'r>| {
+        map.entry(CelMapKey::String(CelString::from(name))).or_insert(value);
+    };
+    for (role, name, value) in record.headers_with_roles() {
+        match (role, name) {
+            (HeaderRole::Native, Header::AMQP_OPAQUE) => {
+                if let Ok(name) = str::from_utf8(value) {
+                    add(name, Box::new(CelNull));
+                }
+            }
+            (HeaderRole::Native, TTL_HEADER) => {}
+            _ if role.is_metadata(name) => {}
+            (HeaderRole::Null, _) => add(name, Box::new(CelNull)),
+            _ => add(name, field(types.get(name).copied().unwrap_or_default(), value)),
+        }
+    }
+    if let Some(history) = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode) {
+        add(DeathHistory::X_DEATH, Box::new(CelNull));
+        let published = record.control(Header::AMQP_EXCHANGE).unwrap_or_default();
+        let published = String::from_utf8_lossy(published);
+        for (name, value) in history.first_death_headers(&published) {
+            add(name, Box::new(CelString::from(value.to_owned())));
+        }
+    }
+    Box::new(CelMap::from(map))
+}
+
+/// Converts a header to a number or a boolean, if it has that type.
+fn field<'r>(data_type: &[u8], value: &'r [u8]) -> Box<dyn Val + 'r> {
+    match data_type {
+        b"Number" | b"String.boolean" => Json::parse(value).unwrap_or_else(|_| text(value)),
+        _ => text(value),
     }
 }
 

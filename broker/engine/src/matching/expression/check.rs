@@ -11,7 +11,7 @@ use super::HAS_TIME;
 use crate::limits::EXPRESSION_DEPTH_MAX;
 use crate::matching::number;
 
-const NAMES: [&str; 4] = ["key", "headers", "value", "topic"];
+const NAMES: [&str; 5] = ["key", "headers", "fields", "value", "topic"];
 const FUNCTIONS: [&str; 10] = [
     "size",
     "contains",

@@ -52,6 +52,31 @@ fn an_expression_sees_key_headers_value_and_topic() {
 }
 
 #[test]
+fn fields_are_the_headers_of_the_application_with_their_types() {
+    let headers = vec![
+        Header::new("n", "-1"),
+        Header::new("sqs-type-n", "Number"),
+        Header::new("yes", "true"),
+        Header::new("sqs-type-yes", "String.boolean"),
+        Header::new("s", "1"),
+        Header::data("sqs-type-s", "Number"),
+        Header::null("void"),
+        Header::new(Header::AMQP_OPAQUE, "list"),
+        Header::new(Header::AMQP_EXCHANGE, "x"),
+        Header::new("ttl", "5"),
+    ];
+    let record = Record { headers, ..Record::default() };
+    let batch = RecordBatch::from_records(&[record]).unwrap().plain().unwrap();
+    for is_true in [
+        "fields.n == -1 && fields.yes == true && fields.s == '1'",
+        "!(fields.n == '-1' || fields.s == 1 || fields['void'] == '')",
+        "'void' in fields && 'list' in fields && 'sqs-type-s' in fields && size(fields) == 6",
+    ] {
+        assert_eq!(result(is_true, &batch), Ok(true), "{is_true}");
+    }
+}
+
+#[test]
 fn results_do_not_depend_on_how_a_number_is_spelled() {
     for price in ["450", "450.0", "4.5e2"] {
         let order = batch(
