@@ -11,6 +11,7 @@ use logmill_model::{
 use logmill_service::QueueDeclaration;
 
 use crate::error::{Code, Error, Result};
+use crate::frame::check_name;
 use crate::message::readable;
 use crate::properties::{as_bytes, as_integer};
 
@@ -219,6 +220,7 @@ pub(crate) fn queue_declaration(
     name: &str,
     declare: &queue::Declare,
 ) -> Result<QueueDeclaration> {
+    check_name("the name of a queue", name)?;
     let mut queue = QueueDeclaration::new(ForeignName::Queue(name).deployment(namespace));
     (queue.is_held, queue.auto_delete) = (declare.exclusive, declare.auto_delete);
     let mut config = vec![
@@ -263,6 +265,7 @@ pub(crate) fn queue_declaration(
     }
     match (exchange, key) {
         (Some(exchange), key) => {
+            check_name("a routing key", key.unwrap_or_default())?;
             config
                 .extend(DeadLetterRoute::for_exchange(namespace, name, exchange, key).to_config());
         }
@@ -387,6 +390,13 @@ mod tests {
         for name in ["x-delayed-type", "x-cache-size", "x-max-hops"] {
             assert!(!is_accepted(name), "{name}");
         }
+    }
+
+    #[test]
+    fn names_that_cannot_be_sent_back_are_refused() {
+        assert!(queue_declaration("", "q\0", &queue::Declare::default()).is_err());
+        let key = ("x-dead-letter-routing-key", string("k\0"));
+        assert!(declare(&[("x-dead-letter-exchange", string("")), key]).is_err());
     }
 
     #[test]

@@ -134,6 +134,14 @@ pub(crate) fn short(text: &str) -> ShortString {
     ShortString::truncated(text.replace('\0', " "))
 }
 
+/// Refuses a client's name that [`short`] would change when it is sent back.
+pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
+    if name.contains('\0') {
+        return Err(Code::PreconditionFailed.error(format!("{what} must not contain NUL")));
+    }
+    Ok(())
+}
+
 /// Appends a method frame. Its short strings must come from [`short`].
 pub(crate) fn put_method(out: &mut Vec<u8>, channel: u16, method: AMQPClass) {
     let frame = AMQPFrame::Method(channel, method);

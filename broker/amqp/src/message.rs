@@ -21,7 +21,7 @@ use logmill_model::{
 };
 
 use crate::error::{Code, Error, Result};
-use crate::frame::short;
+use crate::frame::{check_name, short};
 use crate::properties::{
     self, DELIVERY_MODE, EXPIRATION, Field, HEADERS, Properties, REPLY_TO, USER_ID,
 };
@@ -53,6 +53,7 @@ pub(crate) struct Publisher<'a> {
 
 impl Message<'_> {
     pub(crate) fn into_record(self, publisher: &Publisher<'_>) -> Result<Record> {
+        check_name("a routing key", self.routing_key)?;
         let malformed = || Code::BadFrame.error("the properties of a message are malformed");
         let mut properties = Properties::parse(&self.properties).ok_or_else(malformed)?;
         let mut headers = Vec::new();

@@ -20,6 +20,7 @@ use tokio::sync::Mutex;
 
 use crate::arguments::{self, ExchangeType, NAME, PREFIX};
 use crate::error::{Code, Error, Result};
+use crate::frame::check_name;
 use crate::limits;
 use crate::message::DIRECT_REPLY_TO;
 use crate::properties::encode_field;
@@ -290,6 +291,7 @@ impl VirtualHost {
             return self.exchange(name, None).await.map(drop);
         }
         require_named(name)?;
+        check_name("the name of an exchange", name)?;
         let kind = ExchangeType::declared(declare.kind.as_str())?;
         let alternate = arguments::alternate_exchange(&declare.arguments)?;
         let exchange::Declare { durable, auto_delete, internal, .. } = *declare;

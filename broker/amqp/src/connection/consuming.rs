@@ -15,7 +15,7 @@ use tokio::task::JoinError;
 use super::{Channel, Connection, open_channel, panicked};
 use crate::consumer::{self, Consumer, Control, Lease, Outlet};
 use crate::error::{Code, Result};
-use crate::frame::short;
+use crate::frame::{check_name, short};
 use crate::message::DIRECT_REPLY_TO;
 use crate::topology::{is_quorum, saturate, unique_name};
 use crate::{arguments, limits};
@@ -76,6 +76,7 @@ impl Channel {
 impl Connection {
     /// Responds itself, since `consume-ok` must precede the first delivery.
     pub(super) async fn consume(&mut self, number: u16, consume: &basic::Consume) -> Result<()> {
+        check_name("a consumer tag", consume.consumer_tag.as_str())?;
         arguments::check_consumer(&consume.arguments)?;
         let max = limits::CONSUMERS_MAX;
         if self.channels.values().map(|channel| channel.subscriptions.len()).sum::<usize>() >= max {
