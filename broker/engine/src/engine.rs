@@ -9,7 +9,7 @@ use std::time::Instant;
 use logmill_log::{CleanerStats, Corruption, LogMaintenance, Recovered};
 use logmill_model::{
     CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage, Epoch, ShardId,
-    Timestamp, TopicName, as_ms,
+    Timestamp, as_ms,
 };
 use logmill_state::Outcome;
 use logmill_state::database::directory::follow;
@@ -356,11 +356,6 @@ impl Engine {
     /// See [`Database::redirect`].
     pub fn redirect(&self, error: Error) -> Error {
         self.0.db.redirect(error)
-    }
-
-    /// See [`Database::redirect_if_moved`].
-    pub fn redirect_if_moved(&self, topic: &TopicName, error: Error) -> Error {
-        self.0.db.redirect_if_moved(topic, error)
     }
 
     /// See [`Database::require_first_shard`].

@@ -88,7 +88,7 @@ pub use crate::spans::{Span, Tracer, Work};
 pub use crate::supervisor::holders::QueueHolder;
 pub use crate::tokens::{AccessKey, NewToken, Tokens};
 pub use crate::topics::Topics;
-pub use crate::topics::produce::{Ack, Produce};
+pub use crate::topics::produce::{Ack, Produce, Producing};
 pub use crate::topics::read::PartitionChunk;
 pub use crate::topics::subscribe::{Chunk, Subscribe, Subscription};
 pub use crate::trace::Traces;

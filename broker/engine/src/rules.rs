@@ -196,7 +196,9 @@ impl Rules {
         let shared = Arc::clone(table);
         let copy = move || -> Result<(Vec<Append>, Vec<RecordIndex>), Error> {
             let (copies, copied) = Copier::copy_all(&shared, &all, on_failure)?;
-            all.extend(copies.into_appends(&db.schedule_ids));
+            // The table may still have a binding that the sequencer has deleted with its destination.
+            let copies = copies.into_appends(&db.schedule_ids);
+            all.extend(copies.map(|copy| Append { ends_with_topic: true, ..copy }));
             Ok((all, copied))
         };
         let (all, copied) = self.pool.run(Some(name.clone()), copy).await??;

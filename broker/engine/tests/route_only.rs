@@ -276,3 +276,42 @@ async fn a_trace_links_records_across_a_route_only_topic() {
     assert_eq!(found, ["first"]);
     engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_is_stored_without_its_copy_for_a_topic_that_is_being_deleted() {
+    let modules = tempfile::tempdir().unwrap();
+    let storage = FaultyStorage::new();
+    let engine = open(options(&storage, modules.path())).await;
+    let (source, gone) = (topic(), name("gone"));
+    let policy = TopicPolicy { dedupe_window_ms: Some(3_600_000), ..TopicPolicy::default() };
+    engine.topics().create(&gone, 1, policy).await.unwrap();
+    bind(&engine, "t", "#", "gone", None).await;
+    bind(&engine, "t", "#", "copies", None).await;
+
+    // The deletion is sequenced, but the routing table has its binding until it is durable.
+    storage.hold_syncs();
+    let deleting = Box::pin(engine.deployments().remove_topic(gone.clone(), false));
+    let producing = Box::pin(async {
+        let mut attempts = 0_u32;
+        let direct = loop {
+            attempts += 1;
+            let unique = batch(&[attempts.to_string().as_str()]);
+            let direct = engine.topics().produce_all(&gone, vec![unique]).await.unwrap();
+            if !direct.is_sequenced() {
+                break direct;
+            }
+            tokio::task::yield_now().await;
+        };
+        let routed = engine.topics().produce_all(&source, vec![batch(&["a", "b"])]).await.unwrap();
+        storage.release_syncs();
+        (direct.await, routed.is_sequenced(), routed.await)
+    });
+    let both = timeout(Duration::from_secs(60), async { tokio::join!(deleting, producing) });
+    let (deleted, (direct, is_sequenced, routed)) = both.await.unwrap();
+    deleted.unwrap();
+    assert!(matches!(direct, Err(Error::UnknownTopic(_))), "{direct:?}");
+    let ack = routed.unwrap().remove(0);
+    assert!(is_sequenced && ack.unrouted.is_empty() && ack.base_offset == Offset(0), "{ack:?}");
+    assert_eq!(keys(&engine, "copies").await, "a b");
+    engine.shutdown().await.unwrap();
+}

@@ -41,6 +41,9 @@ pub struct Append {
     pub keys: Option<BatchKeys>,
     /// The sources of its records, if they are outputs of a router, or copies of possible duplicates.
     pub sources: Option<OutputSources>,
+    /// Whether the commit goes on without it if its topic was deleted since the proposer looked it up. The
+    /// result is the same as if the commit had preceded the deletion. Its base offset is then 0.
+    pub ends_with_topic: bool,
     /// The batch's offset in another shard, if it was copied from there.
     pub copied_from: Option<Offset>,
     /// Where the batch was committed first, if another shard has forwarded it.
@@ -63,6 +66,7 @@ impl Append {
             hops: 0,
             keys,
             sources,
+            ends_with_topic: false,
             copied_from,
             origin: None,
             transaction: None,
@@ -71,7 +75,7 @@ impl Append {
 }
 
 /// A condition that must hold when the commit is sequenced. The partitions of its appends must
-/// exist in any case.
+/// exist in any case, but see [`Append::ends_with_topic`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Precondition {
     /// The partition ends at this offset.

@@ -97,13 +97,12 @@ impl Sequencer {
         let CommitPermit(mut permit) = permit;
         let needed = permits(commit.batch_bytes()) as usize;
         drop(permit.split(permit.num_permits().saturating_sub(needed)));
-        let (reply, handle) = CommitHandle::new();
-        match Proposal::new(commit) {
-            Ok(proposal) => {
-                self.with_order(|order| order.propose(proposal, reply, permit))?;
-            }
-            Err(rejection) => drop(reply.send(Outcome::Rejected(rejection))),
-        }
+        let proposal = match Proposal::new(commit) {
+            Ok(proposal) => proposal,
+            Err(rejection) => return Ok(CommitHandle::rejected(rejection)),
+        };
+        let (reply, mut handle) = CommitHandle::new();
+        handle.is_rejected = !self.with_order(|order| order.propose(proposal, reply, permit))?;
         Ok(handle)
     }
 
@@ -214,7 +213,13 @@ struct CommitOrder {
 }
 
 impl CommitOrder {
-    fn propose(&mut self, proposal: Proposal, reply: OutcomeSender, permit: OwnedSemaphorePermit) {
+    /// Returns whether the commit was sequenced.
+    fn propose(
+        &mut self,
+        proposal: Proposal,
+        reply: OutcomeSender,
+        permit: OwnedSemaphorePermit,
+    ) -> bool {
         // Kafka producers keep an id that has expired or that another shard issued. Registering it in
         // the same step keeps pipelined batches in order. If that fails, so does the commit.
         if let Some(id) = self.validator.unknown_kafka_producer(&proposal.commit, &self.clock) {
@@ -229,6 +234,7 @@ impl CommitOrder {
                 _ => Err(full),
             },
         };
+        let is_sequenced = validated.is_ok();
         match validated {
             Ok(sequenced) => self.append(sequenced, reply, Some(permit)),
             // Not held: it depends on no entry, and earlier entries may be waiting for space
@@ -240,6 +246,7 @@ impl CommitOrder {
         if self.grown >= CHECKPOINT_LOG_BYTES.max(due) {
             self.checkpoint(CommitHandle::new().0);
         }
+        is_sequenced
     }
 
     fn check_space(&self, commit: &Commit) -> Result<(), Rejection> {

@@ -100,3 +100,7 @@ pub const FORWARDING_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum partitions of one transaction, including those of its copies. Its markers must fit in one commit.
 pub const TRANSACTION_PARTITIONS_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
+
+/// How many of the most recently deleted topics the sequencer remembers. A commit with a copy for an older one is
+/// rejected.
+pub(crate) const DELETED_TOPICS_MAX: usize = 4096;

@@ -237,6 +237,39 @@ async fn every_message_is_confirmed_and_an_unroutable_mandatory_one_is_returned_
 }
 
 #[tokio::test]
+async fn queues_that_come_and_go_neither_refuse_nor_reorder_messages() {
+    let (broker, mut client) = start().await;
+    bound(&mut client, "stable", "amq.fanout", &[""]).await;
+    let mut other = Connection::open(&broker).await;
+    let is_done = std::cell::Cell::new(false);
+    let churn = Box::pin(async {
+        for _ in 0..20 {
+            bound(&mut other, "brief", "amq.fanout", &[""]).await;
+            other.call(queue::Delete { queue: "brief".into(), ..Default::default() }).await;
+        }
+        is_done.set(true);
+    });
+    let mut sent = Vec::new();
+    let publish = Box::pin(async {
+        let mut tag = 0_u64;
+        while !is_done.get() {
+            for (exchange, key) in [("amq.fanout", ""), ("", "brief")].repeat(4) {
+                tag += 1;
+                let (method, body) = (route(exchange, key), tag.to_string());
+                client.writer.publish(client.channel, method, persistent(), body.as_bytes());
+                client.writer.flush().await.unwrap();
+                sent.extend(key.is_empty().then_some(body));
+            }
+            while client.next::<basic::Ack>().await.unwrap().delivery_tag < tag {}
+        }
+    });
+    tokio::join!(churn, publish);
+    // This would find any earlier nack.
+    client.publish("", "brief", "unroutable").await;
+    assert_eq!(broker.values("stable").await, sent);
+}
+
+#[tokio::test]
 async fn virtual_hosts_share_nothing() {
     let (broker, mut root) = start().await;
     let login = Login { virtual_host: "/eu".to_owned(), ..Login::of(&broker, OPERATOR) };

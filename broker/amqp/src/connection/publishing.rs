@@ -2,6 +2,9 @@
 //!
 //! Batches land in the order of their messages, and each message gets a fate. So a confirm with `multiple`
 //! covers only messages that are durable, or that already have their `basic.nack`.
+//!
+//! A commit is refused when it is submitted, never in flight. It is retried or bisected before the next one is
+//! submitted, so no message overtakes it.
 
 use std::pin::Pin;
 
@@ -294,7 +297,7 @@ impl Connection {
             match group.submit((0, group.records.len())).await {
                 Ok(durable) => storing.push((group, durable)),
                 Err(fault) => {
-                    // Nothing may overtake these records, and they must not overtake a refused flight.
+                    // Earlier batches are confirmed first, since this may block for long.
                     self.land_all().await;
                     self.resolve(&group, Err(fault), &mut messages).await;
                     self.note_refusals(&messages);

@@ -34,7 +34,13 @@ impl QueueLane {
             return self.check_topic(&self.driver.spec.dlq);
         };
         let topic = route.topic(None).filter(|topic| self.has_destination(route, topic));
-        topic.map_or(Ok(()), |topic| self.check_topic(&topic))
+        topic.map_or(Ok(()), |topic| self.check_destination(&topic))
+    }
+
+    /// Checks a destination of the route. One that was deleted since it was looked up drops its records.
+    fn check_destination(&self, topic: &TopicName) -> Result<(), WaitReason> {
+        let table = self.commits.rules.table();
+        table.catalog.reachable_topic(topic).map_or(Ok(()), |_| self.check_topic_in(&table, topic))
     }
 
     /// Decides where a failed record goes.
@@ -73,7 +79,7 @@ impl QueueLane {
                 "has a router, which sees only produced records; replace it with a binding",
             ));
         }
-        self.check_topic(&topic)?;
+        self.check_destination(&topic)?;
         // A loop through a rejection needs a worker, and the history ends those of expiries.
         let hops = match reason {
             DeathReason::Rejected | DeathReason::Expired => 0,

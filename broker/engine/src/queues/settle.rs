@@ -5,6 +5,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use logmill_model::{CommitClass, FailureReason, LogLevel, Offset, PartitionId, TopicName};
 use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite, Settlement};
 use logmill_state::internal::{DecisionsRecord, FailedAttempts, ParkedRecord, RecordPosition};
+use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, Disposition, LeaseId, TracedAttempt};
 use tokio::time::Instant;
@@ -16,6 +17,7 @@ use super::{SettleOutcome, SettledRecord};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES, RUN_BATCHES_MAX};
+use crate::rules::table::RoutingTable;
 use crate::rules::to_rejection;
 use crate::rules::wait::WaitReason;
 
@@ -128,16 +130,23 @@ impl QueueLane {
     /// Checks that a topic, and all that its bindings lead to, are writable now. A rejected commit would
     /// also discard the results of other records.
     pub(super) fn check_topic(&self, name: &TopicName) -> Result<(), WaitReason> {
-        let table = self.commits.rules.table();
-        table.check_ready(name).map_err(|error| Error::from(to_rejection(error)))?;
-        table.reachable(name).iter().try_for_each(|topic| self.check_room(topic))
+        self.check_topic_in(&self.commits.rules.table(), name)
     }
 
-    fn check_room(&self, name: &TopicName) -> Result<(), WaitReason> {
+    /// Like [`check_topic`](Self::check_topic). All topics are looked up in the catalog of this table.
+    pub(super) fn check_topic_in(
+        &self,
+        table: &RoutingTable,
+        name: &TopicName,
+    ) -> Result<(), WaitReason> {
+        table.check_ready(name).map_err(|error| Error::from(to_rejection(error)))?;
+        table.reachable(name).iter().try_for_each(|topic| self.check_room(&table.catalog, topic))
+    }
+
+    fn check_room(&self, catalog: &Catalog, name: &TopicName) -> Result<(), WaitReason> {
         if !self.driver.db.space_level().admits(CommitClass::Produce) {
             return Err("disk full".to_owned().into());
         }
-        let catalog = self.driver.db.views.catalog();
         let Some(topic) = catalog.reachable_topic(name) else {
             let text = format!("topic {name} does not exist; create it to continue");
             return Err(WaitReason::for_topic(name, text));

@@ -4,14 +4,16 @@ mod route;
 mod traced;
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use logmill_model::{
     BatchKeys, Compression, Csn, DuplicateRecord, Epoch, Offset, ProducerIdentity, ProducerName,
-    ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicName, TransactionRole,
-    TransactionalId,
+    ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId, TopicName,
+    TransactionRole, TransactionalId,
 };
-use logmill_state::commit::{Registrant, fingerprints};
+use logmill_state::commit::{CommitHandle, Registrant, fingerprints};
 use logmill_state::views::Views;
 use logmill_state::{
     Append, Commit, Committed, Outcome, Precondition, Rejection, TransactionError,
@@ -72,6 +74,50 @@ pub struct Ack {
     pub unrouted: Vec<u32>,
 }
 
+/// Resolves when produced batches are durable, with an ack for each. Dropping it does not cancel their commit.
+pub struct Producing {
+    handle: CommitHandle,
+    /// The number of batches.
+    count: usize,
+    /// Their topic, and its ID unless there are none.
+    topic: (TopicName, Option<TopicId>),
+    unrouted: Vec<RecordIndex>,
+    traced: Option<TracedProduce>,
+    views: Arc<Views>,
+    epoch: Epoch,
+}
+
+impl Producing {
+    /// Whether the batches have their place in the log, so that only [`Error::Unknown`] can follow. Otherwise they
+    /// are rejected or duplicates, and later batches overtake another attempt.
+    #[must_use]
+    pub fn is_sequenced(&self) -> bool {
+        !self.handle.is_rejected()
+    }
+}
+
+impl Future for Producing {
+    type Output = Result<Vec<Ack>, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let outcome = ready!(Pin::new(&mut self.handle).poll(context));
+        let (name, id) = &self.topic;
+        let result = match outcome {
+            Outcome::Rejected(Rejection::NoSuchPartition(missing))
+                if Some(missing.topic) == *id =>
+            {
+                Err(Error::UnknownTopic(name.clone()))
+            }
+            outcome => outcome_to_acks(outcome, self.count, &self.views, self.epoch),
+        };
+        let result = result.map(|acks| with_unrouted(acks, &self.unrouted));
+        if let Some(traced) = self.traced.take() {
+            traced.end(&result);
+        }
+        Poll::Ready(result)
+    }
+}
+
 impl Topics {
     /// Registers a producer, durably: its batches are then appended once, however often they are sent.
     /// Registering an existing name again returns the same producer in its next epoch, and fences off the
@@ -121,12 +167,13 @@ impl Topics {
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::RouterNotReady`],
     /// [`Error::RouterRejected`], [`Error::Invalid`] for an empty idempotency key if the topic has a dedupe
-    /// window; from the future [`Error::Rejected`] and [`Error::Unknown`].
+    /// window; from the future [`Error::Rejected`], [`Error::Unknown`], and [`Error::UnknownTopic`] if the topic
+    /// was deleted or moved meanwhile.
     pub async fn produce_all(
         &self,
         topic: &TopicName,
         batches: Vec<Produce>,
-    ) -> Result<impl Future<Output = Result<Vec<Ack>, Error>> + Send + use<>, Error> {
+    ) -> Result<Producing, Error> {
         for Produce { partition, .. } in &batches {
             self.db.partition(topic, *partition)?;
         }
@@ -142,7 +189,7 @@ impl Topics {
         &self,
         topic: &TopicName,
         batches: Vec<Produce>,
-    ) -> Result<impl Future<Output = Result<Vec<Ack>, Error>> + Send + use<>, Error> {
+    ) -> Result<Producing, Error> {
         self.produce_with(topic, batches, Vec::new()).await
     }
 
@@ -153,7 +200,7 @@ impl Topics {
         topic: &TopicName,
         batches: Vec<Produce>,
         others: Vec<Append>,
-    ) -> Result<impl Future<Output = Result<Vec<Ack>, Error>> + Send + use<>, Error> {
+    ) -> Result<Producing, Error> {
         let db = &self.db;
         let traced = TracedProduce::begin(self, topic, &batches).await?;
         let rules = &self.supervisor.rules;
@@ -218,15 +265,10 @@ impl Topics {
             self.check_aborted_ranges(producer, &commit.appends)?;
         }
         let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
+        let id = commit.appends[..count].first().map(|append| append.partition.topic);
         let handle = db.sequencer.propose_in(permit, commit)?;
-        let views = Arc::clone(&db.views);
-        let epoch = self.db.epoch();
-        Ok(async move {
-            let result = outcome_to_acks(handle.await, count, &views, epoch);
-            let result = result.map(|acks| with_unrouted(acks, &unrouted));
-            traced.into_iter().for_each(|traced| traced.end(&result));
-            result
-        })
+        let (views, epoch) = (Arc::clone(&db.views), db.epoch());
+        Ok(Producing { handle, count, topic: (topic.clone(), id), unrouted, traced, views, epoch })
     }
 
     /// The producer of a transactional batch. The caller was authorized for the transactional ID, so the

@@ -185,6 +185,14 @@ impl TopicWriter {
         &self,
         batches: Vec<Produce>,
     ) -> Result<impl Future<Output = Result<Vec<Ack>>> + Send + use<>> {
+        Ok(self.propose(batches).await?.1)
+    }
+
+    /// Like [`append`](Self::append), and returns whether the batches are sequenced.
+    async fn propose(
+        &self,
+        batches: Vec<Produce>,
+    ) -> Result<(bool, impl Future<Output = Result<Vec<Ack>>> + Send + use<>)> {
         let topic = self.topic.clone();
         let partition = batches.first().map_or(0, |first| first.partition);
         let cx = self.cx.for_partition(&topic, partition);
@@ -195,14 +203,16 @@ impl TopicWriter {
             .produce_all(&topic, batches)
             .await
             .map_err(|error| cx.fault(error))?;
-        Ok(async move {
+        let is_sequenced = durable.is_sequenced();
+        let acked = async move {
             let acks = durable
                 .await
                 .inspect_err(|error| cx.log_rejected_transaction(&topic, error))
-                .map_err(|error| cx.fault(cx.engine().redirect_if_moved(&topic, error)))?;
+                .map_err(|error| cx.fault(error))?;
             metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
             Ok(acks)
-        })
+        };
+        Ok((is_sequenced, acked))
     }
 
     /// Waits for the token's quota, and charges it. Returns when the batches count as received.
@@ -247,7 +257,8 @@ impl TopicWriter {
     /// durable after the first step.
     ///
     /// # Errors
-    /// From either step, as [`store`](Self::store).
+    /// As [`store`](Self::store). **Only the first step refuses records**, so a caller can submit them again
+    /// before any later ones. The second fails only if their outcome is unknown.
     pub async fn submit(&self, batches: Batches) -> Result<Storing> {
         if self.record().is_none()
             || self.shards_of(&batches.batches) != BTreeSet::from([self.cx.shard.id()])
@@ -257,10 +268,15 @@ impl TopicWriter {
         }
         let Batches { batches, indexes } = batches;
         let sizes = sizes_of(&batches);
-        let durable = self.append(batches).await?;
-        Ok(Box::pin(async move {
+        let (is_sequenced, durable) = self.propose(batches).await?;
+        let storing: Storing = Box::pin(async move {
             Ok(Stored::At(in_input_order(indexes, positions(&durable.await?, &sizes)).1))
-        }))
+        });
+        if is_sequenced {
+            return Ok(storing);
+        }
+        let duplicates = storing.await?;
+        Ok(Box::pin(std::future::ready(Ok(duplicates))))
     }
 
     /// Appends records in one commit per shard. For each commit, returns the ascending indexes of its records
@@ -351,7 +367,7 @@ impl TopicWriter {
         let sizes = sizes_of(&batches);
         let durable = cx.engine().topics().produce_all(topic, batches).await;
         let acks = durable.map_err(|error| cx.fault(error))?.await;
-        let acks = acks.map_err(|error| cx.fault(cx.engine().redirect_if_moved(topic, error)))?;
+        let acks = acks.map_err(|error| cx.fault(error))?;
         Ok(positions(&acks, &sizes))
     }
 

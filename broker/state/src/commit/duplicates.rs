@@ -21,6 +21,10 @@ impl CommitValidator {
         let mut stored = 0;
         let mut all_keys = 0;
         for (number, append) in commit.appends.iter().enumerate() {
+            if self.omits(append) {
+                ends.push(Offset::ZERO);
+                continue;
+            }
             let partition = append.partition;
             let end = *self.end(partition)?;
             ends.push(end);

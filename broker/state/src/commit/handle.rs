@@ -11,7 +11,10 @@ use crate::{Outcome, Rejection};
 /// Resolves to the outcome of a commit. Dropping it does not cancel the commit.
 #[derive(Debug)]
 #[must_use = "the commit may be rejected"]
-pub struct CommitHandle(oneshot::Receiver<Outcome>);
+pub struct CommitHandle {
+    outcome: oneshot::Receiver<Outcome>,
+    pub(super) is_rejected: bool,
+}
 
 /// The sending end of a [`CommitHandle`].
 pub(crate) type OutcomeSender = oneshot::Sender<Outcome>;
@@ -19,14 +22,21 @@ pub(crate) type OutcomeSender = oneshot::Sender<Outcome>;
 impl CommitHandle {
     pub fn new() -> (OutcomeSender, Self) {
         let (sender, outcome) = oneshot::channel();
-        (sender, Self(outcome))
+        (sender, Self { outcome, is_rejected: false })
     }
 
     /// The handle of a commit that was rejected before it was proposed.
     pub fn rejected(rejection: Rejection) -> Self {
         let (sender, handle) = Self::new();
         drop(sender.send(Outcome::Rejected(rejection)));
-        handle
+        Self { is_rejected: true, ..handle }
+    }
+
+    /// Whether a proposed commit was not sequenced. That is known at once, although the reason is reported only
+    /// when its cause is durable.
+    #[must_use]
+    pub fn is_rejected(&self) -> bool {
+        self.is_rejected
     }
 }
 
@@ -35,6 +45,6 @@ impl Future for CommitHandle {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
         // The sender was dropped: the broker stopped with the commit in flight.
-        Pin::new(&mut self.0).poll(context).map(|result| result.unwrap_or(Outcome::Unknown))
+        Pin::new(&mut self.outcome).poll(context).map(|result| result.unwrap_or(Outcome::Unknown))
     }
 }

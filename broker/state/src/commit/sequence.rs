@@ -90,7 +90,12 @@ impl CommitValidator {
     }
 
     fn place(&mut self, append: Append, csn: Csn, append_ts: Timestamp, placed: &mut Placed) {
-        let end = *self.end(append.partition).expect("check_appends found it");
+        // An omitted append keeps its index, and passes on which of its sources are duplicates.
+        let is_omitted = self.omits(&append);
+        let end = match is_omitted {
+            true => Offset::ZERO,
+            false => *self.end(append.partition).expect("check_appends found it"),
+        };
         let base_offset = append.copied_from.unwrap_or(end);
         let orphans = append.sources.as_ref().map(|sources| sources.orphans(&placed.dropped));
         let mut dropped = orphans.unwrap_or_default();
@@ -105,6 +110,7 @@ impl CommitValidator {
             hops,
             keys,
             sources,
+            ends_with_topic: _,
             copied_from,
             origin,
             transaction,
@@ -141,7 +147,7 @@ impl CommitValidator {
                 placed.producers.push((stamp.id, partition));
             }
         }
-        let Some(batch) = batch else { return };
+        let Some(batch) = batch.filter(|_| !is_omitted) else { return };
         let unsequenced = transaction.map(|(ProducerIdentity { id, epoch }, _)| ProducerStamp {
             id,
             epoch,

@@ -57,6 +57,7 @@ async fn an_ack_and_a_rejection_that_depends_on_it_wait_until_it_is_durable() {
     storage.log.hold();
     let mut accepted = db.sequencer.propose(first_topic(16)).await.unwrap();
     let mut rejected = db.sequencer.propose(first_topic(17)).await.unwrap();
+    assert!(!accepted.is_rejected() && rejected.is_rejected());
     let waits = storage.clone();
     tokio::task::spawn_blocking(move || waits.log.wait_for_held()).await.unwrap();
     assert!(is_pending(&mut accepted).await);

@@ -53,7 +53,7 @@ impl CommitValidator {
         let mut records = Vec::new();
         let mut opened = BTreeSet::new();
         let mut count = None;
-        for append in &commit.appends {
+        for append in commit.appends.iter().filter(|append| !self.omits(append)) {
             let Some((producer, role)) = append.transaction else { continue };
             let partition = append.partition;
             self.check_transactional(producer, role, partition)?;

@@ -5,14 +5,17 @@
 //! so the order of commits can be tested without a disk.
 
 use crate::views::transactions::Participants;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
 use logmill_log::NewEntry;
-use logmill_model::{Csn, DuplicateRecord, Offset, PartitionId, ShardId, Timestamp, limits};
+use logmill_model::{
+    Csn, DuplicateRecord, Offset, PartitionId, ShardId, Timestamp, TopicId, limits,
+};
 
 use super::keys::Keys;
 use super::proposal::Proposal;
 use crate::internal::{CatalogRecord, SegmentsRecord};
+use crate::limits::DELETED_TOPICS_MAX;
 use crate::views::catalog::Catalog;
 use crate::views::producers::{Producers, SequenceCheck};
 use crate::views::table::{InternalAppend, InternalRecords};
@@ -28,6 +31,8 @@ pub struct CommitValidator {
     pub(super) keys: Keys,
     pub(super) participants: Participants,
     catalog: Catalog,
+    /// The newest topics that were deleted with their records. No proposal outlives a restart, so none is stored.
+    deleted: VecDeque<TopicId>,
     last_csn: Csn,
     last_time: Timestamp,
     /// The shard that this validator belongs to.
@@ -76,6 +81,7 @@ impl CommitValidator {
             keys,
             participants: Participants::default(),
             catalog,
+            deleted: VecDeque::new(),
             last_csn,
             last_time,
             shard,
@@ -239,10 +245,18 @@ impl CommitValidator {
         self.ends.get(&partition).ok_or(Rejection::NoSuchPartition(partition))
     }
 
+    /// Whether an append is left out of its entry, because it has ended with its topic.
+    pub(super) fn omits(&self, append: &Append) -> bool {
+        append.ends_with_topic
+            && !self.ends.contains_key(&append.partition)
+            && self.deleted.contains(&append.partition.topic)
+    }
+
     /// Checks that each append is possible. A commit cannot write to a topic that it creates: the
     /// topic's partitions exist from the next commit on.
     fn check_appends(&self, commit: &Commit) -> Result<(), Rejection> {
-        for Append { partition, batch, copied_from, transaction, .. } in &commit.appends {
+        let stored = commit.appends.iter().filter(|append| !self.omits(append));
+        for Append { partition, batch, copied_from, transaction, .. } in stored {
             let end = self.end(*partition)?;
             let end = match copied_from {
                 Some(offset) if offset < end => {
@@ -289,6 +303,17 @@ impl CommitValidator {
             && topic.policy.dedupe_window_ms.is_none()
         {
             self.keys.expire(topic.id, None, self.last_time);
+        }
+        // A moved topic lives on in another shard, and so may that of a replica.
+        if let CatalogRecord::Topic(name, None) = record
+            && let Some(topic) = self.catalog.topic(name)
+            && topic.moving.is_none()
+            && !topic.is_replica()
+        {
+            if self.deleted.len() == DELETED_TOPICS_MAX {
+                self.deleted.pop_front();
+            }
+            self.deleted.push_back(topic.id);
         }
         match self.catalog.apply(record) {
             Some(LogChange::Created(partitions)) => {

@@ -21,10 +21,10 @@ use logmill_model::{Epoch, ShardId, TopicName};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::Error;
 use crate::database::{CatalogChange, Database};
 use crate::internal::{CatalogRecord, NameClaim, PlacedName, ShardContents, TopicRecord};
 use crate::views::catalog::Catalog;
-use crate::{Error, Rejection};
 
 /// Timeout for claiming a name. Brokers exchange state once per second.
 const CLAIM_WAIT: Duration = Duration::from_secs(10);
@@ -312,20 +312,6 @@ impl Database {
         match place.or_else(|| directory.needs_claims().then_some(ShardId::FIRST)) {
             Some(shard) => Error::OtherShard { name: name.to_string(), shard },
             None => error,
-        }
-    }
-
-    /// Converts the error for a rejected batch into a redirect if its topic has since moved.
-    #[must_use]
-    pub fn redirect_if_moved(&self, topic: &TopicName, error: Error) -> Error {
-        match self.redirect(Error::UnknownTopic(topic.clone())) {
-            moved @ Error::OtherShard { .. }
-                if matches!(error, Error::Rejected(Rejection::NoSuchPartition(_)))
-                    && self.topic(topic).is_err() =>
-            {
-                moved
-            }
-            _ => error,
         }
     }
 

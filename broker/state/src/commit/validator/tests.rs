@@ -171,6 +171,32 @@ fn a_deleted_topic_rejects_records() {
 }
 
 #[test]
+fn a_copy_is_omitted_if_its_topic_was_deleted_but_not_if_it_has_moved() {
+    let mut validator = validator_with_topic();
+    let CatalogRecord::Topic(name, Some(mut moved)) = topic("moved", 18, 1) else { panic!() };
+    moved.moving = Some(logmill_model::internal::Moving::Sealed(ShardId(1)));
+    let created = [topic("deleted", 17, 1), CatalogRecord::Topic(name, Some(moved))];
+    validator.propose(catalog(&created), NOW).unwrap();
+    let removed =
+        ["deleted", "moved"].map(|name| CatalogRecord::Topic(name.parse().unwrap(), None));
+    validator.propose(catalog(&removed), NOW).unwrap();
+    let with_copy = |id| {
+        let mut commit = to(partition(16, 0), 2);
+        let copy = Append::new(partition(id, 0), batch(1));
+        commit.appends.push(Append { ends_with_topic: true, ..copy });
+        commit.appends.push(Append::new(partition(16, 0), batch(1)));
+        commit
+    };
+    let rejected = validator.propose(with_copy(18), NOW).unwrap_err();
+    assert_eq!(rejected, Rejection::NoSuchPartition(partition(18, 0)));
+    let Sequenced { entry, bases, .. } = validator.propose(with_copy(17), NOW).unwrap();
+    assert_eq!(bases, [Offset(0), Offset(0), Offset(2)]);
+    let stored: Vec<_> = entry.appends.iter().map(|stored| stored.partition).collect();
+    assert_eq!(stored, [partition(16, 0); 2]);
+    assert!(validator.propose(to(partition(17, 0), 1), NOW).is_err());
+}
+
+#[test]
 fn a_cursor_moves_only_from_its_current_revision() {
     let mut validator = validator_with_topic();
     validator.propose(cursor(1, 0), NOW).unwrap();
