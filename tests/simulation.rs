@@ -67,6 +67,12 @@ fn the_leases_and_queues_of_sessions_end_with_them() {
 }
 
 #[test]
+fn deleting_a_bound_queue_fails_no_producer() {
+    let report = shards::churn::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn declared_queues_end_with_their_topics_and_bindings() {
     let report = shards::declared::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

@@ -10,6 +10,7 @@
 //! `count` and `pin` are stateful consumers, and the other arrows are bindings. Records are produced to any
 //! partition of `in`, whatever their key, so most outputs go to another shard.
 
+pub(crate) mod churn;
 pub(crate) mod declared;
 pub(crate) mod dropping;
 mod model;
