@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use logmill_model::ForeignName;
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, HttpResponse, LoadBalancer, ObjectStore, Receiver,
     Reply, form, get, http_at, require_python, until,
@@ -488,4 +489,38 @@ async fn a_queue_subscribes_with_the_right_to_consume_and_denials_name_the_missi
     let stranger = Aws::new(&broker.with_token("stranger", "--allow produce --topic other").await);
     let publish = [("TopicArn", TOPIC), ("Message", "m")];
     stranger.try_sns("Publish", &publish).await.rejected(403, "lacks the produce right");
+}
+
+#[tokio::test]
+async fn a_tenant_cannot_redefine_the_binding_of_its_subscription() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("tenant", "--allow deploy").await;
+    let aws = Aws::new(&tenant);
+    let arn = aws.subscribe("sqs", &queue_arn("jobs")).await;
+    aws.set(&arn, "RawMessageDelivery", "true").await;
+    let id = arn.rsplit(':').next().unwrap();
+    let name = ForeignName::Subscription(&["orders".as_bytes(), id.as_bytes()]).deployment("");
+    for command in [
+        format!("binding create {name} --on topic..orders --to jobs --yes"),
+        format!("module rollback {name} --yes"),
+    ] {
+        let result = tenant.run(&command).await;
+        assert!(result.stderr.contains("other than through the SNS API"), "{result}");
+    }
+}
+
+#[tokio::test]
+async fn a_publisher_can_neither_see_nor_feed_nor_end_the_subscription_of_a_url() {
+    let broker = Broker::start(PROGRAM).await;
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let arn = Aws::new(&broker).subscribe("http", &receiver.url("/")).await;
+    let id = arn.rsplit(':').next().unwrap();
+    let publisher = broker.with_token("publisher", "--allow produce").await;
+    let aws = Aws::new(&publisher);
+    aws.publish("allowed").await;
+    assert!(!aws.sns("ListSubscriptions", &[]).await.body.contains("<member>"));
+    assert!(!publisher.run("topic ls").await.ok().to_string().contains(id));
+    let forged = publisher.run(&format!("produce topic..orders_s{id} forged")).await;
+    assert!(forged.stderr.contains("lacks the produce right"), "{forged}");
+    assert_eq!(aws.try_sns("Unsubscribe", &[("SubscriptionArn", arn.as_str())]).await.status, 403);
 }

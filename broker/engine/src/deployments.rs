@@ -113,6 +113,7 @@ impl Deployments {
         principal: &Principal,
         request: &DeployRequest,
     ) -> Result<Deployed, Error> {
+        principal.authorize_definition(&request.name)?;
         self.require_deployment(&request.name, request.patch.topics())?;
         let control = &self.supervisor.control;
         let name = &request.name;

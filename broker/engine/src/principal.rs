@@ -70,6 +70,9 @@ impl Principal {
 
     /// Like [`Rights::allows_name`], but no pattern covers the topic or deployment of a private queue.
     /// Without `admin` on all topics, only its owner has rights on it: `consume` and `deploy`.
+    ///
+    /// Producing to the topic of a subscriber also needs `deploy` on it. The pattern of a publisher may cover
+    /// that topic, whose name is a secret and whose records the broker signs.
     #[must_use]
     pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
         let is_granted = Rights::allows_name(self, right, kind, name);
@@ -78,6 +81,12 @@ impl Principal {
         {
             return (is_granted && self.allows_everywhere(Right::Admin))
                 || (matches!(right, Right::Consume | Right::Deploy) && self.owns(name));
+        }
+        if right == Right::Produce
+            && kind == ResourceKind::Topic
+            && ForeignName::is_subscriber(name)
+        {
+            return is_granted && Rights::allows_name(self, Right::Deploy, kind, name);
         }
         is_granted
     }
@@ -409,6 +418,16 @@ impl Principal {
         missing.is_empty().then_some(()).ok_or_else(|| {
             self.denial(Right::Consume, &format!("a current or former source or table of {name}"))
         })
+    }
+
+    /// Authorizes choosing the settings of a deployment directly. The binding of a subscription holds settings
+    /// that were authorized when it was declared, and that later requests apply with their own rights.
+    pub(crate) fn authorize_definition(&self, name: &DeploymentName) -> Result<(), Error> {
+        if ForeignName::is_subscription(name) && !self.is_administrator() {
+            let resource = "all topics, which is required to define a subscription other than through the SNS API";
+            return Err(self.denial(Right::Admin, resource));
+        }
+        Ok(())
     }
 
     /// Authorizes replacing the `active` version of a deployment with one that has these settings.

@@ -16,7 +16,7 @@
 //! In the other forms, `_` and two hexadecimal digits replace each byte other than `A-Z a-z 0-9 - .`,
 //! each dot that could be mistaken for a separator, and the last byte of a final `.dlq` or `.timers`.
 //! A longer result than 96 bytes is truncated, and ends with `_h` and 128 bits of a SHA-256 hash. The
-//! `NAME` of a binding or subscription is only such a hash.
+//! `NAME` of a binding or subscription is only such a hash. A subscriber has `_s` instead of `_h`.
 
 use sha2::{Digest as _, Sha256};
 
@@ -68,6 +68,16 @@ impl ForeignName<'_> {
         matches!(name.as_str().split_once(SEPARATOR), Some(("binding" | "subscription", _)))
     }
 
+    /// Whether a name has the prefix of a subscription.
+    pub fn is_subscription(name: &DeploymentName) -> bool {
+        matches!(name.as_str().split_once(SEPARATOR), Some(("subscription", _)))
+    }
+
+    /// Whether a name is that of a subscriber's topic, or of its dead-letter topic.
+    pub fn is_subscriber(name: &str) -> bool {
+        name.strip_prefix("topic..").is_some_and(|rest| rest.contains(SUBSCRIBER_MARKER))
+    }
+
     /// Whether a name has the prefix of an exchange, or of a topic that fans out to subscriptions.
     pub fn is_fan_out(name: &TopicName) -> bool {
         matches!(name.as_str().split_once(SEPARATOR), Some(("exchange" | "topic", _)))
@@ -115,6 +125,7 @@ fn subscriber(namespace: &str, topic: &str, id: &str) -> String {
         text
     } else {
         hashed("topic", namespace, topic, &[topic.as_bytes(), id.as_bytes()])
+            .replace(HASH_MARKER, SUBSCRIBER_MARKER)
     }
 }
 
@@ -186,6 +197,14 @@ mod tests {
             (Subscription(&identity), "eu", "subscription..eu.._h424c555da0b7e25e55269555f6318ba5"),
         ] {
             assert_eq!(name.deployment(namespace).as_str(), expected);
+        }
+    }
+
+    #[test]
+    fn a_subscriber_is_recognized_by_its_name_of_any_length() {
+        for topic in ["a_s".to_owned(), "_s".repeat(100)] {
+            assert!(ForeignName::is_subscriber(Subscriber(&topic, "1").topic("").as_str()));
+            assert!(!ForeignName::is_subscriber(Topic(&topic).topic("").as_str()));
         }
     }
 

@@ -26,7 +26,7 @@ const STORED: &str = "sns.subscription";
 const RAW: &str = "RawMessageDelivery";
 const FILTER_POLICY: &str = "FilterPolicy";
 const FILTER_SCOPE: &str = "FilterPolicyScope";
-const REDRIVE: &str = "RedrivePolicy";
+pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const DELIVERY: &str = "DeliveryPolicy";
 /// How long an endpoint has to confirm a subscription: two days, as in AWS.
 const CONFIRM_WITHIN_MS: u64 = 48 * 3_600_000;
@@ -197,7 +197,7 @@ impl Subscription {
             },
             stored: settings,
         };
-        // Any client that may deploy on the topics can write such a binding.
+        // Any client that may deploy on the topics can write such a binding under another name.
         let is_genuine = subscription.arn.binding() == binding.name
             && subscription.arn.topic.topic() == binding.source
             && (subscription.is_queue()

@@ -29,6 +29,7 @@ impl Deployments {
         request: &DeployRequest,
     ) -> Result<Plan, Error> {
         let name = &request.name;
+        principal.authorize_definition(&request.name)?;
         self.require_deployment(name, request.patch.topics())?;
         let module = match request.digest {
             Some(digest) => match self.supervisor.modules.get(digest).await {

@@ -110,6 +110,7 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let target = &version(&catalog, name, to)?.settings;
         let active = catalog.active_version(name).map(|version| &version.settings);
+        principal.authorize_definition(name)?;
         principal.authorize_version(target, active)?;
         principal.authorize_reads(&catalog, target)?;
         require_complete_reset(&catalog, name)?;

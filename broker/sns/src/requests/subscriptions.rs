@@ -14,7 +14,7 @@ use super::{Context, Page, confirmations, new_id, unless_missing};
 use crate::Error;
 use crate::arn::{SubscriptionArn, parse_queue};
 use crate::form::{Form, excerpt, parse_bool};
-use crate::subscription::{Attributes, State, Stored, Subscription, is_fifo};
+use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription, is_fifo};
 use crate::topic::Topic;
 use crate::xml::Xml;
 
@@ -169,6 +169,14 @@ async fn create(
             && is_loopback(&cx.client.url)
             && is_loopback(&subscription.stored.endpoint)
     });
+    // The binding is stored before the webhook is authorized, and remains if the request is interrupted. Another
+    // client's request would then deploy the webhook with other rights.
+    if subscription.stored.allow_private {
+        caller.authorize("module.deploy", &Permission::Administrator)?;
+    }
+    if let Some(dead_letters) = &subscription.dead_letters {
+        caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
+    }
     if let Err(error) = create_for_url(cx, topic, &subscription).await {
         if let Err(cleanup) = remove(cx, &subscription).await {
             tracing::warn!(topic = %subscription.destination, error = cleanup.text, "failed to remove a rejected SNS subscription");
@@ -267,10 +275,14 @@ async fn queue_topic(cx: &Context<'_>, queue: &DeploymentName) -> Result<TopicNa
 pub(crate) async fn unsubscribe(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
-    match cx.find_subscription(&arn).await? {
-        Some((_, subscription)) => remove(cx, &subscription).await,
-        None => Ok(()),
+    if let Some((_, subscription)) = cx.find_subscription(&arn).await? {
+        return remove(cx, &subscription).await;
     }
+    // It is missing, or hidden from the client, which is then denied.
+    if cx.topology.binding(&arn.binding()).await?.is_none() {
+        cx.topology.unbind(arn.binding()).await?;
+    }
+    Ok(())
 }
 
 /// Deletes those parts of a subscription that exist.
@@ -326,12 +338,16 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let change = (form.require("AttributeName")?, form.take("AttributeValue").unwrap_or_default());
     form.finish()?;
     let (topic, mut subscription) = cx.subscription(&arn).await?;
+    // Otherwise the stored name is not resolved again: it may lead elsewhere than when it was authorized.
+    let sets_redrive = change.0 == REDRIVE;
     subscription.attributes.set(&BTreeMap::from([change]))?;
     subscription.attributes.check_endpoint(subscription.queue()?.as_ref())?;
     cx.client
         .caller
         .authorize("binding.declare", &permission(&arn.topic.topic(), subscription.is_queue()))?;
-    subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
+    if sets_redrive {
+        subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
+    }
     // First, because it may be rejected.
     deploy_webhook(cx, &topic, &subscription).await?;
     Ok(cx.topology.replace_binding(subscription.to_binding()).await?)
