@@ -143,6 +143,12 @@ impl Form {
     }
 }
 
+/// Whether a policy is the JSON object without members.
+pub(crate) fn is_empty_object(text: &str) -> bool {
+    serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text)
+        .is_ok_and(|members| members.is_empty())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,7 +19,7 @@ use subtle::ConstantTimeEq as _;
 use crate::Error;
 use crate::arn::{FIFO, SubscriptionArn, TopicArn, parse_queue};
 use crate::delivery_policy::{Delivery, TopicDelivery};
-use crate::form::{excerpt, parse_bool};
+use crate::form::{excerpt, is_empty_object, parse_bool};
 
 /// The entry of a binding's configuration with its [`Stored`] settings, as JSON.
 const STORED: &str = "sns.subscription";
@@ -100,13 +100,15 @@ struct RedrivePolicy {
 }
 
 impl Attributes {
-    /// Sets attributes, and validates the result. The empty value removes a policy.
+    /// Sets attributes, and validates the result. The empty value removes a policy, as `{}` does a filter policy.
     pub(crate) fn set(&mut self, changes: &BTreeMap<String, String>) -> Result<(), Error> {
         for (name, value) in changes {
             let policy = Some(value).filter(|value| !value.is_empty());
             match name.as_str() {
                 RAW => self.is_raw = parse_bool(name, value)?,
-                FILTER_POLICY => self.filter_policy = policy.cloned(),
+                FILTER_POLICY => {
+                    self.filter_policy = policy.filter(|text| !is_empty_object(text)).cloned()
+                }
                 FILTER_SCOPE => {
                     let invalid =
                         |_| Error::parameter(name, "must be MessageAttributes or MessageBody");
@@ -114,6 +116,7 @@ impl Attributes {
                 }
                 REDRIVE => self.redrive_policy = policy.cloned(),
                 DELIVERY => self.delivery = policy.map(|text| Delivery::parse(text)).transpose()?,
+                "ReplayPolicy" | "SubscriptionRoleArn" if value.is_empty() => {}
                 _ => {
                     let reason = format!("{:?} is not an attribute that can be set", excerpt(name));
                     return Err(Error::parameter("AttributeName", reason));
@@ -411,6 +414,14 @@ mod tests {
         assert!(subscription.is_expired(end) && !subscription.is_expired(end.minus_ms(1)));
         subscription.stored.state = State::Confirmed;
         assert!(!subscription.is_expired(end));
+    }
+
+    #[test]
+    fn an_empty_filter_policy_removes_the_filter() {
+        let mut attributes = Attributes::default();
+        attributes.set(&changes(FILTER_POLICY, r#"{"a": [1]}"#)).unwrap();
+        attributes.set(&changes(FILTER_POLICY, "{ }")).unwrap();
+        assert_eq!(attributes, Attributes::default());
     }
 
     #[test]

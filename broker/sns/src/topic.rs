@@ -8,7 +8,7 @@ use logmill_sqs::{ACCOUNT, DEDUPE_WINDOW_MS};
 use crate::access_policy;
 use crate::arn::TopicArn;
 use crate::delivery_policy::TopicDelivery;
-use crate::form::{excerpt, parse_bool};
+use crate::form::{excerpt, is_empty_object, parse_bool};
 use crate::{Error, Kind};
 
 /// The start of the names of all SNS topics.
@@ -74,7 +74,12 @@ impl Topic {
         let is_unsupported = ["KmsMasterKeyId", "ArchivePolicy"].contains(&name)
             || name.ends_with("FeedbackRoleArn")
             || name.ends_with("FeedbackSampleRate");
+        // Terraform sends these although nothing is configured.
+        let is_disabled = value.is_empty()
+            || (name.ends_with("FeedbackSampleRate") && value == "0")
+            || (name == "ArchivePolicy" && is_empty_object(value));
         let stored = match name {
+            THROUGHPUT_SCOPE | "TracingConfig" if value.is_empty() => None,
             CONTENT_BASED | THROUGHPUT_SCOPE if !self.arn.is_fifo() => {
                 if name == CONTENT_BASED && !parse_bool(name, value)? {
                     return Ok(());
@@ -95,7 +100,7 @@ impl Topic {
                 Some(value.to_owned())
             }
             DELIVERY_POLICY => Some(TopicDelivery::parse(value)?.to_json().to_string()),
-            _ if is_unsupported && value.is_empty() => None,
+            _ if is_unsupported && is_disabled => None,
             _ if is_unsupported => {
                 let reason = "encryption, archives and delivery status logging are not supported";
                 return Err(Error::parameter(excerpt(name), reason));
@@ -201,6 +206,22 @@ mod tests {
         assert_eq!(topic.shown().unwrap()[CONTENT_BASED], "true");
         assert_eq!(Topic::from_labels("r", "topic..t.fifo", &topic.labels).as_ref(), Some(&topic));
         assert_eq!(Topic::from_labels("r", "topic..other", &topic.labels), None);
+    }
+
+    #[test]
+    fn an_attribute_that_disables_a_feature_changes_nothing() {
+        for (name, value) in [
+            ("SQSSuccessFeedbackSampleRate", "0"),
+            ("SQSSuccessFeedbackRoleArn", ""),
+            ("ArchivePolicy", "{}"),
+            ("TracingConfig", ""),
+            (THROUGHPUT_SCOPE, ""),
+        ] {
+            let mut changed = topic("t");
+            changed.set(name, value).unwrap();
+            assert_eq!(changed, topic("t"), "{name}");
+        }
+        assert!(topic("t").set("SQSSuccessFeedbackSampleRate", "1").is_err());
     }
 
     #[test]
