@@ -487,7 +487,10 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
         true => (Order::Partition, "key or none"),
         false => (Order::None, "partition or key"),
     };
-    if *order == unsupported {
+    // SNS promises its subscribers no order.
+    let is_subscriber = world == World::Webhook
+        && settings.config_entry(DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER).is_some();
+    if *order == unsupported && !is_subscriber {
         return Err(rejected(format!("the order of a {world} must be {orders}, got {order}")));
     }
     if let Some(dlq) = settings.dlq().filter(|dlq| settings.on.contains(dlq)) {

@@ -6,7 +6,7 @@
 //! | request parameters, responses | `form.rs`, `xml.rs` |
 //! | ARNs | `arn.rs` |
 //! | topics, as labeled topics | `topic.rs`, `access_policy.rs` |
-//! | subscriptions, as bindings | `subscription.rs`, `delivery_policy.rs` |
+//! | subscriptions, as bindings | `subscription.rs`, `endpoint.rs`, `delivery_policy.rs` |
 //! | conversion of messages to records | `message.rs` |
 //! | request handlers | `requests/`, one file per area |
 //! | errors | `error.rs` |
@@ -20,6 +20,7 @@ mod access_policy;
 mod api;
 mod arn;
 mod delivery_policy;
+mod endpoint;
 mod error;
 mod form;
 mod message;

@@ -141,6 +141,10 @@ fn split_by_protocol(json: &str, headers: &mut Vec<Header>) -> Result<String, Er
     let texts: Map<String, Value> =
         serde_json::from_str(json).map_err(|error| Error::json(NAME, &error))?;
     let text = |key: &str| texts.get(key).and_then(Value::as_str).map(str::to_owned);
+    let is_empty = |key: &str| texts.get(key).and_then(Value::as_str) == Some("");
+    if is_empty("default") || SnsProtocol::ALL.iter().any(|protocol| is_empty(protocol.as_str())) {
+        return Err(Error::parameter(NAME, "a message must not be empty"));
+    }
     for protocol in SnsProtocol::ALL {
         headers.extend(
             text(protocol.as_str()).map(|text| Header::new(protocol.message_header(), text)),
@@ -171,8 +175,12 @@ fn read_attribute(mut entry: Form) -> Result<(String, MessageAttribute), Error> 
         return Err(bad("a label must follow the dot in its DataType"));
     }
     let is_number = |text: &str| text.parse::<f64>().is_ok_and(f64::is_finite);
-    if base == "Number" && !json.string_value.as_deref().is_some_and(is_number) {
-        return Err(bad("StringValue must be a number"));
+    let is_array = |text: &str| serde_json::from_str::<Vec<f64>>(text).is_ok();
+    let is_valid = |text: &str| is_number(text) || (label == "Array" && is_array(text));
+    if base == "Number" && !json.string_value.as_deref().is_some_and(is_valid) {
+        return Err(bad(
+            "StringValue must be a number, or a JSON array of numbers for Number.Array",
+        ));
     }
     let attribute =
         parse_attribute(&name, json).map_err(|error| Error::new(Kind::BadAttribute, error.text))?;
@@ -209,6 +217,12 @@ mod tests {
     }
 
     #[test]
+    fn an_attribute_may_be_an_array_of_numbers() {
+        let form = attribute("a", "Number.Array").replace("=x", "=[5,1.5]");
+        assert_eq!(convert(&topic("t"), &form).unwrap().message_attributes()["a"].value, "[5,1.5]");
+    }
+
+    #[test]
     fn a_structured_message_has_a_text_for_each_protocol() {
         let form = r#"MessageStructure=json&Message={"default":"d","sqs":"q","http":1}"#;
         let record = convert(&topic("t"), form).unwrap();
@@ -235,6 +249,8 @@ mod tests {
             (format!("Message={}", "x".repeat(BYTES_MAX + 1)), Kind::BadParameter),
             ("Message=m&Subject=".to_owned(), Kind::BadParameter),
             ("Message={}&MessageStructure=json".to_owned(), Kind::BadParameter),
+            (r#"Message={"default":""}&MessageStructure=json"#.to_owned(), Kind::BadParameter),
+            (attribute("a", "Number.Array"), Kind::BadAttribute),
             (format!("{ATTRIBUTE}=a"), Kind::Validation),
             (attribute("a", "String."), Kind::BadAttribute),
             (attribute("a", "Number"), Kind::BadAttribute),

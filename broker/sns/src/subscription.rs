@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, RecordConditions,
+    DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, Order, RecordConditions,
     SnsProtocol, SnsSubscriber, Timestamp, TopicName, WebhookSettings,
 };
 use logmill_service::{Binding, check_filter_policy};
@@ -19,6 +19,7 @@ use subtle::ConstantTimeEq as _;
 use crate::Error;
 use crate::arn::{FIFO, SubscriptionArn, TopicArn, parse_queue};
 use crate::delivery_policy::{Delivery, TopicDelivery};
+use crate::endpoint::{authorization, masked, without_credentials};
 use crate::form::{excerpt, is_empty_object, parse_bool};
 
 /// The entry of a binding's configuration with its [`Stored`] settings, as JSON.
@@ -44,6 +45,8 @@ pub(crate) enum State {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Subscription {
     pub(crate) arn: SubscriptionArn,
+    /// The region in its messages: that of the client that created it.
+    pub(crate) region: String,
     pub(crate) protocol: SnsProtocol,
     /// The topic that gets its copies.
     pub(crate) destination: TopicName,
@@ -188,6 +191,7 @@ impl Subscription {
         let topic = TopicArn::new(region, subscriber.topic_name()).ok()?;
         let subscription = Self {
             arn: SubscriptionArn { topic, id: subscriber.id },
+            region: TopicArn::parse("TopicArn", &subscriber.topic_arn).ok()?.region,
             protocol: subscriber.protocol,
             destination: binding.destination.clone(),
             dead_letters,
@@ -252,10 +256,13 @@ impl Subscription {
         if let Some(rate) = delivery.requests_per_second() {
             config.push((DeploymentSpec::WEBHOOK_RATE.to_owned(), rate.to_string()));
         }
+        let mut headers = vec![("content-type".to_owned(), delivery.content_type().to_owned())];
+        let credentials = authorization(&self.stored.endpoint);
+        headers.extend(credentials.map(|value| ("authorization".to_owned(), value)));
         let target = WebhookSettings {
-            url: self.stored.endpoint.clone(),
+            url: without_credentials(&self.stored.endpoint),
             allow_private: self.stored.allow_private,
-            headers: vec![("content-type".to_owned(), delivery.content_type().to_owned())],
+            headers,
             ..WebhookSettings::default()
         };
         let patch = DeploymentPatch {
@@ -263,6 +270,8 @@ impl Subscription {
             config: Some(config),
             max_attempts: Some(max_attempts),
             backoff: Some(backoff),
+            // The message groups of a standard topic imply no order.
+            order: Some(Order::None),
             dlq: Some(self.dead_letters.clone().unwrap_or_else(|| name.dead_letter_topic())),
             ..DeploymentPatch::default()
         };
@@ -275,10 +284,11 @@ impl Subscription {
     }
 
     pub(crate) fn subscriber(&self) -> SnsSubscriber {
+        let topic = TopicArn { region: self.region.clone(), ..self.arn.topic.clone() };
         SnsSubscriber {
             protocol: self.protocol,
             is_raw: self.attributes.is_raw,
-            topic_arn: self.arn.topic.to_string(),
+            topic_arn: topic.to_string(),
             id: self.arn.id.clone(),
         }
     }
@@ -328,7 +338,7 @@ impl Subscription {
                 Some(format!("arn:aws:iam::{ACCOUNT}:user/{}", stored.principal)),
             ),
             ("Protocol", Some(self.protocol.to_string())),
-            ("Endpoint", Some(stored.endpoint.clone())),
+            ("Endpoint", Some(masked(&stored.endpoint))),
             ("PendingConfirmation", Some((stored.state != State::Confirmed).to_string())),
             ("ConfirmationWasAuthenticated", Some(stored.is_authenticated.to_string())),
             (RAW, Some(attributes.is_raw.to_string())),
@@ -364,6 +374,7 @@ mod tests {
         let id = logmill_model::as_uuid(&[7; 16]);
         let mut subscription = Subscription {
             arn: SubscriptionArn { topic: TopicArn::new("r", "t").unwrap(), id },
+            region: "r".to_owned(),
             protocol: SnsProtocol::Http,
             destination: "unset".parse().unwrap(),
             dead_letters: None,
@@ -390,6 +401,12 @@ mod tests {
         assert_eq!(Subscription::from_binding("r", &binding), Some(subscription));
         binding.destination = "victim".parse().unwrap();
         assert_eq!(Subscription::from_binding("r", &binding), None);
+    }
+
+    #[test]
+    fn a_client_in_another_region_does_not_change_the_messages() {
+        let binding = pending().to_binding();
+        assert_eq!(Subscription::from_binding("other", &binding).unwrap().to_binding(), binding);
     }
 
     #[test]

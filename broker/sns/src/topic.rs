@@ -168,8 +168,8 @@ impl Topic {
 
     pub(crate) fn add_tags(&mut self, tags: &BTreeMap<String, String>) -> Result<(), Error> {
         for (key, value) in tags {
-            if !(1..=128).contains(&key.len()) || value.len() > 256 {
-                let reason = "a key must have 1 to 128 bytes, and a value at most 256";
+            if !(1..=128).contains(&key.chars().count()) || value.chars().count() > 256 {
+                let reason = "a key must have 1 to 128 characters, and a value at most 256";
                 return Err(Error::parameter("Tags", reason));
             }
             self.labels.0.insert(format!("{TAG}{key}"), value.clone());
@@ -222,6 +222,13 @@ mod tests {
             assert_eq!(changed, topic("t"), "{name}");
         }
         assert!(topic("t").set("SQSSuccessFeedbackSampleRate", "1").is_err());
+    }
+
+    #[test]
+    fn the_limits_of_tags_count_characters() {
+        let tags = |length: usize| BTreeMap::from([("é".repeat(100), "é".repeat(length))]);
+        assert!(topic("t").add_tags(&tags(256)).is_ok());
+        assert!(topic("t").add_tags(&tags(257)).is_err());
     }
 
     #[test]

@@ -126,11 +126,10 @@ impl Visit<'_> {
         accepts: impl FnOnce(&Subscription) -> bool,
     ) -> Result<Option<Client>, Error> {
         let region = &arn.topic.region;
-        // The link must be as it was sent: its region becomes that of the subscription's messages.
+        // The link must be as it was sent, since its region appears in a signed message.
         let verify = |binding: &Binding| {
-            Subscription::from_binding(region, binding).is_some_and(|found| {
-                accepts(&found) && found.to_binding().config.first() == binding.config.first()
-            })
+            Subscription::from_binding(region, binding)
+                .is_some_and(|found| accepts(&found) && found.region == *region)
         };
         match self.peer.authenticate_link(self.shard, &arn.binding(), verify) {
             Ok(caller) => {

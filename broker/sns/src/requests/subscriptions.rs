@@ -13,6 +13,7 @@ use logmill_sqs::{ACCOUNT, default_queue_storage};
 use super::{Context, Page, confirmations, new_id, unless_missing};
 use crate::Error;
 use crate::arn::{SubscriptionArn, parse_queue};
+use crate::endpoint::{masked, without_credentials};
 use crate::form::{Form, excerpt, parse_bool};
 use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription, is_fifo};
 use crate::topic::Topic;
@@ -24,7 +25,7 @@ const DEAD_LETTERS_KEPT_MS: u64 = 14 * 24 * 3_600_000;
 const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
 /// Creates a subscription. Succeeds without changes if the endpoint has one with these attributes, but asks an
-/// unconfirmed one for its confirmation again.
+/// unconfirmed one for its confirmation again, and points the links of a URL to the client's address of the API.
 pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let protocol = form.require("Protocol")?;
@@ -62,7 +63,9 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             if existing.attributes.has(&requested)?
                 && private.is_none_or(|wanted| wanted == existing.stored.allow_private) =>
         {
-            if existing.stored.state != State::Confirmed {
+            let has_moved = !existing.is_queue() && existing.stored.api_url != cx.client.url;
+            if has_moved || existing.stored.state != State::Confirmed {
+                existing.stored.api_url.clone_from(&cx.client.url);
                 deploy_webhook(cx, &topic, &existing).await?;
                 existing.stored.asked_ts = Some(cx.now());
                 cx.topology.replace_binding(existing.to_binding()).await?;
@@ -140,6 +143,7 @@ async fn create(
     caller.home().signing_certificate().await?;
     let mut subscription = Subscription {
         arn: SubscriptionArn { topic: topic.arn.clone(), id: new_id()? },
+        region: topic.arn.region.clone(),
         protocol,
         destination: source,
         dead_letters: dead_letter_topic(cx, &attributes).await?,
@@ -167,7 +171,7 @@ async fn create(
     subscription.stored.allow_private = allow_private.unwrap_or_else(|| {
         caller.principal().is_administrator()
             && is_loopback(&cx.client.url)
-            && is_loopback(&subscription.stored.endpoint)
+            && is_loopback(&without_credentials(&subscription.stored.endpoint))
     });
     // The binding is stored before the webhook is authorized, and remains if the request is interrupted. Another
     // client's request would then deploy the webhook with other rights.
@@ -320,7 +324,7 @@ async fn list(cx: &Context<'_>, mut form: Form, topic: Option<&TopicName>) -> Re
             .text("SubscriptionArn", &subscription.listed_arn())
             .text("Owner", ACCOUNT)
             .text("Protocol", subscription.protocol.as_str())
-            .text("Endpoint", &subscription.stored.endpoint)
+            .text("Endpoint", &masked(&subscription.stored.endpoint))
             .text("TopicArn", &subscription.arn.topic.to_string())
     });
     Ok(Xml::default().list("Subscriptions", members).optional("NextToken", next.as_deref()))

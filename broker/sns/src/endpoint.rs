@@ -1,0 +1,53 @@
+//! The credentials in the URL of a subscription, for basic authentication (RFC 7617). Pure.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use percent_encoding::percent_decode_str;
+
+/// The scheme, the credentials and the rest of a URL. None if it has no credentials.
+fn split(url: &str) -> Option<(&str, &str, &str)> {
+    let (scheme, rest) = url.split_once("://")?;
+    let authority = rest.split(['/', '\\', '?', '#']).next()?;
+    let (credentials, _) = authority.rsplit_once('@')?;
+    Some((scheme, credentials, &rest[credentials.len() + 1..]))
+}
+
+/// The URL to request.
+pub(crate) fn without_credentials(url: &str) -> String {
+    split(url).map_or_else(|| url.to_owned(), |(scheme, _, rest)| format!("{scheme}://{rest}"))
+}
+
+/// The value of the header `Authorization`.
+pub(crate) fn authorization(url: &str) -> Option<String> {
+    let (_, credentials, _) = split(url)?;
+    let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+    let decoded: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
+    Some(format!("Basic {}", BASE64_STANDARD.encode(decoded)))
+}
+
+/// An endpoint as responses show it. As in AWS, asterisks replace the password.
+pub(crate) fn masked(endpoint: &str) -> String {
+    let masked = split(endpoint).and_then(|(scheme, credentials, rest)| {
+        let (user, _) = credentials.split_once(':')?;
+        Some(format!("{scheme}://{user}:****@{rest}"))
+    });
+    masked.unwrap_or_else(|| endpoint.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_become_a_header_and_are_not_shown() {
+        let url = "https://u:p%40@host/a@b";
+        assert_eq!(without_credentials(url), "https://host/a@b");
+        assert_eq!(authorization(url).as_deref(), Some("Basic dTpwQA=="));
+        assert_eq!(masked(url), "https://u:****@host/a@b");
+        for plain in ["https://host:1/a@b", "https://host:1?a@b", "arn:aws:sqs:r:0:q"] {
+            assert_eq!(without_credentials(plain), plain);
+            assert_eq!(masked(plain), plain);
+            assert_eq!(authorization(plain), None);
+        }
+    }
+}
