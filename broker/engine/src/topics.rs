@@ -206,7 +206,8 @@ impl Topics {
         self.describe(name)
     }
 
-    /// Durably sets [`TopicRecord::queue_deleted_ts`] to the current time.
+    /// Durably sets [`TopicRecord::queue_deleted_ts`] to the current time. A topic that a subscription will
+    /// keep is labeled as existing for the next queue, which then owns it.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
@@ -218,7 +219,16 @@ impl Topics {
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
                 let queue_deleted_ts = Some(self.db.now());
-                let topic = TopicRecord { queue_deleted_ts, ..(**topic).clone() };
+                let mut topic = TopicRecord { queue_deleted_ts, ..(**topic).clone() };
+                let is_subscribed = catalog.deployments().any(|(deployment, _)| {
+                    catalog.active_version(deployment).is_some_and(|version| {
+                        version.settings.needs_queue()
+                            && version.settings.outputs().any(|output| output == name)
+                    })
+                });
+                if is_subscribed {
+                    topic.labels.set_for_queue();
+                }
                 change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
                 Ok((change, ()))
             })

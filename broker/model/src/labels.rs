@@ -53,13 +53,18 @@ impl TopicLabels {
         self.0.get(Self::AUTO_DELETE).is_some_and(|value| value == "true")
     }
 
-    /// If this label is `true`, the topic was created only for a later queue of its name. It is deleted with
+    /// If this label is `true`, the topic exists only for a later queue of its name. It is deleted with
     /// the last subscription that leads to it, unless anything else uses it.
     pub const FOR_QUEUE: &str = "logmill.for-queue";
 
     /// Whether [`FOR_QUEUE`](Self::FOR_QUEUE) is `true`.
     pub fn is_for_queue(&self) -> bool {
         self.0.get(Self::FOR_QUEUE).is_some_and(|value| value == "true")
+    }
+
+    /// Sets [`FOR_QUEUE`](Self::FOR_QUEUE) to `true`.
+    pub fn set_for_queue(&mut self) {
+        self.0.insert(Self::FOR_QUEUE.to_owned(), "true".to_owned());
     }
 
     /// A change that results in exactly these labels.

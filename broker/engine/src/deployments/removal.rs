@@ -61,9 +61,7 @@ pub(super) fn exists_for_queue(topic: &TopicRecord) -> bool {
 fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let Some(version) = catalog.active_version(name) else { return Vec::new() };
     let settings = &version.settings;
-    if settings.world() != World::Binding
-        || settings.config_entry(DeploymentSpec::BINDING_WITHOUT_QUEUE).is_none()
-    {
+    if !settings.needs_queue() {
         return Vec::new();
     }
     let is_for_queue = |output: &&TopicName| {

@@ -181,7 +181,8 @@ impl DeploymentSpec {
 
     /// The [`config`](Self::config) entry with a text of at most 1,024 bytes that a binding with one source
     /// puts in the header [`MARK`](crate::Header::MARK) of its copies. No client can set that header, and the
-    /// broker adds the source's name, so it proves where a copy comes from.
+    /// broker adds the source's name, so it proves where a copy comes from. The binding makes its own copy
+    /// even if others lead to the same topic, and conditions that need too much work cost only that copy.
     pub const BINDING_MARK: &str = "binding.mark";
     /// The [`config`](Self::config) entry of a binding that copies to its first output only while a queue reads
     /// that. Until then it copies to the topic in this entry, which must be its second output and have a queue
@@ -353,6 +354,12 @@ impl DeploymentSpec {
     /// The value of [`QUEUE_TTL`](Self::QUEUE_TTL); `None` for other kinds.
     pub fn queue_ttl_ms(&self) -> Option<u64> {
         self.queue_number(Self::QUEUE_TTL)
+    }
+
+    /// Whether this is a binding with the entry [`BINDING_WITHOUT_QUEUE`](Self::BINDING_WITHOUT_QUEUE).
+    pub fn needs_queue(&self) -> bool {
+        matches!(self.kind, DeploymentKind::Binding { .. })
+            && self.config_entry(Self::BINDING_WITHOUT_QUEUE).is_some()
     }
 
     /// The value of [`QUEUE_PREDECESSOR_DELETED`](Self::QUEUE_PREDECESSOR_DELETED); `None` for other kinds.

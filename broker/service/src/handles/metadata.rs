@@ -2,6 +2,7 @@
 //! second old.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use logmill_engine::Error;
 use logmill_model::internal::TopicRecord;
@@ -15,6 +16,9 @@ use crate::caller::{Caller, Context};
 use crate::handlers::topics::TopicAutoCreate;
 use crate::permission::Permission;
 use crate::{Result, metrics};
+
+/// How long a topic that is new in another broker's shard may take to become known.
+const NEW_TOPIC_WAIT: Duration = Duration::from_secs(5);
 
 /// A topic in any shard.
 #[derive(Debug, Clone, Copy)]
@@ -31,7 +35,7 @@ pub struct TopicPlacement {
     pub partitions: u32,
     /// Its policy.
     pub policy: TopicPolicy,
-    /// Whether it was created only for a later queue of its name.
+    /// Whether it was created or kept only for a later queue of its name.
     pub is_for_queue: bool,
     /// When its queue was last deleted.
     pub queue_deleted_ts: Option<Timestamp>,
@@ -151,6 +155,14 @@ impl Caller {
             }
         }
         self.await_place(topic, deadline).await.ok_or(unknown)
+    }
+
+    /// Looks up a topic whose name is taken. It may be so new that its shard has not announced it yet.
+    ///
+    /// # Errors
+    /// As [`topic`](Self::topic).
+    pub async fn await_topic(&self, topic: &TopicName) -> Result<TopicPlacement> {
+        Box::pin(self.find_topic(topic, false, Instant::now() + NEW_TOPIC_WAIT)).await
     }
 
     async fn await_place(&self, topic: &TopicName, deadline: Instant) -> Option<TopicPlacement> {

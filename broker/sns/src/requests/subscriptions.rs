@@ -269,8 +269,16 @@ async fn queue_topic(cx: &Context<'_>, queue: &DeploymentName) -> Result<TopicNa
     let topic =
         queue.as_str().parse::<TopicName>().map_err(|error| Error::parameter("Endpoint", error))?;
     if unless_missing(caller.topic(&topic))?.is_none() {
-        let labels = TopicLabels([(TopicLabels::FOR_QUEUE.to_owned(), "true".to_owned())].into());
-        cx.topology.declare_topic(&topic, default_queue_storage(queue), labels).await?;
+        let mut labels = TopicLabels::default();
+        labels.set_for_queue();
+        let declared =
+            cx.topology.declare_topic(&topic, default_queue_storage(queue), labels).await;
+        // Another shard may just have created it.
+        if let Err(fault) = declared
+            && (fault.code != ErrorCode::BadRequest || caller.await_topic(&topic).await.is_err())
+        {
+            return Err(fault.into());
+        }
     }
     Ok(topic)
 }

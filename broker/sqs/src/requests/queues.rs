@@ -101,25 +101,8 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     match created {
         Ok(_) => attributes.set_own_topic(caller.topic(&topic)?.id),
         Err(fault) if fault.code == ErrorCode::TopicExists => {
-            let TopicPlacement { id, policy, is_for_queue, queue_deleted_ts, .. } =
-                caller.topic(&topic)?;
-            if is_for_queue {
-                attributes.set_own_topic(id);
-            }
-            // The topic's records become the first messages, except those of a deleted queue.
-            from = queue_deleted_ts.map(|time| StartPosition::Time(time.plus_ms(1)));
-            if let Some(time) = queue_deleted_ts {
-                attributes.set_predecessor_deleted_ts(time);
-            }
-            if requested.contains_key(RETENTION) {
-                check_retention(&topic, &policy, &attributes.policy(&name))?;
-            }
-            if is_fifo(&name) && policy.dedupe_window_ms.is_none() {
-                let text = format!(
-                    "topic {topic} exists and does not deduplicate; run `logmill topic alter {topic} --dedupe-window 5m`"
-                );
-                return Err(Error::new(Kind::BadParameter, text));
-            }
+            let sets_retention = requested.contains_key(RETENTION);
+            from = Box::pin(adopt(client, &name, &topic, &mut attributes, sets_retention)).await?;
         }
         Err(error) => return Err(error.into()),
     }
@@ -137,6 +120,61 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
         return Err(error.into());
     }
     Ok(address)
+}
+
+/// Prepares the existing topic of a new queue, and returns where the queue starts.
+async fn adopt(
+    client: &Client,
+    name: &DeploymentName,
+    topic: &TopicName,
+    attributes: &mut Attributes,
+    sets_retention: bool,
+) -> Result<Option<StartPosition>, Error> {
+    let TopicPlacement { id, policy, is_for_queue, queue_deleted_ts, .. } =
+        client.caller.await_topic(topic).await?;
+    if is_fifo(name) && policy.dedupe_window_ms.is_none() {
+        let text = format!(
+            "topic {topic} exists and does not deduplicate; run `logmill topic alter {topic} --dedupe-window 5m`"
+        );
+        return Err(Error::new(Kind::BadParameter, text));
+    }
+    let wanted = attributes.policy(name);
+    if is_for_queue {
+        attributes.set_own_topic(id);
+        if policy.retention_time_ms != wanted.retention_time_ms {
+            set_retention(client, topic.clone(), wanted).await?;
+        }
+    } else if sets_retention {
+        check_retention(topic, &policy, &wanted)?;
+    }
+    if let Some(time) = queue_deleted_ts {
+        attributes.set_predecessor_deleted_ts(time);
+    }
+    // The topic's records become the first messages, except those of a deleted queue.
+    Ok(queue_deleted_ts.map(|time| StartPosition::Time(time.plus_ms(1))))
+}
+
+/// Gives a queue's own topic the retention time of a policy.
+async fn set_retention(
+    client: &Client,
+    topic: TopicName,
+    policy: TopicPolicy,
+) -> Result<(), Error> {
+    let retention_time_ms = policy.as_change().retention_time_ms;
+    let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
+    // The protocol has no way to confirm.
+    let alter = ops::TopicAlter {
+        topic,
+        change,
+        partitions: None,
+        accepts_moved_keys: false,
+        confirmed: true,
+        owner: None,
+        kafka_settings: Default::default(),
+        labels: Default::default(),
+    };
+    client.caller.call(alter).await?;
+    Ok(())
 }
 
 /// A queue does not change the retention of a topic that it did not create.
@@ -268,20 +306,7 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
     // Deploy first, because it may be rejected.
     deploy(client, queue, request.attributes.contains_key(REDRIVE)).await?;
     if sets_retention {
-        let retention_time_ms = policy.as_change().retention_time_ms;
-        let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
-        // The protocol has no way to confirm.
-        let alter = ops::TopicAlter {
-            topic,
-            change,
-            partitions: None,
-            accepts_moved_keys: false,
-            confirmed: true,
-            owner: None,
-            kafka_settings: Default::default(),
-            labels: Default::default(),
-        };
-        client.caller.call(alter).await?;
+        set_retention(client, topic, policy).await?;
     }
     Ok(())
 }
