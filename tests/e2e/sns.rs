@@ -280,6 +280,101 @@ async fn a_missing_queue_gets_no_messages_and_its_dead_letter_queue_gets_them_in
 }
 
 #[tokio::test]
+async fn a_subscribed_queue_is_recreated_empty_and_with_its_own_retention() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    aws.subscribe_new_queue("early").await;
+    aws.sqs("DeleteQueue", json!({"QueueUrl": "early"})).await;
+    aws.subscribe("sqs", &queue_arn("late")).await;
+    for seconds in ["1209600", "600"] {
+        let attributes = json!({"MessageRetentionPeriod": seconds});
+        for queue in ["early", "late"] {
+            aws.sqs("CreateQueue", json!({"QueueName": queue, "Attributes": attributes})).await;
+        }
+        aws.publish(seconds).await;
+        for queue in ["early", "late"] {
+            assert_eq!(parse(&aws.receive(queue).await)["Message"], seconds);
+            let change =
+                json!({"QueueUrl": queue, "Attributes": {"MessageRetentionPeriod": "900"}});
+            aws.sqs("SetQueueAttributes", change).await;
+            aws.sqs("DeleteQueue", json!({"QueueUrl": queue})).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_recreated_fifo_queue_has_none_of_the_old_deduplication_ids() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let endpoint = queue_arn("q.fifo");
+    // The subscription of the first topic keeps that of the queue.
+    for name in ["a.fifo", "b.fifo"] {
+        let queue = json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}});
+        aws.sqs("CreateQueue", queue).await;
+        let fifo = [
+            ("Name", name),
+            ("Attributes.entry.1.key", "FifoTopic"),
+            ("Attributes.entry.1.value", "true"),
+        ];
+        let topic = aws.sns("CreateTopic", &fifo).await.element("TopicArn").to_owned();
+        let topic = ("TopicArn", topic.as_str());
+        aws.sns("Subscribe", &[topic, ("Protocol", "sqs"), ("Endpoint", endpoint.as_str())]).await;
+        let message =
+            [topic, ("Message", name), ("MessageGroupId", "g"), ("MessageDeduplicationId", "1")];
+        aws.sns("Publish", &message).await;
+        assert_eq!(parse(&aws.receive("q.fifo").await)["Message"], name);
+        aws.sqs("DeleteQueue", json!({"QueueUrl": "q.fifo"})).await;
+    }
+}
+
+#[tokio::test]
+async fn subscriptions_with_one_destination_deliver_a_copy_each() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let missing = aws.subscribe("sqs", &queue_arn("missing")).await;
+    aws.redrive_to_new_queue(&missing, "both").await;
+    let direct = aws.subscribe("sqs", &queue_arn("both")).await;
+    aws.set(&direct, "RawMessageDelivery", "true").await;
+    aws.publish("text").await;
+    let mut bodies = [aws.receive("both").await, aws.receive("both").await];
+    bodies.sort();
+    assert_eq!(bodies[0], "text");
+    assert_eq!(parse(&bodies[1])["Message"], "text");
+}
+
+#[tokio::test]
+async fn a_filter_policy_that_is_over_budget_affects_only_its_subscription() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    aws.subscribe_new_queue("plain").await;
+    let costly = aws.subscribe_new_queue("costly").await;
+    let rules: Vec<_> = (1..=150).map(|low: u32| json!({"numeric": [">", low]})).collect();
+    aws.set(&costly, "FilterPolicyScope", "MessageBody").await;
+    aws.set(&costly, "FilterPolicy", &json!({"ids": rules}).to_string()).await;
+    aws.redrive_to_new_queue(&costly, "failed").await;
+    let ids = [aws.publish(&json!({"ids": vec![0; 8000]}).to_string()).await];
+    aws.receive_all("plain", &ids).await;
+    aws.receive_all("failed", &ids).await;
+}
+
+#[tokio::test]
+async fn a_filter_policy_sees_the_message_for_its_protocol() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let subscription = aws.subscribe_new_queue("jobs").await;
+    aws.set(&subscription, "FilterPolicyScope", "MessageBody").await;
+    aws.set(&subscription, "FilterPolicy", r#"{"k":[1]}"#).await;
+    let [accepted, rejected] = [r#"{"k":1}"#, r#"{"k":2}"#];
+    for (default, sqs) in [(accepted, rejected), (rejected, accepted)] {
+        let message = json!({"default": default, "sqs": sqs}).to_string();
+        let parameters =
+            [("TopicArn", TOPIC), ("MessageStructure", "json"), ("Message", message.as_str())];
+        aws.sns("Publish", &parameters).await;
+    }
+    assert_eq!(parse(&aws.receive("jobs").await)["Message"], accepted);
+}
+
+#[tokio::test]
 async fn a_hostile_client_cannot_speak_for_a_topic_or_reach_private_addresses() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

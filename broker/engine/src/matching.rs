@@ -8,8 +8,9 @@ mod filter_policy;
 mod input;
 mod key_pattern;
 mod number;
+mod repair;
 
-use logmill_model::{RecordConditions, TopicName};
+use logmill_model::{RecordConditions, SnsProtocol, TopicName};
 
 pub(crate) use expression::{Expression, InvalidExpression, TooSlow};
 pub(crate) use failures::FailureCounter;
@@ -71,6 +72,8 @@ pub(crate) struct Matcher {
     any: bool,
     expression: Option<Expression>,
     policy: Option<FilterPolicy>,
+    /// That of the SNS subscriber whose policy it is.
+    protocol: Option<SnsProtocol>,
 }
 
 impl Matcher {
@@ -108,6 +111,7 @@ impl Matcher {
             any: *any,
             expression,
             policy,
+            protocol: None,
         })
     }
 
@@ -117,7 +121,10 @@ impl Matcher {
         if self.key.as_ref().is_some_and(|wanted| wanted.as_bytes() != key.unwrap_or_default())
             || self.pattern.as_ref().is_some_and(|pattern| !pattern.matches(key))
             || !self.has_headers(input)
-            || !self.policy.as_ref().map_or(Ok(true), |policy| policy.matches(input))?
+            || !self
+                .policy
+                .as_ref()
+                .map_or(Ok(true), |policy| policy.matches(input, self.protocol))?
         {
             return Ok(false);
         }

@@ -49,6 +49,9 @@ pub enum NoIdempotencyKey {
 impl Idempotency {
     /// The header with the idempotency key of a produced record; a record's first one counts.
     pub const HEADER: &'static str = "idempotency-key";
+    /// In the key of a message for a recreated queue, precedes the time at which the previous queue on the
+    /// topic was deleted, in milliseconds since 1970. Without this suffix, such a key has at most one space.
+    pub const AFTER: &'static str = " after ";
     /// Default time for which a key stays claimed: 24 hours.
     pub const WINDOW_MS: u64 = 24 * 3_600_000;
     /// Maximum time for which a key stays claimed: 365 days.

@@ -28,9 +28,6 @@ use crate::{Error, Kind};
 
 /// Maximum length of a group ID or deduplication ID.
 const ID_BYTES_MAX: usize = 128;
-/// In an idempotency key, precedes the time at which the previous queue on the topic was deleted. A key
-/// without this suffix has at most one space.
-const AFTER: &str = " after ";
 
 /// A message to send, alone or in a batch.
 #[derive(Debug, Default, Deserialize)]
@@ -129,7 +126,7 @@ impl NewMessage {
         };
         // The topic may still remember the keys of a deleted queue.
         let id = match queue.attributes.predecessor_deleted_ts() {
-            Some(time) => format!("{id}{AFTER}{time}"),
+            Some(time) => format!("{id}{}{time}", Idempotency::AFTER),
             None => id,
         };
         Ok((Some(group), Some(id)))
@@ -150,7 +147,7 @@ pub fn check_message_id(name: &str, id: Option<&str>) -> Result<(), Error> {
 
 /// Returns the deduplication ID in an idempotency key.
 fn deduplication_id<'a>(key: &'a str, group: Option<&str>) -> &'a str {
-    let split = key.rsplit_once(AFTER).filter(|(_, time)| time.parse::<u64>().is_ok());
+    let split = key.rsplit_once(Idempotency::AFTER).filter(|(_, time)| time.parse::<u64>().is_ok());
     let key = split.map_or(key, |(key, _)| key);
     // With the scope `messageGroup`, the key begins with the group.
     group.and_then(|group| key.strip_prefix(group)?.strip_prefix(['/', ' '])).unwrap_or(key)

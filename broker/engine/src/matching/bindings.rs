@@ -3,11 +3,17 @@
 //! A copy is routed again by the bindings of its destination. Each topic receives a record at most
 //! once, so cycles terminate. A copy has the constant headers of the first path that leads to it, and the
 //! conditions of the next bindings see them.
+//!
+//! A binding with a mark stands for a subscriber, and is independent of the others: it makes a copy of its
+//! own, also at most once, and the record is not rejected if its conditions are over budget.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
-use logmill_model::{DeploymentName, DeploymentSpec, RecordConditions, TopicName, Unrouted};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Idempotency, RecordConditions, RecordRef, SnsSubscriber,
+    Timestamp, TopicName, Unrouted,
+};
 use tokio::sync::Semaphore;
 
 use super::constant_headers::ConstantHeaders;
@@ -22,6 +28,7 @@ pub(crate) struct Binding {
     to: Vec<TopicName>,
     /// Whether only the first destination that a queue reads gets a copy.
     needs_queue: bool,
+    is_marked: bool,
     unrouted: Unrouted,
     /// Permits for batches whose records it copies.
     pub(crate) permits: Arc<Semaphore>,
@@ -45,12 +52,16 @@ impl Binding {
             return Err(InvalidBinding::WithoutQueue);
         }
         let mark = settings.config_entry(DeploymentSpec::BINDING_MARK);
+        let mut matcher = Matcher::new(conditions)?;
+        matcher.protocol =
+            mark.and_then(SnsSubscriber::parse).map(|subscriber| subscriber.protocol);
         Ok(Self {
-            matcher: Matcher::new(conditions)?,
+            matcher,
             headers: ConstantHeaders::new(&conditions.set_headers)?
                 .with_mark(&settings.on, mark)?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
             needs_queue: fallback.is_some(),
+            is_marked: mark.is_some(),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
             permits: Arc::new(Semaphore::new(BATCHES_MAX)),
         })
@@ -75,7 +86,14 @@ pub(crate) struct Bindings {
     /// The destinations that get no copies from the bindings that need a queue. None if that is not known,
     /// so that any destination may have a copy.
     without_queue: Option<HashSet<TopicName>>,
+    /// The number of marked bindings that lead to each topic.
+    marked: HashMap<TopicName, usize>,
+    /// When the last queue of each topic was deleted.
+    queue_deleted: HashMap<TopicName, Timestamp>,
 }
+
+/// A topic that a binding sends a record to, with that binding unless the topic is its alternate.
+type Step<'a> = (&'a DeploymentName, &'a TopicName, Option<&'a Binding>);
 
 /// Why a record cannot get all the copies that it should.
 #[derive(Debug, PartialEq)]
@@ -108,6 +126,8 @@ pub(crate) struct Destinations<'a> {
     pub(crate) found: Vec<Destination<'a>>,
     /// The first failure. The other bindings were evaluated nevertheless.
     pub(crate) failure: Option<NoRoute>,
+    /// The first failure of a marked binding, which concerns only its subscriber.
+    pub(crate) skipped: Option<NoRoute>,
 }
 
 impl Destinations<'_> {
@@ -130,7 +150,41 @@ impl Destinations<'_> {
 impl Bindings {
     /// Adds a binding of a topic, after its others.
     pub(crate) fn push(&mut self, topic: &TopicName, binding: NamedBinding) {
+        if binding.1.is_marked {
+            for to in &binding.1.to {
+                *self.marked.entry(to.clone()).or_default() += 1;
+            }
+        }
         self.by_source.entry(topic.clone()).or_default().push(binding);
+    }
+
+    /// An upper bound for the copies of one record in a topic.
+    pub(crate) fn copies_max(&self, topic: &TopicName) -> usize {
+        1 + self.marked.get(topic).copied().unwrap_or_default()
+    }
+
+    /// Records the deletion of a topic's queue, whose idempotency keys must not drop the copies for a later one.
+    pub(crate) fn mark_queue_deleted(&mut self, topic: &TopicName, time: Timestamp) {
+        self.queue_deleted.insert(topic.clone(), time);
+    }
+
+    /// The headers of a copy that a binding makes for a topic, after bindings that have set `before`.
+    fn headers_for(
+        &self,
+        before: &ConstantHeaders,
+        binding: Option<&Binding>,
+        to: &TopicName,
+        record: RecordRef<'_>,
+    ) -> ConstantHeaders {
+        let Some(binding) = binding.filter(|binding| !binding.headers.is_empty()) else {
+            return before.clone();
+        };
+        let headers = before.followed_by(&binding.headers);
+        let deleted_ts = self.queue_deleted.get(to).filter(|_| binding.is_marked);
+        let key = record.control(Idempotency::HEADER).filter(|key| Idempotency::is_key(key));
+        let Some((time, key)) = deleted_ts.zip(key) else { return headers };
+        let suffix = format!("{}{}", Idempotency::AFTER, time.0);
+        headers.with_idempotency_key([key, suffix.as_bytes()].concat())
     }
 
     /// Marks a topic as route-only. A binding that leads there makes no copy, so it is not a hop.
@@ -147,11 +201,13 @@ impl Bindings {
 
     /// The topics that get a copy of a record that matches a binding.
     fn targets<'a>(&self, binding: &'a Binding) -> &'a [TopicName] {
-        let Some(without) = self.without_queue.as_ref().filter(|_| binding.needs_queue) else {
-            return &binding.to;
-        };
-        binding
-            .to
+        if binding.needs_queue { self.first_with_queue(&binding.to) } else { &binding.to }
+    }
+
+    /// The first of these topics that has a queue; all of them if that is not known.
+    fn first_with_queue<'a>(&self, topics: &'a [TopicName]) -> &'a [TopicName] {
+        let Some(without) = &self.without_queue else { return topics };
+        topics
             .iter()
             .find(|topic| !without.contains(*topic))
             .map(std::slice::from_ref)
@@ -169,7 +225,9 @@ impl Bindings {
         source: &'a TopicName,
         input: &MatchInput<'_>,
     ) -> Destinations<'a> {
-        let mut known = HashMap::from([(source, 0_usize)]);
+        // By topic and marked binding.
+        let mut known: HashMap<(&TopicName, Option<&DeploymentName>), usize> =
+            HashMap::from([((source, None), 0)]);
         let own = Destination {
             topic: source,
             depth: 0,
@@ -180,25 +238,27 @@ impl Bindings {
         };
         let mut found = vec![own];
         let mut failure = None;
+        let mut skipped = None;
         let mut next = 0_usize;
         while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
             let before = &found[next].headers;
             let is_changed = !before.is_empty() && self.by_source.contains_key(topic);
             let copy = if is_changed { before.encode_copy(input.record) } else { None };
             let routes = match copy.as_ref().and_then(|batch| batch.iter().next()) {
-                Some(copy) => self.next_topics(topic, &MatchInput::new(copy), &mut failure),
-                None => self.next_topics(topic, input, &mut failure),
+                Some(copy) => {
+                    let input = MatchInput::from_copy(copy, input);
+                    self.next_topics(topic, &input, &mut failure, &mut skipped)
+                }
+                None => self.next_topics(topic, input, &mut failure, &mut skipped),
             };
-            for (name, to, set) in routes {
-                if let Some(at) = known.get(to).copied() {
+            for (name, to, matched) in routes {
+                let is_own = to != source && matched.is_some_and(|binding| binding.is_marked);
+                let identity = (to, is_own.then_some(name));
+                if let Some(at) = known.get(&identity).copied() {
                     found[at].from.push(next);
                     continue;
                 }
-                let before = &found[next].headers;
-                let headers = match set {
-                    Some(set) if !set.is_empty() => before.followed_by(set),
-                    _ => before.clone(),
-                };
+                let headers = self.headers_for(&found[next].headers, matched, to, input.record);
                 let hops = hops + u8::from(!self.route_only.contains(to));
                 if !headers.fit(input.record) {
                     let detail = format!(
@@ -214,7 +274,7 @@ impl Bindings {
                     );
                     failure.get_or_insert_with(|| no_route(name, "hops", detail));
                 } else {
-                    known.insert(to, found.len());
+                    known.insert(identity, found.len());
                     let binding = Some(name);
                     found.push(Destination {
                         topic: to,
@@ -228,29 +288,40 @@ impl Bindings {
             }
             next += 1;
         }
-        Destinations { found, failure }
+        Destinations { found, failure, skipped }
     }
 
-    /// The topics that the bindings of one topic send a record to, with the headers that they set; an
-    /// alternate topic gets none. Sets `failure` if it is the first.
+    /// The topics that the bindings of one topic send a record to. Sets `failure` or `skipped` if it is
+    /// the first.
     fn next_topics<'a>(
         &'a self,
         topic: &TopicName,
         input: &MatchInput<'_>,
         failure: &mut Option<NoRoute>,
-    ) -> Vec<(&'a DeploymentName, &'a TopicName, Option<&'a ConstantHeaders>)> {
-        let mut next = Vec::new();
+        skipped: &mut Option<NoRoute>,
+    ) -> Vec<Step<'a>> {
+        let mut next: Vec<Step<'a>> = Vec::new();
         let bindings = self.by_source.get(topic).map_or(&[][..], Vec::as_slice);
         for (name, binding) in bindings {
-            match binding.matcher.matches(topic.as_str(), input) {
-                Ok(true) => next.extend(
-                    self.targets(binding).iter().map(|to| (name, to, Some(&binding.headers))),
-                ),
-                Ok(false) => {}
-                Err(why) => {
-                    failure.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
-                }
+            let binding: &'a Binding = binding;
+            let targets = self.targets(binding);
+            if targets.is_empty() {
+                continue;
             }
+            let targets = match binding.matcher.matches(topic.as_str(), input) {
+                Ok(true) => targets,
+                Ok(false) => continue,
+                Err(why) => {
+                    let first = if binding.is_marked { &mut *skipped } else { &mut *failure };
+                    first.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
+                    if !(binding.is_marked && binding.needs_queue) {
+                        continue;
+                    }
+                    // The subscriber's dead-letter queue.
+                    self.first_with_queue(&binding.to[1..])
+                }
+            };
+            next.extend(targets.iter().map(|to| (name, to, Some(binding))));
         }
         if !next.is_empty() {
             return next;
@@ -293,6 +364,7 @@ mod tests {
             let pattern = Some(pattern.to_owned());
             let binding = Binding {
                 needs_queue: false,
+                is_marked: false,
                 matcher: Matcher::new(&RecordConditions { pattern, ..Default::default() }).unwrap(),
                 headers: ConstantHeaders::default(),
                 to: to.split(',').map(topic).collect(),

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use logmill_model::limits::{PRODUCED_HEADERS_MAX, RECORD_BYTES_MAX};
 use logmill_model::{
-    BatchBuilder, Header, HeaderRole, PlainBatch, RECORD_OVERHEAD_BYTES, Record, RecordBatch,
-    RecordRef, TopicName,
+    BatchBuilder, Header, HeaderRole, Idempotency, PlainBatch, RECORD_OVERHEAD_BYTES, Record,
+    RecordBatch, RecordRef, TopicName,
 };
 
 /// Headers that one binding may set.
@@ -77,6 +77,12 @@ impl ConstantHeaders {
         }
     }
 
+    /// Adds an idempotency key, which replaces that of the record.
+    pub(super) fn with_idempotency_key(&self, key: Vec<u8>) -> Self {
+        let headers = vec![Header::new(Idempotency::HEADER, key)];
+        self.followed_by(&Self::from_record(Record { headers, ..Record::default() }))
+    }
+
     fn from_record(record: Record) -> Self {
         let bytes = BatchBuilder::encoded_bytes(&record) - RECORD_OVERHEAD_BYTES;
         Self { headers: record.headers, bytes }
@@ -106,7 +112,11 @@ impl ConstantHeaders {
 
     /// The record without the headers that have these names.
     pub(crate) fn removed_from(&self, mut record: Record) -> Record {
-        record.headers.retain(|header| self.headers.iter().all(|set| set.name != header.name));
+        record.headers.retain(|header| {
+            // An attribute with the name of the idempotency key is not that key.
+            (header.name == Idempotency::HEADER && !header.is_control(Idempotency::HEADER))
+                || self.headers.iter().all(|set| set.name != header.name)
+        });
         record
     }
 

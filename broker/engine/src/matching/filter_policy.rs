@@ -7,7 +7,7 @@ mod rule;
 
 use cel::common::types::{CelList, CelMap, CelMapKey};
 use cel::common::value::Val;
-use logmill_model::FilterPolicyScope;
+use logmill_model::{FilterPolicyScope, SnsProtocol};
 use serde_json::{Map, Value};
 
 use super::{MatchInput, OverBudget};
@@ -78,12 +78,16 @@ impl FilterPolicy {
     }
 
     /// Whether it accepts a record. A body that is not a JSON object, or the lack of any attribute,
-    /// fails even `"exists": false`.
-    pub(super) fn matches(&self, input: &MatchInput<'_>) -> Result<bool, OverBudget> {
+    /// fails even `"exists": false`. The body is the one that a subscriber with `protocol` gets.
+    pub(super) fn matches(
+        &self,
+        input: &MatchInput<'_>,
+        protocol: Option<SnsProtocol>,
+    ) -> Result<bool, OverBudget> {
         let Some(root) = &self.root else { return Ok(true) };
         let document = match self.scope {
             FilterPolicyScope::MessageAttributes => input.attributes(),
-            FilterPolicyScope::MessageBody => input.value(),
+            FilterPolicyScope::MessageBody => input.body(protocol),
         };
         if document.downcast_ref::<CelMap<'_>>().is_none() {
             return Ok(false);
@@ -170,7 +174,7 @@ impl Level<'_> {
             }
             Value::Array(items) => {
                 let combinations = within_limit(items.len() * self.depth)?;
-                match items.iter().map(Rule::new).collect::<Result<Vec<_>, _>>() {
+                match Rule::merged(items) {
                     Ok(rules) => Ok((Node::Leaf { path, rules }, combinations)),
                     Err(why) => invalid(format!("{path:?}: {why}")),
                 }

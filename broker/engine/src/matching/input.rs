@@ -9,11 +9,12 @@ use cel::common::types::{
     CelBool, CelBytes, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString,
 };
 use cel::common::value::Val;
-use logmill_model::{DeathHistory, Header, HeaderRole, RecordRef, TTL_HEADER};
+use logmill_model::{DeathHistory, Header, HeaderRole, RecordRef, SnsProtocol, TTL_HEADER};
 use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::number::Number;
+use super::repair::repair;
 
 /// A record to match. Each field is converted lazily, and only once.
 pub(crate) struct MatchInput<'r> {
@@ -23,12 +24,41 @@ pub(crate) struct MatchInput<'r> {
     headers: OnceLock<Box<dyn Val + 'r>>,
     fields: OnceLock<Box<dyn Val + 'r>>,
     attributes: OnceLock<Box<dyn Val + 'r>>,
+    /// The value, if the parser accepts it only after a repair.
+    repaired: OnceLock<Box<dyn Val + 'r>>,
+    /// The messages that replace the value for the protocols of SNS; `None` if there is no such message.
+    messages: [OnceLock<Option<Box<dyn Val + 'r>>>; 3],
+    /// The record that this is a copy of, which parses the value for both.
+    original: Option<&'r dyn Original>,
+}
+
+/// A [`MatchInput`] of any lifetime.
+trait Original: Sync {
+    fn shared_value(&self) -> &dyn Val;
+    fn shared_body(&self, protocol: Option<SnsProtocol>) -> &dyn Val;
+}
+
+impl Original for MatchInput<'_> {
+    fn shared_value(&self) -> &dyn Val {
+        self.value()
+    }
+
+    fn shared_body(&self, protocol: Option<SnsProtocol>) -> &dyn Val {
+        self.body(protocol)
+    }
 }
 
 impl<'r> MatchInput<'r> {
     pub(crate) fn new(record: RecordRef<'r>) -> Self {
-        let (key, value, headers, fields, attributes) = Default::default();
-        Self { record, key, value, headers, fields, attributes }
+        let (key, value, headers, fields, attributes, repaired, messages) = Default::default();
+        Self { record, key, value, headers, fields, attributes, repaired, messages, original: None }
+    }
+
+    /// A copy of `original` with the headers that bindings have set.
+    pub(super) fn from_copy(copy: RecordRef<'r>, original: &'r MatchInput<'_>) -> Self {
+        let mut input = Self::new(copy);
+        input.original = Some(original);
+        input
     }
 
     /// A string; bytes if it isn't UTF-8; null if there is none.
@@ -38,11 +68,38 @@ impl<'r> MatchInput<'r> {
 
     /// The value as JSON; null if it isn't JSON.
     pub(super) fn value(&self) -> &(dyn Val + 'r) {
+        if let Some(original) = self.original {
+            return original.shared_value();
+        }
         let parse = || match self.record.value.map(Json::parse) {
             Some(Ok(value)) => value,
             _ => Box::new(CelNull),
         };
         &**self.value.get_or_init(parse)
+    }
+
+    /// The message for a protocol of SNS, or else the value, as JSON; null if it isn't JSON. Unlike
+    /// [`value`](Self::value), it is [repaired](repair) if necessary.
+    pub(super) fn body(&self, protocol: Option<SnsProtocol>) -> &(dyn Val + 'r) {
+        if let Some(original) = self.original {
+            return original.shared_body(protocol);
+        }
+        if let Some(protocol) = protocol {
+            let [sqs, http, https] = &self.messages;
+            let cell = match protocol {
+                SnsProtocol::Sqs => sqs,
+                SnsProtocol::Http => http,
+                SnsProtocol::Https => https,
+            };
+            if let Some(message) = cell.get_or_init(|| message_for(self.record, protocol)) {
+                return &**message;
+            }
+        }
+        let value = self.value();
+        if value.downcast_ref::<CelNull>().is_none() {
+            return value;
+        }
+        &**self.repaired.get_or_init(|| Json::parse_repaired(self.record.value.unwrap_or_default()))
     }
 
     /// A map; of repeated headers, the first counts.
@@ -113,6 +170,12 @@ fn field<'r>(data_type: &[u8], value: &'r [u8]) -> Box<dyn Val + 'r> {
     }
 }
 
+fn message_for<'r>(record: RecordRef<'r>, protocol: SnsProtocol) -> Option<Box<dyn Val + 'r>> {
+    let name = protocol.message_header();
+    let message: &'r [u8] = record.control(&name)?;
+    Some(Json::parse(message).unwrap_or_else(|_| Json::parse_repaired(message)))
+}
+
 fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     let mut values: HashMap<&'r str, &'r [u8]> = HashMap::new();
     let mut types: HashMap<&'r str, &'r [u8]> = HashMap::new();
@@ -178,6 +241,18 @@ impl<'r> Json<'r> {
         let value = parser.deserialize_any(&mut json)?;
         parser.end()?;
         Ok(value)
+    }
+
+    /// Converts a document that [`parse`](Self::parse) rejects; null if it isn't JSON. Strings are copied,
+    /// and numbers beyond 64 bits or with a fraction or an exponent are only as exact as doubles.
+    fn parse_repaired(document: &[u8]) -> Box<dyn Val + 'r> {
+        let Some(repaired) = repair(document) else { return Box::new(CelNull) };
+        let mut parser = serde_json::Deserializer::from_reader(repaired.as_slice());
+        let mut json = Self { rest: &[], numbers: 0 };
+        match Deserializer::<'r>::deserialize_any(&mut parser, &mut json) {
+            Ok(value) => value,
+            Err(_) => Box::new(CelNull),
+        }
     }
 
     /// Finds the unsigned text of the number that was read last, which the parser does not provide.

@@ -106,6 +106,9 @@ impl<'a> Copier<'a> {
         }
         let table = self.table;
         let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
+        if let Some(skipped) = &destinations.skipped {
+            self.report_skipped(source.topic, skipped);
+        }
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
         let bytes_max = match self.is_lone {

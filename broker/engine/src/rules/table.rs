@@ -74,6 +74,11 @@ impl RoutingTable {
         for (name, _) in catalog.topics().filter(|(_, topic)| topic.policy.route_only) {
             table.bindings.mark_route_only(name);
         }
+        for (name, topic) in catalog.topics() {
+            if let (Some(time), Some(_)) = (topic.queue_deleted_ts, topic.policy.dedupe_window_ms) {
+                table.bindings.mark_queue_deleted(name, time);
+            }
+        }
         let temporary = temporary_topics(&catalog);
         let mut queued: HashSet<&TopicName> = HashSet::new();
         for (name, record) in catalog.deployments() {
@@ -164,7 +169,11 @@ impl RoutingTable {
         let by_key = (route.is_some() && routed.is_none())
             .then(|| self.reachable.keys().filter(|topic| !is_route_only(&self.catalog, topic)));
         let topics = written_topics(settings).chain(&routed).chain(by_key.into_iter().flatten());
-        topics.map(|topic| self.reachable(topic).len()).max().unwrap_or(1)
+        let copies = |to: &TopicName| self.bindings.copies_max(to);
+        topics
+            .map(|topic| self.reachable(topic).iter().map(copies).sum::<usize>())
+            .max()
+            .unwrap_or(1)
     }
 
     /// Checks that all bindings that the records of a topic may pass are running.

@@ -61,7 +61,33 @@ pub(super) enum Rule {
 }
 
 impl Rule {
-    pub(super) fn new(rule: &Value) -> Result<Self, InvalidFilterPolicy> {
+    /// Compiles the elements of an array. Its exact strings and numbers become one rule, as do the strings
+    /// that it compares without case.
+    pub(super) fn merged(items: &[Value]) -> Result<Vec<Self>, InvalidFilterPolicy> {
+        let mut rules = Vec::new();
+        let mut texts: HashSet<String> = HashSet::new();
+        let mut numbers: HashSet<u64> = HashSet::new();
+        let mut caseless: HashSet<String> = HashSet::new();
+        for item in items {
+            match Self::new(item)? {
+                Self::Present(Test::OneOf { texts: more_texts, numbers: more_numbers }) => {
+                    texts.extend(more_texts);
+                    numbers.extend(more_numbers);
+                }
+                Self::Present(Test::IgnoringCase(more)) => caseless.extend(more),
+                rule => rules.push(rule),
+            }
+        }
+        if !texts.is_empty() || !numbers.is_empty() {
+            rules.push(Self::Present(Test::OneOf { texts, numbers }));
+        }
+        if !caseless.is_empty() {
+            rules.push(Self::Present(Test::IgnoringCase(caseless)));
+        }
+        Ok(rules)
+    }
+
+    fn new(rule: &Value) -> Result<Self, InvalidFilterPolicy> {
         let test = match rule {
             Value::Null => Test::Null,
             Value::Bool(boolean) => Test::Bool(*boolean),
@@ -108,7 +134,7 @@ pub(super) enum Test {
     Prefix(String),
     Suffix(String),
     /// In lowercase.
-    IgnoringCase(String),
+    IgnoringCase(HashSet<String>),
     /// The literal parts around the wildcards.
     Wildcard(Vec<String>),
     Cidr(IpNet),
@@ -125,7 +151,7 @@ impl Test {
             ("prefix", Value::String(text)) => Ok(Self::Prefix(text.clone())),
             ("suffix", Value::String(text)) => Ok(Self::Suffix(text.clone())),
             ("equals-ignore-case", Value::String(text)) => {
-                Ok(Self::IgnoringCase(lowercase(text).collect()))
+                Ok(Self::IgnoringCase(HashSet::from([lowercase(text)])))
             }
             ("wildcard", Value::String(pattern)) => split_pattern(pattern).map(Self::Wildcard),
             ("cidr", Value::String(text)) => match text.parse::<IpNet>() {
@@ -200,7 +226,7 @@ impl Test {
             (Self::OneOf { texts, .. }, Scalar::Text(text)) => texts.contains(text),
             (Self::Prefix(prefix), Scalar::Text(text)) => text.starts_with(prefix.as_str()),
             (Self::Suffix(suffix), Scalar::Text(text)) => text.ends_with(suffix.as_str()),
-            (Self::IgnoringCase(wanted), Scalar::Text(text)) => lowercase(text).eq(wanted.chars()),
+            (Self::IgnoringCase(wanted), Scalar::Text(text)) => wanted.contains(&lowercase(text)),
             (Self::Wildcard(parts), Scalar::Text(text)) => has_parts(text, parts),
             (Self::Cidr(network), Scalar::Text(text)) => {
                 text.parse::<IpAddr>().is_ok_and(|address| network.contains(&address))
@@ -215,8 +241,12 @@ fn bits(number: f64) -> u64 {
     if number == 0.0 { 0 } else { number.to_bits() }
 }
 
-fn lowercase(text: &str) -> impl Iterator<Item = char> {
-    text.chars().flat_map(char::to_lowercase)
+fn lowercase(text: &str) -> String {
+    if text.is_ascii() {
+        return text.to_ascii_lowercase();
+    }
+    // Unlike `str::to_lowercase`, this maps a letter in the same way at any position.
+    text.chars().flat_map(char::to_lowercase).collect()
 }
 
 /// Splits a pattern at each `*`. A backslash escapes `*` and itself.

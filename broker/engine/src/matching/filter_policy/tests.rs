@@ -178,8 +178,33 @@ fn policies_are_valid_up_to_each_limit() {
 }
 
 #[test]
-fn the_work_for_a_hostile_body_is_bounded() {
+fn exact_values_fit_the_budget_for_the_largest_message() {
+    let mut ids = vec![0; 128 << 10];
     let policy = json!({"k": (1..=150).collect::<Vec<u32>>()}).to_string();
+    assert_eq!(on_body(&policy, &json!({"k": ids}).to_string()), Ok(false));
+    ids.push(150);
+    assert_eq!(on_body(&policy, &json!({"k": ids}).to_string()), Ok(true));
+    let rules: Vec<_> =
+        (0..150).map(|at| json!({"equals-ignore-case": format!("a{at}")})).collect();
+    let body = json!({"k": vec!["A149"; 10_000]}).to_string();
+    assert_eq!(on_body(&json!({"k": rules}).to_string(), &body), Ok(true));
+}
+
+#[test]
+fn any_valid_json_can_match() {
+    let deep = format!("{}1{}", r#"{"a":["#.repeat(200), "]}".repeat(200));
+    for odd in [r#""\ud83d""#, r#"{"\udc00\\":"\"]"}"#, "1e400", "-1e400", deep.as_str()] {
+        let body = format!(r#"{{"odd":{odd},"k":"\ud83d\ude00","t":true}}"#);
+        assert_eq!(on_body(r#"{"k":["\ud83d\ude00"],"t":[true]}"#, &body), Ok(true), "{odd}");
+    }
+    assert_eq!(on_body(r#"{"k":[{"numeric":["<",0]}]}"#, r#"{"k":-1e400}"#), Ok(true));
+    assert_eq!(on_body(r#"{"k":[1]}"#, r#"{"k":1,"odd":1e400"#), Ok(false));
+}
+
+#[test]
+fn the_work_for_a_hostile_body_is_bounded() {
+    let rules: Vec<_> = (1..=150).map(|low: u32| json!({"numeric": [">=", low]})).collect();
+    let policy = json!({"k": rules}).to_string();
     let zeros = |count: usize| json!({"k": vec![0; count]}).to_string();
     assert_eq!(on_body(&policy, &zeros(5000)), Ok(false));
     assert_eq!(on_body(&policy, &zeros(10_000)), Err(OverBudget::FilterPolicy));
