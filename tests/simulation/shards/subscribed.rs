@@ -1,5 +1,5 @@
 //! A binding that needs a queue, as that of an SNS subscription does, on a standalone broker through kills and
-//! power cuts.
+//! power cuts. Each marked one makes its own copy.
 
 use logmill_engine::{Binding, Principal};
 use logmill_model::{
@@ -18,6 +18,8 @@ const SEEDS: u64 = 3;
 const STEPS: u64 = 12;
 /// The destination of the binding, and its fallback. Each is also the name of a queue.
 const QUEUES: [&str; 2] = ["first", "second"];
+/// The names and marks of further bindings with the same destinations.
+const MARKS: [&str; 2] = ["one", "two"];
 
 /// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
 pub(crate) fn run() -> Result<(), String> {
@@ -48,7 +50,7 @@ async fn run_steps(driver: &mut Driver) -> Checked {
             driver.start_all().await?;
         }
         if let Some(first) = exists.iter().position(|exists| *exists) {
-            expected[first] += 1;
+            expected[first] += 1 + MARKS.len() as u64;
         }
         Box::pin(publish(driver, expected)).await?;
     }
@@ -70,6 +72,12 @@ async fn subscribe(driver: &Driver) -> Checked {
         takes_unrouted: false,
         config: vec![(DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), QUEUES[1].to_owned())],
     };
+    for mark in MARKS {
+        let mut marked = Binding { name: deployment(mark), ..binding.clone() };
+        marked.config.insert(0, (DeploymentSpec::BINDING_MARK.to_owned(), mark.to_owned()));
+        let bound = engine.deployments().bind(&operator, marked, false, None);
+        driver.response(Box::pin(bound)).await??;
+    }
     driver.response(Box::pin(engine.deployments().bind(&operator, binding, false, None))).await??;
     Ok(())
 }
@@ -102,7 +110,7 @@ async fn publish(driver: &Driver, expected: [u64; 2]) -> Checked {
     driver.response(Box::pin(produce)).await??;
     for (name, expected) in QUEUES.into_iter().zip(expected) {
         let copies = engine.topics().describe(&topic(name))?.partitions[0].end.0;
-        let rule = "only the first destination that has a queue gets a copy";
+        let rule = "only the first destination that has a queue gets copies, one for each mark";
         ensure!(copies == expected, rule, "{name} has {copies}, not {expected}");
     }
     Ok(())
