@@ -202,7 +202,10 @@ impl Deployments {
     pub(super) async fn finish_removal(&self, removal: &Removal) {
         let Removal { deployments: bindings, topics } = removal;
         if !topics.is_empty() {
-            tracing::info!(?topics, ?bindings, "deleted topics with their bindings");
+            let topics: Vec<&str> = topics.iter().map(TopicName::as_str).collect();
+            let bindings: Vec<&str> = bindings.iter().map(DeploymentName::as_str).collect();
+            let (topics, bindings) = (topics.join(","), bindings.join(","));
+            tracing::info!(%topics, %bindings, "deleted topics with their bindings");
         }
         for binding in bindings {
             let _control = self.supervisor.control.lock_begun(binding).await;
