@@ -166,10 +166,7 @@ pub struct QueuedRecord {
 
 /// Whether a record is a message of SNS or AMQP, whose publisher does not know the delay of its queue.
 pub(crate) fn takes_default_delay(record: &Record) -> bool {
-    let is_amqp = |header: &Header| {
-        header.name.starts_with(Header::AMQP_PREFIX) && header.is_control(&header.name)
-    };
-    (record.control(Header::MARK).is_some() || record.headers.iter().any(is_amqp))
+    (record.control(Header::MARK).is_some() || record.headers.iter().any(Header::is_amqp_metadata))
         && record.control(DeadLetter::MARKER).is_none()
 }
 

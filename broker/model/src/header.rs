@@ -45,7 +45,7 @@ impl HeaderRole {
     /// Whether a header with this role and name is the broker's metadata, and so no message attribute.
     pub fn is_metadata(self, name: &str) -> bool {
         self == Self::Native
-            && (has_protocol_prefix(name) || is_reserved(name) || name == Idempotency::HEADER)
+            && (is_protocol_name(name) || is_reserved(name) || name == Idempotency::HEADER)
     }
 
     /// Splits a stored name into role and name.
@@ -65,7 +65,8 @@ impl Header {
     pub const SQS_PREFIX: &str = "sqs-";
     /// Followed by the name of a message attribute, the header with its data type, unless that is `String`.
     pub const SQS_TYPE_PREFIX: &str = "sqs-type-";
-    /// The prefix of the headers in which the AMQP listener keeps the metadata of messages.
+    /// The prefix of the headers in which the AMQP listener keeps the metadata of messages. Other native
+    /// headers with it are an application's data.
     pub const AMQP_PREFIX: &str = "amqp-";
     /// The header with the exchange that an AMQP message was published to, unless that is the default one.
     pub const AMQP_EXCHANGE: &str = "amqp-exchange";
@@ -139,7 +140,12 @@ impl Header {
 
     /// Whether it holds the metadata of an SQS or AMQP message, rather than an application's data.
     pub fn is_protocol_metadata(&self) -> bool {
-        self.role == HeaderRole::Native && has_protocol_prefix(&self.name)
+        self.role == HeaderRole::Native && is_protocol_name(&self.name)
+    }
+
+    /// Whether it holds the metadata of an AMQP message.
+    pub fn is_amqp_metadata(&self) -> bool {
+        self.role == HeaderRole::Native && is_amqp_name(&self.name)
     }
 
     /// Checks that a client may produce it.
@@ -167,6 +173,15 @@ impl Header {
 
 fn has_protocol_prefix(name: &str) -> bool {
     name.starts_with(Header::SQS_PREFIX) || name.starts_with(Header::AMQP_PREFIX)
+}
+
+fn is_protocol_name(name: &str) -> bool {
+    name.starts_with(Header::SQS_PREFIX) || is_amqp_name(name)
+}
+
+/// Not the whole prefix: older brokers stored an application's headers with it as native ones.
+fn is_amqp_name(name: &str) -> bool {
+    [crate::amqp_properties::HEADER, Header::AMQP_EXCHANGE, Header::AMQP_OPAQUE].contains(&name)
 }
 
 fn is_reserved(name: &str) -> bool {

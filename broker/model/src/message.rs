@@ -73,3 +73,16 @@ pub fn as_uuid(bytes: &[u8]) -> String {
     let parts = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]];
     parts.join("-")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_native_header_with_the_amqp_prefix_is_an_attribute_unless_it_is_metadata() {
+        let headers =
+            vec![Header::new("amqp-source", "a"), Header::new(Header::AMQP_EXCHANGE, "x")];
+        let record = Record { headers, ..Record::default() };
+        assert_eq!(record.message_attributes().into_keys().collect::<Vec<_>>(), ["amqp-source"]);
+    }
+}

@@ -48,9 +48,9 @@ impl ConstantHeaders {
         }
         let mut headers: Vec<Header> = Vec::new();
         for (name, value) in pairs {
-            let header = Header::data(Header::typed_name(name), value.clone());
-            // Only a name that the broker interprets gets another role.
-            if name.is_empty() || header.role != HeaderRole::Native {
+            let header = Header::new(Header::typed_name(name), value.clone());
+            let is_control = Header::CONTROLS.iter().any(|control| header.is_control(control));
+            if name.is_empty() || is_control || HeaderRole::Native.is_metadata(&header.name) {
                 return Err(InvalidHeaders::Name(name.clone()));
             }
             if headers.iter().any(|other| other.name == *name) {
@@ -162,6 +162,12 @@ mod tests {
         assert!(matches!(constant(&["x", "x"]), Err(InvalidHeaders::Repeated(_))));
         assert!(matches!(constant(&["x"; HEADERS_MAX + 1]), Err(InvalidHeaders::TooLarge { .. })));
         assert!(constant(&["x".repeat(BYTES_MAX).as_str()]).is_err());
+    }
+
+    #[test]
+    fn a_binding_can_set_any_amqp_header_that_is_not_metadata() {
+        assert_eq!(constant(&["amqp-source"]).unwrap().headers, [Header::new("amqp-source", "1")]);
+        assert!(matches!(constant(&[Header::AMQP_EXCHANGE]), Err(InvalidHeaders::Name(_))));
     }
 
     #[test]
