@@ -124,6 +124,21 @@ async fn declaring_a_topic_as_an_exchange_keeps_it_connected() {
 }
 
 #[tokio::test]
+async fn messages_for_two_names_that_lead_to_one_queue_keep_their_order() {
+    let (broker, mut client) = start().await;
+    broker.run("topic create orders").await.ok();
+    client.call(durable("q", &[])).await;
+    client.call(binding("q", "orders", "#")).await;
+    let sent = ["1", "2", "3", "4"];
+    for (key, body) in ["q", "orders", "q", "orders"].into_iter().zip(sent) {
+        client.writer.publish(client.channel, route("", key), persistent(), body.as_bytes());
+    }
+    client.writer.flush().await.unwrap();
+    while client.next::<basic::Ack>().await.unwrap().delivery_tag < 4 {}
+    assert_eq!(broker.values("q").await, sent);
+}
+
+#[tokio::test]
 async fn an_exchange_keeps_its_name_when_a_topic_gets_it_too() {
     let (broker, mut client) = start().await;
     client.call(exchange_of("orders", "fanout")).await;

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use amq_protocol::protocol::{AMQPClass, basic, connection};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use logmill_model::{BatchBuilder, Record};
+use logmill_model::{BatchBuilder, Record, TopicName};
 use logmill_service::{Batches, ErrorCode, Fault, MemoryPermit, Stored, Storing};
 use tokio::time::{Instant, sleep};
 
@@ -57,6 +57,8 @@ struct Address {
     /// The routing key if the exchange is the default one, or else empty.
     queue: String,
     destination: Option<Destination>,
+    /// The only topic that its messages reach; None for an exchange, or if there may be others.
+    sole_topic: Option<TopicName>,
 }
 
 struct Publication {
@@ -110,11 +112,12 @@ impl Batch {
         let index = self.messages.len();
         self.messages.push(publication);
         let Some(destination) = &self.addresses[address].destination else { return };
-        // A message may overtake only those for other queues, since an exchange can lead to any queue.
-        let is_queue = |address: usize| self.addresses[address].exchange.is_empty();
-        let nearest = self.groups.iter_mut().rev().find(|group| {
-            group.address == address || !is_queue(address) || !is_queue(group.address)
-        });
+        // A message may overtake only those with which it cannot share a queue.
+        let sole_topic = |address: usize| self.addresses[address].sole_topic.as_ref();
+        let may_overtake = |other: usize| {
+            sole_topic(address).zip(sole_topic(other)).is_some_and(|(own, other)| own != other)
+        };
+        let nearest = self.groups.iter_mut().rev().find(|group| !may_overtake(group.address));
         match nearest.filter(|group| group.address == address) {
             Some(group) => {
                 group.records.push(record);
@@ -237,10 +240,13 @@ impl Connection {
         let address = known.unwrap_or(addresses.len());
         if known.is_none() {
             let destination = self.host.destination(exchange, queue)?;
+            let direct = destination.as_ref().filter(|_| exchange.is_empty());
+            let sole_topic = direct.and_then(|direct| direct.writer.sole_destination());
             addresses.push(Address {
                 exchange: exchange.to_owned(),
                 queue: queue.to_owned(),
                 destination,
+                sole_topic,
             });
         }
         channel.published = channel.published.map(|count| count + 1);

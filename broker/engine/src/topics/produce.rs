@@ -193,6 +193,13 @@ impl Topics {
         self.produce_with(topic, batches, Vec::new()).await
     }
 
+    /// Whether a topic of this shard has a binding or a router, so that its records may reach other topics.
+    #[must_use]
+    pub fn passes_records_on(&self, topic: &TopicName) -> bool {
+        let table = self.supervisor.rules.table();
+        table.reachable(topic).len() > 1 || !table.routers_of(topic).is_empty()
+    }
+
     /// Like [`produce_all`](Self::produce_all), with other appends in the same commit. Batches for partitions of
     /// other shards go to their forwarding queues.
     pub(crate) async fn produce_with(

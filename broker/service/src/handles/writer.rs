@@ -167,6 +167,14 @@ impl TopicWriter {
         self.cx.engine().topics().record(&self.topic).ok()
     }
 
+    /// The topic, if a local shard has it and a commit to it reaches no other one.
+    #[must_use]
+    pub fn sole_destination(&self) -> Option<TopicName> {
+        let topics = self.cx.engine().topics();
+        let is_sole = self.record().is_some() && !topics.passes_records_on(&self.topic);
+        is_sole.then(|| self.topic.clone())
+    }
+
     /// Validates a batch in the native format.
     ///
     /// # Errors
