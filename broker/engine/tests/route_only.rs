@@ -8,8 +8,8 @@ use logmill_engine::{
 };
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    DeploymentPatch, Header, Offset, OutputGrant, ProducerIdentity, ProducerStamp, Record,
-    RecordBatch, RecordConditions, TopicName, TopicPolicy, TransactionalId, Unrouted,
+    DeploymentPatch, DeploymentSpec, Header, Offset, OutputGrant, ProducerIdentity, ProducerStamp,
+    Record, RecordBatch, RecordConditions, TopicName, TopicPolicy, TransactionalId, Unrouted,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{DeployRequest, TopicPartition};
@@ -272,6 +272,35 @@ async fn a_trace_links_records_across_a_route_only_topic() {
     let found: Vec<_> = traced.unwrap().copies.into_iter().map(|copy| copy.topic).collect();
     assert_eq!(found, [name("copies")]);
     let traced = Box::pin(engine.traces().trace(&copies, 0, Offset(0), |_| true, &quota)).await;
+    let found: Vec<_> = traced.unwrap().sources.into_iter().map(|source| source.topic).collect();
+    assert_eq!(found, ["first"]);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    let (first, unique) = (name("first"), name("unique"));
+    let policy = TopicPolicy { dedupe_window_ms: Some(3_600_000), ..TopicPolicy::default() };
+    engine.topics().create(&first, 1, TopicPolicy::default()).await.unwrap();
+    engine.topics().create(&unique, 1, policy).await.unwrap();
+    let out = Some(vec![OutputGrant { alias: None, topic: name("unique") }]);
+    let patch = DeploymentPatch { out, ..reading("first") };
+    let conditions = RecordConditions::default();
+    let mut request = DeployRequest::binding("marked".parse().unwrap(), conditions, patch);
+    request.config_set.push((DeploymentSpec::BINDING_MARK.to_owned(), "m".to_owned()));
+    deploy(&engine, request).await.unwrap();
+    send(&engine, "first", batch(&["a"])).await.unwrap();
+    Box::pin(engine.topics().mark_queue_deleted(&unique)).await.unwrap();
+    send(&engine, "first", batch(&["a"])).await.unwrap();
+    assert_eq!(keys(&engine, "unique").await, "a a");
+
+    let quota = ScanQuota::unlimited();
+    let traced = Box::pin(engine.traces().trace(&first, 0, Offset(1), |_| true, &quota)).await;
+    let found: Vec<_> = traced.unwrap().copies.into_iter().map(|copy| copy.offset).collect();
+    assert_eq!(found, [Offset(1)]);
+    let traced = Box::pin(engine.traces().trace(&unique, 0, Offset(1), |_| true, &quota)).await;
     let found: Vec<_> = traced.unwrap().sources.into_iter().map(|source| source.topic).collect();
     assert_eq!(found, ["first"]);
     engine.shutdown().await.unwrap();

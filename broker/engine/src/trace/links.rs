@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    Csn, DeploymentKind, DeploymentName, Idempotency, Offset, PartitionId, Record, RecordBatch,
-    Timestamp, TopicName,
+    Csn, DeploymentKind, DeploymentName, Header, Idempotency, Offset, PartitionId, Record,
+    RecordBatch, Timestamp, TopicName,
 };
 use logmill_state::database::peers::{CommitQuery, Direction, ForwardedRecord, Links, Source};
 use logmill_state::internal::{RecordPosition, VersionRecord};
@@ -447,7 +447,7 @@ impl<'a> LinkSearch<'a> {
                     let base = stored.envelope.base_offset;
                     let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
                     for record in &records {
-                        if record.to_record(records.bytes()) == *wanted {
+                        if is_equal(&record.to_record(records.bytes()), wanted) {
                             let offset = RecordBatch::offset_at(base, record.offset_delta);
                             found.push((partition, offset));
                         }
@@ -481,6 +481,27 @@ fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Ar
         }
     }
     bindings
+}
+
+/// Whether two records are equal, apart from what a binding does to the idempotency key of a copy for a
+/// recreated queue: it adds a [suffix](Idempotency::AFTER), and moves that header to the end.
+fn is_equal(one: &Record, other: &Record) -> bool {
+    let is_other = |header: &&Header| !header.is_control(Idempotency::HEADER);
+    (&one.key, &one.value, one.create_ts) == (&other.key, &other.value, other.create_ts)
+        && one.headers.iter().filter(is_other).eq(other.headers.iter().filter(is_other))
+        && published_key(one) == published_key(other)
+}
+
+/// The idempotency key of a record, without the suffixes for recreated queues.
+fn published_key(record: &Record) -> Option<&[u8]> {
+    let mut key: &[u8] = record.control(Idempotency::HEADER)?;
+    loop {
+        let digits = key.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+        match key[..key.len() - digits].strip_suffix(Idempotency::AFTER.as_bytes()) {
+            Some(rest) if digits > 0 => key = rest,
+            _ => return Some(key),
+        }
+    }
 }
 
 /// Pairs equal records with their copies. Copying keeps the order, which is known only within a partition.
