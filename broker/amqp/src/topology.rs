@@ -9,13 +9,14 @@ use std::collections::BTreeMap;
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::FieldTable;
 use logmill_model::{
-    DeadLetterRoute, DeploymentName, ForeignName, PrivateKind, PrivateName, Right, TopicLabels,
-    TopicName, TopicPolicy,
+    DeadLetterRoute, DeploymentName, DeploymentPatch, ForeignName, PrivateKind, PrivateName, Right,
+    TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_service::{
     Binding, Caller, ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole,
-    TopicWriter, Topology, random_token,
+    TopicWriter, Topology, ops, random_token,
 };
+use logmill_wire::DeployRequest;
 use tokio::sync::Mutex;
 
 use crate::arguments::{self, ExchangeType, NAME, PREFIX};
@@ -526,6 +527,30 @@ impl VirtualHost {
         }
     }
 
+    /// Does the same for an existing queue that was declared before that topic was created.
+    async fn update_route(&self, name: &str, state: &QueueState) -> Result<()> {
+        let entry = |key: &str| state.settings.config_entry(key);
+        let Some(exchange) = entry(DEAD_LETTER_EXCHANGE).filter(|name| !name.is_empty()) else {
+            return Ok(());
+        };
+        // An operator may have chosen another route, and an exchange that the caller cannot see may exist.
+        let declared = self.exchange_topic(exchange);
+        let is_replaceable = entry(DeadLetterRoute::TOPIC) == Some(declared.as_str())
+            && self.caller.principal().sees(&declared);
+        let Some(native) = self.native_exchange(exchange).filter(|_| is_replaceable) else {
+            return Ok(());
+        };
+        let mut request =
+            DeployRequest::queue(self.queue_name(name), None, DeploymentPatch::default());
+        request.config_set.push((DeadLetterRoute::TOPIC.to_owned(), native.to_string()));
+        let deployed = Box::pin(self.caller.call(ops::ModuleDeploy(request.into()))).await;
+        match deployed.map_err(Error::from) {
+            // Any right allows declaring what exists.
+            Err(error) if error.code == Code::AccessRefused => Ok(()),
+            deployed => deployed.map(drop),
+        }
+    }
+
     async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
         let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
         Box::pin(self.check_takes_no_exchange(name)).await?;
@@ -539,6 +564,9 @@ impl VirtualHost {
         }
         let queue = self.describe("queue", name);
         arguments::check_equivalent(&queue, &received, &state.settings.config)?;
+        if !declare.exclusive {
+            Box::pin(self.update_route(name, &state)).await?;
+        }
         Ok(state)
     }
 

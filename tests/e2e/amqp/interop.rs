@@ -139,6 +139,22 @@ async fn messages_for_two_names_that_lead_to_one_queue_keep_their_order() {
 }
 
 #[tokio::test]
+async fn redeclaring_a_queue_connects_it_to_a_later_topic_as_its_dead_letter_exchange() {
+    let (broker, mut client) = start().await;
+    let work = || durable("work", &[("x-dead-letter-exchange", string("failed"))]);
+    client.call(work()).await;
+    broker.run("topic create failed").await.ok();
+    client.call(durable("parking", &[])).await;
+    client.call(binding("parking", "failed", "#")).await;
+
+    client.call(work()).await;
+    client.publish("", "work", "rejected").await;
+    let delivery_tag = client.get("work").await.tag;
+    client.send(basic::Reject { delivery_tag, requeue: false });
+    assert_eq!(client.get("parking").await.text(), "rejected");
+}
+
+#[tokio::test]
 async fn an_exchange_keeps_its_name_when_a_topic_gets_it_too() {
     let (broker, mut client) = start().await;
     client.call(exchange_of("orders", "fanout")).await;
