@@ -157,7 +157,7 @@ pub async fn listen<S, F, E>(
         let served = async move {
             let reason = match accepting.await {
                 Ok(None) => return,
-                Ok(Some(client)) if !client.origin.is_tls && !client.origin.is_loopback => {
+                Ok(Some(client)) if lacks_required_tls(client.origin) => {
                     Refused::TlsRequired(tls_hint).to_string()
                 }
                 Ok(Some(client)) => match Box::pin(serve(client)).await {
@@ -174,6 +174,11 @@ pub async fn listen<S, F, E>(
     let _ =
         timeout(limits::GOODBYE_DEADLINE, async { while clients.join_next().await.is_some() {} })
             .await;
+}
+
+/// Whether a client must be refused before it sends credentials, also if it comes through a tunnel.
+fn lacks_required_tls(origin: Origin) -> bool {
+    !origin.is_tls && !origin.is_loopback
 }
 
 async fn accept(
@@ -235,4 +240,23 @@ pub async fn send(
         }
     }
     writer.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plaintext_is_accepted_only_on_loopback() {
+        // The address that the client has connected to decides, and not its own.
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        for (is_tls, is_loopback, is_refused) in
+            [(false, false, true), (false, true, false), (true, false, false), (true, true, false)]
+        {
+            for hops in [0, 1] {
+                let origin = Origin { address, is_loopback, is_tls, hops };
+                assert_eq!(lacks_required_tls(origin), is_refused, "{is_tls} {is_loopback}");
+            }
+        }
+    }
 }
