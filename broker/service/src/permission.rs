@@ -34,6 +34,8 @@ pub enum Permission<'a> {
     Find(Option<Right>, &'a TopicName),
     /// Binding from a topic. The engine authorizes the destination and the conditions.
     Bind(&'a TopicName),
+    /// Removing a binding. The engine authorizes its topics.
+    Unbind(&'a DeploymentName),
     /// Registering a producer name, which fences its current holder.
     Producer(&'a ProducerName),
     /// Using a transactional ID, which needs the same rights.
@@ -79,6 +81,7 @@ impl Permission<'_> {
             | Self::Queue(_, name)
             | Self::LocalQueue(_, name) => Some(PlacedName::Deployment(name.clone())),
             Self::Authenticated
+            | Self::Unbind(_)
             | Self::AnyTopic(_)
             | Self::Monitor
             | Self::Administrator
@@ -122,7 +125,7 @@ impl Permission<'_> {
         let deployment =
             |right, name: &DeploymentName| named(right, ResourceKind::Deployment, name.as_str());
         match *self {
-            Self::Authenticated => Ok(()),
+            Self::Authenticated | Self::Unbind(_) => Ok(()),
             Self::AnyTopic(right) => topics(right, &[]),
             Self::Monitor => require(Consume, principal.allows_everywhere(Consume)),
             Self::Administrator | Self::Token(_) => require(Admin, false),
@@ -315,6 +318,7 @@ impl fmt::Display for Permission<'_> {
             | Self::Describe(name)
             | Self::Find(_, name)
             | Self::Bind(name) => write!(f, "topic {name}"),
+            Self::Unbind(name) => write!(f, "binding {name}"),
             Self::Producer(name) => write!(f, "producer {name}"),
             Self::Transaction(id) => write!(f, "producer {id} (a transactional ID)"),
             Self::Deployment(name)

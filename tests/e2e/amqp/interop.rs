@@ -155,6 +155,18 @@ async fn redeclaring_a_queue_connects_it_to_a_later_topic_as_its_dead_letter_exc
 }
 
 #[tokio::test]
+async fn the_audit_log_names_a_removed_binding() {
+    let (broker, mut client) = start().await;
+    client.call(durable("q", &[])).await;
+    client.call(binding("q", "amq.fanout", "")).await;
+    let (queue, exchange) = ("q".into(), "amq.fanout".into());
+    client.call(queue::Unbind { queue, exchange, ..Default::default() }).await;
+    let entries: Vec<Value> = broker.run("audit -o json").await.ok().json();
+    let entry = entries.iter().find(|entry| entry["operation"] == "binding.remove").unwrap();
+    assert!(entry["resource"].as_str().unwrap().starts_with("binding "), "{entry}");
+}
+
+#[tokio::test]
 async fn an_exchange_keeps_its_name_when_a_topic_gets_it_too() {
     let (broker, mut client) = start().await;
     client.call(exchange_of("orders", "fanout")).await;

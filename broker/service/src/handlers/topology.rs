@@ -199,7 +199,7 @@ operation!("binding.remove" BindingRemove -> bool, Admin);
 
 impl Handler for BindingRemove {
     fn permission(&self) -> Permission<'_> {
-        Permission::Authenticated
+        Permission::Unbind(&self.name)
     }
 
     fn detail(&self) -> String {
