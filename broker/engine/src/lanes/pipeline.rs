@@ -92,6 +92,11 @@ impl<T> CommitPipeline<T> {
         self.in_flight.len() < COMMITS_AHEAD_MAX
     }
 
+    /// The payload of the newest commit in flight.
+    pub(crate) fn newest_mut(&mut self) -> Option<&mut T> {
+        self.in_flight.back_mut().map(|commit| &mut commit.payload)
+    }
+
     /// The most records that one output or dead letter of the lane can become through bindings.
     pub(crate) fn fan_out(&self) -> usize {
         self.rules.table().fan_out(&self.deployment)

@@ -24,6 +24,16 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
+    /// Moves the replies that report a change to those of a commit in flight.
+    fn defer_changes(&mut self, commit: &mut Self) {
+        let leased = self.leased.extract_if(.., |(_, leased)| !leased.records.is_empty());
+        commit.leased.extend(leased);
+        commit.skipped.append(&mut self.skipped);
+        let answered =
+            self.answered.extract_if(.., |(_, outcomes)| outcomes.contains(&SettleOutcome::Done));
+        commit.answered.extend(answered);
+    }
+
     /// Replies to the workers. Returns the leases that have expired or whose worker is gone.
     fn reply(self, now: Timestamp) -> Vec<Leased> {
         for (reply, outcomes) in self.answered {
@@ -64,8 +74,12 @@ impl QueueLane {
         {
             return Continue(());
         }
-        let next = std::mem::take(&mut self.next_commit);
+        let mut next = std::mem::take(&mut self.next_commit);
         if !self.driver.delivery.has_changes() {
+            // A commit in the middle of a request has taken its changes, but not its reply.
+            if let Some(newest) = self.commits.newest_mut() {
+                next.defer_changes(newest);
+            }
             next.reply(self.driver.db.clock.now());
             return Continue(());
         }

@@ -271,6 +271,39 @@ async fn a_record_with_too_many_copies_stays_and_lets_others_expire() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_settlement_that_fills_a_commit_is_reported_only_when_it_is_durable() {
+    let bench = Bench::new(routing(&to_topic("x"), None)).await;
+    let queues = ["c1", "c2", "c3", "c4", "c5"];
+    for text in queues {
+        add_queue(&bench, text, None).await;
+    }
+    add_exchange(&bench, &queues).await;
+    produce(&bench, "t", &[keyed("small"), keyed("x".repeat(900_000))]).await;
+    let (ended, _) = next(&bench, "q").await;
+    assert_eq!(bench.answer(ended, Disposition::Ack).await, SettleOutcome::Done);
+    let (id, _) = next(&bench, "q").await;
+
+    bench.storage.hold_syncs();
+    let mut settled = Box::pin(bench.answer(id, reject()));
+    let storage = bench.storage.clone();
+    let later_reply = Box::pin(async {
+        tokio::task::spawn_blocking(move || storage.wait_for_held_sync()).await.unwrap();
+        // This changes nothing, so the lane replies at once.
+        bench.answer(ended, Disposition::Extend { lease_ms: 1 }).await
+    });
+    let first = tokio::select! {
+        biased;
+        outcome = &mut settled => outcome,
+        outcome = later_reply => outcome,
+    };
+    bench.storage.release_syncs();
+    assert_eq!(first, SettleOutcome::LeaseLost, "the rejection was not durable");
+    assert_eq!(settled.await, SettleOutcome::Done);
+    assert_eq!(stored(&bench, "c5"), 1);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dedupe_window_does_not_drop_a_routed_record() {
     let bench = Bench::new(routing(&to_topic("once"), None)).await;
     let policy = TopicPolicy { dedupe_window_ms: Some(60_000), ..TopicPolicy::default() };
