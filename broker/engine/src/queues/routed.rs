@@ -96,6 +96,10 @@ impl QueueLane {
                 );
                 keep(&write.topic, &obstacle)
             }
+            Fit::Incomplete { binding, detail } => {
+                let obstacle = format!("cannot pass it through binding {binding}: {detail}");
+                keep(&write.topic, &obstacle)
+            }
         })
     }
 

@@ -21,13 +21,18 @@ use crate::modules::outputs::{BatchAccumulator, TopicMissing};
 use crate::modules::pool::yield_if_preempted;
 
 /// The commits that have room for all copies of a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fit {
     /// Also one with other records.
     Shared,
     /// Only one without other records.
     Alone,
     Never,
+    /// None, because a binding cannot make its copy.
+    Incomplete {
+        binding: DeploymentName,
+        detail: String,
+    },
 }
 
 /// Copies the records of one commit.
@@ -252,7 +257,12 @@ pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Erro
     let records = RecordBatch::from_records([&write.record])?.decompressed(BATCH_BYTES_MAX)?;
     let Some(record) = records.iter().next() else { return Ok(Fit::Shared) };
     let input = MatchInput::new(record);
-    let destinations = table.bindings.destinations(&write.topic, &input);
+    let mut destinations = table.bindings.destinations(&write.topic, &input);
+    // A record that matches no binding misses no copy.
+    let failure = destinations.failure.take().filter(|failure| failure.reason != "unrouted");
+    if let Some(NoRoute { binding, detail, .. }) = failure {
+        return Ok(Fit::Incomplete { binding, detail });
+    }
     let deaths = DeathHistory::from_record(&write.record);
     let (_, bytes) = measure(table, &destinations, record, deaths.as_ref());
     Ok(if bytes <= ROUTE_BYTES_MAX {

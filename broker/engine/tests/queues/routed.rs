@@ -1,6 +1,7 @@
 //! Queues that route their failed records, and the TTL of a queue.
 
 use logmill_engine::{Credit, Error, Principal, ScanQuota, Token, WaitReason};
+use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
     DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, DeploymentSpec, FailureAction,
     Header, Idempotency, Offset, OnFull, OutputGrant, PolicyChange, Record, RecordBatch,
@@ -45,11 +46,21 @@ async fn add_queue(bench: &Bench, text: &str, config: Option<Vec<(String, String
 
 /// Creates the route-only topic `x`, and binds it to these topics.
 async fn add_exchange(bench: &Bench, topics: &[&str]) {
+    add_exchange_with(bench, topics, Vec::new()).await;
+}
+
+fn large_header() -> Vec<(String, String)> {
+    vec![("large".to_owned(), "h".repeat(4000))]
+}
+
+/// Like [`add_exchange`], with a binding that sets these headers.
+async fn add_exchange_with(bench: &Bench, topics: &[&str], set_headers: Vec<(String, String)>) {
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     bench.engine.topics().create(&name("x"), 1, policy).await.unwrap();
     let out = topics.iter().map(|to| OutputGrant { alias: None, topic: name(to) }).collect();
     let patch = DeploymentPatch { on: Some(vec![name("x")]), out: Some(out), ..Default::default() };
-    let conditions = RecordConditions { pattern: Some("#".to_owned()), ..Default::default() };
+    let conditions =
+        RecordConditions { pattern: Some("#".to_owned()), set_headers, ..Default::default() };
     deploy(bench, DeployRequest::binding("b".parse().unwrap(), conditions, patch)).await.unwrap();
 }
 
@@ -300,6 +311,24 @@ async fn a_settlement_that_fills_a_commit_is_reported_only_when_it_is_durable() 
     assert_eq!(first, SettleOutcome::LeaseLost, "the rejection was not durable");
     assert_eq!(settled.await, SettleOutcome::Done);
     assert_eq!(stored(&bench, "c5"), 1);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_without_room_for_the_headers_of_a_binding_stays() {
+    let bench = Bench::new(routing(&to_topic("x"), Some(100))).await;
+    add_queue(&bench, "other", None).await;
+    add_exchange_with(&bench, &["other"], large_header()).await;
+    produce(&bench, "t", &[keyed("x".repeat(RECORD_BYTES_MAX - 2000))]).await;
+    produce(&bench, "t", &[keyed("small")]).await;
+    bench.mock_clock.advance(100);
+    let found = described(&bench, |found| {
+        let reason = found.lanes[0].waiting.as_deref().unwrap_or_default();
+        found.counts.dead_lettered > 0 && reason.contains("through binding b")
+    })
+    .await;
+    assert_eq!(found.counts.dead_lettered, 1);
+    assert_eq!(next(&bench, "other").await.1.value, Some("small".into()));
     bench.engine.shutdown().await.unwrap();
 }
 
