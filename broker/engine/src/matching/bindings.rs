@@ -163,6 +163,12 @@ impl Bindings {
         1 + self.marked.get(topic).copied().unwrap_or_default()
     }
 
+    /// The most bytes that the headers and the mark of one binding of a topic add to a copy.
+    pub(crate) fn header_bytes_max(&self, topic: &TopicName) -> usize {
+        let bindings = self.by_source.get(topic).into_iter().flatten();
+        bindings.map(|(_, binding)| binding.headers.bytes()).max().unwrap_or(0)
+    }
+
     /// Records the deletion of a topic's queue, whose idempotency keys must not drop the copies for a later one.
     pub(crate) fn mark_queue_deleted(&mut self, topic: &TopicName, time: Timestamp) {
         self.queue_deleted.insert(topic.clone(), time);

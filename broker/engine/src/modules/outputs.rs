@@ -360,6 +360,12 @@ impl BatchAccumulator {
         self.batches.len() + usize::from(!self.delayed.is_empty())
     }
 
+    /// The number of records so far.
+    pub(crate) fn records(&self) -> usize {
+        let batched = self.batches.iter().map(|batch| batch.records.record_count() as usize);
+        batched.sum::<usize>() + self.delayed.len()
+    }
+
     /// Size of the records so far, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes

@@ -118,8 +118,10 @@ impl QueueLane {
     /// With `is_alone`, the last record must not be followed by others.
     async fn commit_if_full(&mut self, is_alone: bool) {
         let fan_out = self.commits.fan_out();
+        let header_bytes = self.commits.rules.table().header_bytes(&self.driver.spec.deployment);
+        let bytes = self.writes.bytes() + self.writes.records() * header_bytes;
         if is_alone
-            || self.writes.bytes() * fan_out > QUEUE_WRITES_BYTES
+            || bytes * fan_out > QUEUE_WRITES_BYTES
             || self.writes.batches() * fan_out >= RUN_BATCHES_MAX
         {
             // At shutdown, the lane stops after this step.

@@ -163,17 +163,31 @@ impl RoutingTable {
 
     /// Like [`fan_out`](Self::fan_out), for a version that may not be active.
     pub(crate) fn fan_out_of(&self, settings: &DeploymentSpec) -> usize {
+        self.largest_sum(settings, |to| self.bindings.copies_max(to)).unwrap_or(1)
+    }
+
+    /// The bytes that the headers and marks of bindings may add to each copy of a record that a deployment writes.
+    pub(crate) fn header_bytes(&self, name: &DeploymentName) -> usize {
+        if self.edges.is_empty() {
+            return 0;
+        }
+        let Some(version) = self.catalog.active_version(name) else { return 0 };
+        self.largest_sum(&version.settings, |on| self.bindings.header_bytes_max(on)).unwrap_or(0)
+    }
+
+    /// For each topic that a version writes to, sums `amount` over the topics that it reaches. Returns the maximum.
+    fn largest_sum(
+        &self,
+        settings: &DeploymentSpec,
+        amount: impl Fn(&TopicName) -> usize,
+    ) -> Option<usize> {
         let route = settings.dead_letter_route();
         let routed = route.as_ref().and_then(|route| route.topic(None));
         // A key may name the topic of any queue.
         let by_key = (route.is_some() && routed.is_none())
             .then(|| self.reachable.keys().filter(|topic| !is_route_only(&self.catalog, topic)));
         let topics = written_topics(settings).chain(&routed).chain(by_key.into_iter().flatten());
-        let copies = |to: &TopicName| self.bindings.copies_max(to);
-        topics
-            .map(|topic| self.reachable(topic).iter().map(copies).sum::<usize>())
-            .max()
-            .unwrap_or(1)
+        topics.map(|topic| self.reachable(topic).iter().map(&amount).sum::<usize>()).max()
     }
 
     /// Checks that all bindings that the records of a topic may pass are running.

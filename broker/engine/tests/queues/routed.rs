@@ -333,6 +333,24 @@ async fn a_record_without_room_for_the_headers_of_a_binding_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_headers_of_a_binding_count_toward_the_size_of_a_commit() {
+    let bench = Bench::new(routing(&to_topic("x"), Some(100))).await;
+    let queues = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8"];
+    for text in queues {
+        add_queue(&bench, text, None).await;
+    }
+    add_exchange_with(&bench, &queues, large_header()).await;
+    // Their copies total about 10 MB.
+    bench.produce(&["k"; 300]).await;
+    bench.mock_clock.advance(100);
+    described(&bench, |found| found.counts.dead_lettered == 300).await;
+    for text in queues {
+        assert_eq!(stored(&bench, text), 300, "{text}");
+    }
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dedupe_window_does_not_drop_a_routed_record() {
     let bench = Bench::new(routing(&to_topic("once"), None)).await;
     let policy = TopicPolicy { dedupe_window_ms: Some(60_000), ..TopicPolicy::default() };
