@@ -12,6 +12,8 @@ pub(crate) const FRAME_BYTES_MAX: u32 = 128 * 1024;
 pub(crate) const FRAME_BYTES_MIN: u32 = 4096;
 /// The heartbeat interval that the broker proposes, in seconds.
 pub(crate) const HEARTBEAT_SECONDS: u16 = 60;
+/// How long a client has to close its socket after `connection.close-ok`.
+pub(crate) const LINGER: Duration = Duration::from_secs(3);
 /// Maximum consumers of a connection.
 pub(crate) const CONSUMERS_MAX: usize = 4096;
 /// Maximum bytes that a consumer has received and not settled.

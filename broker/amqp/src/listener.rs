@@ -139,9 +139,24 @@ async fn talk(
     let connection = Connection::new(caller, host, terms, outbox.clone());
     let end = Box::pin(connection.serve(&mut frames)).await;
     match end {
-        Ok(()) => Ok(()),
+        Ok(()) => {
+            linger(&mut frames).await;
+            Ok(())
+        }
         Err(error) => Err(close(&mut frames, outbox, &error).await),
     }
+}
+
+/// Discards frames until the client closes its socket. Some clients, such as amqplib, keep writing buffered
+/// frames after their `connection.close`, and would fail before they read the response.
+async fn linger(frames: &mut Frames<impl AsyncRead + Unpin>) {
+    let closed = async {
+        while frames.fill().await {
+            frames.clear();
+        }
+    };
+    // The socket is closed either way.
+    let _ = timeout(limits::LINGER, closed).await;
 }
 
 /// Sends `connection.close`, and briefly waits for the response. Closing a socket with unread bytes would

@@ -13,6 +13,17 @@ use crate::PROGRAM;
 use crate::e2e::disk_full;
 
 #[tokio::test]
+async fn a_client_may_write_its_buffered_frames_after_it_has_closed_the_connection() {
+    let (_broker, mut client) = start().await;
+    client.writer.method(0, connection::Close { reply_code: 200, ..Default::default() });
+    client.next::<connection::CloseOk>().await.unwrap();
+    for _ in 0..100 {
+        client.writer.frame(&AMQPFrame::Body(1, vec![0; 4096]));
+        client.writer.flush().await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_connection_needs_a_token_and_ends_when_that_is_revoked() {
     let (broker, mut operator) = start().await;
     let capabilities = operator.server_properties.inner()["capabilities"].as_field_table().unwrap();
