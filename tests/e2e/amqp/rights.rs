@@ -4,9 +4,16 @@ use logmill_tests::amqp::{
     Connection, Login, basic, binding, consumer, durable, exchange, exchange_of, passive,
     persistent, queue, route, string,
 };
-use logmill_tests::{Connector, get};
+use logmill_tests::{Connector, http};
 
 use super::start;
+
+/// The HTTP status of reading a topic with the connector's token.
+async fn read_status(broker: &Connector, topic: &str) -> u16 {
+    let request = format!("GET /topics/{topic}/records?from=earliest");
+    let bearer = format!("Bearer {}", broker.token());
+    http(broker, &request, &[("authorization", &bearer)], b"").await.status
+}
 
 async fn connect(broker: &Connector, name: &str, flags: &str, virtual_host: &str) -> Connection {
     let token = broker.with_token(name, flags).await;
@@ -102,7 +109,7 @@ async fn a_server_named_queue_needs_no_grant_and_is_private() {
         spying.refused(binding(&name, "amq.fanout", "")).await.assert_channel(403, "");
         spying.refused(delete()).await.assert_channel(403, "");
         assert_cannot_publish(&mut spying, "", &name).await;
-        assert_eq!(get(&spy, &format!("/topics/{name}/records?from=earliest")).await.0, 403);
+        assert_eq!(read_status(&spy, &name).await, 403);
         for list in ["topic ls", "queue ls"] {
             assert!(!spy.run(list).await.ok().stdout.contains(&name), "{list}");
         }
@@ -124,7 +131,7 @@ async fn an_exclusive_queue_is_not_reached_through_its_topic() {
     owner.call(queue::Declare { exclusive: true, ..durable("own", &[]) }).await;
     owner.publish("", "own", "secret").await;
     let other = broker.with_token("other", flags).await;
-    assert_eq!(get(&other, "/topics/own/records?from=earliest").await.0, 403);
+    assert_eq!(read_status(&other, "own").await, 403);
     for line in ["queue delete own --yes", "queue create own-copy --on own"] {
         other.run(line).await.rejected(1, "exclusive");
     }
