@@ -265,11 +265,11 @@ impl VirtualHost {
         }
         let topic = match self.caller.queue(self.queue_name(name), Some(Right::Produce)) {
             Ok(queue) => queue.settings.on.first().cloned(),
-            Err(fault)
-                if matches!(fault.code, ErrorCode::UnknownDeployment | ErrorCode::OtherShard) =>
-            {
-                self.plain_topic(name)
-            }
+            // A topic that exists only for a missing queue is no destination.
+            Err(fault) if fault.code == ErrorCode::UnknownDeployment => self
+                .plain_topic(name)
+                .filter(|topic| self.caller.topic(topic).is_ok_and(|found| !found.is_for_queue)),
+            Err(fault) if fault.code == ErrorCode::OtherShard => self.plain_topic(name),
             Err(fault) => return Err(fault.into()),
         };
         let Some(topic) = topic else { return Ok(None) };

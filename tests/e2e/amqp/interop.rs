@@ -4,7 +4,9 @@ use logmill_tests::amqp::{
     Connection, Login, basic, binding, durable, exchange, exchange_of, persistent, queue, route,
     string, table,
 };
-use logmill_tests::{Broker, DataDir, Setup, kafka, metric, read_all, sqs, text, until};
+use logmill_tests::{
+    Broker, DataDir, Setup, form, http_at, kafka, metric, read_all, sqs, text, until,
+};
 use serde_json::{Value, json};
 
 use super::{deleted, enqueue, start};
@@ -235,4 +237,29 @@ async fn commands_explain_a_routed_failure() {
     }
     broker.run("dlq show work").await.rejected(1, "its failed records are routed to parking");
     broker.run("dlq redrive parking").await.rejected(1, "its failed records are dropped");
+}
+
+#[tokio::test]
+async fn a_message_for_a_missing_subscriber_queue_is_returned() {
+    let (broker, mut client) = start().await;
+    let address = broker.connection().http.clone().unwrap();
+    let bearer = format!("Bearer {}", broker.token());
+    let headers = [("authorization", bearer.as_str())];
+    let subscription = [
+        ("TopicArn", "arn:aws:sns:us-east-1:000000000000:orders"),
+        ("Protocol", "sqs"),
+        ("Endpoint", "arn:aws:sqs:us-east-1:000000000000:q"),
+    ];
+    for body in [form("CreateTopic", &[("Name", "orders")]), form("Subscribe", &subscription)] {
+        let response = http_at(&address, "POST /sns", &headers, body.as_bytes()).await;
+        assert_eq!(response.status, 200, "{}", response.body);
+    }
+    let mandatory = || basic::Publish { mandatory: true, ..route("", "q") };
+    client.publish_with(mandatory(), persistent(), "returned").await;
+    assert_eq!(client.received().len(), 1);
+
+    client.call(durable("q", &[])).await;
+    client.publish_with(mandatory(), persistent(), "delivered").await;
+    assert!(client.received().is_empty());
+    assert_eq!(client.get("q").await.text(), "delivered");
 }
