@@ -303,6 +303,21 @@ async fn a_subscribed_queue_is_recreated_empty_and_with_its_own_retention() {
 }
 
 #[tokio::test]
+async fn the_commit_that_deletes_a_subscribed_queue_ends_its_messages() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    aws.subscribe_new_queue("q").await;
+    // The second deletion has to renew the time of the first.
+    for body in ["first", "second"] {
+        aws.publish("deleted with its queue").await;
+        broker.run("queue delete q --yes").await.ok();
+        aws.sqs("CreateQueue", json!({"QueueName": "q"})).await;
+        aws.publish(body).await;
+        assert_eq!(parse(&aws.receive("q").await)["Message"], body);
+    }
+}
+
+#[tokio::test]
 async fn a_recreated_fifo_queue_has_none_of_the_old_deduplication_ids() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

@@ -411,6 +411,8 @@ impl Deployments {
                 webhooks::check_filter_users(catalog, name, &[])?;
                 let mut change = self.plan_deletion(catalog, name)?;
                 delete_timers(catalog, name, &mut change)?;
+                let (nothing, now) = (removal::Removal::default(), self.db.now());
+                change.catalog.extend(lifetimes::mark_deleted(catalog, name, &nothing, false, now));
                 Ok((change, record.id))
             })
             .await;

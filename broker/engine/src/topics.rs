@@ -220,13 +220,7 @@ impl Topics {
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
                 let queue_deleted_ts = Some(self.db.now());
                 let mut topic = TopicRecord { queue_deleted_ts, ..(**topic).clone() };
-                let is_subscribed = catalog.deployments().any(|(deployment, _)| {
-                    catalog.active_version(deployment).is_some_and(|version| {
-                        version.settings.needs_queue()
-                            && version.settings.outputs().any(|output| output == name)
-                    })
-                });
-                if is_subscribed {
+                if is_subscribed(catalog, name) {
                     topic.labels.set_for_queue();
                 }
                 change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
@@ -560,4 +554,14 @@ fn check_settings(partitions: u32, policy: TopicPolicy) -> Result<(), Error> {
         return Err(Error::PartitionCount { asked: partitions });
     }
     Ok(())
+}
+
+/// Whether a subscription of a queue leads to this topic, and so keeps it when the queue is deleted.
+pub(crate) fn is_subscribed(catalog: &Catalog, topic: &TopicName) -> bool {
+    catalog.deployments().any(|(deployment, _)| {
+        catalog.active_version(deployment).is_some_and(|version| {
+            version.settings.needs_queue()
+                && version.settings.outputs().any(|output| output == topic)
+        })
+    })
 }

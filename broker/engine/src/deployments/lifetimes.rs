@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId, Timestamp, TopicId,
-    TopicName,
+    DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId,
+    Timestamp, TopicId, TopicName,
 };
 use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
@@ -20,6 +20,7 @@ use super::topology::{RemoveIf, not_empty};
 use crate::Error;
 use crate::limits::QUEUE_LIFETIME_CHECK;
 use crate::settings::{placement, rejected};
+use crate::topics::is_subscribed;
 
 /// What decides whether a queue has ended, apart from its use.
 #[derive(Clone, Copy)]
@@ -104,20 +105,29 @@ fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> 
 }
 
 /// Records the deletion of a queue in the topic of its name, if that exists for it and outlives it, so that
-/// a later queue starts empty.
-fn mark_deleted(
+/// a later queue starts empty. `ends_backlog` extends this to a topic that keeps only unprocessed records.
+pub(super) fn mark_deleted(
     catalog: &Catalog,
     name: &DeploymentName,
     removal: &Removal,
+    ends_backlog: bool,
     now: Timestamp,
 ) -> Option<CatalogRecord> {
-    let sources = &catalog.active_version(name)?.settings.on;
-    let source = sources.iter().find(|source| source.as_str() == name.as_str())?;
+    let settings = &catalog.active_version(name)?.settings;
+    if !matches!(settings.kind, DeploymentKind::Queue { .. }) {
+        return None;
+    }
+    let source = settings.on.iter().find(|source| source.as_str() == name.as_str())?;
     let topic = catalog.topic(source)?;
     let is_kept =
         !removal.topics.contains(source) && topic.moving.is_none() && topic.layout.is_none();
-    (is_kept && (topic.policy.remove_processed || exists_for_queue(topic))).then(|| {
-        let topic = TopicRecord { queue_deleted_ts: Some(now), ..(**topic).clone() };
+    let is_own = settings.queue_own_topic_id() == Some(topic.identity());
+    let is_backlog = ends_backlog && topic.policy.remove_processed;
+    (is_kept && (is_own || is_backlog || exists_for_queue(topic))).then(|| {
+        let mut topic = TopicRecord { queue_deleted_ts: Some(now), ..(**topic).clone() };
+        if is_own && is_subscribed(catalog, source) {
+            topic.labels.set_for_queue();
+        }
         CatalogRecord::Topic(source.clone(), Some(topic))
     })
 }
@@ -302,7 +312,7 @@ impl Deployments {
         }
         let mut change = self.plan_removal(catalog, &mut removal)?;
         change.catalog.extend(pass_on_topics(catalog, &record.own_topics, &removal));
-        change.catalog.extend(mark_deleted(catalog, name, &removal, self.db.now()));
+        change.catalog.extend(mark_deleted(catalog, name, &removal, true, self.db.now()));
         let if_empty = requested.is_some_and(|only| only.empty);
         if if_empty {
             // Read before the count, so that a record is either counted or rejects the commit.

@@ -367,6 +367,11 @@ impl DeploymentSpec {
         self.queue_number(Self::QUEUE_PREDECESSOR_DELETED).map(Timestamp)
     }
 
+    /// The topic ID in [`QUEUE_OWN_TOPIC`](Self::QUEUE_OWN_TOPIC); `None` for other kinds.
+    pub fn queue_own_topic_id(&self) -> Option<u64> {
+        self.queue_number(Self::QUEUE_OWN_TOPIC)
+    }
+
     /// The conditions under which a queue is deleted. Other kinds have none.
     pub fn queue_lifetime(&self) -> QueueLifetime {
         let is_set =

@@ -322,7 +322,7 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
     if let Some(topic) = own.clone().or_else(|| named.cloned().filter(may_delete))
         && (own.is_some() || caller.topic(&topic)?.queue_deleted_ts.is_some())
     {
-        // First, since the topic also outlives the queue if this request is interrupted.
+        // The deletion renews this mark, but does not recognize every topic that a queue owns.
         caller.call(ops::TopicMarkQueueDeleted { topic }).await?;
     }
     caller.call(ops::ModuleDelete { name: queue.name.clone(), owner: None }).await?;
