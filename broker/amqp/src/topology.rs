@@ -179,11 +179,22 @@ impl VirtualHost {
         Code::NotFound.error(format!("no {}", self.describe("exchange", name)))
     }
 
+    /// Whether an older native exchange keeps the name of an exchange's topic, however that was created.
+    fn is_superseded(&self, name: &str, topic: &TopicName) -> bool {
+        let plain = ForeignName::Queue(name).topic(&self.namespace);
+        plain.as_str() == name
+            && ExchangeType::of_predeclared(name).is_none()
+            && self.caller.yields_to(topic, &plain)
+    }
+
     /// Finds an exchange that is predeclared, or on which the caller has a right.
     fn visible_exchange(&self, name: &str) -> Option<Exchange> {
         let topic = self.exchange_topic(name);
         let is_visible = self.caller.principal().sees(&topic);
-        if is_visible && let Ok(labels) = self.caller.topic_labels(&topic) {
+        if is_visible
+            && !self.is_superseded(name, &topic)
+            && let Ok(labels) = self.caller.topic_labels(&topic)
+        {
             let kind = labels.0.get(TYPE).and_then(|kind| ExchangeType::parse(kind));
             let is_internal = labels.0.get(INTERNAL).is_some_and(|flag| flag == "true");
             let kind = kind.unwrap_or(ExchangeType::Topic);

@@ -168,3 +168,14 @@ async fn a_subscriber_binds_with_the_right_to_consume_and_within_its_quota() {
     let delete = exchange::Delete { exchange: "x".into(), ..Default::default() };
     client.refused(delete).await.assert_channel(403, deploy);
 }
+
+#[tokio::test]
+async fn a_later_exchange_topic_does_not_take_over_a_native_exchange() {
+    let (broker, mut operator) = start().await;
+    broker.run("topic create pay").await.ok();
+    operator.call(durable("q", &[])).await;
+    operator.call(binding("q", "pay", "#")).await;
+    broker.run("topic create exchange..pay").await.ok();
+    operator.publish("pay", "k", "m").await;
+    assert_eq!(operator.get("q").await.text(), "m");
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use logmill_engine::Error;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    KafkaSettings, Right, ShardId, Timestamp, TopicLabels, TopicName, TopicPolicy,
+    DeploymentName, KafkaSettings, Right, ShardId, Timestamp, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
@@ -120,6 +120,22 @@ impl Caller {
             self.read_topic(topic, |_, record| record.labels.clone())
                 .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
         })
+    }
+
+    /// Whether `topic` yields a name by which clients know both to `rival`: that belongs to no queue, and is
+    /// at least as old. It needs no right, so that all clients get the same answer.
+    pub fn yields_to(&self, topic: &TopicName, rival: &TopicName) -> bool {
+        let Some(found) = self.place(rival) else { return false };
+        let has_queue = |name: DeploymentName| {
+            self.contexts().any(|cx| {
+                let settings = cx.engine().queues().settings(&name);
+                !matches!(settings, Err(Error::UnknownDeployment(_) | Error::NotAQueue { .. }))
+            })
+        };
+        !found.is_for_queue
+            && found.queue_deleted_ts.is_none()
+            && self.place(topic).is_some_and(|own| found.created_ts <= own.created_ts)
+            && !rival.as_str().parse::<DeploymentName>().is_ok_and(has_queue)
     }
 
     /// The partition count of a topic that is created without one.
