@@ -9,6 +9,7 @@ pub(crate) mod lifetimes;
 pub(crate) mod lost;
 pub(crate) mod modules;
 mod plan;
+mod private;
 pub(crate) mod queues;
 mod remote;
 mod removal;

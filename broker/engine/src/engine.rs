@@ -150,6 +150,7 @@ impl Engine {
             tokens: Tokens {
                 db: Arc::clone(&db),
                 secrets: topics.secrets.clone(),
+                deployments: deployments.clone(),
                 allows_anonymous: false.into(),
             },
             traces: Traces::new(&supervisor),

@@ -19,6 +19,7 @@ use logmill_wire::Plan;
 use logmill_wire::ops::TokenPlan;
 use tokio::time::{Duration, sleep};
 
+use crate::deployments::Deployments;
 use crate::limits::TOKENS_MAX;
 use crate::settings::previous::{changes, join_sorted, present};
 use crate::settings::{check_owner, require_owner};
@@ -61,6 +62,7 @@ pub struct AccessKey {
 pub struct Tokens {
     pub(crate) db: Arc<Database>,
     pub(crate) secrets: Secrets,
+    pub(crate) deployments: Deployments,
     /// Whether clients without a token have all rights.
     pub(crate) allows_anonymous: AtomicBool,
 }
@@ -179,6 +181,9 @@ impl Tokens {
     }
 
     /// Stores the token that `plan` returns for the current tokens; None revokes it.
+    ///
+    /// Unless it keeps its secret and grants, its private queues are deleted: before the commit, so that
+    /// a crash leaves none with the new state, and after it, for those that were declared in between.
     async fn change_token(
         &self,
         name: &TokenName,
@@ -192,6 +197,11 @@ impl Tokens {
             let tokens = self.db.views.tokens();
             let token = plan(&tokens)?;
             token.iter().try_for_each(|token| check(&token.rights))?;
+            let ends_queues =
+                !tokens.by_name.get(name).zip(token.as_ref()).is_some_and(|(old, new)| {
+                    old.hash == new.hash && grants(&old.rights) == grants(&new.rights)
+                });
+            let is_revocation = token.is_none();
             let batch = RecordBatch::from_records([&TokensRecord(name.clone(), token).encode()])?;
             let end = Precondition::EndOffset { partition: PartitionId::TOKENS, end: tokens.end() };
             let commit = Commit {
@@ -199,8 +209,22 @@ impl Tokens {
                 preconditions: vec![end],
                 class: CommitClass::Housekeeping,
             };
+            if ends_queues {
+                let deleted = Box::pin(self.deployments.delete_private(name)).await;
+                // Nothing may prevent a revocation. The second attempt reports a lasting failure.
+                if !is_revocation {
+                    deleted?;
+                }
+            }
             match self.db.commit(commit).await {
-                Ok(_) => return Ok(()),
+                Ok(_) => {
+                    if ends_queues
+                        && let Err(error) = Box::pin(self.deployments.delete_private(name)).await
+                    {
+                        tracing::warn!(token = %name, %error, "failed to delete the private queues of a token");
+                    }
+                    return Ok(());
+                }
                 // A concurrent change won.
                 Err(error @ Error::Rejected(_)) => conflict = error,
                 Err(error) => return Err(error),
@@ -349,11 +373,15 @@ fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
     }
 }
 
+fn grants(rights: &Rights) -> String {
+    join_sorted(rights.all_grants().map(|grant| grant.to_string()))
+}
+
 /// Each setting as text, by its JSON name.
 fn by_name(rights: &Rights, aws: bool) -> BTreeMap<String, String> {
     let Quotas { bytes_per_second, deployments, module_memory_bytes } = rights.quotas;
     present([
-        ("grants", Some(join_sorted(rights.all_grants().map(|grant| grant.to_string())))),
+        ("grants", Some(grants(rights))),
         ("bytes_per_second", bytes_per_second.map(|max| max.to_string())),
         ("deployments", deployments.map(|max| max.to_string())),
         ("module_memory_bytes", module_memory_bytes.map(|max| max.to_string())),

@@ -179,3 +179,24 @@ async fn a_later_exchange_topic_does_not_take_over_a_native_exchange() {
     operator.publish("pay", "k", "m").await;
     assert_eq!(operator.get("q").await.text(), "m");
 }
+
+#[tokio::test]
+async fn private_queues_end_with_the_grants_of_their_token() {
+    let (broker, mut operator) = start().await;
+    operator.call(exchange_of("x", "direct")).await;
+    let flags = "--allow consume --topic exchange..x";
+    for (token, change) in [
+        ("revoked", "token revoke revoked --yes"),
+        ("altered", "token alter altered --allow consume --topic other --yes"),
+        ("replaced", "token create replaced --allow consume --topic other --replace"),
+    ] {
+        let mut client = connect(&broker, token, flags, "/").await;
+        let name = client.call(durable("", &[])).await.queue.to_string();
+        client.call(binding(&name, "x", "k")).await;
+        broker.run(change).await.ok();
+        operator.refused(passive(&name)).await.assert_channel(404, "");
+        for list in ["topic ls", "binding ls"] {
+            assert!(!broker.run(list).await.ok().stdout.contains(&name), "{change}: {list}");
+        }
+    }
+}
