@@ -28,6 +28,8 @@ pub(crate) const BUFFERED_DESTINATIONS_MAX: usize = 64;
 pub(crate) const IN_FLIGHT_MAX: usize = 16;
 /// Maximum exchanges whose alternate a connection remembers, to link it if it creates that later.
 pub(crate) const ALTERNATES_MAX: usize = 1024;
+/// Maximum native exchanges whose declaration a connection remembers, to refuse queues of their names.
+pub(crate) const NATIVE_EXCHANGES_MAX: usize = 1024;
 /// The unsent bytes from which a connection's consumers lease nothing.
 pub(crate) const UNSENT_DELIVERY_BYTES_MAX: usize = 256 * 1024;
 /// The unsent bytes, apart from deliveries, from which a connection is not read.

@@ -4,7 +4,7 @@
 //! that has a plain name and no queue also acts as a topic exchange, unless an exchange of that name was
 //! declared before it. Clients can declare such a native exchange, but neither change nor delete it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::FieldTable;
@@ -41,6 +41,8 @@ pub(crate) struct VirtualHost {
     topology: Topology,
     /// The alternate of each exchange that this connection has declared with one.
     alternates: Mutex<BTreeMap<String, String>>,
+    /// The native exchanges that this connection has declared.
+    native_exchanges: Mutex<BTreeSet<String>>,
 }
 
 /// A topic that messages are produced to.
@@ -137,6 +139,7 @@ impl VirtualHost {
             topology: caller.topology()?,
             caller,
             alternates: Mutex::default(),
+            native_exchanges: Mutex::default(),
         })
     }
 
@@ -312,6 +315,7 @@ impl VirtualHost {
                 let why = "which can only be declared with type 'topic', and without auto-delete, internal or an alternate exchange";
                 return Err(self.native_error(name, why));
             }
+            self.remember_native_exchange(name).await;
             return Ok(());
         }
         let mut received = labels(name, kind, Flags { durable, auto_delete, internal });
@@ -367,6 +371,14 @@ impl VirtualHost {
             Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
             _ => Ok(()),
         }
+    }
+
+    async fn remember_native_exchange(&self, name: &str) {
+        let mut declared = self.native_exchanges.lock().await;
+        if declared.len() >= limits::NATIVE_EXCHANGES_MAX && !declared.contains(name) {
+            declared.pop_first();
+        }
+        declared.insert(name.to_owned());
     }
 
     async fn remember_alternate(&self, name: &str, alternate: &str) {
@@ -517,13 +529,15 @@ impl VirtualHost {
         Ok((state.ready, state.consumers))
     }
 
-    /// Refuses a new queue that would take over a native exchange that has bindings.
+    /// Refuses a new queue that would take over a native exchange that has bindings, or that this
+    /// connection has declared.
     async fn check_takes_no_exchange(&self, name: &str) -> Result<()> {
         let Some(topic) = self.native_exchange(name) else { return Ok(()) };
-        if self.topology.bindings(Some(&topic)).await?.is_empty() {
+        let is_declared = self.native_exchanges.lock().await.contains(name);
+        if !is_declared && self.topology.bindings(Some(&topic)).await?.is_empty() {
             return Ok(());
         }
-        let why = "which has bindings, and would stop being an exchange with a queue of its name; name the queue differently";
+        let why = "which has bindings or was declared, and would stop being an exchange with a queue of its name; name the queue differently";
         Err(self.native_error(name, why))
     }
 

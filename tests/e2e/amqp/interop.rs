@@ -126,6 +126,16 @@ async fn declaring_a_topic_as_an_exchange_keeps_it_connected() {
 }
 
 #[tokio::test]
+async fn a_queue_does_not_take_over_a_topic_that_was_declared_as_an_exchange() {
+    let (broker, mut client) = start().await;
+    broker.run("topic create events").await.ok();
+    client.call(exchange_of("events", "topic")).await;
+    client.refused(durable("events", &[])).await.assert_channel(406, "was declared");
+    client.call(durable("q", &[])).await;
+    client.call(binding("q", "events", "#")).await;
+}
+
+#[tokio::test]
 async fn messages_for_two_names_that_lead_to_one_queue_keep_their_order() {
     let (broker, mut client) = start().await;
     broker.run("topic create orders").await.ok();
