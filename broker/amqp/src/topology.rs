@@ -157,9 +157,18 @@ impl VirtualHost {
         let queue = self.describe("queue", name);
         match error.code {
             Code::NotFound => Code::NotFound.error(format!("no {queue}")),
+            Code::ResourceLocked if self.is_foreign(name) => {
+                Code::ResourceLocked.error(format!("{queue} is private to another token"))
+            }
             Code::ResourceLocked => self.locked(name),
             _ => error,
         }
+    }
+
+    /// Whether this names a private queue on which the caller has no right.
+    fn is_foreign(&self, name: &str) -> bool {
+        PrivateName::parse(name).is_some()
+            && !self.caller.principal().sees(&ForeignName::Queue(name).topic(&self.namespace))
     }
 
     fn locked(&self, name: &str) -> Error {

@@ -180,7 +180,13 @@ impl Principal {
     /// The error for a missing right on `resource`, such as `topic orders`.
     #[must_use]
     pub fn denial(&self, right: Right, resource: &str) -> Error {
-        Error::Forbidden { token: self.name().to_owned(), right, resource: resource.to_owned() }
+        let is_foreign = |word: &str| PrivateName::parse(word).is_some() && !self.is_creator(word);
+        let resource = if resource.split(' ').any(is_foreign) {
+            format!("{resource}, which is private and needs admin on all topics")
+        } else {
+            resource.to_owned()
+        };
+        Error::Forbidden { token: self.name().to_owned(), right, resource }
     }
 
     /// The error for a principal that may not read a deployment's state. It lists the missing grants,

@@ -102,7 +102,7 @@ async fn a_server_named_queue_needs_no_grant_and_is_private() {
         let declare = queue::Declare { exclusive, ..durable("", &[]) };
         let name = owner.call(declare).await.queue.to_string();
         server.publish("", &name, "secret").await;
-        server.refused(passive(&name)).await.assert_channel(405, "");
+        server.refused(passive(&name)).await.assert_channel(405, "private to another token");
 
         let delete = || queue::Delete { queue: name.as_str().into(), ..Default::default() };
         spying.refused(consumer(&name)).await.assert_channel(403, "");
@@ -199,4 +199,12 @@ async fn private_queues_end_with_the_grants_of_their_token() {
             assert!(!broker.run(list).await.ok().stdout.contains(&name), "{change}: {list}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_denial_says_that_a_queue_is_private() {
+    let (broker, mut operator) = start().await;
+    let name = operator.call(durable("", &[])).await.queue.to_string();
+    let spy = broker.with_token("spy", "--allow consume").await;
+    spy.run(&format!("topic describe {name}")).await.rejected(1, "needs admin on all topics");
 }
