@@ -182,7 +182,7 @@ impl Tokens {
 
     /// Stores the token that `plan` returns for the current tokens; None revokes it.
     ///
-    /// Unless it keeps its secret and grants, its private queues are deleted: before the commit, so that
+    /// Unless it keeps all its grants, its private queues are deleted: before the commit, so that
     /// a crash leaves none with the new state, and after it, for those that were declared in between.
     async fn change_token(
         &self,
@@ -197,10 +197,11 @@ impl Tokens {
             let tokens = self.db.views.tokens();
             let token = plan(&tokens)?;
             token.iter().try_for_each(|token| check(&token.rights))?;
-            let ends_queues =
-                !tokens.by_name.get(name).zip(token.as_ref()).is_some_and(|(old, new)| {
-                    old.hash == new.hash && grants(&old.rights) == grants(&new.rights)
-                });
+            let ends_queues = !tokens
+                .by_name
+                .get(name)
+                .zip(token.as_ref())
+                .is_some_and(|(old, new)| keeps_grants(&old.rights, &new.rights));
             let is_revocation = token.is_none();
             let batch = RecordBatch::from_records([&TokensRecord(name.clone(), token).encode()])?;
             let end = Precondition::EndOffset { partition: PartitionId::TOKENS, end: tokens.end() };
@@ -373,15 +374,15 @@ fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
     }
 }
 
-fn grants(rights: &Rights) -> String {
-    join_sorted(rights.all_grants().map(|grant| grant.to_string()))
+fn keeps_grants(old: &Rights, new: &Rights) -> bool {
+    old.all_grants().all(|grant| new.all_grants().any(|kept| kept == grant))
 }
 
 /// Each setting as text, by its JSON name.
 fn by_name(rights: &Rights, aws: bool) -> BTreeMap<String, String> {
     let Quotas { bytes_per_second, deployments, module_memory_bytes } = rights.quotas;
     present([
-        ("grants", Some(grants(rights))),
+        ("grants", Some(join_sorted(rights.all_grants().map(|grant| grant.to_string())))),
         ("bytes_per_second", bytes_per_second.map(|max| max.to_string())),
         ("deployments", deployments.map(|max| max.to_string())),
         ("module_memory_bytes", module_memory_bytes.map(|max| max.to_string())),

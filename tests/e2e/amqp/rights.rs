@@ -193,6 +193,8 @@ async fn private_queues_end_with_the_grants_of_their_token() {
         let mut client = connect(&broker, token, flags, "/").await;
         let name = client.call(durable("", &[])).await.queue.to_string();
         client.call(binding(&name, "x", "k")).await;
+        broker.run(&format!("token alter {token} {flags} --allow produce --yes")).await.ok();
+        operator.call(passive(&name)).await;
         broker.run(change).await.ok();
         operator.refused(passive(&name)).await.assert_channel(404, "");
         for list in ["topic ls", "binding ls"] {
