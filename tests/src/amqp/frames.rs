@@ -228,12 +228,24 @@ impl Reader {
         Ok(frame)
     }
 
+    /// A `connection.close` is on channel 0, so it may also arrive between the frames of a message.
+    async fn frame_while_open(&mut self) -> Result<AMQPFrame, Closed> {
+        let frame = self.frame().await?;
+        if let AMQPFrame::Method(_, class) = &frame
+            && let Some(close) = connection::Close::from_class(class)
+        {
+            let text = close.reply_text.into();
+            return Err(Closed { scope: Scope::Connection, code: close.reply_code, text });
+        }
+        Ok(frame)
+    }
+
     /// The next event. If this is canceled, it may lose a message.
     ///
     /// # Errors
     /// If the broker closes a channel, the connection or the socket.
     pub async fn event(&mut self) -> Result<Event, Closed> {
-        let (id, class) = match self.frame().await? {
+        let (id, class) = match self.frame_while_open().await? {
             AMQPFrame::Method(id, class) => (id, class),
             AMQPFrame::Heartbeat => return Ok(Event::Heartbeat),
             other => panic!("expected a method, got {other:?}"),
@@ -242,17 +254,13 @@ impl Reader {
             let text = close.reply_text.into();
             return Err(Closed { scope: Scope::Channel(id), code: close.reply_code, text });
         }
-        if let Some(close) = connection::Close::from_class(&class) {
-            let text = close.reply_text.into();
-            return Err(Closed { scope: Scope::Connection, code: close.reply_code, text });
-        }
         let Some(message) = Message::announced(id, &class) else {
             return Ok(Event::Method(id, class));
         };
         let mut message = Box::new(message);
         let mut size = None;
         while size.is_none_or(|size| (message.body.len() as u64) < size) {
-            match self.frame().await? {
+            match self.frame_while_open().await? {
                 AMQPFrame::Header(on, header) if on == id && size.is_none() => {
                     size = Some(header.body_size);
                     message.properties = header.properties;
