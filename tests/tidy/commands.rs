@@ -33,7 +33,7 @@ const TABLE: &str = "broker/cli/src/cli.rs";
 /// These run other programs, or this one, with arbitrary flags.
 const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
-const SUBJECTS: [(&str, &str); 27] = [
+const SUBJECTS: [(&str, &str); 28] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/engine/src/deployments/cleanup.rs", "module deploy"),
     ("broker/engine/src/deployments/queues.rs", "queue release"),
@@ -61,6 +61,7 @@ const SUBJECTS: [(&str, &str); 27] = [
     ("broker/model/src/deployment/patch.rs", "module deploy"),
     ("broker/model/src/topic.rs", "topic alter"),
     ("broker/wasm/src/budget.rs", "module deploy"),
+    ("broker/sns/src/requests/subscriptions.rs", "webhook create"),
 ];
 
 pub(crate) fn named(repository: &Repository) -> Vec<String> {
