@@ -124,8 +124,10 @@ pub(crate) struct Destination<'a> {
 pub(crate) struct Destinations<'a> {
     /// Ascending by depth. The first is the record's own topic.
     pub(crate) found: Vec<Destination<'a>>,
-    /// The first failure. The other bindings were evaluated nevertheless.
+    /// The first copy that could not be made. The other bindings were evaluated nevertheless.
     pub(crate) failure: Option<NoRoute>,
+    /// The first binding that refuses the record because it matches none of its topic. No copy is missing.
+    pub(crate) refusal: Option<NoRoute>,
     /// The first failure of a marked binding, which concerns only its subscriber.
     pub(crate) skipped: Option<NoRoute>,
 }
@@ -244,6 +246,7 @@ impl Bindings {
         };
         let mut found = vec![own];
         let mut failure = None;
+        let mut refusal = None;
         let mut skipped = None;
         let mut next = 0_usize;
         while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
@@ -253,9 +256,9 @@ impl Bindings {
             let routes = match copy.as_ref().and_then(|batch| batch.iter().next()) {
                 Some(copy) => {
                     let input = MatchInput::from_copy(copy, input);
-                    self.next_topics(topic, &input, &mut failure, &mut skipped)
+                    self.next_topics(topic, &input, &mut failure, &mut refusal, &mut skipped)
                 }
-                None => self.next_topics(topic, input, &mut failure, &mut skipped),
+                None => self.next_topics(topic, input, &mut failure, &mut refusal, &mut skipped),
             };
             for (name, to, matched) in routes {
                 let is_own = to != source && matched.is_some_and(|binding| binding.is_marked);
@@ -294,16 +297,17 @@ impl Bindings {
             }
             next += 1;
         }
-        Destinations { found, failure, skipped }
+        Destinations { found, failure, refusal, skipped }
     }
 
-    /// The topics that the bindings of one topic send a record to. Sets `failure` or `skipped` if it is
-    /// the first.
+    /// The topics that the bindings of one topic send a record to. Sets `failure`, `refusal` or `skipped`
+    /// if it is the first.
     fn next_topics<'a>(
         &'a self,
         topic: &TopicName,
         input: &MatchInput<'_>,
         failure: &mut Option<NoRoute>,
+        refusal: &mut Option<NoRoute>,
         skipped: &mut Option<NoRoute>,
     ) -> Vec<Step<'a>> {
         let mut next: Vec<Step<'a>> = Vec::new();
@@ -338,7 +342,7 @@ impl Bindings {
                 Unrouted::Alternate(to) => next.push((name, to, None)),
                 Unrouted::Refuse => {
                     let detail = format!("no binding of topic {topic} matches it");
-                    failure.get_or_insert_with(|| no_route(name, "unrouted", detail));
+                    refusal.get_or_insert_with(|| no_route(name, "unrouted", detail));
                 }
             }
         }
@@ -394,7 +398,7 @@ mod tests {
         let source = topic("t");
         let input = MatchInput::new(batch.iter().next().unwrap());
         let destinations = bindings.destinations(&source, &input);
-        if let Some(error) = &destinations.failure {
+        if let Some(error) = destinations.failure.as_ref().or(destinations.refusal.as_ref()) {
             return Err(format!("{} {}", error.binding, error.reason));
         }
         let copies = destinations.found[1..].iter();
@@ -422,6 +426,16 @@ mod tests {
     fn a_chain_of_bindings_has_a_hop_limit() {
         assert!(routed(&chain(16), "k").unwrap().ends_with("t.1616"));
         assert_eq!(routed(&chain(17), "k"), Err("b16 hops".to_owned()));
+    }
+
+    #[test]
+    fn a_refusal_does_not_hide_a_later_failure() {
+        let mut bindings = chain(17);
+        for (on, line) in [("t", "t # strict keep"), ("strict", "strict other u refuse")] {
+            let binding = self::bindings(&[line]).first_of(&topic(on)).unwrap().clone();
+            bindings.push(&topic(on), binding);
+        }
+        assert_eq!(routed(&bindings, "k"), Err("b16 hops".to_owned()));
     }
 
     #[test]

@@ -128,7 +128,7 @@ impl<'a> Copier<'a> {
                 self.report_skipped(source.topic, &too_large());
                 return Ok(());
             }
-            if let Some(failure) = &destinations.failure {
+            for failure in destinations.failure.iter().chain(&destinations.refusal) {
                 self.report_skipped(source.topic, failure);
             }
         } else {
@@ -137,7 +137,7 @@ impl<'a> Copier<'a> {
                 let seconds = ROUTE_TIME_MAX.as_secs();
                 failure("deadline", format!("more than {seconds} s for one batch"))
             };
-            let failure = destinations.failure.take();
+            let failure = destinations.failure.take().or_else(|| destinations.refusal.take());
             let failure = failure.or_else(|| (self.bytes > bytes_max).then(too_large));
             let failure =
                 failure.or_else(|| (self.started.elapsed() > ROUTE_TIME_MAX).then(too_slow));
@@ -258,9 +258,7 @@ pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Erro
     let Some(record) = records.iter().next() else { return Ok(Fit::Shared) };
     let input = MatchInput::new(record);
     let mut destinations = table.bindings.destinations(&write.topic, &input);
-    // A record that matches no binding misses no copy.
-    let failure = destinations.failure.take().filter(|failure| failure.reason != "unrouted");
-    if let Some(NoRoute { binding, detail, .. }) = failure {
+    if let Some(NoRoute { binding, detail, .. }) = destinations.failure.take() {
         return Ok(Fit::Incomplete { binding, detail });
     }
     let deaths = DeathHistory::from_record(&write.record);
