@@ -180,6 +180,8 @@ pub(crate) const ROUTE_BYTES_MAX: usize = 4 << 20;
 /// Bytes of a record that is alone in its commit, with its copies. The rest of the commit is left for its
 /// table, the headers of its batches, and cursors.
 pub(crate) const LONE_RECORD_BYTES_MAX: usize = COMMIT_BYTES_MAX - (1 << 20);
+/// Copies of one record. Each may be an append, and the rest are left for cursors, module state and decisions.
+pub(crate) const RECORD_COPIES_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
 /// Bindings in a row that a record may pass in one commit. Celery's delayed delivery chains 28 exchanges.
 pub(crate) const ROUTE_DEPTH_MAX: u8 = 32;
 /// Time that all routers together may take for one batch.

@@ -24,6 +24,7 @@ use crate::Error;
 use crate::limits::{
     SCHEDULE_CHECK, SCHEDULE_GROUP_MAX, SCHEDULE_GROUPS_AHEAD, SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS,
 };
+use crate::rules::wait::is_permanent;
 use crate::topics::Topics;
 use group::Group;
 
@@ -160,7 +161,7 @@ impl Deliverer {
     fn on_failed(&mut self, group: &Group, error: &Error, now: Timestamp) {
         let topic = group.name();
         let records = group.places.len();
-        let is_record_error = matches!(error, Error::Invalid(_) | Error::RouterRejected { .. });
+        let is_record_error = is_caused_by_records(error);
         if is_record_error && let [place] = group.places[..] {
             let id = place.id;
             tracing::error!(%id, topic, %error, "failed to deliver a delayed record; will retry");
@@ -192,6 +193,14 @@ impl Deliverer {
         next.map_or(SCHEDULE_CHECK, |next| {
             Duration::from_millis(now.ms_until(next)).min(SCHEDULE_CHECK)
         })
+    }
+}
+
+/// Whether the records of a group caused its failure, so that a smaller group may succeed.
+fn is_caused_by_records(error: &Error) -> bool {
+    match error {
+        Error::Rejected(rejection) => is_permanent(rejection),
+        error => matches!(error, Error::Invalid(_) | Error::RouterRejected { .. }),
     }
 }
 

@@ -14,7 +14,9 @@ use super::OnFailure;
 use super::route_only::is_route_only;
 use super::table::RoutingTable;
 use crate::Error;
-use crate::limits::{HOPS_MAX, LONE_RECORD_BYTES_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
+use crate::limits::{
+    HOPS_MAX, LONE_RECORD_BYTES_MAX, RECORD_COPIES_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX,
+};
 use crate::matching::MatchInput;
 use crate::matching::bindings::{Destinations, NoRoute};
 use crate::modules::outputs::{BatchAccumulator, TopicMissing};
@@ -44,8 +46,10 @@ pub(super) struct Copier<'a> {
     copied: Vec<RecordIndex>,
     /// Size of the outputs of routers, and of the copies of records that may be rejected, in bytes.
     bytes: usize,
-    /// Whether the commit has only one record.
+    /// Whether the commit has only one record for the users' topics.
     is_lone: bool,
+    /// Size of its appends to internal topics, in bytes.
+    internal_bytes: usize,
     started: Instant,
     /// Whether a skipped copy was logged. Once per commit is enough.
     has_logged: bool,
@@ -72,13 +76,17 @@ impl<'a> Copier<'a> {
     ) -> Result<(BatchAccumulator, Vec<RecordIndex>), Error> {
         let routed = appends.iter().filter(|append| append.sources.is_some());
         let is_transactional = appends.iter().any(|append| append.transaction.is_some());
+        let is_internal = |append: &&Append| append.partition.topic.is_internal();
+        let internal = appends.iter().filter(is_internal);
+        let external = appends.iter().filter(|append| !is_internal(append));
         let mut copier = Self {
             table,
             on_failure,
             copies: BatchAccumulator::after(appends.len(), is_transactional),
             copied: Vec::new(),
             bytes: routed.map(|append| append.batch.bytes().len()).sum(),
-            is_lone: matches!(appends, [only] if only.batch.record_count() == 1),
+            is_lone: external.map(|append| append.batch.record_count()).eq([1_u32]),
+            internal_bytes: internal.map(|append| append.batch.bytes().len()).sum(),
             started: Instant::now(),
             has_logged: false,
         };
@@ -117,15 +125,16 @@ impl<'a> Copier<'a> {
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
         let bytes_max = match self.is_lone {
-            true => lone_bytes_max(table, source.topic, record),
+            true => lone_bytes_max(table, source.topic, record).saturating_sub(self.internal_bytes),
             false => ROUTE_BYTES_MAX,
         };
         let too_large =
             || failure("output-limit", format!("more than {bytes_max} bytes for one batch"));
+        let too_many = check_count(copies).err().map(|detail| failure("output-limit", detail));
         let has_failed = deaths.is_some() || record.control(DeadLetter::MARKER).is_some();
         if self.on_failure == OnFailure::Store || has_failed {
-            if bytes > bytes_max {
-                self.report_skipped(source.topic, &too_large());
+            if let Some(failure) = too_many.or_else(|| (bytes > bytes_max).then(too_large)) {
+                self.report_skipped(source.topic, &failure);
                 return Ok(());
             }
             for failure in destinations.failure.iter().chain(&destinations.refusal) {
@@ -138,7 +147,7 @@ impl<'a> Copier<'a> {
                 failure("deadline", format!("more than {seconds} s for one batch"))
             };
             let failure = destinations.failure.take().or_else(|| destinations.refusal.take());
-            let failure = failure.or_else(|| (self.bytes > bytes_max).then(too_large));
+            let failure = failure.or(too_many).or_else(|| (self.bytes > bytes_max).then(too_large));
             let failure =
                 failure.or_else(|| (self.started.elapsed() > ROUTE_TIME_MAX).then(too_slow));
             if let Some(NoRoute { binding, reason, detail }) = failure {
@@ -246,6 +255,14 @@ fn measure(
     })
 }
 
+/// Checks that a commit can hold this many copies of one record.
+fn check_count(copies: usize) -> Result<(), String> {
+    if copies > RECORD_COPIES_MAX {
+        return Err(format!("more than {RECORD_COPIES_MAX} copies of one record"));
+    }
+    Ok(())
+}
+
 /// The bytes that are left for the copies of a record that is alone in its commit.
 fn lone_bytes_max(table: &RoutingTable, topic: &TopicName, record: RecordRef<'_>) -> usize {
     let own = if is_route_only(&table.catalog, topic) { 0 } else { record.encoded().len() };
@@ -262,7 +279,12 @@ pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Erro
         return Ok(Fit::Incomplete { binding, detail });
     }
     let deaths = DeathHistory::from_record(&write.record);
-    let (_, bytes) = measure(table, &destinations, record, deaths.as_ref());
+    let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
+    if let (Err(detail), Some((binding, _))) =
+        (check_count(copies), table.bindings.first_of(&write.topic))
+    {
+        return Ok(Fit::Incomplete { binding: binding.clone(), detail });
+    }
     Ok(if bytes <= ROUTE_BYTES_MAX {
         Fit::Shared
     } else if bytes <= lone_bytes_max(table, &write.topic, record) {

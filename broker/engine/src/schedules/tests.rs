@@ -8,17 +8,18 @@ use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::DiskStorage;
 use logmill_log::{JournalStore, Settings};
 use logmill_model::{
-    DeliverAt, Header, OnFull, Owner, Record, RecordBatch, TopicName, TopicPolicy,
+    DeliverAt, DeploymentPatch, Header, OnFull, OutputGrant, Owner, Record, RecordBatch,
+    RecordConditions, TopicName, TopicPolicy,
 };
 use logmill_state::clock::Clock;
 use logmill_state::internal::ScheduleRecord;
 use logmill_state::testing::MockClock;
-use logmill_state::{Append, Commit};
-use logmill_wire::{CronEntry, ScheduleDescription, ScheduleRequest};
+use logmill_state::{Append, Commit, Rejection};
+use logmill_wire::{CronEntry, DeployRequest, ScheduleDescription, ScheduleRequest};
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Engine, Options};
+use crate::{Engine, Options, Principal};
 
 const MINUTE: u64 = 60_000;
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -130,6 +131,31 @@ async fn a_record_is_delivered_at_its_time_also_after_a_restart_and_not_before()
     assert_eq!(engine.schedules().list(10, |_| true).total, 0);
     assert!(engine.schedules().describe(late.id).await.is_err());
     engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_record_may_have_as_many_copies_as_a_produced_one() {
+    let machine = Machine::new();
+    let engine = machine.start().await;
+    let copies = ["c1", "c2", "c3", "c4", "c5"];
+    for name in copies.into_iter().chain(["t"]) {
+        create(&engine, name).await;
+    }
+    let out = copies.map(|name| OutputGrant { alias: None, topic: topic(name) }).to_vec();
+    let patch =
+        DeploymentPatch { on: Some(vec![topic("t")]), out: Some(out), ..Default::default() };
+    let binding = DeployRequest::binding("b".parse().unwrap(), RecordConditions::default(), patch);
+    Box::pin(engine.deployments().deploy(&Principal::Operator, binding)).await.unwrap();
+    delay(&engine, "t", &"x".repeat(900_000), 0).await;
+    assert_eq!(wait_for(&engine, "c5", 1).await.len(), 1);
+    engine.shutdown().await.unwrap();
+}
+
+#[test]
+fn a_group_is_split_if_its_copies_exceed_a_commit() {
+    let too_many = Rejection::TooManyAppends { appends: 2, max: 1 };
+    assert!(is_caused_by_records(&Error::Rejected(too_many)));
+    assert!(!is_caused_by_records(&Error::Rejected(Rejection::DiskFull)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
