@@ -60,6 +60,21 @@ async fn outputs_delayed_outputs_and_live_replays_pass_bindings() {
 }
 
 #[tokio::test]
+async fn a_live_replay_splits_a_commit_whose_copies_do_not_fit() {
+    let module = guest("hostile").await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.deploy("m", World::Consumer, &module, "--on in --out out --max-attempts 1").await;
+    for number in 1..=5 {
+        broker.run(&format!("binding create b{number} --on out --to c{number}")).await.ok();
+    }
+    // The first output leaves room in its commit, and the copies of the second need their own.
+    broker.produce("in", &["1 giant 1000", "2 giant 900000"]).await;
+    broker.settled("m").await;
+    broker.run("replay m --from earliest --mode live --again --yes").await.ok();
+    assert_eq!(wait_for(&broker, "c5", 4).await.len(), 4);
+}
+
+#[tokio::test]
 async fn a_route_only_topic_passes_on_outputs_and_delayed_outputs() {
     let broker = with_module().await;
     broker.run("topic alter out --route-only").await.ok();

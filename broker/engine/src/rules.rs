@@ -7,6 +7,7 @@
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
 mod copies;
+mod fan_out;
 pub(crate) mod route_only;
 pub(crate) mod routers;
 pub(crate) mod table;
@@ -30,6 +31,7 @@ use crate::limits::INLINE_RECORDS_MAX;
 use crate::modules::pool::Pool;
 use copies::Copier;
 pub(crate) use copies::Fit;
+pub(crate) use fan_out::FanOut;
 use table::RoutingTable;
 use unapplied::Unapplied;
 

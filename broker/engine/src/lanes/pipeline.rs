@@ -19,7 +19,7 @@ use metrics::{counter, histogram};
 use crate::Error;
 use crate::limits::COMMITS_AHEAD_MAX;
 use crate::matching::FailureCounter;
-use crate::rules::{OnFailure, Rules, count_duplicates, to_rejection};
+use crate::rules::{FanOut, OnFailure, Rules, count_duplicates, to_rejection};
 
 /// A lane's pending commits. `T` is the data that the lane needs to complete one.
 pub(crate) struct CommitPipeline<T> {
@@ -97,8 +97,8 @@ impl<T> CommitPipeline<T> {
         self.in_flight.back_mut().map(|commit| &mut commit.payload)
     }
 
-    /// The most records that one output or dead letter of the lane can become through bindings.
-    pub(crate) fn fan_out(&self) -> usize {
+    /// The most that one output or dead letter of the lane can become through bindings.
+    pub(crate) fn fan_out(&self) -> FanOut {
         self.rules.table().fan_out(&self.deployment)
     }
 

@@ -5,6 +5,7 @@ mod breaker;
 mod cancel;
 mod claims;
 mod compressed;
+mod copies;
 mod expiry;
 mod model;
 mod order;

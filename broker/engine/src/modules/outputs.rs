@@ -247,6 +247,7 @@ pub(crate) struct BatchAccumulator {
     delayed: Vec<(ScheduleRecord, Record)>,
     /// The sources of the delayed records.
     pub(crate) delayed_sources: Vec<RecordIndex>,
+    records: usize,
     bytes: usize,
     /// The number of appends that precede these batches in their commit.
     first_append: usize,
@@ -305,6 +306,7 @@ impl BatchAccumulator {
         let index = if is_local { topic.local_index(index) } else { index };
         let partition = PartitionId::new(topic.id, index);
         if let Some(due) = write.deliver_at {
+            self.records += 1;
             self.bytes += BatchBuilder::encoded_bytes(&write.record);
             // Its key determines the partition when it is due.
             let partition = write.record.key.is_none().then_some(index);
@@ -335,6 +337,7 @@ impl BatchAccumulator {
     }
 
     fn add_to(&mut self, partition: PartitionId, write: &RecordWrite) {
+        self.records += 1;
         self.bytes += BatchBuilder::encoded_bytes(&write.record);
         // The sequencer decides appends in order, so a record must follow its sources.
         let follows_sources =
@@ -362,8 +365,7 @@ impl BatchAccumulator {
 
     /// The number of records so far.
     pub(crate) fn records(&self) -> usize {
-        let batched = self.batches.iter().map(|batch| batch.records.record_count() as usize);
-        batched.sum::<usize>() + self.delayed.len()
+        self.records
     }
 
     /// Size of the records so far, in bytes.

@@ -16,7 +16,7 @@ use super::routed::Routing;
 use super::{SettleOutcome, SettledRecord};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
-use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES, RUN_BATCHES_MAX};
+use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES};
 use crate::rules::table::RoutingTable;
 use crate::rules::to_rejection;
 use crate::rules::wait::WaitReason;
@@ -117,13 +117,7 @@ impl QueueLane {
 
     /// With `is_alone`, the last record must not be followed by others.
     async fn commit_if_full(&mut self, is_alone: bool) {
-        let fan_out = self.commits.fan_out();
-        let header_bytes = self.commits.rules.table().header_bytes(&self.driver.spec.deployment);
-        let bytes = self.writes.bytes() + self.writes.records() * header_bytes;
-        if is_alone
-            || bytes * fan_out > QUEUE_WRITES_BYTES
-            || self.writes.batches() * fan_out >= RUN_BATCHES_MAX
-        {
+        if is_alone || self.commits.fan_out().fills(&self.writes, QUEUE_WRITES_BYTES) {
             // At shutdown, the lane stops after this step.
             let _ = self.commit().await;
         }

@@ -10,6 +10,7 @@ mod differences;
 mod effects;
 mod in_order;
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -27,7 +28,9 @@ use super::runner::Runner;
 use super::store::{ReplayStore, Source};
 use crate::Error;
 use crate::lanes::store::ClaimCheck;
+use crate::limits::RUN_RECORDS_MAX;
 use crate::modules::outputs::BatchAccumulator;
+use crate::rules::FanOut;
 use crate::rules::wait::is_permanent;
 use by_offset::ByOffset;
 use in_order::InOrder;
@@ -70,8 +73,10 @@ struct LaneReplay<'a> {
     uncommitted_differences: usize,
     uncommitted_difference_bytes: usize,
     committed: Instant,
-    /// The most records that one output can become through bindings, as of the last commit.
-    fan_out: usize,
+    /// The most that one output can become through bindings, as of the last commit.
+    fan_out: FanOut,
+    /// How many of the next records with outputs get a commit each. It outlives a restart.
+    isolated: &'a Cell<usize>,
 }
 
 #[derive(Default)]
@@ -87,9 +92,10 @@ struct Unsent {
 
 /// Replays the lane with this index from its durable progress to the end. `source` is its first input.
 pub(super) fn replay(job: &Job, index: usize, source: PartitionId) -> Result<(), End> {
+    let isolated = Cell::new(0);
     let run = || match &job.record.order {
-        Some(order) => InOrder::new(job, order, &order.lanes[index])?.run(),
-        None => ByOffset::new(job, job.record.ranges[index])?.run(),
+        Some(order) => InOrder::new(job, order, &order.lanes[index], &isolated)?.run(),
+        None => ByOffset::new(job, job.record.ranges[index], &isolated)?.run(),
     };
     let result = loop {
         match run() {
@@ -98,6 +104,10 @@ pub(super) fn replay(job: &Job, index: usize, source: PartitionId) -> Result<(),
             Err(Error::ShuttingDown) => break Err(End::Stopped),
             // A dead letter was redriven or a key was claimed, so resume from the durable state.
             Err(error) if error.is_conflict() => {}
+            // The outputs of each record of that commit may still fit one of their own.
+            Err(Error::Rejected(rejection)) if is_permanent(&rejection) && isolated.get() == 0 => {
+                isolated.set(RUN_RECORDS_MAX);
+            }
             // The commit is not accepted now. Wait as a lane does, holding no claims.
             Err(error) if must_wait(&error) => {
                 job.report(source, Some(error.into()));
@@ -128,7 +138,7 @@ impl Drop for LaneReplay<'_> {
 
 impl<'a> LaneReplay<'a> {
     /// Begins at the durable progress, with empty state.
-    fn new(job: &'a Job, id: LaneId) -> Result<Self, Error> {
+    fn new(job: &'a Job, id: LaneId, isolated: &'a Cell<usize>) -> Result<Self, Error> {
         let replays = job.db.views.replays();
         let durable =
             replays.get(job.id).and_then(|(_, replay)| replay.progress(id.source).cloned());
@@ -150,6 +160,7 @@ impl<'a> LaneReplay<'a> {
             uncommitted_difference_bytes: 0,
             committed: Instant::now(),
             fan_out: job.rules.table().fan_out_of(&job.record.version.version.settings),
+            isolated,
         })
     }
 

@@ -1,7 +1,7 @@
 //! The routing table: the bindings and routers of each topic, as of one version of the catalog.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use logmill_model::{DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, TopicName};
 use logmill_state::Append;
@@ -10,6 +10,7 @@ use logmill_state::internal::VersionRecord;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::ExpressionFailures;
 
+use super::FanOut;
 use super::route_only::is_route_only;
 use crate::Error;
 use crate::dependencies::written_topics;
@@ -31,6 +32,10 @@ pub(crate) struct RoutingTable {
     edges: Graph,
     /// Each topic with bindings, followed by all topics that they lead to. Later tables reuse it.
     reachable: Arc<Graph>,
+    /// The fan-out of each topic with bindings. Computed on first use, since most tables are soon replaced.
+    fan_outs: HashMap<TopicName, OnceLock<FanOut>>,
+    /// The largest of these among the topics that a queue can read.
+    queue_fan_out: OnceLock<FanOut>,
     /// The topics that accept no records, each with the binding that would miss them, and its state.
     blocked: HashMap<TopicName, (DeploymentName, String)>,
     /// The routers of each topic, in name order.
@@ -68,6 +73,8 @@ impl RoutingTable {
             compiled,
             edges,
             reachable,
+            fan_outs: HashMap::new(),
+            queue_fan_out: OnceLock::new(),
             blocked,
             routers,
         };
@@ -134,6 +141,7 @@ impl RoutingTable {
             Some(previous) => Arc::clone(&previous.reachable),
             None => Arc::new(closure(&table.edges)),
         };
+        table.fan_outs = table.edges.keys().map(|topic| (topic.clone(), OnceLock::new())).collect();
         table
     }
 
@@ -152,42 +160,38 @@ impl RoutingTable {
         self.reachable.get(topic).map_or_else(|| std::slice::from_ref(topic), Vec::as_slice)
     }
 
-    /// The most records that one output or dead letter of a deployment can become, itself included. A
-    /// writer divides its budget for a commit by this, to leave room for the copies.
-    pub(crate) fn fan_out(&self, name: &DeploymentName) -> usize {
+    /// The most that one output or dead letter of a deployment can become.
+    pub(crate) fn fan_out(&self, name: &DeploymentName) -> FanOut {
         if self.edges.is_empty() {
-            return 1;
+            return FanOut::NONE;
         }
-        self.catalog.active_version(name).map_or(1, |version| self.fan_out_of(&version.settings))
+        let active = self.catalog.active_version(name);
+        active.map_or(FanOut::NONE, |version| self.fan_out_of(&version.settings))
     }
 
     /// Like [`fan_out`](Self::fan_out), for a version that may not be active.
-    pub(crate) fn fan_out_of(&self, settings: &DeploymentSpec) -> usize {
-        self.largest_sum(settings, |to| self.bindings.copies_max(to)).unwrap_or(1)
+    pub(crate) fn fan_out_of(&self, settings: &DeploymentSpec) -> FanOut {
+        let written = self.largest_fan_out(written_topics(settings));
+        let Some(route) = settings.dead_letter_route() else { return written };
+        written.or(match route.topic(None) {
+            Some(topic) => self.topic_fan_out(&topic),
+            // A key may name the topic of any queue.
+            None => *self.queue_fan_out.get_or_init(|| {
+                let topics = self.fan_outs.keys();
+                self.largest_fan_out(topics.filter(|topic| !is_route_only(&self.catalog, topic)))
+            }),
+        })
     }
 
-    /// The bytes that the headers and marks of bindings may add to each copy of a record that a deployment writes.
-    pub(crate) fn header_bytes(&self, name: &DeploymentName) -> usize {
-        if self.edges.is_empty() {
-            return 0;
-        }
-        let Some(version) = self.catalog.active_version(name) else { return 0 };
-        self.largest_sum(&version.settings, |on| self.bindings.header_bytes_max(on)).unwrap_or(0)
+    /// The most that one record of a topic can become.
+    pub(crate) fn topic_fan_out(&self, topic: &TopicName) -> FanOut {
+        self.fan_outs.get(topic).map_or(FanOut::NONE, |known| {
+            *known.get_or_init(|| FanOut::of(&self.bindings, self.reachable(topic)))
+        })
     }
 
-    /// For each topic that a version writes to, sums `amount` over the topics that it reaches. Returns the maximum.
-    fn largest_sum(
-        &self,
-        settings: &DeploymentSpec,
-        amount: impl Fn(&TopicName) -> usize,
-    ) -> Option<usize> {
-        let route = settings.dead_letter_route();
-        let routed = route.as_ref().and_then(|route| route.topic(None));
-        // A key may name the topic of any queue.
-        let by_key = (route.is_some() && routed.is_none())
-            .then(|| self.reachable.keys().filter(|topic| !is_route_only(&self.catalog, topic)));
-        let topics = written_topics(settings).chain(&routed).chain(by_key.into_iter().flatten());
-        topics.map(|topic| self.reachable(topic).iter().map(&amount).sum::<usize>()).max()
+    fn largest_fan_out<'a>(&self, topics: impl Iterator<Item = &'a TopicName>) -> FanOut {
+        topics.map(|topic| self.topic_fan_out(topic)).fold(FanOut::NONE, FanOut::or)
     }
 
     /// Checks that all bindings that the records of a topic may pass are running.
@@ -245,6 +249,13 @@ fn search(edges: &Graph, source: &TopicName) -> Vec<TopicName> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use logmill_log::MemoryStore;
+    use logmill_model::{DeadLetterRoute, World};
+    use logmill_state::clock::Clock;
+    use logmill_state::testing::Disk;
+
     use super::*;
 
     fn topics(numbers: impl IntoIterator<Item = u8>) -> Vec<TopicName> {
@@ -253,6 +264,23 @@ mod tests {
 
     fn topic(number: u8) -> TopicName {
         format!("t{number}").parse().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_table_visits_its_topics_for_a_fan_out_only_once() {
+        let (opened, recovered) = MemoryStore::default().open_log().unwrap();
+        let db = Database::start(opened, recovered, Clock::machine(), Duration::MAX, None).db;
+        let mut table = RoutingTable::build(&db, None);
+        table.reachable = Arc::new(Graph::from([(topic(0), topics(0..3))]));
+        table.fan_outs.insert(topic(0), OnceLock::new());
+        let mut by_key = DeploymentSpec::new(&"q".parse().unwrap(), World::Queue);
+        by_key.config = DeadLetterRoute::for_exchange("", "q", "", None).to_config();
+        assert_eq!(table.fan_out_of(&by_key).bytes(1, 10), 30);
+        table.reachable = Arc::default();
+        assert_eq!(table.topic_fan_out(&topic(0)).bytes(1, 10), 30);
+        table.fan_outs.clear();
+        assert_eq!(table.fan_out_of(&by_key).bytes(1, 10), 30);
+        db.sequencer.close().await.unwrap();
     }
 
     #[test]

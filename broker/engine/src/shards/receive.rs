@@ -20,7 +20,7 @@ use logmill_state::{Append, Commit, Rejection};
 
 use crate::Error;
 use crate::limits::ROUTE_BYTES_MAX;
-use crate::rules::{OnFailure, Rules, count_duplicates, route_only};
+use crate::rules::{FanOut, OnFailure, Rules, count_duplicates, route_only};
 
 /// A commit that appends the first records of a request.
 #[derive(Default)]
@@ -48,11 +48,12 @@ pub(super) async fn receive(
         return Err(Error::UnknownTopic(forward.topic));
     }
     let table = rules.table();
-    let fan_out = if forward.has_copies { 1 } else { table.reachable(&forward.topic).len() };
-    let mut bytes_max = ROUTE_BYTES_MAX / fan_out;
+    let fan_out =
+        if forward.has_copies { FanOut::NONE } else { table.topic_fan_out(&forward.topic) };
+    let mut bytes_max = ROUTE_BYTES_MAX;
     let (marks, is_partial) = loop {
         let Prefix { mut commit, cursors, marks, records, is_partial } =
-            plan(&db, &topic, &forward, bytes_max)?;
+            plan(&db, &topic, &forward, fan_out, bytes_max)?;
         if records == 0 {
             break (marks, is_partial);
         }
@@ -89,11 +90,13 @@ pub(super) async fn receive(
     Ok(marks)
 }
 
-/// Plans the commit for the records after the marks: at least one, and otherwise at most `bytes_max` bytes.
+/// Plans the commit for the records after the marks: at least one, and otherwise at most `bytes_max` bytes
+/// with their copies.
 fn plan(
     db: &Database,
     topic: &TopicRecord,
     forward: &Forward,
+    fan_out: FanOut,
     bytes_max: usize,
 ) -> Result<Prefix, Error> {
     let mut prefix = Prefix::default();
@@ -126,14 +129,14 @@ fn plan(
             let part = if prefix.is_partial {
                 None
             } else {
-                take(batch, skipped, room, prefix.records == 0)?
+                take(batch, skipped, fan_out, room, prefix.records == 0)?
             };
             let Some(part) = part else {
                 prefix.is_partial = true;
                 break;
             };
             let end = Offset(next.0 + part.span());
-            bytes += part.records_bytes();
+            bytes += bytes_with_copies(&part, fan_out);
             prefix.records += part.span();
             prefix.is_partial = end < envelope.end_offset();
             mark = Some(end);
@@ -164,22 +167,27 @@ fn plan(
     Ok(prefix)
 }
 
-/// The records of a batch after the first `skipped` that fit into `room` bytes; None if none does and none
-/// `is_needed`.
+fn bytes_with_copies(batch: &RecordBatch, fan_out: FanOut) -> usize {
+    fan_out.bytes(batch.record_count() as usize, batch.records_bytes())
+}
+
+/// The records of a batch after the first `skipped` that fit into `room` bytes with their copies; None if none
+/// does and none `is_needed`.
 fn take(
     batch: RecordBatch,
     skipped: u64,
+    fan_out: FanOut,
     room: usize,
     is_needed: bool,
 ) -> Result<Option<RecordBatch>, Error> {
-    if skipped == 0 && batch.records_bytes() <= room {
+    if skipped == 0 && bytes_with_copies(&batch, fan_out) <= room {
         return Ok(Some(batch));
     }
     let mut part = BatchBuilder::default();
     let mut bytes = 0;
     let records = batch.decompressed(BATCH_BYTES_MAX)?;
     for (_, record) in records.to_records().filter(|(delta, _)| u64::from(*delta) >= skipped) {
-        bytes += BatchBuilder::encoded_bytes(&record);
+        bytes += fan_out.bytes(1, BatchBuilder::encoded_bytes(&record));
         if bytes > room && !(is_needed && part.is_empty()) {
             break;
         }

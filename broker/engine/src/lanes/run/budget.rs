@@ -8,18 +8,17 @@ use logmill_model::Compression;
 use super::RunResult;
 use super::blocker::Blocker;
 use super::records::OpenBatch;
-use crate::limits::{
-    RUN_BATCHES_MAX, RUN_BYTES_MAX, RUN_DETAILS_MAX, RUN_TIME_MAX, SHARED_RUN_TIME_MAX,
-};
+use crate::limits::{RUN_BYTES_MAX, RUN_DETAILS_MAX, RUN_TIME_MAX, SHARED_RUN_TIME_MAX};
 use crate::modules::pool::Pool;
+use crate::rules::FanOut;
 
 /// A run's limits and its usage so far.
 pub(crate) struct RunBudget {
     pool: Pool,
     pub(super) started: Instant,
     records_max: usize,
-    /// The most records that one output can become through bindings.
-    fan_out: usize,
+    /// The most that one output can become through bindings.
+    fan_out: FanOut,
     /// Bytes of module state, claims and timer records.
     pub(super) bytes: usize,
     /// Bytes of decompressed batches, which stay in memory until the run ends.
@@ -27,7 +26,7 @@ pub(crate) struct RunBudget {
 }
 
 impl RunBudget {
-    pub(crate) fn new(records_max: usize, fan_out: usize, pool: Pool) -> Self {
+    pub(crate) fn new(records_max: usize, fan_out: FanOut, pool: Pool) -> Self {
         Self { pool, started: Instant::now(), records_max, fan_out, bytes: 0, decompressed: 0 }
     }
 
@@ -43,8 +42,7 @@ impl RunBudget {
     pub(super) fn is_exhausted(&self, result: &RunResult) -> bool {
         let time = self.started.elapsed();
         result.records >= self.records_max
-            || self.bytes + result.outputs.bytes() * self.fan_out >= RUN_BYTES_MAX
-            || result.outputs.batches() * self.fan_out >= RUN_BATCHES_MAX
+            || self.fan_out.fills(&result.outputs, RUN_BYTES_MAX.saturating_sub(self.bytes))
             || result
                 .decisions
                 .as_ref()

@@ -3,6 +3,7 @@
 //! This is for replays that select records by their outcome, and so depart from what the lane did, and
 //! for those that an older broker began.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
@@ -37,9 +38,13 @@ pub(super) struct ByOffset<'a> {
 }
 
 impl<'a> ByOffset<'a> {
-    pub(super) fn new(job: &'a Job, range: ReplayRange) -> Result<Self, Error> {
+    pub(super) fn new(
+        job: &'a Job,
+        range: ReplayRange,
+        isolated: &'a Cell<usize>,
+    ) -> Result<Self, Error> {
         let id = LaneId { deployment: job.record.deployment, source: range.source };
-        let mut lane = LaneReplay::new(job, id)?;
+        let mut lane = LaneReplay::new(job, id, isolated)?;
         lane.next = lane.next.max(range.from);
         let recorded =
             job.wait(Recorded::read(&job.db, id, &chunk(range.from, range.to), false))?;

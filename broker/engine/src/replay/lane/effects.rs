@@ -106,9 +106,11 @@ impl LaneReplay<'_> {
         let is_full = match self.job.record.mode {
             ReplayMode::DryRun => self.unsent.differences.len() >= RUN_RECORDS_MAX,
             _ => {
+                let outputs = &self.unsent.outputs;
                 self.unsent.records >= RUN_RECORDS_MAX
-                    || self.unsent.bytes.max(self.unsent.outputs.bytes()) * self.fan_out
-                        >= RUN_BYTES_MAX
+                    || self.unsent.bytes >= RUN_BYTES_MAX
+                    || self.fan_out.fills(outputs, RUN_BYTES_MAX)
+                    || (self.isolated.get() > 0 && outputs.records() > 0)
             }
         };
         // Lanes wait for these keys.
@@ -145,10 +147,8 @@ impl LaneReplay<'_> {
             Err(error) => return Err(to_rejection(error).into()),
         };
         self.fan_out = table.fan_out_of(&job.record.version.version.settings);
-        let class = match appends.is_empty() {
-            true => CommitClass::Progress,
-            false => CommitClass::Produce,
-        };
+        let has_outputs = !appends.is_empty();
+        let class = if has_outputs { CommitClass::Produce } else { CommitClass::Progress };
         let append = |partition: PartitionId| move |batch| Append::new(partition, batch);
         appends.extend(RecordBatch::pack(records)?.into_iter().map(append(PartitionId::REPLAYS)));
         let mut preconditions =
@@ -185,6 +185,7 @@ impl LaneReplay<'_> {
         }
         let committed = job.wait(job.db.commit(Commit { appends, preconditions, class }))?;
         count_duplicates(&committed.duplicates);
+        self.isolated.set(self.isolated.get().saturating_sub(usize::from(has_outputs)));
         if let Some(((claims, _), base)) = claims.zip(committed.base_offsets.get(claims_at)) {
             claims.mark_durable(*base, committed.time);
         }

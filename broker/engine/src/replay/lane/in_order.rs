@@ -13,6 +13,7 @@ mod timers;
 mod unrecorded;
 mod window;
 
+use std::cell::Cell;
 use std::collections::HashMap;
 
 use logmill_model::{
@@ -124,9 +125,10 @@ impl<'a> InOrder<'a> {
         job: &'a Job,
         order: &'a RecordedOrder,
         plan: &'a ReplayLane,
+        isolated: &'a Cell<usize>,
     ) -> Result<Self, Error> {
         let id = LaneId { deployment: job.record.deployment, source: plan.source };
-        let lane = LaneReplay::new(job, id)?;
+        let lane = LaneReplay::new(job, id, isolated)?;
         Ok(Self {
             order,
             plan,
