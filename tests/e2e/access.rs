@@ -149,12 +149,6 @@ impl Row {
         Self { audited: operations.iter().map(ToString::to_string).collect(), ..self }
     }
 
-    /// One of its steps is an operation that no protocol offers by itself.
-    fn with_step(mut self, operation: &str) -> Self {
-        self.covers.push(operation.to_owned());
-        self
-    }
-
     /// An earlier step denies the foreign tenant.
     fn denied_as(self, operation: &str) -> Self {
         Self { denied: Some(operation.to_owned()), ..self }

@@ -18,7 +18,7 @@ use crate::properties::{as_bytes, as_integer};
 /// Precedes the names of the config entries and labels that record a declaration.
 pub(crate) const PREFIX: &str = "amqp.";
 /// The entry with the client's name for a queue or exchange.
-pub(crate) const NAME: &str = "amqp.name";
+pub(crate) const NAME: &str = DeploymentSpec::QUEUE_DECLARED_NAME;
 const DURABLE: &str = "amqp.durable";
 /// The entry of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
 pub(crate) const QUORUM: &str = "amqp-quorum";

@@ -289,9 +289,13 @@ impl VirtualHost {
         let topic = match self.caller.queue(self.queue_name(name), Some(Right::Produce)) {
             Ok(queue) => queue.settings.on.first().cloned(),
             // A topic that exists only for a missing queue is no destination.
-            Err(fault) if fault.code == ErrorCode::UnknownDeployment => self
-                .plain_topic(name)
-                .filter(|topic| self.caller.topic(topic).is_ok_and(|found| !found.is_for_queue)),
+            Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
+                self.plain_topic(name).filter(|topic| {
+                    self.caller
+                        .topic(topic)
+                        .is_ok_and(|found| !found.is_for_queue && found.queue_deleted_ts.is_none())
+                })
+            }
             Err(fault) if fault.code == ErrorCode::OtherShard => self.plain_topic(name),
             Err(fault) => return Err(fault.into()),
         };

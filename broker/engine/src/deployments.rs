@@ -365,7 +365,8 @@ impl Deployments {
     }
 
     /// Deletes a deployment with its versions, its cursors and its timers topic. Its other topics remain,
-    /// except the unused own topics of a temporary queue, and the auto-delete sources of a binding.
+    /// except the unused own topics of a temporary queue, and the auto-delete sources of a binding. A queue
+    /// that a client has declared is [removed](Self::remove_queue) as by that client, unless a project owns it.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook;
@@ -397,8 +398,10 @@ impl Deployments {
             .catalog()
             .deployment(name)
             .map_or(Ok(()), |record| check(record.owner.as_ref()))?;
-        if lifetimes::is_temporary(&self.db.views.catalog(), name) {
-            return Box::pin(self.delete_with_topics(name, None)).await.map(drop);
+        let is_declared = lifetimes::belongs_to_client(&self.db.views.catalog(), name);
+        if is_declared || lifetimes::is_temporary(&self.db.views.catalog(), name) {
+            let requested = is_declared.then(topology::RemoveIf::default);
+            return Box::pin(self.delete_with_topics(name, requested)).await.map(drop);
         }
         if removal::has_dependent_topics(&self.db.views.catalog(), name) {
             return Box::pin(self.delete_binding(name, lock)).await;
@@ -412,8 +415,8 @@ impl Deployments {
                 webhooks::check_filter_users(catalog, name, &[])?;
                 let mut change = self.plan_deletion(catalog, name)?;
                 delete_timers(catalog, name, &mut change)?;
-                let (nothing, now) = (removal::Removal::default(), self.db.now());
-                change.catalog.extend(lifetimes::mark_deleted(catalog, name, &nothing, false, now));
+                let nothing = removal::Removal::default();
+                change.catalog.extend(lifetimes::mark_deleted(catalog, name, &nothing, false));
                 Ok((change, record.id))
             })
             .await;

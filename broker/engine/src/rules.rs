@@ -201,6 +201,8 @@ impl Rules {
             // The table may still have a binding that the sequencer has deleted with its destination.
             let copies = copies.into_appends(&db.schedule_ids);
             all.extend(copies.map(|copy| Append { ends_with_topic: true, ..copy }));
+            let (sources, copies) = all.split_at_mut(count);
+            shared.tie_to_queues(sources, copies);
             Ok((all, copied))
         };
         let (all, copied) = self.pool.run(Some(name.clone()), copy).await??;

@@ -206,29 +206,6 @@ impl Topics {
         self.describe(name)
     }
 
-    /// Durably sets [`TopicRecord::queue_deleted_ts`] to the current time. A topic that a subscription will
-    /// keep is labeled as existing for the next queue, which then owns it.
-    ///
-    /// # Errors
-    /// [`Error::UnknownTopic`].
-    pub async fn mark_queue_deleted(&self, name: &TopicName) -> Result<(), Error> {
-        self.db
-            .change_catalog(|catalog| {
-                let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
-                // Allowed on a full disk, since it precedes a deletion.
-                let class = CommitClass::Housekeeping;
-                let mut change = CatalogChange { class, ..CatalogChange::default() };
-                let queue_deleted_ts = Some(self.db.now());
-                let mut topic = TopicRecord { queue_deleted_ts, ..(**topic).clone() };
-                if is_subscribed(catalog, name) {
-                    topic.labels.set_for_queue();
-                }
-                change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
-                Ok((change, ()))
-            })
-            .await
-    }
-
     /// Checks a change of a topic's policy without applying it.
     ///
     /// # Errors
@@ -554,14 +531,4 @@ fn check_settings(partitions: u32, policy: TopicPolicy) -> Result<(), Error> {
         return Err(Error::PartitionCount { asked: partitions });
     }
     Ok(())
-}
-
-/// Whether a subscription of a queue leads to this topic, and so keeps it when the queue is deleted.
-pub(crate) fn is_subscribed(catalog: &Catalog, topic: &TopicName) -> bool {
-    catalog.deployments().any(|(deployment, _)| {
-        catalog.active_version(deployment).is_some_and(|version| {
-            version.settings.needs_queue()
-                && version.settings.outputs().any(|output| output == topic)
-        })
-    })
 }

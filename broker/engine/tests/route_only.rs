@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use logmill_engine::clock::Clock;
 use logmill_engine::{
-    Ack, Engine, Error, Isolation, Options, Principal, Produce, ScanQuota, TransactionResult,
+    Ack, Engine, Error, Isolation, Options, Principal, Produce, QueueDeclaration, ScanQuota,
+    TransactionResult,
 };
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, Header, Offset, OutputGrant, ProducerIdentity, ProducerStamp,
-    Record, RecordBatch, RecordConditions, TopicName, TopicPolicy, TransactionalId, Unrouted,
+    Record, RecordBatch, RecordConditions, TopicExtras, TopicLabels, TopicName, TopicPolicy,
+    TransactionalId, Unrouted,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{DeployRequest, TopicPartition};
@@ -48,6 +50,21 @@ async fn bind(engine: &Engine, on: &str, pattern: &str, to: &str, unrouted: Opti
     let conditions = RecordConditions { pattern, ..RecordConditions::default() };
     let request = DeployRequest::binding(format!("{on}-{to}").parse().unwrap(), conditions, patch);
     deploy(engine, request).await.unwrap();
+}
+
+/// Creates a topic that exists for the queue of its name, and that queue.
+async fn create_queue_topic(engine: &Engine, topic: &str, policy: TopicPolicy) {
+    let mut labels = TopicLabels::default();
+    labels.set_for_queue();
+    let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
+    engine.topics().create_in(None, &name(topic), 1, policy, &extras, None).await.unwrap();
+    deploy(engine, DeployRequest::queue(topic.parse().unwrap(), None, reading(topic)))
+        .await
+        .unwrap();
+}
+
+async fn delete_queue(engine: &Engine, queue: &str) {
+    Box::pin(engine.deployments().delete(&queue.parse().unwrap(), None)).await.unwrap();
 }
 
 /// A batch whose records have these keys, also as idempotency keys.
@@ -284,7 +301,7 @@ async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
     let (first, unique) = (name("first"), name("unique"));
     let policy = TopicPolicy { dedupe_window_ms: Some(3_600_000), ..TopicPolicy::default() };
     engine.topics().create(&first, 1, TopicPolicy::default()).await.unwrap();
-    engine.topics().create(&unique, 1, policy).await.unwrap();
+    create_queue_topic(&engine, "unique", policy).await;
     let out = Some(vec![OutputGrant { alias: None, topic: name("unique") }]);
     let patch = DeploymentPatch { out, ..reading("first") };
     let conditions = RecordConditions::default();
@@ -292,7 +309,7 @@ async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
     request.config_set.push((DeploymentSpec::BINDING_MARK.to_owned(), "m".to_owned()));
     deploy(&engine, request).await.unwrap();
     send(&engine, "first", batch(&["a"])).await.unwrap();
-    Box::pin(engine.topics().mark_queue_deleted(&unique)).await.unwrap();
+    delete_queue(&engine, "unique").await;
     send(&engine, "first", batch(&["a"])).await.unwrap();
     assert_eq!(keys(&engine, "unique").await, "a a");
 
@@ -303,6 +320,42 @@ async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
     let traced = Box::pin(engine.traces().trace(&unique, 0, Offset(1), |_| true, &quota)).await;
     let found: Vec<_> = traced.unwrap().sources.into_iter().map(|source| source.topic).collect();
     assert_eq!(found, ["first"]);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recreated_queue_gets_only_what_was_routed_after_the_deletion() {
+    let modules = tempfile::tempdir().unwrap();
+    let storage = FaultyStorage::new();
+    // Everything happens in one millisecond.
+    let clock = Clock::new(Box::new(MockClock::new()));
+    let engine = open(Options { clock, ..options(&storage, modules.path()) }).await;
+    create_queue_topic(&engine, "q", TopicPolicy::default()).await;
+    let out = Some(vec![OutputGrant { alias: None, topic: name("q") }]);
+    let patch = DeploymentPatch { out, ..reading("t") };
+    let conditions = RecordConditions::default();
+    let mut request = DeployRequest::binding("subscription".parse().unwrap(), conditions, patch);
+    request.config_set.push((DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), String::new()));
+    deploy(&engine, request).await.unwrap();
+    send(&engine, "t", batch(&["before"])).await.unwrap();
+
+    // The deletion is sequenced, but the routing table has its queue until it is durable.
+    storage.hold_syncs();
+    let producing = Box::pin(async {
+        let held = storage.clone();
+        tokio::task::spawn_blocking(move || held.wait_for_held_sync()).await.unwrap();
+        let routed = engine.topics().produce_all(&topic(), vec![batch(&["during"])]).await.unwrap();
+        storage.release_syncs();
+        routed.await.unwrap();
+    });
+    let both = async { tokio::join!(delete_queue(&engine, "q"), producing) };
+    timeout(Duration::from_secs(60), both).await.unwrap();
+    send(&engine, "q", batch(&["after"])).await.unwrap();
+
+    let operator = Principal::Operator;
+    let declaration = QueueDeclaration::new("q".parse().unwrap());
+    let declared = Box::pin(engine.deployments().declare_queue(&operator, declaration, None)).await;
+    assert_eq!(declared.unwrap().ready, 1, "{}", keys(&engine, "q").await);
     engine.shutdown().await.unwrap();
 }
 

@@ -68,7 +68,7 @@ pub mod ops {
     pub use crate::handlers::deployments::ModuleUpload;
     pub use crate::handlers::groups::GroupDeleteOffsets;
     pub use crate::handlers::queues::QueuePurge;
-    pub use crate::handlers::topics::{TopicCopy, TopicMarkQueueDeleted, TopicTrim};
+    pub use crate::handlers::topics::{TopicCopy, TopicTrim};
 }
 
 /// The result of a request.

@@ -44,6 +44,9 @@ pub struct Append {
     /// Whether the commit goes on without it if its topic was deleted since the proposer looked it up. The
     /// result is the same as if the commit had preceded the deletion. Its base offset is then 0.
     pub ends_with_topic: bool,
+    /// Set if the commit also goes on without it if the queue of its topic was deleted in the meantime. It is
+    /// the time of the last such deletion that the proposer knows, or zero.
+    pub ends_with_queue: Option<logmill_model::Timestamp>,
     /// The batch's offset in another shard, if it was copied from there.
     pub copied_from: Option<Offset>,
     /// Where the batch was committed first, if another shard has forwarded it.
@@ -67,6 +70,7 @@ impl Append {
             keys,
             sources,
             ends_with_topic: false,
+            ends_with_queue: None,
             copied_from,
             origin: None,
             transaction: None,

@@ -80,9 +80,11 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         new("UntagQueue", json!({"TagKeys": ["team"]}), "module.deploy"),
         new("PurgeQueue", json!({}), "queue.purge"),
         row("StartMessageMoveTask", moved, "queue.open"),
-        new("DeleteQueue", json!({}), "module.delete")
-            .with_step("topic.mark_queue_deleted")
-            .audited_as(&["module.delete", "topic.delete", "topic.delete"]),
+        new("DeleteQueue", json!({}), "module.delete").audited_as(&[
+            "module.delete",
+            "topic.delete",
+            "topic.delete",
+        ]),
         unsupported("AddPermission"),
         unsupported("RemovePermission"),
     ];

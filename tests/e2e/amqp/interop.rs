@@ -250,8 +250,48 @@ async fn commands_explain_a_routed_failure() {
 }
 
 #[tokio::test]
-async fn a_message_for_a_missing_subscriber_queue_is_returned() {
+async fn a_message_for_a_deleted_subscriber_queue_is_returned() {
     let (broker, mut client) = start().await;
+    client.call(durable("q", &[])).await;
+    subscribe(&broker).await;
+    for is_native in [false, true] {
+        client.call(binding("q", "amq.direct", "q")).await;
+        enqueue(&mut client, "q", &["deleted"]).await;
+        if is_native {
+            broker.run("queue delete q --yes").await.ok();
+        } else {
+            client.call(queue::Delete { queue: "q".into(), ..Default::default() }).await;
+        }
+        assert!(broker.has_topic("q").await, "the subscription keeps it");
+        for exchange in ["", "amq.direct"] {
+            let mandatory = basic::Publish { mandatory: true, ..route(exchange, "q") };
+            client.publish_with(mandatory, persistent(), "returned").await;
+            assert_eq!(client.received().len(), 1, "{exchange:?}");
+        }
+        assert_eq!(client.call(durable("q", &[])).await.message_count, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_declared_queue_that_an_operator_deletes_leaves_nothing_for_the_next() {
+    let (broker, mut client) = start().await;
+    for name in ["alone", "shared"] {
+        client.call(durable(name, &[])).await;
+        if name == "shared" {
+            broker.run("queue create other --on shared").await.ok();
+        }
+        enqueue(&mut client, name, &["deleted"]).await;
+        broker.run(&format!("queue delete {name} --yes")).await.ok();
+        assert_eq!(broker.has_topic(name).await, name == "shared");
+        let mandatory = basic::Publish { mandatory: true, ..route("", name) };
+        client.publish_with(mandatory, persistent(), "returned").await;
+        assert_eq!(client.received().len(), 1, "{name}");
+        assert_eq!(client.call(durable(name, &[])).await.message_count, 0, "{name}");
+    }
+}
+
+/// Subscribes the queue `q` to a new SNS topic.
+async fn subscribe(broker: &Broker) {
     let address = broker.connection().http.clone().unwrap();
     let bearer = format!("Bearer {}", broker.token());
     let headers = [("authorization", bearer.as_str())];
@@ -264,6 +304,12 @@ async fn a_message_for_a_missing_subscriber_queue_is_returned() {
         let response = http_at(&address, "POST /sns", &headers, body.as_bytes()).await;
         assert_eq!(response.status, 200, "{}", response.body);
     }
+}
+
+#[tokio::test]
+async fn a_message_for_a_missing_subscriber_queue_is_returned() {
+    let (broker, mut client) = start().await;
+    subscribe(&broker).await;
     let mandatory = || basic::Publish { mandatory: true, ..route("", "q") };
     client.publish_with(mandatory(), persistent(), "returned").await;
     assert_eq!(client.received().len(), 1);

@@ -52,7 +52,7 @@ pub(crate) enum Commands {
     #[command(after_help = "Example:\n  logmill queue pending mails --min-age 5m")]
     Pending(Pending),
     Seek(seek::Args),
-    /// Delete a queue, but not its topics
+    /// Delete a queue, but not its topics, unless an AMQP client has declared it
     #[command(after_help = "Example:\n  logmill queue delete mails --yes")]
     Delete {
         /// The queue
@@ -261,8 +261,10 @@ impl Commands {
                 describe::show(output, &describe_queue(&admin, queue).await?)
             }
             Self::Delete { queue, confirm } => {
-                describe_queue(&admin, queue.clone()).await?;
-                confirm.require(&format!("delete queue {queue}"))?;
+                let found = describe_queue(&admin, queue.clone()).await?;
+                let is_declared = found.settings.is_declared_queue() && found.owner.is_none();
+                let also = if is_declared { " with its messages and bindings" } else { "" };
+                confirm.require(&format!("delete queue {queue}{also}"))?;
                 admin.delete_deployment(queue.clone()).await?;
                 let deleted = serde_json::json!({"deleted": queue});
                 output.show(&deleted, format_args!("deleted queue {queue}"))

@@ -15,12 +15,11 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::time::timeout;
 
 use super::Deployments;
-use super::removal::{Removal, exists_for_queue};
+use super::removal::{Removal, exists_for_queue, subscribes};
 use super::topology::{RemoveIf, not_empty};
 use crate::Error;
 use crate::limits::QUEUE_LIFETIME_CHECK;
 use crate::settings::{placement, rejected};
-use crate::topics::is_subscribed;
 
 /// What decides whether a queue has ended, apart from its use.
 #[derive(Clone, Copy)]
@@ -97,38 +96,60 @@ pub(super) fn require_holder(
     Ok(())
 }
 
-/// The source of a queue that has its name, and keeps only unprocessed records.
+/// Whether a deployment is a queue that a client has declared, and that no project has taken over.
+pub(super) fn belongs_to_client(catalog: &Catalog, name: &DeploymentName) -> bool {
+    catalog.deployment(name).is_some_and(|record| record.owner.is_none())
+        && catalog.active_version(name).is_some_and(|version| version.settings.is_declared_queue())
+}
+
+/// The source of a queue that has its name, and keeps only unprocessed records or exists only for it.
 fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> {
     let sources = &catalog.active_version(name)?.settings.on;
     let source = sources.iter().find(|source| source.as_str() == name.as_str())?;
-    catalog.topic(source)?.policy.remove_processed.then(|| source.clone())
+    let topic = catalog.topic(source)?;
+    (topic.policy.remove_processed || topic.labels.is_for_queue()).then(|| source.clone())
 }
 
 /// Records the deletion of a queue in the topic of its name, if that exists for it and outlives it, so that
-/// a later queue starts empty. `ends_backlog` extends this to a topic that keeps only unprocessed records.
+/// a later queue starts empty. That includes a topic that keeps only unprocessed records, if a client has
+/// declared the queue or `ends_backlog` is set. The next queue owns a topic that a subscription keeps.
 pub(super) fn mark_deleted(
     catalog: &Catalog,
     name: &DeploymentName,
     removal: &Removal,
     ends_backlog: bool,
-    now: Timestamp,
 ) -> Option<CatalogRecord> {
     let settings = &catalog.active_version(name)?.settings;
     if !matches!(settings.kind, DeploymentKind::Queue { .. }) {
         return None;
     }
-    let source = settings.on.iter().find(|source| source.as_str() == name.as_str())?;
-    let topic = catalog.topic(source)?;
-    let is_kept =
-        !removal.topics.contains(source) && topic.moving.is_none() && topic.layout.is_none();
-    let is_own = settings.queue_own_topic_id() == Some(topic.identity());
-    let is_backlog = ends_backlog && topic.policy.remove_processed;
-    (is_kept && (is_own || is_backlog || exists_for_queue(topic))).then(|| {
-        let mut topic = TopicRecord { queue_deleted_ts: Some(now), ..(**topic).clone() };
-        if is_own && is_subscribed(catalog, source) {
+    let named: TopicName = name.as_str().parse().ok()?;
+    let topic = catalog.topic(&named)?;
+    if removal.topics.contains(&named) || topic.moving.is_some() || topic.layout.is_some() {
+        return None;
+    }
+    // Earlier releases stored `true` instead of the topic's ID.
+    let is_own = settings.queue_own_topic_id() == Some(topic.identity())
+        || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
+            && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts));
+    let is_backlog =
+        (ends_backlog || settings.is_declared_queue()) && topic.policy.remove_processed;
+    let is_source = settings.on.contains(&named);
+    (is_own || (is_source && (is_backlog || exists_for_queue(topic)))).then(|| {
+        let queue_deleted_ts = Some(TopicRecord::QUEUE_DELETED_NOW);
+        let mut topic = TopicRecord { queue_deleted_ts, ..(**topic).clone() };
+        if is_subscribed(catalog, &named) {
             topic.labels.set_for_queue();
         }
-        CatalogRecord::Topic(source.clone(), Some(topic))
+        CatalogRecord::Topic(named.clone(), Some(topic))
+    })
+}
+
+/// Whether a subscription of a queue leads to this topic, and so keeps it when the queue is deleted.
+fn is_subscribed(catalog: &Catalog, topic: &TopicName) -> bool {
+    catalog.deployments().any(|(deployment, _)| {
+        let active = catalog.active_version(deployment);
+        active.is_some_and(|version| subscribes(&version.settings, topic))
     })
 }
 
@@ -307,12 +328,12 @@ impl Deployments {
         removal.deployments.insert(name.clone());
         for topic in ending_topics(catalog, name, requested) {
             if topics.contains(&topic) && self.is_removable(catalog, &topic) {
-                removal.add_if_unread(catalog, &topic);
+                removal.add_queue_topic(catalog, &topic);
             }
         }
         let mut change = self.plan_removal(catalog, &mut removal)?;
         change.catalog.extend(pass_on_topics(catalog, &record.own_topics, &removal));
-        change.catalog.extend(mark_deleted(catalog, name, &removal, true, self.db.now()));
+        change.catalog.extend(mark_deleted(catalog, name, &removal, true));
         let if_empty = requested.is_some_and(|only| only.empty);
         if if_empty {
             // Read before the count, so that a record is either counted or rejects the commit.

@@ -38,6 +38,11 @@ fn leaves_unused(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     leads_only_to(settings, topic) || (is_alternate(settings) && leads_only_from(settings, topic))
 }
 
+/// Whether these are the settings of a binding that copies to this topic only while it has a queue.
+pub(super) fn subscribes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    settings.needs_queue() && settings.outputs().any(|output| output == topic)
+}
+
 /// The sources of a binding that end with their last binding. Alternates and other deployments have none.
 fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let binding = catalog.active_version(name).filter(|version| {
@@ -108,8 +113,24 @@ impl Removal {
     }
 
     /// Adds a topic with the bindings to it, unless anything else uses it. Returns whether it has.
-    pub(super) fn add_if_unread(&mut self, catalog: &Catalog, topic: &TopicName) -> bool {
+    fn add_if_unread(&mut self, catalog: &Catalog, topic: &TopicName) -> bool {
         self.try_add(catalog, topic, |settings| leaves_unused(settings, topic)).is_ok()
+    }
+
+    /// Adds the topic of a deleted queue with the bindings to it, unless anything else uses it. Subscriptions
+    /// outlive their queue: if only they use the topic, they keep it, but not the other bindings.
+    pub(super) fn add_queue_topic(&mut self, catalog: &Catalog, topic: &TopicName) {
+        let users = self.remaining_users(catalog, topic).into_iter();
+        let (subscriptions, others): (Vec<_>, Vec<_>) =
+            users.partition(|(_, settings)| subscribes(settings, topic));
+        if subscriptions.is_empty() {
+            self.add_if_unread(catalog, topic);
+        } else if others
+            .iter()
+            .all(|(user, settings)| !catalog.is_replica(user) && leaves_unused(settings, topic))
+        {
+            self.deployments.extend(others.into_iter().map(|(user, _)| user.clone()));
+        }
     }
 
     /// Adds a topic with the bindings to it, and with those from it unless `if_unused` is set.

@@ -86,6 +86,8 @@ pub(crate) struct Bindings {
     /// The destinations that get no copies from the bindings that need a queue. None if that is not known,
     /// so that any destination may have a copy.
     without_queue: Option<HashSet<TopicName>>,
+    /// The destinations of the bindings that need a queue.
+    subscribed: HashSet<TopicName>,
     /// The number of marked bindings that lead to each topic.
     marked: HashMap<TopicName, usize>,
     /// When the last queue of each topic was deleted.
@@ -157,7 +159,28 @@ impl Bindings {
                 *self.marked.entry(to.clone()).or_default() += 1;
             }
         }
+        if binding.1.needs_queue {
+            self.subscribed.extend(binding.1.to.iter().cloned());
+        }
         self.by_source.entry(topic.clone()).or_default().push(binding);
+    }
+
+    /// Whether a binding that needs a queue leads to a topic.
+    pub(crate) fn is_subscribed(&self, topic: &TopicName) -> bool {
+        self.subscribed.contains(topic)
+    }
+
+    /// The topics that the bindings of a topic copy to, whether they have a queue or not.
+    pub(crate) fn outputs_without_queue(&self, topic: &TopicName) -> Vec<&TopicName> {
+        let bindings = self.by_source.get(topic).into_iter().flatten();
+        let mut outputs = Vec::new();
+        for (_, binding) in bindings {
+            if !binding.needs_queue {
+                outputs.extend(&binding.to);
+            }
+            outputs.extend(binding.unrouted.alternate());
+        }
+        outputs
     }
 
     /// An upper bound for the copies of one record in a topic.
@@ -202,8 +225,7 @@ impl Bindings {
 
     /// Finds the destinations that lack a queue which their binding needs.
     pub(crate) fn check_queues(&mut self, has_queue: impl Fn(&TopicName) -> bool) {
-        let bindings = self.by_source.values().flatten().filter(|(_, binding)| binding.needs_queue);
-        let topics = bindings.flat_map(|(_, binding)| binding.to.iter());
+        let topics = self.subscribed.iter();
         self.without_queue = Some(topics.filter(|topic| !has_queue(topic)).cloned().collect());
     }
 

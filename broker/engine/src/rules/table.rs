@@ -40,6 +40,8 @@ pub(crate) struct RoutingTable {
     blocked: HashMap<TopicName, (DeploymentName, String)>,
     /// The routers of each topic, in name order.
     routers: HashMap<TopicName, Vec<DeploymentName>>,
+    /// The number of queues that read each topic that has any.
+    queue_counts: HashMap<TopicName, usize>,
 }
 
 /// A version of a binding. Later tables reuse it.
@@ -77,6 +79,7 @@ impl RoutingTable {
             queue_fan_out: OnceLock::new(),
             blocked,
             routers,
+            queue_counts: HashMap::new(),
         };
         for (name, _) in catalog.topics().filter(|(_, topic)| topic.policy.route_only) {
             table.bindings.mark_route_only(name);
@@ -87,11 +90,12 @@ impl RoutingTable {
             }
         }
         let temporary = temporary_topics(&catalog);
-        let mut queued: HashSet<&TopicName> = HashSet::new();
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
             if let DeploymentKind::Queue { .. } = version.settings.kind {
-                queued.extend(&version.settings.on);
+                for topic in &version.settings.on {
+                    *table.queue_counts.entry(topic.clone()).or_default() += 1;
+                }
             }
             if let DeploymentKind::Router { .. } = version.settings.kind {
                 for topic in &version.settings.on {
@@ -134,15 +138,39 @@ impl RoutingTable {
             table.compiled.insert(name.clone(), compiled);
         }
         // The queues of other shards are not known here.
+        let queued = &table.queue_counts;
         table
             .bindings
-            .check_queues(|topic| queued.contains(topic) || catalog.topic(topic).is_none());
+            .check_queues(|topic| queued.contains_key(topic) || catalog.topic(topic).is_none());
         table.reachable = match previous.filter(|previous| previous.edges == table.edges) {
             Some(previous) => Arc::clone(&previous.reachable),
             None => Arc::new(closure(&table.edges)),
         };
         table.fan_outs = table.edges.keys().map(|topic| (topic.clone(), OnceLock::new())).collect();
         table
+    }
+
+    /// Sets [`Append::ends_with_queue`] in those copies of `sources` that exist only because of one queue. The
+    /// sequencer may already have deleted that, and its successor must not get them.
+    pub(super) fn tie_to_queues(&self, sources: &[Append], copies: &mut [Append]) {
+        let name_of = |append: &Append| self.catalog.topic_name(append.partition.topic);
+        let mut unconditional: Option<HashSet<&TopicName>> = None;
+        for copy in copies {
+            let Some(topic) = name_of(copy) else { continue };
+            if !self.bindings.is_subscribed(topic) || self.queue_counts.get(topic) != Some(&1) {
+                continue;
+            }
+            let unconditional = unconditional.get_or_insert_with(|| {
+                let sources: HashSet<&TopicName> = sources.iter().filter_map(name_of).collect();
+                let passed = sources.into_iter().flat_map(|source| self.reachable(source));
+                passed.flat_map(|from| self.bindings.outputs_without_queue(from)).collect()
+            });
+            if !unconditional.contains(topic) {
+                let record = self.catalog.topic(topic);
+                copy.ends_with_queue =
+                    record.map(|record| record.queue_deleted_ts.unwrap_or_default());
+            }
+        }
     }
 
     /// The routers of a topic, in name order.

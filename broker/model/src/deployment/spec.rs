@@ -172,6 +172,8 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry with the time at which an earlier SQS queue on the same topic
     /// was deleted, in milliseconds since 1970. The queue drops the delayed messages of that one.
     pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
+    /// The [`config`](Self::config) entry with the name under which an AMQP client has declared a queue.
+    pub const QUEUE_DECLARED_NAME: &str = "amqp.name";
     /// The [`config`](Self::config) entry that identifies the topic that the SQS API created for a queue.
     pub const QUEUE_OWN_TOPIC: &str = "sqs.own-topic";
     /// The [`config`](Self::config) entries in which the SQS API keeps a queue's history. They are not
@@ -370,6 +372,11 @@ impl DeploymentSpec {
     /// The topic ID in [`QUEUE_OWN_TOPIC`](Self::QUEUE_OWN_TOPIC); `None` for other kinds.
     pub fn queue_own_topic_id(&self) -> Option<u64> {
         self.queue_number(Self::QUEUE_OWN_TOPIC)
+    }
+
+    /// Whether this is a queue with the entry [`QUEUE_DECLARED_NAME`](Self::QUEUE_DECLARED_NAME).
+    pub fn is_declared_queue(&self) -> bool {
+        self.world() == World::Queue && self.config_entry(Self::QUEUE_DECLARED_NAME).is_some()
     }
 
     /// The conditions under which a queue is deleted. Other kinds have none.

@@ -37,7 +37,7 @@ pub struct TopicRecord {
     /// Allows producing with signed webhook requests over HTTP.
     pub webhook: Option<WebhookRecord>,
     /// When the queue that it was created for, or a later one of that name, was last deleted. A new one skips
-    /// the records up to this time.
+    /// the records up to this time, which are exactly those that were committed before the deletion.
     pub queue_deleted_ts: Option<Timestamp>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
@@ -73,6 +73,10 @@ pub enum Moving {
 }
 
 impl TopicRecord {
+    /// As [`queue_deleted_ts`](Self::queue_deleted_ts) in a proposed commit, asks the sequencer for the time.
+    /// It is never stored.
+    pub const QUEUE_DELETED_NOW: Timestamp = Timestamp(u64::MAX);
+
     /// Whether the topic is being moved here, and so is not yet visible to clients.
     pub fn is_arriving(&self) -> bool {
         matches!(self.moving, Some(Moving::From(_)))

@@ -263,25 +263,6 @@ impl Handler for TopicCopy {
     }
 }
 
-/// Marks the topic of an SQS queue that is being deleted, so that a new queue skips its current records.
-/// It is a step of that deletion, which has the audit entry.
-#[derive(Debug, Clone)]
-pub struct TopicMarkQueueDeleted {
-    /// The topic.
-    pub topic: TopicName,
-}
-operation!("topic.mark_queue_deleted" TopicMarkQueueDeleted -> (), Idempotent);
-
-impl Handler for TopicMarkQueueDeleted {
-    fn permission(&self) -> Permission<'_> {
-        Permission::Topic(Right::Admin, &self.topic)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topics().mark_queue_deleted(&self.topic).await
-    }
-}
-
 /// Creates a missing topic for a producer.
 #[derive(Debug, Clone)]
 pub(crate) struct TopicAutoCreate {

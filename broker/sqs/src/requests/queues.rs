@@ -317,14 +317,6 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
     let caller = &client.caller;
     let may_delete = |topic: &TopicName| caller.principal().allows(Right::Admin, topic);
     let own = queue.own_topic(&handle).filter(may_delete);
-    // A queue on the kept topic of a deleted one does not own it, but its messages end with it too.
-    let named = queue.settings.on.iter().find(|topic| topic.as_str() == queue.name.as_str());
-    if let Some(topic) = own.clone().or_else(|| named.cloned().filter(may_delete))
-        && (own.is_some() || caller.topic(&topic)?.queue_deleted_ts.is_some())
-    {
-        // The deletion renews this mark, but does not recognize every topic that a queue owns.
-        caller.call(ops::TopicMarkQueueDeleted { topic }).await?;
-    }
     caller.call(ops::ModuleDelete { name: queue.name.clone(), owner: None }).await?;
     let Some(own) = own else { return Ok(()) };
     let created_ts = caller.call(ops::TopicDescribe { topic: own.clone() }).await?.created_ts;

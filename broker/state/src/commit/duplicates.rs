@@ -76,7 +76,8 @@ impl CommitValidator {
         time: Timestamp,
     ) -> Classified {
         let partition = append.partition;
-        let window = self.catalog().dedupe_window_ms(partition.topic);
+        let window =
+            self.catalog().dedupe_window_ms(partition.topic).filter(|_| !self.omits(append));
         let Some((BatchKeys { keys, .. }, window)) = append.keys.as_ref().zip(window) else {
             return Classified::default();
         };

@@ -111,6 +111,7 @@ impl CommitValidator {
             keys,
             sources,
             ends_with_topic: _,
+            ends_with_queue: _,
             copied_from,
             origin,
             transaction,

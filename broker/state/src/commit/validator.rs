@@ -152,7 +152,8 @@ impl CommitValidator {
             self.check_size(&commit)?;
         }
         self.check_keys(&commit, now)?;
-        let sequenced = self.sequence(commit.appends, internal, now);
+        let time = self.time_queue_deletions(&mut commit.appends, &mut internal, now);
+        let sequenced = self.sequence(commit.appends, internal, time);
         for (key, revision) in revisions {
             match revision {
                 (0, 0) => self.revisions.remove(&key),
@@ -245,11 +246,17 @@ impl CommitValidator {
         self.ends.get(&partition).ok_or(Rejection::NoSuchPartition(partition))
     }
 
-    /// Whether an append is left out of its entry, because it has ended with its topic.
+    /// Whether an append is left out of its entry, because it has ended with its topic or queue.
     pub(super) fn omits(&self, append: &Append) -> bool {
-        append.ends_with_topic
-            && !self.ends.contains_key(&append.partition)
-            && self.deleted.contains(&append.partition.topic)
+        let topic = append.partition.topic;
+        let has_lost_queue = append.ends_with_queue.is_some_and(|seen| {
+            let record = self.catalog.topic_name(topic).and_then(|name| self.catalog.topic(name));
+            record.and_then(|record| record.queue_deleted_ts).is_some_and(|last| last != seen)
+        });
+        has_lost_queue
+            || (append.ends_with_topic
+                && !self.ends.contains_key(&append.partition)
+                && self.deleted.contains(&topic))
     }
 
     /// Checks that each append is possible. A commit cannot write to a topic that it creates: the

@@ -197,6 +197,29 @@ fn a_copy_is_omitted_if_its_topic_was_deleted_but_not_if_it_has_moved() {
 }
 
 #[test]
+fn the_time_of_a_queue_deletion_separates_earlier_from_later_entries() {
+    let mut validator = validator_with_topic();
+    let before = validator.propose(to(partition(16, 0), 1), NOW.plus_ms(5)).unwrap().entry.time;
+    let marked = |time| {
+        let CatalogRecord::Topic(name, Some(mut record)) = topic("t", 16, 2) else { panic!() };
+        record.queue_deleted_ts = Some(time);
+        catalog(&[CatalogRecord::Topic(name, Some(record))])
+    };
+    let deletion = validator.propose(marked(TopicRecord::QUEUE_DELETED_NOW), NOW).unwrap().entry;
+    assert_eq!(deletion.appends[0].batch, marked(before).appends[0].batch);
+    assert!(deletion.time > before);
+
+    let copy = |seen| {
+        let mut commit = to(partition(16, 0), 1);
+        commit.appends[0].ends_with_queue = Some(seen);
+        commit
+    };
+    assert!(validator.propose(copy(Timestamp::ZERO), NOW).unwrap().entry.appends.is_empty());
+    let after = validator.propose(copy(before), NOW).unwrap().entry;
+    assert!(after.time > before && after.appends.len() == 1);
+}
+
+#[test]
 fn a_cursor_moves_only_from_its_current_revision() {
     let mut validator = validator_with_topic();
     validator.propose(cursor(1, 0), NOW).unwrap();
