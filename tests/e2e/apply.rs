@@ -667,6 +667,14 @@ async fn an_export_matches_its_broker_and_reproduces_it() {
     assert_eq!(copy.describe("charge").await.digest, broker.describe("charge").await.digest);
     let delay = ("sqs.DelaySeconds".to_owned(), "5".to_owned());
     assert!(copy.describe("legacy").await.settings.config.contains(&delay));
+
+    let retention = |seconds: &str| json!({"QueueUrl": "legacy", "Attributes": {"MessageRetentionPeriod": seconds}});
+    assert_eq!(sqs(&copy, "SetQueueAttributes", &retention("600")).await.status, 200);
+    let describe = ops::TopicDescribe { topic: "legacy".parse().unwrap() };
+    let topic = copy.admin().await.call(describe).await.unwrap();
+    assert_eq!(topic.policy.retention_time_ms, Some(600_000));
+    copy.run("queue create other --on legacy").await.ok();
+    sqs(&copy, "SetQueueAttributes", &retention("60")).await.rejected(400, "does not apply");
 }
 
 #[tokio::test]

@@ -193,7 +193,9 @@ impl Export {
             queue.settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC).is_some()
         };
         if live.deployments.iter().any(has_own_topic) {
-            self.omit("that SQS queues own their topics; on another broker, DeleteQueue keeps the topic, and `retention_time` replaces MessageRetentionPeriod");
+            self.omit(
+                "that SQS queues own their topics; on another broker, DeleteQueue keeps the topic",
+            );
         }
         live.crons.iter().for_each(|entry| self.add_cron(entry));
         live.tokens.iter().for_each(|token| self.add_token(token, now));

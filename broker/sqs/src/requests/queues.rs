@@ -192,6 +192,18 @@ fn check_retention(
     Err(Error::new(Kind::BadParameter, text))
 }
 
+/// Whether one project has created a queue and a topic, as it does from the export of an SQS queue.
+async fn share_project(
+    client: &Client,
+    name: &DeploymentName,
+    topic: &TopicName,
+) -> Result<bool, Error> {
+    let caller = &client.caller;
+    let owner = caller.call(ops::TopicDescribe { topic: topic.clone() }).await?.owner;
+    Ok(owner.is_some()
+        && caller.call(ops::ModuleDescribe { name: name.clone() }).await?.owner == owner)
+}
+
 /// Gives a queue whose retention period was not set through SQS the shortest one of its topics.
 fn resolve_retention(client: &Client, queue: &mut Queue) -> Result<(), Error> {
     if queue.attributes.text(RETENTION).is_none() {
@@ -301,7 +313,12 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
     let policy = queue.attributes.policy(&queue.name);
     let sets_retention = request.attributes.contains_key(RETENTION);
     if sets_retention && !queue.reads_own_topic(&handle) {
-        check_retention(&topic, &client.caller.topic(&topic)?.policy, &policy)?;
+        let is_dedicated = topic.as_str() == queue.name.as_str()
+            && queue.settings.on.len() == 1
+            && !handle.shares(&topic);
+        if !(is_dedicated && Box::pin(share_project(client, &queue.name, &topic)).await?) {
+            check_retention(&topic, &client.caller.topic(&topic)?.policy, &policy)?;
+        }
     }
     // Deploy first, because it may be rejected.
     deploy(client, queue, request.attributes.contains_key(REDRIVE)).await?;
