@@ -343,6 +343,42 @@ async fn a_recreated_fifo_queue_has_none_of_the_old_deduplication_ids() {
 }
 
 #[tokio::test]
+async fn a_fifo_queue_deduplicates_published_and_sent_messages_in_its_own_scope() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    for (topic_scope, queue_scope, expected) in [
+        ("Topic", "messageGroup", &["published a", "sent b", "sent c"][..]),
+        ("MessageGroup", "messageGroup", &["published a", "published b", "sent c"][..]),
+        ("MessageGroup", "queue", &["published a"][..]),
+    ] {
+        let name = format!("{topic_scope}-{queue_scope}.fifo");
+        let attributes = json!({"FifoQueue": "true", "DeduplicationScope": queue_scope});
+        aws.sqs("CreateQueue", json!({"QueueName": name, "Attributes": attributes})).await;
+        let fifo = [
+            ("Name", name.as_str()),
+            ("Attributes.entry.1.key", "FifoTopic"),
+            ("Attributes.entry.1.value", "true"),
+            ("Attributes.entry.2.key", "FifoThroughputScope"),
+            ("Attributes.entry.2.value", topic_scope),
+        ];
+        let topic = aws.sns("CreateTopic", &fifo).await.element("TopicArn").to_owned();
+        let topic = ("TopicArn", topic.as_str());
+        let endpoint = queue_arn(&name);
+        aws.sns("Subscribe", &[topic, ("Protocol", "sqs"), ("Endpoint", endpoint.as_str())]).await;
+        let id = ("MessageDeduplicationId", "id");
+        for (group, body) in [("a", "published a"), ("b", "published b")] {
+            aws.sns("Publish", &[topic, ("Message", body), ("MessageGroupId", group), id]).await;
+        }
+        for group in ["a", "b", "c"] {
+            let send = json!({"QueueUrl": name, "MessageBody": format!("sent {group}"),
+                "MessageGroupId": group, "MessageDeduplicationId": "id"});
+            aws.sqs("SendMessage", send).await;
+        }
+        assert_eq!(broker.values(&name).await, expected, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn subscriptions_with_one_destination_deliver_a_copy_each() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

@@ -63,6 +63,13 @@ impl Idempotency {
         !key.is_empty()
     }
 
+    /// The key of a message in a FIFO queue that deduplicates within each group. Neither the group nor the
+    /// deduplication ID has a space, so different pairs never have the same key.
+    pub fn key_in_group(group: &str, id: &str) -> String {
+        let separator = if group.contains('/') { ' ' } else { '/' };
+        format!("{group}{separator}{id}")
+    }
+
     /// Whether no key is declared.
     pub fn is_none(&self) -> bool {
         *self == Self::None

@@ -120,7 +120,7 @@ impl Message {
                 "it is required unless the topic has ContentBasedDeduplication enabled",
             )
         })?;
-        // SQS removes the group from this form. Neither part has a space.
+        // The copy for a queue gets the scope of that queue instead. Neither part has a space.
         Ok(Some(if topic.deduplicates_per_group() { format!("{group} {id}") } else { id }))
     }
 }

@@ -119,9 +119,7 @@ impl NewMessage {
             missing("MessageDeduplicationId is required unless the queue has ContentBasedDeduplication enabled")
         })?;
         let id = match queue.attributes.text("DeduplicationScope") {
-            // Neither part has a space, so different pairs never have the same key.
-            Some("messageGroup") if group.contains('/') => format!("{group} {id}"),
-            Some("messageGroup") => format!("{group}/{id}"),
+            Some("messageGroup") => Idempotency::key_in_group(&group, &id),
             _ => id,
         };
         // The topic may still remember the keys of a deleted queue.

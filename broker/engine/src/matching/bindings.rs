@@ -92,6 +92,8 @@ pub(crate) struct Bindings {
     marked: HashMap<TopicName, usize>,
     /// When the last queue of each topic was deleted.
     queue_deleted: HashMap<TopicName, Timestamp>,
+    /// The topics of the queues that deduplicate within each message group.
+    per_group: HashSet<TopicName>,
 }
 
 /// A topic that a binding sends a record to, with that binding unless the topic is its alternate.
@@ -199,6 +201,22 @@ impl Bindings {
         self.queue_deleted.insert(topic.clone(), time);
     }
 
+    /// Records that the queue of a topic deduplicates within each message group.
+    pub(crate) fn mark_per_group(&mut self, topic: &TopicName) {
+        self.per_group.insert(topic.clone());
+    }
+
+    /// The key that a message would have if it were sent to the queue of a topic directly. In `key`, its group
+    /// and a space may precede its deduplication ID.
+    fn key_in_queue(&self, topic: &TopicName, group: &[u8], key: &[u8]) -> Option<Vec<u8>> {
+        let group = std::str::from_utf8(group).ok()?;
+        let key = std::str::from_utf8(key).ok()?;
+        let id = key.strip_prefix(group).and_then(|rest| rest.strip_prefix(' ')).unwrap_or(key);
+        let is_per_group = self.per_group.contains(topic);
+        let key = if is_per_group { Idempotency::key_in_group(group, id) } else { id.to_owned() };
+        Some(key.into_bytes())
+    }
+
     /// The headers of a copy that a binding makes for a topic, after bindings that have set `before`.
     fn headers_for(
         &self,
@@ -211,11 +229,15 @@ impl Bindings {
             return before.clone();
         };
         let headers = before.followed_by(&binding.headers);
-        let deleted_ts = self.queue_deleted.get(to).filter(|_| binding.is_marked);
         let key = record.control(Idempotency::HEADER).filter(|key| Idempotency::is_key(key));
-        let Some((time, key)) = deleted_ts.zip(key) else { return headers };
-        let suffix = format!("{}{}", Idempotency::AFTER, time.0);
-        headers.with_idempotency_key([key, suffix.as_bytes()].concat())
+        let Some(key) = key.filter(|_| binding.is_marked) else { return headers };
+        let group = record.key.filter(|_| binding.needs_queue);
+        let scoped = group.and_then(|group| self.key_in_queue(to, group, key));
+        let mut own = scoped.unwrap_or_else(|| key.to_vec());
+        if let Some(time) = self.queue_deleted.get(to) {
+            own.extend_from_slice(format!("{}{}", Idempotency::AFTER, time.0).as_bytes());
+        }
+        if own == key { headers } else { headers.with_idempotency_key(own) }
     }
 
     /// Marks a topic as route-only. A binding that leads there makes no copy, so it is not a hop.

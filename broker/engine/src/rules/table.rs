@@ -95,6 +95,9 @@ impl RoutingTable {
             if let DeploymentKind::Queue { .. } = version.settings.kind {
                 for topic in &version.settings.on {
                     *table.queue_counts.entry(topic.clone()).or_default() += 1;
+                    if version.settings.deduplicates_per_group() {
+                        table.bindings.mark_per_group(topic);
+                    }
                 }
             }
             if let DeploymentKind::Router { .. } = version.settings.kind {

@@ -484,7 +484,7 @@ fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Ar
 }
 
 /// Whether two records are equal, apart from what a binding does to the idempotency key of a copy for a
-/// recreated queue: it adds a [suffix](Idempotency::AFTER), and moves that header to the end.
+/// queue: it adds or removes the group, adds a [suffix](Idempotency::AFTER), and moves that header to the end.
 fn is_equal(one: &Record, other: &Record) -> bool {
     let is_other = |header: &&Header| !header.is_control(Idempotency::HEADER);
     (&one.key, &one.value, one.create_ts) == (&other.key, &other.value, other.create_ts)
@@ -492,16 +492,21 @@ fn is_equal(one: &Record, other: &Record) -> bool {
         && published_key(one) == published_key(other)
 }
 
-/// The idempotency key of a record, without the suffixes for recreated queues.
+/// The idempotency key of a record, without its group and the suffixes for recreated queues.
 fn published_key(record: &Record) -> Option<&[u8]> {
     let mut key: &[u8] = record.control(Idempotency::HEADER)?;
     loop {
         let digits = key.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
         match key[..key.len() - digits].strip_suffix(Idempotency::AFTER.as_bytes()) {
             Some(rest) if digits > 0 => key = rest,
-            _ => return Some(key),
+            _ => break,
         }
     }
+    let group = record.key.as_deref().unwrap_or_default();
+    while let Some([b'/' | b' ', id @ ..]) = key.strip_prefix(group) {
+        key = id;
+    }
+    Some(key)
 }
 
 /// Pairs equal records with their copies. Copying keeps the order, which is known only within a partition.

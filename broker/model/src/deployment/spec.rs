@@ -353,6 +353,12 @@ impl DeploymentSpec {
         self.queue_number("sqs.DelaySeconds").unwrap_or(0).saturating_mul(1000)
     }
 
+    /// Whether this is a FIFO queue whose `DeduplicationScope` in SQS is the message group.
+    pub fn deduplicates_per_group(&self) -> bool {
+        self.world() == World::Queue
+            && self.config_entry("sqs.DeduplicationScope") == Some("messageGroup")
+    }
+
     /// The value of [`QUEUE_TTL`](Self::QUEUE_TTL); `None` for other kinds.
     pub fn queue_ttl_ms(&self) -> Option<u64> {
         self.queue_number(Self::QUEUE_TTL)
