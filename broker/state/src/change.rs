@@ -46,7 +46,7 @@ pub struct Append {
     pub ends_with_topic: bool,
     /// Set if the commit also goes on without it if the queue of its topic was deleted in the meantime. It is
     /// the time of the last such deletion that the proposer knows, or zero.
-    pub ends_with_queue: Option<logmill_model::Timestamp>,
+    pub ends_with_queue: Option<Timestamp>,
     /// The batch's offset in another shard, if it was copied from there.
     pub copied_from: Option<Offset>,
     /// Where the batch was committed first, if another shard has forwarded it.
