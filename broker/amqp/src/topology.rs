@@ -9,14 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::FieldTable;
 use logmill_model::{
-    DeadLetterRoute, DeploymentName, DeploymentPatch, ForeignName, PrivateKind, PrivateName, Right,
-    TopicLabels, TopicName, TopicPolicy,
+    DeadLetterRoute, DeploymentName, ForeignName, PrivateKind, PrivateName, Right, TopicLabels,
+    TopicName, TopicPolicy,
 };
 use logmill_service::{
     Binding, Caller, ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole,
-    TopicWriter, Topology, ops, random_token,
+    TopicWriter, Topology, random_token,
 };
-use logmill_wire::DeployRequest;
 use tokio::sync::Mutex;
 
 use crate::arguments::{self, ExchangeType, NAME, PREFIX};
@@ -554,46 +553,35 @@ impl VirtualHost {
         Err(self.native_error(name, why))
     }
 
-    /// Points the route in a queue's config at its dead-letter exchange, if that is a native one.
-    fn resolve_route(&self, config: &mut [(String, String)]) {
-        let exchange =
-            config.iter().find(|(key, name)| key == DEAD_LETTER_EXCHANGE && !name.is_empty());
-        let native = exchange.and_then(|(_, exchange)| self.native_exchange(exchange));
-        let target = config.iter_mut().find(|(key, _)| key == DeadLetterRoute::TOPIC);
-        if let Some(((_, target), native)) = target.zip(native) {
-            *target = native.to_string();
-        }
-    }
-
-    /// Does the same for an existing queue that was declared before that topic was created.
-    async fn update_route(&self, name: &str, state: &QueueState) -> Result<()> {
-        let entry = |key: &str| state.settings.config_entry(key);
-        let Some(exchange) = entry(DEAD_LETTER_EXCHANGE).filter(|name| !name.is_empty()) else {
-            return Ok(());
+    /// Lets the route in a queue's config follow the name of its dead-letter exchange, if that can be a native
+    /// one. It may lead to those of the name's two topics on which the caller may deploy.
+    fn follow_exchange(&self, config: &mut Vec<(String, String)>) {
+        let entry = config.iter().find(|(key, _)| key == DEAD_LETTER_EXCHANGE);
+        let Some((_, name)) = entry.cloned() else { return };
+        let can_be_native =
+            self.namespace.is_empty() && ExchangeType::of_predeclared(&name).is_none();
+        let Some(topics) = DeadLetterRoute::exchange_topics(&name).filter(|_| can_be_native) else {
+            return;
         };
-        // An operator may have chosen another route, and an exchange that the caller cannot see may exist.
-        let declared = self.exchange_topic(exchange);
-        let is_replaceable = entry(DeadLetterRoute::TOPIC) == Some(declared.as_str())
-            && self.caller.principal().sees(&declared);
-        let Some(native) = self.native_exchange(exchange).filter(|_| is_replaceable) else {
-            return Ok(());
-        };
-        let mut request =
-            DeployRequest::queue(self.queue_name(name), None, DeploymentPatch::default());
-        request.config_set.push((DeadLetterRoute::TOPIC.to_owned(), native.to_string()));
-        let deployed = Box::pin(self.caller.call(ops::ModuleDeploy(request.into()))).await;
-        match deployed.map_err(Error::from) {
-            // Any right allows declaring what exists.
-            Err(error) if error.code == Code::AccessRefused => Ok(()),
-            deployed => deployed.map(drop),
-        }
+        let mut allowed = Vec::from(topics);
+        allowed.retain(|topic| self.caller.principal().allows(Right::Deploy, topic));
+        // The deploy checks the first topic, so it fails if the present exchange cannot take dead letters.
+        let present = self.visible_exchange(&name).map(|exchange| exchange.topic);
+        let Some(first) = present.or_else(|| allowed.first().cloned()) else { return };
+        let second = allowed.iter().find(|topic| **topic != first);
+        config.retain(|(key, _)| key != DeadLetterRoute::TOPIC);
+        config.push((DeadLetterRoute::TOPIC.to_owned(), first.to_string()));
+        config.push((DeadLetterRoute::EXCHANGE.to_owned(), name));
+        config.extend(
+            second.map(|topic| (DeadLetterRoute::SECOND_TOPIC.to_owned(), topic.to_string())),
+        );
     }
 
     async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
         let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
         Box::pin(self.check_takes_no_exchange(name)).await?;
         let config = declaration.patch.config.get_or_insert_default();
-        self.resolve_route(config);
+        self.follow_exchange(config);
         let received = config.clone();
         let state = Box::pin(self.topology.declare_queue(declaration)).await;
         let state = state.map_err(|fault| self.queue_error(name, fault))?;
@@ -602,9 +590,6 @@ impl VirtualHost {
         }
         let queue = self.describe("queue", name);
         arguments::check_equivalent(&queue, &received, &state.settings.config)?;
-        if !declare.exclusive {
-            Box::pin(self.update_route(name, &state)).await?;
-        }
         Ok(state)
     }
 

@@ -454,22 +454,20 @@ impl Principal {
             return Err(self.denial(Right::Deploy, &resource));
         }
         if let Some(route) = settings.dead_letter_route() {
-            match route.topic(None) {
-                Some(topic) if !self.allows(Right::Deploy, &topic) => {
-                    // An administrator may have chosen another tenant's topic.
-                    let current = active.and_then(DeploymentSpec::dead_letter_route);
-                    let current = current.and_then(|current| current.topic(None));
-                    let resource = match current.as_ref() == Some(&topic) {
-                        true => "the current topic for failed records".to_owned(),
-                        false => format!("topic {topic}, the topic for failed records"),
-                    };
-                    return Err(self.denial(Right::Deploy, &resource));
-                }
-                None if !self.is_administrator() => {
-                    let resource = "all topics, which is required to route failed records to any queue that their keys name";
-                    return Err(self.denial(Right::Admin, resource));
-                }
-                _ => {}
+            let topics = route.topics();
+            if topics.is_empty() && !self.is_administrator() {
+                let resource = "all topics, which is required to route failed records to any queue that their keys name";
+                return Err(self.denial(Right::Admin, resource));
+            }
+            if let Some(topic) = topics.iter().find(|topic| !self.allows(Right::Deploy, topic)) {
+                // An administrator may have chosen another tenant's topic.
+                let current = active.and_then(DeploymentSpec::dead_letter_route);
+                let resource = match current.is_some_and(|current| current.topics().contains(topic))
+                {
+                    true => "the current topic for failed records".to_owned(),
+                    false => format!("topic {topic}, the topic for failed records"),
+                };
+                return Err(self.denial(Right::Deploy, &resource));
             }
         }
         if let Some(timers) = settings.timers().filter(|topic| !self.allows(Right::Deploy, topic)) {

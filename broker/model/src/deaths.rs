@@ -162,12 +162,11 @@ impl fmt::Display for DeathHistory {
 }
 
 impl DeadRecord<'_> {
-    /// The record to publish and its topic: without its own TTL, with the route's key, and with this death
-    /// in its history. `None` if it has no destination, if that closes a [cycle](DeathHistory::is_cycle),
-    /// or after more than [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection.
-    pub fn route(self, route: &DeadLetterRoute) -> Option<(TopicName, Record)> {
+    /// The record to publish to `destination`: without its own TTL, with the route's key, and with this death
+    /// in its history. `None` if that closes a [cycle](DeathHistory::is_cycle), or after more than
+    /// [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection.
+    pub fn route(self, route: &DeadLetterRoute, destination: &TopicName) -> Option<Record> {
         let Self { record, queue, topic, reason, time } = self;
-        let destination = route.topic(record.key.as_deref())?;
         let before = DeathHistory::from_record(record);
         let key = record.key.clone().unwrap_or_default();
         let death = Death {
@@ -185,7 +184,7 @@ impl DeadRecord<'_> {
             None => (death.clone(), Vec::new()),
         };
         let mut history = DeathHistory { exchange: route.target_name().to_owned(), first, deaths };
-        if !history.push(death) || history.is_cycle(&destination) {
+        if !history.push(death) || history.is_cycle(destination) {
             return None;
         }
         let mut routed = DeadLetter::original(record);
@@ -195,7 +194,7 @@ impl DeadRecord<'_> {
         if let Some(key) = &route.key {
             routed.key = Some(key.clone().into());
         }
-        Some((destination, routed))
+        Some(routed)
     }
 }
 
@@ -209,7 +208,7 @@ mod tests {
         let route = DeadLetterRoute::for_exchange("", queue, "", Some(to));
         let (queue, topic) = (&queue.parse().unwrap(), &queue.parse().unwrap());
         let dead = DeadRecord { record, queue, topic, reason, time: Timestamp(7) };
-        dead.route(&route).map(|(_, record)| record)
+        dead.route(&route, &route.topic(None)?)
     }
 
     #[test]

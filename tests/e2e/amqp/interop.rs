@@ -151,19 +151,32 @@ async fn messages_for_two_names_that_lead_to_one_queue_keep_their_order() {
 }
 
 #[tokio::test]
-async fn redeclaring_a_queue_connects_it_to_a_later_topic_as_its_dead_letter_exchange() {
+async fn a_dead_letter_exchange_is_looked_up_when_a_message_fails() {
+    /// Rejects a message, and expects it in a new queue that is bound to the exchange.
+    async fn assert_routed(client: &mut Connection, body: &str) {
+        client.call(durable("parking", &[])).await;
+        client.call(binding("parking", "failed", "#")).await;
+        client.publish("", "work", body).await;
+        let delivery_tag = client.get("work").await.tag;
+        client.send(basic::Reject { delivery_tag, requeue: false });
+        assert_eq!(client.drain("parking").await, [body]);
+        client.call(queue::Delete { queue: "parking".into(), ..Default::default() }).await;
+    }
     let (broker, mut client) = start().await;
-    let work = || durable("work", &[("x-dead-letter-exchange", string("failed"))]);
-    client.call(work()).await;
+    let work = durable("work", &[("x-dead-letter-exchange", string("failed"))]);
+    client.call(queue::Declare { exclusive: true, ..work }).await;
     broker.run("topic create failed").await.ok();
-    client.call(durable("parking", &[])).await;
-    client.call(binding("parking", "failed", "#")).await;
+    assert_routed(&mut client, "a later topic").await;
 
-    client.call(work()).await;
-    client.publish("", "work", "rejected").await;
-    let delivery_tag = client.get("work").await.tag;
-    client.send(basic::Reject { delivery_tag, requeue: false });
-    assert_eq!(client.get("parking").await.text(), "rejected");
+    broker.run("topic delete failed --yes").await.ok();
+    client.call(exchange_of("failed", "topic")).await;
+    assert_routed(&mut client, "an exchange after a topic").await;
+    broker.run("topic create failed").await.ok();
+    assert_routed(&mut client, "the older of both").await;
+
+    client.call(exchange::Delete { exchange: "failed".into(), ..Default::default() }).await;
+    assert_routed(&mut client, "a topic after an exchange").await;
+    assert_eq!(read_all(&broker.client().await, "failed").await.len(), 1);
 }
 
 #[tokio::test]

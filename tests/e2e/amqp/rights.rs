@@ -6,7 +6,7 @@ use logmill_tests::amqp::{
 };
 use logmill_tests::{Connector, http};
 
-use super::start;
+use super::{ready, start};
 
 /// The HTTP status of reading a topic with the connector's token.
 async fn read_status(broker: &Connector, topic: &str) -> u16 {
@@ -89,6 +89,26 @@ async fn a_restricted_token_reaches_no_foreign_queue() {
     outside.refused(consumer("q")).await.assert_channel(403, "");
     assert_cannot_publish(&mut outside, "x", "k").await;
     assert!(operator.drain("q").await.is_empty());
+}
+
+#[tokio::test]
+async fn dead_letters_reach_a_later_topic_only_with_a_right_on_it() {
+    let (broker, mut operator) = start().await;
+    for (name, topic) in [("allowed", "pay"), ("denied", "exchange..pay")] {
+        let flags = format!("--allow admin --topic {name} --topic {topic}");
+        let mut tenant = connect(&broker, name, &flags, "/").await;
+        tenant.call(durable(name, &[("x-dead-letter-exchange", string("pay"))])).await;
+    }
+    broker.run("topic create pay").await.ok();
+    operator.call(durable("q", &[])).await;
+    operator.call(binding("q", "pay", "#")).await;
+    for name in ["denied", "allowed"] {
+        operator.publish("", name, name).await;
+        let delivery_tag = operator.get(name).await.tag;
+        operator.send(basic::Reject { delivery_tag, requeue: false });
+    }
+    assert_eq!(operator.drain("q").await, ["allowed"]);
+    ready(&mut operator, "denied", 1).await;
 }
 
 #[tokio::test]

@@ -27,13 +27,39 @@ pub(super) enum Routing {
     Keep(WaitReason),
 }
 
+/// Whether the destination of a route is one that its deploy has authorized.
+fn is_authorized(route: &DeadLetterRoute, topic: &TopicName) -> bool {
+    route.exchange.is_none() || route.topics().contains(topic)
+}
+
 impl QueueLane {
+    /// The topic that a route now leads to for a record with this key. It may not exist.
+    fn destination(&self, route: &DeadLetterRoute, key: Option<&[u8]>) -> Option<TopicName> {
+        let Some(exchange) = &route.exchange else { return route.topic(key) };
+        let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
+        let catalog = self.driver.db.views.catalog();
+        let declared_ts = catalog.reachable_topic(&declared).map(|topic| topic.created_ts);
+        let has_queue = || {
+            let name = exchange.parse::<DeploymentName>().ok();
+            name.and_then(|name| catalog.deployment(&name))
+                .is_some_and(|record| record.world == World::Queue)
+        };
+        let is_plain = match catalog.reachable_topic(&plain) {
+            Some(topic) => topic.acts_as_exchange(declared_ts, has_queue),
+            // Another shard may have it.
+            None => declared_ts.is_none(),
+        };
+        Some(if is_plain { plain } else { declared })
+    }
+
     /// Checks the destination that all dead letters share, if there is one.
     pub(super) fn check_dead_letter_topic(&self) -> Result<(), WaitReason> {
         let Some(route) = &self.leasing.route else {
             return self.check_topic(&self.driver.spec.dlq);
         };
-        let topic = route.topic(None).filter(|topic| self.has_destination(route, topic));
+        let topic = self.destination(route, None);
+        let topic =
+            topic.filter(|topic| self.has_destination(route, topic) && is_authorized(route, topic));
         topic.map_or(Ok(()), |topic| self.check_destination(&topic))
     }
 
@@ -61,7 +87,10 @@ impl QueueLane {
             reason,
             time: db.clock.now(),
         };
-        let Some((topic, record)) = dead.route(route) else { return Ok(Routing::Drop) };
+        let Some(topic) = self.destination(route, stored.record.key.as_deref()) else {
+            return Ok(Routing::Drop);
+        };
+        let Some(record) = dead.route(route, &topic) else { return Ok(Routing::Drop) };
         let keep = |topic: &TopicName, obstacle: &str| {
             Routing::Keep(WaitReason::for_topic(topic, format!("topic {topic} {obstacle}")))
         };
@@ -72,6 +101,12 @@ impl QueueLane {
                 true => keep(&topic, "is in another shard; route to one in the queue's shard"),
                 false => Routing::Drop,
             });
+        }
+        if !is_authorized(route, &topic) {
+            return Ok(keep(
+                &topic,
+                "is its exchange, but the queue was declared without the right to deploy on that topic; change its route with `logmill queue create --route-to`",
+            ));
         }
         if !self.commits.rules.table().routers_of(&topic).is_empty() {
             return Ok(keep(

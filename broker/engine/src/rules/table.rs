@@ -205,7 +205,7 @@ impl RoutingTable {
         let written = self.largest_fan_out(written_topics(settings));
         let Some(route) = settings.dead_letter_route() else { return written };
         written.or(match route.topic(None) {
-            Some(topic) => self.topic_fan_out(&topic),
+            Some(_) => self.largest_fan_out(route.topics().iter()),
             // A key may name the topic of any queue.
             None => *self.queue_fan_out.get_or_init(|| {
                 let topics = self.fan_outs.keys();

@@ -371,10 +371,17 @@ async fn a_route_needs_a_right_on_each_topic_that_it_may_reach() {
     let rights = Rights::new([Right::Deploy], "own*".parse().unwrap());
     let tenant = Principal::Token(Token::transient("tenant".parse().unwrap(), rights));
     bench.engine.topics().create(&name("own"), 1, TopicPolicy::default()).await.unwrap();
+    let following = |exchange: &str, second: Option<&str>| DeadLetterRoute {
+        exchange: Some(exchange.to_owned()),
+        second_topic: second.map(name),
+        ..to_topic(exchange)
+    };
     for (route, is_allowed) in [
         (to_topic("foreign"), false),
         (DeadLetterRoute::for_exchange("", "own", "", Some("foreign")), false),
         (DeadLetterRoute::for_exchange("", "own", "", None), false),
+        (following("own-failed", Some("exchange..own-failed")), false),
+        (following("own-failed", None), true),
         (to_topic("own-failed"), true),
     ] {
         let (on, config) = (Some(vec![name("own")]), config(&route, None));

@@ -11,6 +11,12 @@ use crate::{DeathHistory, ForeignName, TopicName, World};
 pub struct DeadLetterRoute {
     /// Where they go. While that does not exist, they are dropped.
     pub target: RouteTarget,
+    /// The plain name of an exchange. A record then goes to whichever of its
+    /// [two topics](Self::exchange_topics) is that exchange when the record fails. It stays in its queue if
+    /// that is none of the route's [`topics`](Self::topics), which are the ones that were authorized.
+    pub exchange: Option<String>,
+    /// The topic of that exchange that is not the target, if the route may lead there too.
+    pub second_topic: Option<TopicName>,
     /// Replaces their key.
     pub key: Option<String>,
     /// The name of the target in their history. `None` for that of its topic, or `""` for
@@ -37,17 +43,35 @@ impl DeadLetterRoute {
     pub const TOPIC: &str = "queue.route.topic";
     /// The config entry of [`RouteTarget::QueueByKey`].
     pub const NAMESPACE: &str = "queue.route.namespace";
+    /// The config entry of [`exchange`](Self::exchange).
+    pub const EXCHANGE: &str = "queue.route.exchange";
+    /// The config entry of [`second_topic`](Self::second_topic).
+    pub const SECOND_TOPIC: &str = "queue.route.second-topic";
     /// The config entry of [`key`](Self::key).
     pub const KEY: &str = "queue.route.key";
     const TARGET_ALIAS: &str = "queue.route.target-alias";
     const QUEUE_ALIAS: &str = "queue.route.queue-alias";
     /// All of its config entries.
-    pub const ENTRIES: [&str; 5] =
-        [Self::TOPIC, Self::NAMESPACE, Self::KEY, Self::TARGET_ALIAS, Self::QUEUE_ALIAS];
+    pub const ENTRIES: [&str; 7] = [
+        Self::TOPIC,
+        Self::NAMESPACE,
+        Self::EXCHANGE,
+        Self::SECOND_TOPIC,
+        Self::KEY,
+        Self::TARGET_ALIAS,
+        Self::QUEUE_ALIAS,
+    ];
 
     /// A route that keeps keys, and has no aliases.
     pub fn new(target: RouteTarget) -> Self {
-        Self { target, key: None, target_alias: None, queue_alias: None }
+        Self {
+            target,
+            exchange: None,
+            second_topic: None,
+            key: None,
+            target_alias: None,
+            queue_alias: None,
+        }
     }
 
     /// The route of an AMQP queue with `x-dead-letter-exchange` and `x-dead-letter-routing-key`. The
@@ -58,11 +82,18 @@ impl DeadLetterRoute {
             _ => RouteTarget::Topic(ForeignName::Exchange(exchange).topic(namespace)),
         };
         Self {
-            target,
             key: key.map(str::to_owned),
             target_alias: Some(exchange.to_owned()),
             queue_alias: Some(queue.to_owned()),
+            ..Self::new(target)
         }
+    }
+
+    /// The topics that can be an exchange of the default namespace: `exchange..NAME`, and `NAME` if that
+    /// [acts as one](crate::internal::TopicRecord::acts_as_exchange). `None` unless the name is plain.
+    pub fn exchange_topics(name: &str) -> Option<[TopicName; 2]> {
+        let plain = ForeignName::Queue(name).topic("");
+        (plain.as_str() == name).then(|| [ForeignName::Exchange(name).topic(""), plain])
     }
 
     /// Its entries for the [`config`](DeploymentSpec::config) of a queue.
@@ -73,6 +104,8 @@ impl DeadLetterRoute {
         };
         let entries = [
             target,
+            (Self::EXCHANGE, self.exchange.clone()),
+            (Self::SECOND_TOPIC, self.second_topic.as_ref().map(ToString::to_string)),
             (Self::KEY, self.key.clone()),
             (Self::TARGET_ALIAS, self.target_alias.clone()),
             (Self::QUEUE_ALIAS, self.queue_alias.clone()),
@@ -96,10 +129,9 @@ impl DeadLetterRoute {
         if let Some((name, value)) = entries.find(|(_, value)| value.len() > max) {
             return Err(format!("{name} must be at most {max} bytes, got {}", value.len()));
         }
+        let parse = |topic: String| topic.parse::<TopicName>().map_err(|error| error.to_string());
         let target = match (entry(Self::TOPIC), entry(Self::NAMESPACE)) {
-            (Some(topic), None) => {
-                RouteTarget::Topic(topic.parse::<TopicName>().map_err(|error| error.to_string())?)
-            }
+            (Some(topic), None) => RouteTarget::Topic(parse(topic)?),
             (None, Some(namespace)) => RouteTarget::QueueByKey { namespace },
             _ => {
                 return Err(format!(
@@ -109,16 +141,47 @@ impl DeadLetterRoute {
                 ));
             }
         };
-        Ok(Some(Self {
+        let route = Self {
             target,
+            exchange: entry(Self::EXCHANGE),
+            second_topic: entry(Self::SECOND_TOPIC).map(parse).transpose()?,
             key: entry(Self::KEY),
             target_alias: entry(Self::TARGET_ALIAS),
             queue_alias: entry(Self::QUEUE_ALIAS),
-        }))
+        };
+        route.check_exchange()?;
+        Ok(Some(route))
     }
 
-    /// The topic for a failed record with this key; `None` if it names no queue. Without a key, the
-    /// result is the topic of all records, if they have the same.
+    /// Checks that a route with an exchange has only topics of that exchange, and that any other has one topic.
+    fn check_exchange(&self) -> Result<(), String> {
+        let Some(name) = &self.exchange else {
+            return match self.second_topic {
+                Some(_) => Err(format!("{} needs {}", Self::SECOND_TOPIC, Self::EXCHANGE)),
+                None => Ok(()),
+            };
+        };
+        let own = Self::exchange_topics(name)
+            .ok_or_else(|| format!("{} must be a plain name, got {name:?}", Self::EXCHANGE))?;
+        if matches!(self.target, RouteTarget::Topic(_))
+            && self.topics().iter().all(|topic| own.contains(topic))
+        {
+            return Ok(());
+        }
+        let [declared, plain] = own;
+        Err(format!(
+            "with {}={name}, failed records can only be routed to {declared} or {plain}; remove that entry",
+            Self::EXCHANGE
+        ))
+    }
+
+    /// All topics that it may lead to. Empty if the keys of records choose them.
+    pub fn topics(&self) -> Vec<TopicName> {
+        self.topic(None).into_iter().chain(self.second_topic.clone()).collect()
+    }
+
+    /// The target's topic for a failed record with this key; `None` if it names no queue. Without a key, the
+    /// result is the topic of all records, if they have the same. An [`exchange`](Self::exchange) overrides it.
     pub fn topic(&self, key: Option<&[u8]>) -> Option<TopicName> {
         match &self.target {
             RouteTarget::Topic(topic) => Some(topic.clone()),
@@ -170,6 +233,23 @@ mod tests {
         assert_eq!(DeadLetterRoute::from_config(&config), Ok(Some(route)));
         assert_eq!(DeadLetterRoute::from_config(&[]), Ok(None));
         assert!(DeadLetterRoute::from_config(&config[1..]).is_err(), "no target");
+    }
+
+    #[test]
+    fn a_route_that_follows_an_exchange_has_only_the_topics_of_that() {
+        let config = [
+            ("queue.route.topic", "exchange..x"),
+            ("queue.route.exchange", "x"),
+            ("queue.route.second-topic", "x"),
+        ];
+        let config = config.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let route = DeadLetterRoute::from_config(&config).unwrap().unwrap();
+        assert_eq!(route.topics(), DeadLetterRoute::exchange_topics("x").unwrap());
+        assert_eq!(route.to_config(), config);
+        for exchange in [None, Some("y"), Some("a:b")] {
+            let other = DeadLetterRoute { exchange: exchange.map(str::to_owned), ..route.clone() };
+            assert!(DeadLetterRoute::from_config(&other.to_config()).is_err(), "{exchange:?}");
+        }
     }
 
     #[test]

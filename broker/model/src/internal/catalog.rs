@@ -82,6 +82,19 @@ impl TopicRecord {
         matches!(self.moving, Some(Moving::From(_)))
     }
 
+    /// Whether this topic, whose name is plain, acts as the exchange of that name: it belongs to no queue, and
+    /// is not younger than `exchange..NAME`. `declared_ts` is when that was created, if it exists.
+    pub fn acts_as_exchange(
+        &self,
+        declared_ts: Option<Timestamp>,
+        has_queue: impl FnOnce() -> bool,
+    ) -> bool {
+        !self.labels.is_for_queue()
+            && self.queue_deleted_ts.is_none()
+            && declared_ts.is_none_or(|declared_ts| self.created_ts <= declared_ts)
+            && !has_queue()
+    }
+
     /// A number that no other topic has, not even a deleted one of the same name or one of another broker.
     pub fn identity(&self) -> u64 {
         self.identity.unwrap_or((self.created_ts.0 << 20) | (self.id.0 & 0xf_ffff))

@@ -125,17 +125,16 @@ impl Caller {
     /// Whether `topic` yields a name by which clients know both to `rival`: that belongs to no queue, and is
     /// at least as old. It needs no right, so that all clients get the same answer.
     pub fn yields_to(&self, topic: &TopicName, rival: &TopicName) -> bool {
-        let Some(found) = self.place(rival) else { return false };
-        let has_queue = |name: DeploymentName| {
+        let Some(own) = self.place(topic) else { return false };
+        let is_queue = |name: DeploymentName| {
             self.contexts().any(|cx| {
                 let settings = cx.engine().queues().settings(&name);
                 !matches!(settings, Err(Error::UnknownDeployment(_) | Error::NotAQueue { .. }))
             })
         };
-        !found.is_for_queue
-            && found.queue_deleted_ts.is_none()
-            && self.place(topic).is_some_and(|own| found.created_ts <= own.created_ts)
-            && !rival.as_str().parse::<DeploymentName>().is_ok_and(has_queue)
+        let has_queue = || rival.as_str().parse::<DeploymentName>().is_ok_and(is_queue);
+        self.read_topic(rival, |_, record| record.acts_as_exchange(Some(own.created_ts), has_queue))
+            .unwrap_or(false)
     }
 
     /// The partition count of a topic that is created without one.
@@ -195,7 +194,11 @@ impl Caller {
         self.read_topic(topic, TopicPlacement::new)
     }
 
-    fn read_topic<T>(&self, topic: &TopicName, read: fn(ShardId, &TopicRecord) -> T) -> Option<T> {
+    fn read_topic<T>(
+        &self,
+        topic: &TopicName,
+        read: impl Fn(ShardId, &TopicRecord) -> T,
+    ) -> Option<T> {
         let local =
             |cx: Context| Some(read(cx.shard.id(), &*cx.engine().topics().record(topic).ok()?));
         self.contexts().find_map(local).or_else(|| {

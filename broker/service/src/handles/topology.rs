@@ -178,16 +178,14 @@ impl Topology {
     #[must_use]
     pub fn would_hide(&self, new: &TopicName, existing: &TopicName) -> bool {
         let engine = self.cx.engine();
-        let has_queue = |name: DeploymentName| {
+        let is_queue = |name: DeploymentName| {
             let state = engine.deployments().queue_state(&name, None);
             !matches!(state, Err(Error::UnknownDeployment(_) | Error::NotAQueue { .. }))
         };
-        let is_free = |record: Arc<TopicRecord>| {
-            !record.labels.is_for_queue() && record.queue_deleted_ts.is_none()
-        };
+        let has_queue = || existing.as_str().parse::<DeploymentName>().is_ok_and(is_queue);
+        let is_exchange = |record: Arc<TopicRecord>| record.acts_as_exchange(None, has_queue);
         self.cx.principal().require(Right::Deploy, [new]).is_ok()
-            && engine.topics().record(existing).is_ok_and(is_free)
-            && !existing.as_str().parse::<DeploymentName>().is_ok_and(has_queue)
+            && engine.topics().record(existing).is_ok_and(is_exchange)
     }
 
     /// The topics with this prefix on which the caller has a right, by name.

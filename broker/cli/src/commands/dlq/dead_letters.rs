@@ -21,9 +21,10 @@ pub(super) async fn other_fate(
     deployment: &DeploymentDescription,
 ) -> Result<Option<String>> {
     let settings = &deployment.settings;
-    let fate = match settings.dead_letter_route().map(|route| route.topic(None)) {
-        Some(Some(topic)) => format!("routed to {topic}"),
-        Some(None) => "routed to the queue that their key names".to_owned(),
+    let fate = match settings.dead_letter_route().map(|route| (route.topic(None), route.exchange)) {
+        Some((_, Some(exchange))) => format!("routed to the exchange {exchange}"),
+        Some((Some(topic), None)) => format!("routed to {topic}"),
+        Some((None, None)) => "routed to the queue that their key names".to_owned(),
         None if settings.drops_failed() => "dropped".to_owned(),
         None => return Ok(None),
     };
