@@ -13,8 +13,8 @@ use logmill_model::{
     TopicName, TopicPolicy,
 };
 use logmill_service::{
-    Binding, Caller, ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole,
-    TopicWriter, Topology, random_token,
+    Binding, Caller, ErrorCode, Fault, ImplicitTopics, QueueSession, QueueState, RemoveIf,
+    SessionRole, TopicWriter, Topology, random_token,
 };
 use tokio::sync::Mutex;
 
@@ -78,8 +78,6 @@ struct Exchange {
     topic: TopicName,
     kind: ExchangeType,
     is_internal: bool,
-    /// False for a predeclared one until its first binding.
-    has_topic: bool,
 }
 
 /// A name that the broker chooses.
@@ -209,10 +207,10 @@ impl VirtualHost {
             let kind = labels.0.get(TYPE).and_then(|kind| ExchangeType::parse(kind));
             let is_internal = labels.0.get(INTERNAL).is_some_and(|flag| flag == "true");
             let kind = kind.unwrap_or(ExchangeType::Topic);
-            return Some(Exchange { topic, kind, is_internal, has_topic: true });
+            return Some(Exchange { topic, kind, is_internal });
         }
         if let Some(kind) = ExchangeType::of_predeclared(name) {
-            return Some(Exchange { topic, kind, is_internal: false, has_topic: false });
+            return Some(Exchange { topic, kind, is_internal: false });
         }
         let topic = self.plain_topic(name)?;
         let placement = self.caller.topic(&topic).ok()?;
@@ -221,7 +219,7 @@ impl VirtualHost {
             || placement.queue_deleted_ts.is_some()
             || queue.err().is_none_or(|fault| fault.code == ErrorCode::QueueLocked);
         let kind = ExchangeType::Topic;
-        (!has_queue).then_some(Exchange { topic, kind, is_internal: false, has_topic: true })
+        (!has_queue).then_some(Exchange { topic, kind, is_internal: false })
     }
 
     /// The topic of exactly this name, if that acts as the exchange.
@@ -370,7 +368,7 @@ impl VirtualHost {
 
     /// Binds an exchange's topic to its alternate exchange, if that exists.
     async fn link_alternate(&self, source: TopicName, alternate: &str) -> Result<()> {
-        let destination = match self.bound_exchange(alternate, true, Right::Deploy).await {
+        let destination = match self.exchange(alternate, Some(Right::Deploy)).await {
             Err(error) if error.code == Code::NotFound => return Ok(()),
             found => found?.topic,
         };
@@ -379,7 +377,9 @@ impl VirtualHost {
         }
         let ends = [source.as_str(), destination.as_str()].map(str::as_bytes);
         let name = ForeignName::Binding(&ends).deployment(&self.namespace);
-        match Box::pin(self.topology.bind(Binding::alternate(name, source, destination))).await {
+        let binding = Binding::alternate(name, source, destination);
+        let implicit = self.predeclared_topics([alternate]);
+        match Box::pin(self.topology.bind_implicit(binding, implicit)).await {
             Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
             _ => Ok(()),
         }
@@ -445,14 +445,11 @@ impl VirtualHost {
         }
     }
 
-    /// The binding of a route. With `creates`, the predeclared exchanges in it get their topics.
-    async fn binding(&self, route: &Route<'_>, creates: bool) -> Result<Binding> {
-        let source = self.bound_exchange(route.source, creates, Right::Consume).await?;
+    async fn binding(&self, route: &Route<'_>) -> Result<Binding> {
+        let source = self.exchange(route.source, Some(Right::Consume)).await?;
         let (destination, target) = match route.target {
             Target::Queue(name) => (self.queue_for(name, Right::Deploy).await?.topic, name),
-            Target::Exchange(name) => {
-                (self.bound_exchange(name, creates, Right::Deploy).await?.topic, name)
-            }
+            Target::Exchange(name) => (self.exchange(name, Some(Right::Deploy)).await?.topic, name),
         };
         let mut encoded = Vec::new();
         for (name, value) in route.arguments.inner() {
@@ -477,28 +474,33 @@ impl VirtualHost {
         })
     }
 
-    async fn bound_exchange(&self, name: &str, creates: bool, needed: Right) -> Result<Exchange> {
-        let exchange = self.exchange(name, Some(needed)).await?;
-        if creates && !exchange.has_topic {
-            let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-            let labels = labels(name, exchange.kind, PREDECLARED);
-            Box::pin(self.topology.declare_predefined_topic(&exchange.topic, policy, labels))
-                .await?;
-        }
-        Ok(exchange)
+    /// The topics of those of these exchanges that are predeclared. They exist only while they have bindings.
+    fn predeclared_topics<'a>(
+        &self,
+        exchanges: impl IntoIterator<Item = &'a str>,
+    ) -> ImplicitTopics {
+        let topic = |name: &str| {
+            let kind = ExchangeType::of_predeclared(name)?;
+            Some((self.exchange_topic(name), labels(name, kind, PREDECLARED)))
+        };
+        exchanges.into_iter().filter_map(topic).collect()
     }
 
     pub(crate) async fn bind(&self, route: &Route<'_>) -> Result<()> {
-        let binding = self.binding(route, true).await?;
+        let binding = self.binding(route).await?;
         // A message passes each exchange once, so a binding to itself has no effect.
         if binding.source != binding.destination {
-            Box::pin(self.topology.bind(binding)).await?;
+            let implicit = match route.target {
+                Target::Queue(_) => self.predeclared_topics([route.source]),
+                Target::Exchange(name) => self.predeclared_topics([route.source, name]),
+            };
+            Box::pin(self.topology.bind_implicit(binding, implicit)).await?;
         }
         Ok(())
     }
 
     pub(crate) async fn unbind(&self, route: &Route<'_>) -> Result<()> {
-        let name = match self.binding(route, false).await {
+        let name = match self.binding(route).await {
             Err(error) if error.code == Code::NotFound => return Ok(()),
             binding => binding?.name,
         };

@@ -60,7 +60,9 @@ pub use crate::backward::ScanQuota;
 pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::session::{Credit, Session};
 pub use crate::deployments::queues::{Polled, Queues};
-pub use crate::deployments::topology::{Binding, QueueDeclaration, QueueState, RemoveIf};
+pub use crate::deployments::topology::{
+    Binding, ImplicitTopics, QueueDeclaration, QueueState, RemoveIf,
+};
 pub use crate::deployments::{Deployments, Lag};
 pub use crate::engine::{Engine, Unavailable};
 pub use crate::groups::admin::ClassicGroup;

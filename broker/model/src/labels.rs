@@ -12,7 +12,7 @@ const NAME_BYTES_MAX: usize = 255;
 const BYTES_MAX: usize = 8192;
 
 /// Texts by name that are stored with a topic, and that the engine does not interpret, except for
-/// [`AUTO_DELETE`](Self::AUTO_DELETE) and [`FOR_QUEUE`](Self::FOR_QUEUE).
+/// [`AUTO_DELETE`](Self::AUTO_DELETE), [`IMPLICIT`](Self::IMPLICIT) and [`FOR_QUEUE`](Self::FOR_QUEUE).
 ///
 /// A topic has at most 64, with at most 8,192 bytes of names and values. A name has 1 to 255 bytes and
 /// no control characters.
@@ -51,6 +51,15 @@ impl TopicLabels {
     /// Whether [`AUTO_DELETE`](Self::AUTO_DELETE) is `true`.
     pub fn is_auto_delete(&self) -> bool {
         self.0.get(Self::AUTO_DELETE).is_some_and(|value| value == "true")
+    }
+
+    /// If this label is `true`, a route-only topic exists only for the bindings from and to it. It is deleted
+    /// with the last of them, unless anything else uses it or a project owns it.
+    pub const IMPLICIT: &str = "logmill.implicit";
+
+    /// Whether [`IMPLICIT`](Self::IMPLICIT) is `true`.
+    pub fn is_implicit(&self) -> bool {
+        self.0.get(Self::IMPLICIT).is_some_and(|value| value == "true")
     }
 
     /// If this label is `true`, the topic exists only for a later queue of its name. It is deleted with

@@ -190,6 +190,40 @@ async fn a_subscriber_binds_with_the_right_to_consume_and_within_its_quota() {
 }
 
 #[tokio::test]
+async fn the_topics_of_predeclared_exchanges_exist_only_with_their_bindings() {
+    async fn topic_count(broker: &Connector) -> usize {
+        let topics = broker.run("topic ls").await.ok().stdout;
+        topics.lines().filter(|line| line.contains("exchange..eu..amq.")).count()
+    }
+    let (broker, _operator) = start().await;
+    let flags = "--allow consume --topic exchange..* --max-deployments 2";
+    let mut client = connect(&broker, "subscriber", flags, "eu").await;
+    let name = client.call(durable("", &[])).await.queue.to_string();
+    client.call(binding(&name, "amq.topic", "k")).await;
+    assert!(client.refused(binding(&name, "amq.direct", "k")).await.text.contains("quota"));
+    client.refused(binding("foreign", "amq.fanout", "")).await.assert_channel(403, "");
+    assert_eq!(topic_count(&broker).await, 1);
+
+    // A binding to such an exchange keeps its topic too.
+    let mut admin = connect(&broker, "admin", "--allow admin", "eu").await;
+    admin.call(exchange_of("x", "fanout")).await;
+    let (source, destination) = ("x".into(), "amq.topic".into());
+    admin.call(exchange::Bind { source, destination, ..Default::default() }).await;
+    client.call(queue::Delete { queue: name.as_str().into(), ..Default::default() }).await;
+    assert_eq!(topic_count(&broker).await, 1);
+    admin.call(exchange::Delete { exchange: "x".into(), ..Default::default() }).await;
+    assert_eq!(topic_count(&broker).await, 0);
+
+    admin.call(durable("q", &[])).await;
+    admin.call(binding("q", "amq.topic", "k")).await;
+    admin.publish("amq.topic", "k", "m").await;
+    assert_eq!(admin.drain("q").await, ["m"]);
+    let (queue, exchange, routing_key) = ("q".into(), "amq.topic".into(), "k".into());
+    admin.call(queue::Unbind { queue, exchange, routing_key, ..Default::default() }).await;
+    assert_eq!(topic_count(&broker).await, 0);
+}
+
+#[tokio::test]
 async fn a_later_exchange_topic_does_not_take_over_a_native_exchange() {
     let (broker, mut operator) = start().await;
     broker.run("topic create pay").await.ok();

@@ -75,9 +75,27 @@ fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     settings.outputs().filter(is_for_queue).cloned().collect()
 }
 
+/// The topics of a binding that exist only for their bindings. Other deployments have none.
+fn implicit_topics(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
+    let binding =
+        catalog.active_version(name).filter(|version| version.settings.world() == World::Binding);
+    let Some(binding) = binding else { return Vec::new() };
+    let is_implicit = |topic: &&TopicName| {
+        catalog.topic(topic).is_some_and(|topic| {
+            topic.labels.is_implicit()
+                && topic.policy.route_only
+                && topic.layout.is_none()
+                && topic.owner.is_none()
+        })
+    };
+    binding.settings.topics().filter(is_implicit).cloned().collect()
+}
+
 /// Whether this is a binding with which topics may end.
 pub(super) fn has_dependent_topics(catalog: &Catalog, name: &DeploymentName) -> bool {
-    !auto_delete_sources(catalog, name).is_empty() || !queue_outputs(catalog, name).is_empty()
+    !auto_delete_sources(catalog, name).is_empty()
+        || !queue_outputs(catalog, name).is_empty()
+        || !implicit_topics(catalog, name).is_empty()
 }
 
 impl Removal {
@@ -175,8 +193,8 @@ impl Deployments {
             && !self.replays.writes_to(topic)
     }
 
-    /// Adds to a removal the auto-delete topics, and the topics of missing queues that lose their last user.
-    /// Returns the change that applies it.
+    /// Adds to a removal the auto-delete topics, and the implicit topics and those of missing queues that lose
+    /// their last user. Returns the change that applies it.
     pub(super) fn plan_removal(
         &self,
         catalog: &CatalogCopy,
@@ -190,7 +208,9 @@ impl Deployments {
         });
         let outputs: BTreeSet<TopicName> =
             removal.deployments.iter().flat_map(|name| queue_outputs(catalog, name)).collect();
-        for topic in outputs {
+        let implicit: BTreeSet<TopicName> =
+            removal.deployments.iter().flat_map(|name| implicit_topics(catalog, name)).collect();
+        for topic in outputs.into_iter().chain(implicit) {
             if removal.remaining_users(catalog, &topic).is_empty()
                 && self.is_removable(catalog, &topic)
                 && !self.may_have_groups(&topic)

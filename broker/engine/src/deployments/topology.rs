@@ -2,6 +2,7 @@
 //!
 //! **Each change is one commit that checks its own conditions**, so concurrent clients need no lock.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use logmill_model::internal::{PlacedName, TopicRecord};
@@ -124,6 +125,11 @@ pub struct Binding {
     pub config: Vec<(String, String)>,
 }
 
+/// The labels of topics that exist only for their bindings, by name. A missing one is created in the commit of
+/// a binding from or to it: route-only, and with the label [`TopicLabels::IMPLICIT`]. It ends with the last one,
+/// so the quota of deployments also limits these topics.
+pub type ImplicitTopics = BTreeMap<TopicName, TopicLabels>;
+
 /// Conditions that no record meets.
 fn never() -> RecordConditions {
     RecordConditions { expression: Some("false".to_owned()), ..RecordConditions::default() }
@@ -200,11 +206,39 @@ impl Binding {
         !self.takes_unrouted && !reads_value && set_headers.is_empty()
     }
 
+    fn missing_topics(&self, catalog: &Catalog) -> BTreeSet<TopicName> {
+        let topics = std::iter::once(self.source.clone()).chain(self.outputs());
+        topics.filter(|topic| catalog.reachable_topic(topic).is_none()).collect()
+    }
+
+    /// The change that creates its missing topics. Fails unless all of those are implicit.
+    fn plan_topics(
+        &self,
+        catalog: &CatalogCopy,
+        implicit: &ImplicitTopics,
+    ) -> Result<CatalogChange, Error> {
+        let mut change = CatalogChange::default();
+        for topic in self.missing_topics(catalog) {
+            let labels = implicit.get(&topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
+            let mut labels = labels.clone();
+            labels.0.insert(TopicLabels::IMPLICIT.to_owned(), "true".to_owned());
+            let labels = TopicLabels::default().changed(&labels.into_change())?;
+            let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+            change.create_topic(catalog, &topic, 1, policy, None);
+            change.configure_topic(&KafkaSettings::default(), &labels);
+        }
+        Ok(change)
+    }
+
     /// Checks that its topics exist, and that it leads to no queue of another holder.
     fn check_topics(&self, catalog: &Catalog, holder: Option<u64>) -> Result<(), Error> {
-        for topic in std::iter::once(self.source.clone()).chain(self.outputs()) {
-            catalog.reachable_topic(&topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
+        match self.missing_topics(catalog).pop_first() {
+            Some(topic) => Err(Error::UnknownTopic(topic)),
+            None => self.check_holder(catalog, holder),
         }
+    }
+
+    fn check_holder(&self, catalog: &Catalog, holder: Option<u64>) -> Result<(), Error> {
         match self.destination.as_str().parse::<DeploymentName>() {
             Ok(queue) => require_holder(catalog, &queue, holder),
             Err(_) => Ok(()),
@@ -481,6 +515,23 @@ impl Deployments {
         replace: bool,
         holder: Option<&QueueHolder>,
     ) -> Result<bool, Error> {
+        Box::pin(self.bind_implicit(principal, binding, ImplicitTopics::new(), replace, holder))
+            .await
+    }
+
+    /// Like [`bind`](Self::bind), but creates those of the binding's topics that are missing and `implicit`.
+    /// That needs no further right.
+    ///
+    /// # Errors
+    /// As [`bind`](Self::bind); [`Error::Invalid`] for the labels.
+    pub async fn bind_implicit(
+        &self,
+        principal: &Principal,
+        binding: Binding,
+        implicit: ImplicitTopics,
+        replace: bool,
+        holder: Option<&QueueHolder>,
+    ) -> Result<bool, Error> {
         let principal = if binding.only_subscribes() && principal.may_bind_from(&binding.source) {
             principal.deploying_on(&binding.source)?
         } else {
@@ -498,8 +549,9 @@ impl Deployments {
                 if replace && !binding.exists(catalog)? {
                     return Err(Error::UnknownDeployment(binding.name.clone()));
                 }
-                binding.check_topics(catalog, holder)?;
-                Ok(CatalogChange::default())
+                let change = binding.plan_topics(catalog, &implicit)?;
+                binding.check_holder(catalog, holder)?;
+                Ok(change)
             };
             let request = binding.to_request();
             Box::pin(this.deploy_locked(&principal, &request, check)).await?;

@@ -2,7 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use logmill_engine::{Binding, QueueDeclaration, QueueHolder, QueueState, RemoveIf};
+use logmill_engine::{
+    Binding, ImplicitTopics, QueueDeclaration, QueueHolder, QueueState, RemoveIf,
+};
 use logmill_model::{
     BuiltIn, DeploymentName, Right, TopicExtras, TopicLabels, TopicName, TopicPolicy,
 };
@@ -113,16 +115,11 @@ pub(crate) struct TopicDeclare {
     pub(crate) topic: TopicName,
     pub(crate) policy: TopicPolicy,
     pub(crate) labels: TopicLabels,
-    /// Whether the protocol defines it, so that the right to bind from it is enough.
-    pub(crate) is_predefined: bool,
 }
 operation!("topic.declare" TopicDeclare -> (), Admin);
 
 impl Handler for TopicDeclare {
     fn permission(&self) -> Permission<'_> {
-        if self.is_predefined {
-            return Permission::Bind(&self.topic);
-        }
         Permission::Topic(Right::Deploy, &self.topic)
     }
 
@@ -131,7 +128,7 @@ impl Handler for TopicDeclare {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { topic, policy, labels, .. } = self;
+        let Self { topic, policy, labels } = self;
         let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
         cx.engine().topics().create_in(None, &topic, 1, policy, &extras, None).await.map(drop)
     }
@@ -163,6 +160,7 @@ impl Handler for TopicRemove {
 #[derive(Clone)]
 pub(crate) struct BindingDeclare {
     pub(crate) binding: Box<Binding>,
+    pub(crate) implicit: ImplicitTopics,
     pub(crate) replace: bool,
     pub(crate) holder: Holder,
 }
@@ -183,9 +181,16 @@ impl Handler for BindingDeclare {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { binding, replace, holder } = self;
+        let Self { binding, implicit, replace, holder } = self;
         let deployments = cx.engine().deployments();
-        Box::pin(deployments.bind(cx.principal(), *binding, replace, holder.get())).await
+        Box::pin(deployments.bind_implicit(
+            cx.principal(),
+            *binding,
+            implicit,
+            replace,
+            holder.get(),
+        ))
+        .await
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use logmill_engine::{
-    Binding, Error, Principal, QueueDeclaration, QueueState, RemoveIf, SessionRole,
+    Binding, Error, ImplicitTopics, Principal, QueueDeclaration, QueueState, RemoveIf, SessionRole,
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
@@ -212,36 +212,16 @@ impl Topology {
         policy: TopicPolicy,
         labels: TopicLabels,
     ) -> Result<TopicState> {
-        self.declare(TopicDeclare { topic: name.clone(), policy, labels, is_predefined: false })
-            .await
-    }
-
-    /// Like [`declare_topic`](Self::declare_topic), for whoever may bind from it. Pass only a topic that the
-    /// protocol defines, with none of the client's settings.
-    ///
-    /// # Errors
-    /// As [`declare_topic`](Self::declare_topic).
-    pub async fn declare_predefined_topic(
-        &self,
-        name: &TopicName,
-        policy: TopicPolicy,
-        labels: TopicLabels,
-    ) -> Result<TopicState> {
-        self.declare(TopicDeclare { topic: name.clone(), policy, labels, is_predefined: true })
-            .await
-    }
-
-    async fn declare(&self, declare: TopicDeclare) -> Result<TopicState> {
-        let name = declare.topic.clone();
-        match self.topic_for(&name, None).await {
+        match self.topic_for(name, None).await {
             Err(fault) if fault.code == ErrorCode::UnknownTopic => {}
             found => return found.map(|record| TopicState { is_created: false, record }),
         }
+        let declare = TopicDeclare { topic: name.clone(), policy, labels };
         let is_created = match self.change(declare).await {
             Err(fault) if fault.code == ErrorCode::TopicExists => false,
             created => created.map(|()| true)?,
         };
-        Ok(TopicState { is_created, record: self.topic(&name).await? })
+        Ok(TopicState { is_created, record: self.topic(name).await? })
     }
 
     /// Deletes a topic with the bindings to and from it in one commit. It needs only `deploy`, so pass no
@@ -260,6 +240,15 @@ impl Topology {
     /// Forbidden, unknown topic, queue locked, quota exceeded; deployment refused for invalid conditions, or
     /// if its topics are the same.
     pub async fn bind(&self, binding: Binding) -> Result<bool> {
+        Box::pin(self.bind_implicit(binding, ImplicitTopics::new())).await
+    }
+
+    /// Like [`bind`](Self::bind), but creates those of the binding's topics that are missing and `implicit`.
+    /// That needs no further right, so pass only topics that the protocol defines, with none of the client's settings.
+    ///
+    /// # Errors
+    /// As [`bind`](Self::bind).
+    pub async fn bind_implicit(&self, binding: Binding, implicit: ImplicitTopics) -> Result<bool> {
         let binding = Box::new(binding);
         let to = Permission::Find(Some(Right::Deploy), &binding.destination);
         self.cx.caller.authorize("binding.open", &to)?;
@@ -269,8 +258,8 @@ impl Topology {
         if self.find("binding.open", &from, find).await? {
             return Ok(false);
         }
-        self.change(BindingDeclare { binding, replace: false, holder: Arc::clone(&self.holder) })
-            .await
+        let holder = Arc::clone(&self.holder);
+        self.change(BindingDeclare { binding, implicit, replace: false, holder }).await
     }
 
     /// Replaces the conditions and configuration of a binding.
@@ -279,7 +268,12 @@ impl Topology {
     /// As [`bind`](Self::bind); unknown deployment.
     pub async fn replace_binding(&self, binding: Binding) -> Result<()> {
         let binding = Box::new(binding);
-        let replace = BindingDeclare { binding, replace: true, holder: Arc::clone(&self.holder) };
+        let replace = BindingDeclare {
+            binding,
+            implicit: ImplicitTopics::new(),
+            replace: true,
+            holder: Arc::clone(&self.holder),
+        };
         self.change(replace).await.map(drop)
     }
 
