@@ -2,6 +2,9 @@
 //!
 //! An argument whose name starts with `x-` is honored or refused. Others are an application's notes.
 
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use logmill_model::{
@@ -12,6 +15,7 @@ use logmill_service::QueueDeclaration;
 
 use crate::error::{Code, Error, Result};
 use crate::frame::check_name;
+use crate::limits::EXPIRY_MS_MAX;
 use crate::message::readable;
 use crate::properties::{as_bytes, as_integer};
 
@@ -43,6 +47,8 @@ const QUEUE_ARGUMENTS: [&str; 16] = [
 ];
 /// The shortest idle time that a queue can have, in milliseconds. RabbitMQ also promises only a minimum.
 const EXPIRES_MS_MIN: u64 = 1000;
+/// The limit counts redeliveries, so it omits the first attempt.
+const DELIVERY_LIMIT_MAX: u32 = DeliverySpec::ATTEMPTS_MAX - 1;
 
 /// The type of an exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -176,10 +182,14 @@ fn text<'a>(name: &str, value: &'a AMQPValue) -> Result<&'a str> {
     text.ok_or_else(|| invalid(name, "a string"))
 }
 
-fn number(name: &str, value: &AMQPValue, min: u64) -> Result<u64> {
-    let number = as_integer(value).and_then(|number| u64::try_from(number).ok());
-    let expected = || invalid(name, &format!("an integer of at least {min}"));
-    number.filter(|number| *number >= min).ok_or_else(expected)
+fn number<T>(name: &str, value: &AMQPValue, range: RangeInclusive<T>) -> Result<T>
+where
+    T: TryFrom<i64> + PartialOrd + Display,
+{
+    let number = as_integer(value).and_then(|number| T::try_from(number).ok());
+    let expected =
+        || invalid(name, &format!("an integer from {} to {}", range.start(), range.end()));
+    number.filter(|number| range.contains(number)).ok_or_else(expected)
 }
 
 /// Checks the arguments of an exchange, and returns the name of its alternate exchange.
@@ -236,18 +246,18 @@ pub(crate) fn queue_declaration(
         let argument = argument.as_str();
         let recorded = match argument {
             "x-message-ttl" => {
-                let ms = number(argument, value, 0)?.to_string();
+                let ms = number(argument, value, 0..=EXPIRY_MS_MAX)?.to_string();
                 config.push((DeploymentSpec::QUEUE_TTL.to_owned(), ms.clone()));
                 ms
             }
             "x-expires" => {
-                let ms = number(argument, value, 1)?;
+                let ms = number(argument, value, 1..=EXPIRY_MS_MAX)?;
                 queue.expires_ms = Some(ms.max(EXPIRES_MS_MIN));
                 ms.to_string()
             }
             "x-delivery-limit" => {
-                let limit = number(argument, value, 0)?;
-                max_attempts = u32::try_from(limit + 1).unwrap_or(max_attempts);
+                let limit = number(argument, value, 0..=DELIVERY_LIMIT_MAX)?;
+                max_attempts = limit + 1;
                 limit.to_string()
             }
             "x-dead-letter-exchange" => String::from(*exchange.insert(text(argument, value)?)),
@@ -265,6 +275,7 @@ pub(crate) fn queue_declaration(
     }
     match (exchange, key) {
         (Some(exchange), key) => {
+            check_name("the name of an exchange", exchange)?;
             check_name("a routing key", key.unwrap_or_default())?;
             config
                 .extend(DeadLetterRoute::for_exchange(namespace, name, exchange, key).to_config());
@@ -293,13 +304,14 @@ fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
         "x-queue-mode" => &["default", "lazy"],
         "x-single-active-consumer" if *value == AMQPValue::Boolean(false) => return Ok(()),
         // These tune RabbitMQ's storage and replication.
-        "x-queue-version"
-        | "x-queue-master-locator"
-        | "x-queue-leader-locator"
-        | "x-quorum-initial-group-size"
-        | "x-max-in-memory-length"
-        | "x-max-in-memory-bytes"
-        | "x-ha-policy" => return Ok(()),
+        "x-queue-version" => return number(name, value, 1..=2_i64).map(drop),
+        "x-quorum-initial-group-size" => return number(name, value, 1..=i64::MAX).map(drop),
+        "x-max-in-memory-length" | "x-max-in-memory-bytes" => {
+            return number(name, value, 0..=i64::MAX).map(drop);
+        }
+        "x-queue-master-locator" | "x-queue-leader-locator" => return text(name, value).map(drop),
+        // RabbitMQ no longer reads it.
+        "x-ha-policy" => return Ok(()),
         _ if name.starts_with("x-") => return Err(refused(name)),
         _ => return Ok(()),
     };
@@ -397,6 +409,29 @@ mod tests {
         assert!(queue_declaration("", "q\0", &queue::Declare::default()).is_err());
         let key = ("x-dead-letter-routing-key", string("k\0"));
         assert!(declare(&[("x-dead-letter-exchange", string("")), key]).is_err());
+        assert!(declare(&[("x-dead-letter-exchange", string("x\0"))]).is_err());
+    }
+
+    #[test]
+    fn numbers_out_of_range_are_refused_by_name() {
+        let with = |name: &str, number: i64| declare(&[(name, AMQPValue::LongLongInt(number))]);
+        for (name, max) in [
+            ("x-delivery-limit", 9999),
+            ("x-message-ttl", 315_360_000_000),
+            ("x-expires", 315_360_000_000),
+            ("x-queue-version", 2),
+        ] {
+            assert!(with(name, max).is_ok(), "{name}");
+            for number in [-1, max + 1, i64::MAX] {
+                let error = with(name, number).unwrap_err();
+                assert!(error.to_string().contains(name), "{error}");
+            }
+        }
+        assert_eq!(with("x-delivery-limit", 9999).unwrap().patch.max_attempts, Some(10_000));
+        // With the first attempt, this is the value for unlimited attempts.
+        assert!(with("x-delivery-limit", i64::from(u32::MAX) - 1).is_err());
+        assert!(with("x-queue-master-locator", 1).is_err());
+        assert!(declare(&[("x-max-in-memory-length", string("1"))]).is_err());
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub(crate) const BUFFERED_BYTES_MAX: usize = 512 * 1024;
 pub(crate) const BUFFERED_DESTINATIONS_MAX: usize = 64;
 /// Maximum batches of a connection's messages, and of its settlements, that are not durable yet.
 pub(crate) const IN_FLIGHT_MAX: usize = 16;
+/// The longest TTL of a message, and idle time of a queue, in milliseconds: ten years, as in RabbitMQ.
+pub(crate) const EXPIRY_MS_MAX: u64 = 315_360_000_000;
 /// Maximum exchanges whose alternate a connection remembers, to link it if it creates that later.
 pub(crate) const ALTERNATES_MAX: usize = 1024;
 /// Maximum native exchanges whose declaration a connection remembers, to refuse queues of their names.

@@ -70,6 +70,7 @@ impl Message<'_> {
         }
         if let Some(expiration) = properties.0[EXPIRATION] {
             let ms = str::from_utf8(expiration).ok().and_then(|ms| ms.parse::<u64>().ok());
+            let ms = ms.filter(|ms| *ms <= limits::EXPIRY_MS_MAX);
             let text = || format!("invalid expiration '{}'", expiration.escape_ascii());
             let ms = ms.ok_or_else(|| Code::PreconditionFailed.error(text()))?;
             headers.push(Header::new(TTL_HEADER, ms.to_string()));

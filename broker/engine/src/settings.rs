@@ -35,7 +35,7 @@ const SOURCES_MAX: usize = 64;
 const OUTPUTS_MAX: usize = 64;
 const CONFIG_BYTES_MAX: usize = 64 * 1024;
 const EXPIRES_MS_MIN: u64 = 1000;
-const ATTEMPTS_MAX: u32 = 10_000;
+const ATTEMPTS_MAX: u32 = DeliverySpec::ATTEMPTS_MAX;
 const MEMORY_BYTES: std::ops::RangeInclusive<u64> = 1 << 16..=4 << 30;
 const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
 

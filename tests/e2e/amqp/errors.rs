@@ -65,6 +65,7 @@ async fn errors_have_the_codes_of_rabbitmq() {
         ("missing", persistent(), 404, "missing"),
         ("inner", persistent(), 403, "internal"),
         ("x", persistent().with_expiration("soon".into()), 406, "expiration"),
+        ("x", persistent().with_expiration("315360000001".into()), 406, "expiration"),
         ("x", persistent().with_user_id("somebody".into()), 406, "user_id"),
     ] {
         client.writer.publish(client.channel, route(exchange, "k"), properties, b"refused");

@@ -127,6 +127,8 @@ pub struct DeliverySpec {
 impl DeliverySpec {
     /// The default of [`max_parked`](Self::max_parked).
     pub const MAX_PARKED: u32 = 10_000;
+    /// The highest [`max_attempts`](Self::max_attempts), other than `unlimited`.
+    pub const ATTEMPTS_MAX: u32 = 10_000;
     /// The value of [`max_attempts`](Self::max_attempts) for `unlimited`.
     pub const UNLIMITED_ATTEMPTS: u32 = u32::MAX;
 
