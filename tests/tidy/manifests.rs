@@ -43,9 +43,10 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 20] = [
+const EDGES: [(&str, &[&str]); 21] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
+    ("logmill-headers", &["logmill-model"]),
     ("logmill-log", &["logmill-model"]),
     ("logmill-cluster", &["logmill-model", "logmill-log"]),
     ("logmill-wasm", &["logmill-model"]),
@@ -57,10 +58,10 @@ const EDGES: [(&str, &[&str]); 20] = [
     ("logmill-service", &["logmill-model", "logmill-wire", "logmill-engine"]),
     ("logmill-quic", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-kafka", &["logmill-model", "logmill-wire", "logmill-service"]),
-    ("logmill-amqp", &["logmill-model", "logmill-wire", "logmill-service"]),
+    ("logmill-amqp", &["logmill-model", "logmill-wire", "logmill-headers", "logmill-service"]),
     ("logmill-sqs", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-sns", &["logmill-model", "logmill-wire", "logmill-service", "logmill-sqs"]),
-    ("logmill-console", &["logmill-model", "logmill-wire"]),
+    ("logmill-console", &["logmill-model", "logmill-wire", "logmill-headers"]),
     (
         "logmill-http",
         &[
@@ -90,6 +91,7 @@ const EDGES: [(&str, &[&str]); 20] = [
         &[
             "logmill-wire",
             "logmill-model",
+            "logmill-headers",
             "logmill-log",
             "logmill-cluster",
             "logmill-wasm",

@@ -1,6 +1,6 @@
 //! Frames, as in section 4.2 of the AMQP 0-9-1 specification.
 //!
-//! `amq-protocol` encodes and decodes methods. Content passes through as bytes: see `properties.rs`.
+//! `amq-protocol` encodes and decodes methods. Content passes through as bytes: see `logmill_headers`.
 
 use amq_protocol::frame::{AMQPFrame, WriteContext, gen_frame};
 use amq_protocol::protocol::constants::{

@@ -9,7 +9,7 @@
 //! | the state of a connection and its channels | `connection.rs`, `connection/` |
 //! | deliveries and their tags | `consumer.rs`, `ledger.rs` |
 //! | exchanges, queues and bindings | `topology.rs`, `arguments.rs` |
-//! | conversion between messages and records | `message.rs`, `properties.rs`, `deaths.rs` |
+//! | conversion between messages and records | `message.rs`, `deaths.rs` |
 
 #![forbid(unsafe_code)]
 
@@ -25,7 +25,8 @@ mod limits;
 mod listener;
 mod message;
 mod outbox;
-mod properties;
 mod topology;
+
+use logmill_headers::amqp_properties as properties;
 
 pub use listener::{Closed, serve, serve_client};

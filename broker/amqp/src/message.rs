@@ -29,7 +29,7 @@ use crate::{deaths, limits};
 
 /// The pseudo-queue of direct reply-to.
 pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
-const PROPERTIES: &str = logmill_model::amqp_properties::HEADER;
+const PROPERTIES: &str = Header::AMQP_PROPERTIES;
 const DELIVERY_COUNT: &str = "x-delivery-count";
 const PERSISTENT: &[u8] = &[2];
 /// Headers that did not come over AMQP are omitted beyond this size, since all must fit into one frame.

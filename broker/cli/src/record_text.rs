@@ -1,6 +1,7 @@
 //! Formats a record as one human-readable line.
 
 use bytes::Bytes;
+use logmill_headers::readable_value;
 use logmill_model::Record;
 
 use crate::quantity::format_bytes;
@@ -28,7 +29,7 @@ fn line(record: &Record, text: fn(&Bytes) -> String, headers_max: usize) -> Stri
         line.push_str("  ");
     }
     for header in record.headers.iter().take(headers_max) {
-        let value = text(&header.readable_value());
+        let value = text(&readable_value(header));
         line.push_str(&format!("{}={value}  ", escaped(&header.name)));
     }
     if record.headers.len() > headers_max {

@@ -7,6 +7,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Router};
+use logmill_headers::readable_value;
 use logmill_model::{DeadLetter, DeploymentName, Offset, ReadRecord, StartPosition, TopicName};
 use logmill_wire::{ModuleLogLine, Trace, TracedAttempt, TracedVerdict, ops};
 
@@ -95,7 +96,7 @@ async fn show(
     let logs = failure_logs(&*broker, &trace, &topic, partition, offset).await?;
     let record = &stored.record;
     let headers = record.headers.iter().map(|header| {
-        let readable = header.readable_value();
+        let readable = readable_value(header);
         // A preview would cut off most of a decoded value.
         let shown = if readable == header.value { value::preview } else { value::text };
         (value::preview(Some(header.name.as_bytes())), shown(Some(&readable[..])))

@@ -68,6 +68,8 @@ impl Header {
     /// The prefix of the headers in which the AMQP listener keeps the metadata of messages. Other native
     /// headers with it are an application's data.
     pub const AMQP_PREFIX: &str = "amqp-";
+    /// The header with the properties of an AMQP message, as in section 4.2.6.1 of the AMQP 0-9-1 specification.
+    pub const AMQP_PROPERTIES: &str = "amqp-properties";
     /// The header with the exchange that an AMQP message was published to, unless that is the default one.
     pub const AMQP_EXCHANGE: &str = "amqp-exchange";
     /// Repeated with the name of each header of an AMQP message that has no text, such as an array.
@@ -113,19 +115,6 @@ impl Header {
     /// Whether it has this name, and the broker may interpret it.
     pub fn is_control(&self, name: &str) -> bool {
         self.role == HeaderRole::Native && self.name == name
-    }
-
-    /// Its value for people to read: as text if it is a valid [history](crate::DeathHistory) or has valid
-    /// [AMQP properties](crate::amqp_properties), and otherwise unchanged. It may have control characters.
-    pub fn readable_value(&self) -> Bytes {
-        let text = if self.is_control(crate::DeathHistory::HEADER) {
-            crate::DeathHistory::decode(&self.value).map(|history| history.to_string())
-        } else if self.is_control(crate::amqp_properties::HEADER) {
-            crate::amqp_properties::to_json(&self.value).map(|json| json.to_string())
-        } else {
-            None
-        };
-        text.map_or_else(|| self.value.clone(), Bytes::from)
     }
 
     /// Whether it is the `ttl` control with a value that is not a duration. Older brokers stored those.
@@ -181,7 +170,7 @@ fn is_protocol_name(name: &str) -> bool {
 
 /// Not the whole prefix: older brokers stored an application's headers with it as native ones.
 fn is_amqp_name(name: &str) -> bool {
-    [crate::amqp_properties::HEADER, Header::AMQP_EXCHANGE, Header::AMQP_OPAQUE].contains(&name)
+    [Header::AMQP_PROPERTIES, Header::AMQP_EXCHANGE, Header::AMQP_OPAQUE].contains(&name)
 }
 
 fn is_reserved(name: &str) -> bool {

@@ -7,7 +7,6 @@
 #![warn(unnameable_types)]
 
 mod access;
-pub mod amqp_properties;
 mod batch;
 mod compression;
 mod conditions;
