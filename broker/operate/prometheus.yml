@@ -1,5 +1,5 @@
 # Scrapes a broker for Prometheus. Series that name a deployment, group or topic need a token, and a token needs TLS:
-#   logmill token create prometheus --allow consume > /etc/prometheus/logmill.token
+#   logmill token create prometheus --allow monitor > /etc/prometheus/logmill.token
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: logmill

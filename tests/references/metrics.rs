@@ -14,7 +14,7 @@ every broker. [Running in production](../operations/production.md) describes ale
 
 Counters and histograms restart at zero with the broker. A series with labels may be absent until its first event.
 
-Series that name a deployment, group or topic are returned only for a bearer token that may consume all topics. Without
+Series that name a deployment, group or topic are returned only for a bearer token that may monitor the broker. Without
 one, `logmill_deployment_lag_seconds` is a single series with the maximum over all deployments.
 ";
 

@@ -406,6 +406,8 @@ fn check(rights: &Rights) -> Result<(), Error> {
         )
     } else if !Right::ALL.into_iter().any(|right| rights.has(right)) {
         "a token must have a right on a topic; other grants only restrict names".to_owned()
+    } else if rights.restricts_monitor() {
+        "the right monitor applies to the whole broker; grant it as monitor:topic:*".to_owned()
     } else {
         return Ok(());
     };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
-use logmill_model::{DiskLevel, Right};
+use logmill_model::DiskLevel;
 use logmill_service::{Caller, Fault, NotReady, Permission, Phase, Unavailable, metrics};
 use utoipa::openapi::path::OperationBuilder;
 use utoipa::openapi::{ResponseBuilder, SecurityRequirement};
@@ -49,7 +49,7 @@ fn describe_readiness() -> OperationBuilder {
 
 fn describe_metrics() -> OperationBuilder {
     let text = "Returns metrics in the Prometheus text format. Series with the names of topics, \
-                groups or deployments need a token that may consume all topics.";
+                groups or deployments need a token that may monitor the broker.";
     let described = operation(TAG, "getMetrics", "Get metrics", text)
         .security(SecurityRequirement::default())
         .security(requires(BEARER))
@@ -108,7 +108,7 @@ async fn authorize(endpoint: &Endpoint, request: Request) -> Result<Option<Calle
     let headers = request.into_parts().0.headers;
     if !headers.contains_key(AUTHORIZATION) {
         let anonymous = visitor.ok().and_then(|visitor| visitor.peer.anonymous(&shard));
-        return Ok(anonymous.filter(|caller| caller.principal().allows_everywhere(Right::Consume)));
+        return Ok(anonymous.filter(|caller| caller.principal().may_monitor()));
     }
     let visitor = visitor?;
     let token = visitor.bearer_token(&headers)?;

@@ -20,6 +20,8 @@ named_enum! {
         Consume = "consume",
         /// Read the state of modules that read or write them, and nothing else.
         ReadState = "read-state",
+        /// Read the status and the metrics of the broker, and nothing else. Only on all topics (`*`).
+        Monitor = "monitor",
         /// Deploy and manage modules that read or write them, with their state, replays and dead letters.
         Deploy = "deploy",
         /// Everything: also create, alter and delete them. On all topics (`*`) also manage the broker.
@@ -81,7 +83,7 @@ impl FromStr for Grant {
         let applies = match kind {
             ResourceKind::Topic => true,
             ResourceKind::Group => right == Right::Consume,
-            ResourceKind::Deployment => right != Right::Produce,
+            ResourceKind::Deployment => !matches!(right, Right::Produce | Right::Monitor),
             ResourceKind::Producer => right == Right::Produce,
         };
         if !applies && right != Right::Admin {
@@ -184,6 +186,17 @@ impl Rights {
         self.patterns(right, ResourceKind::Topic).any(|pattern| pattern.as_str() == "*")
     }
 
+    /// Whether the token may read the status and the metrics of the broker.
+    pub fn may_monitor(&self) -> bool {
+        self.allows_everywhere(Right::Monitor) || self.allows_everywhere(Right::Consume)
+    }
+
+    /// Whether [`Right::Monitor`] is granted on only some topics, which would allow nothing.
+    pub fn restricts_monitor(&self) -> bool {
+        self.all_grants()
+            .any(|grant| grant.right == Right::Monitor && grant.pattern.as_str() != "*")
+    }
+
     /// Whether the token may manage the broker. A restricted token must not, since it could lift
     /// its own restrictions.
     pub fn is_administrator(&self) -> bool {
@@ -254,5 +267,17 @@ mod tests {
         assert_eq!(allowed(Right::Consume), [Right::Consume]);
         assert!("read-state:deployment:shop.*".parse::<Grant>().is_ok());
         assert!("read-state:group:shop.*".parse::<Grant>().is_err());
+    }
+
+    #[test]
+    fn monitor_includes_nothing_and_consumers_of_all_topics_may_monitor() {
+        let rights = |right| Rights::new([right], TopicPattern::all());
+        let monitor = rights(Right::Monitor);
+        assert!(
+            Right::ALL.into_iter().all(|right| monitor.has(right) == (right == Right::Monitor))
+        );
+        let allowed = Right::ALL.into_iter().filter(|right| rights(*right).may_monitor());
+        assert_eq!(Vec::from_iter(allowed), [Right::Consume, Right::Monitor, Right::Admin]);
+        assert!("monitor:deployment:*".parse::<Grant>().is_err());
     }
 }

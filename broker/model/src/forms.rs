@@ -110,7 +110,7 @@ mod tests {
         let error = "x".parse::<Right>().unwrap_err();
         assert_eq!(
             error.to_string(),
-            r#"invalid right "x"; use produce, consume, read-state, deploy or admin"#
+            r#"invalid right "x"; use produce, consume, read-state, monitor, deploy or admin"#
         );
     }
 }

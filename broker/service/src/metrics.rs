@@ -341,7 +341,7 @@ pub fn without_names(text: &str) -> String {
     let is_kept =
         |line: &&str| line.starts_with('#') || line.split(['{', ',']).skip(1).all(is_public);
     let mut public =
-        "# Series with names are omitted: they need a token that may consume all topics.\n"
+        "# Series with names are omitted: they need a token that may monitor the broker.\n"
             .to_owned();
     public.extend(text.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
     let header = format!("# TYPE {LAG_SECONDS} gauge\n");

@@ -127,7 +127,7 @@ impl Permission<'_> {
         match *self {
             Self::Authenticated | Self::Unbind(_) => Ok(()),
             Self::AnyTopic(right) => topics(right, &[]),
-            Self::Monitor => require(Consume, principal.allows_everywhere(Consume)),
+            Self::Monitor => require(Right::Monitor, principal.may_monitor()),
             Self::Administrator | Self::Token(_) => require(Admin, false),
             Self::Topic(Consume, topic) => {
                 require(Consume, principal.allows(Consume, topic))?;
@@ -217,7 +217,7 @@ impl Permission<'_> {
             // Sending to a queue is producing to its topic.
             Produce => None,
             Consume => Some(Consume),
-            ReadState | Deploy | Admin => Some(Deploy),
+            ReadState | Right::Monitor | Deploy | Admin => Some(Deploy),
         };
         let missing = missing.filter(|right| !may_use(*right));
         if let Some(right) = missing.or_else(|| (!principal.has(right)).then_some(right)) {

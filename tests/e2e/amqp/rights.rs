@@ -264,3 +264,25 @@ async fn a_denial_says_that_a_queue_is_private() {
     let spy = broker.with_token("spy", "--allow consume").await;
     spy.run(&format!("topic describe {name}")).await.rejected(1, "needs admin on all topics");
 }
+
+#[tokio::test]
+async fn a_monitoring_token_reads_the_metrics_and_changes_nothing() {
+    let (broker, mut operator) = start().await;
+    declare(&mut operator).await;
+    for (name, flags) in [("monitor", "--allow monitor"), ("reader", "--allow consume")] {
+        let token = broker.with_token(name, flags).await;
+        token.run("status").await.ok();
+        let bearer = format!("Bearer {}", token.token());
+        let metrics = http(&token, "GET /metrics", &[("authorization", &bearer)], b"").await;
+        assert_eq!(metrics.status, 200, "{name}");
+        assert!(!metrics.body.contains("Series with names are omitted"), "{name}");
+    }
+    let mut client = connect(&broker, "scraper", "--allow monitor", "/").await;
+    client.refused(durable("", &[])).await.assert_channel(403, "server-named");
+    client.refused(binding("q", "x", "new")).await.assert_channel(403, "");
+    client.refused(consumer("q")).await.assert_channel(403, "");
+    let purge = queue::Purge { queue: "q".into(), nowait: false };
+    client.refused(purge).await.assert_channel(403, "");
+    assert_cannot_publish(&mut client, "x", "k").await;
+    broker.run("token create some --allow monitor --topic q").await.rejected(1, "whole broker");
+}

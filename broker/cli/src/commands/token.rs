@@ -75,7 +75,7 @@ pub(crate) enum Commands {
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("granted").args(["allow", "grant"]).required(true).multiple(true)))]
 pub(crate) struct RightsFlags {
-    /// Right on the topics of --topic: produce, consume, read-state, deploy or admin (all of them); may be repeated
+    /// Right on the topics of --topic: produce, consume, read-state, monitor, deploy or admin (all of them); may be repeated
     #[arg(long, value_name = "RIGHT")]
     allow: Vec<Right>,
     /// Topic pattern for --allow; * matches any text; may be repeated [default: *]

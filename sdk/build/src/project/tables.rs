@@ -272,7 +272,7 @@ table! {
         /// clients without a token.
         "name" name: TokenName;
         /// Its rights as `RIGHT:KIND:PATTERN`, such as `["produce:topic:orders.*"]`. The rights are `produce`,
-        /// `consume`, `read-state`, `deploy` and `admin`. The kinds are `topic`, `group`, `deployment` and `producer`.
+        /// `consume`, `read-state`, `monitor`, `deploy` and `admin`. The kinds are `topic`, `group`, `deployment` and `producer`.
         /// A token needs at least one `topic` grant.
         "grants" grants: Vec<Grant>;
         /// Throttles producing and consuming to this size per second each, per broker, such as `"10MiB"`.
