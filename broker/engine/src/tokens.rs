@@ -92,9 +92,7 @@ impl Tokens {
         let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key, owner, scram };
         self.change_token(&name, |tokens| {
             let existing = tokens.by_name.get(&name);
-            if !replace
-                && existing.is_some_and(|token| token.expires_ts.is_none_or(|end| created_ts < end))
-            {
+            if !replace && existing.is_some_and(|token| token.is_valid_at(created_ts)) {
                 let consequence = format!(
                     "revoke token {name}, which already exists, and disconnect its clients"
                 );
@@ -182,8 +180,8 @@ impl Tokens {
 
     /// Stores the token that `plan` returns for the current tokens; None revokes it.
     ///
-    /// Unless it keeps all its grants, its private queues are deleted: before the commit, so that
-    /// a crash leaves none with the new state, and after it, for those that were declared in between.
+    /// The private queues and bindings that it may no longer have are deleted at once. The maintenance
+    /// would do that too, but a new token must not inherit those of a revoked or expired one of its name.
     async fn change_token(
         &self,
         name: &TokenName,
@@ -197,12 +195,9 @@ impl Tokens {
             let tokens = self.db.views.tokens();
             let token = plan(&tokens)?;
             token.iter().try_for_each(|token| check(&token.rights))?;
-            let ends_queues = !tokens
-                .by_name
-                .get(name)
-                .zip(token.as_ref())
-                .is_some_and(|(old, new)| keeps_grants(&old.rights, &new.rights));
-            let is_revocation = token.is_none();
+            let now = self.db.clock.now();
+            let is_new = token.as_ref().is_some_and(|new| new.is_valid_at(now))
+                && !tokens.by_name.get(name).is_some_and(|old| old.is_valid_at(now));
             let batch = RecordBatch::from_records([&TokensRecord(name.clone(), token).encode()])?;
             let end = Precondition::EndOffset { partition: PartitionId::TOKENS, end: tokens.end() };
             let commit = Commit {
@@ -210,19 +205,14 @@ impl Tokens {
                 preconditions: vec![end],
                 class: CommitClass::Housekeeping,
             };
-            if ends_queues {
-                let deleted = Box::pin(self.deployments.delete_private(name)).await;
-                // Nothing may prevent a revocation. The second attempt reports a lasting failure.
-                if !is_revocation {
-                    deleted?;
-                }
+            if is_new {
+                Box::pin(self.deployments.end_private_of(name, now)).await?;
             }
             match self.db.commit(commit).await {
                 Ok(_) => {
-                    if ends_queues
-                        && let Err(error) = Box::pin(self.deployments.delete_private(name)).await
-                    {
-                        tracing::warn!(token = %name, %error, "failed to delete the private queues of a token");
+                    let now = self.db.clock.confirmed_now();
+                    if let Err(error) = Box::pin(self.deployments.end_private_of(name, now)).await {
+                        tracing::warn!(token = %name, %error, "failed to delete the private queues of a token; retrying");
                     }
                     return Ok(());
                 }
@@ -253,7 +243,7 @@ impl Tokens {
             let is_allowed = hash.is_none() && self.allows_anonymous.load(Ordering::Relaxed);
             return is_allowed.then(|| Token::transient(TokenName::anonymous(), Rights::all()));
         };
-        let is_valid = token.expires_ts.is_none_or(|end| self.db.clock.now() < end);
+        let is_valid = token.is_valid_at(self.db.clock.now());
         is_valid.then(|| Token { name: name.clone(), token: Arc::clone(token) })
     }
 
@@ -280,8 +270,7 @@ impl Tokens {
         let now = self.db.clock.now();
         let tokens = self.db.views.tokens();
         let unreadable = tokens.by_name.iter().filter(|(_, token)| {
-            token.expires_ts.is_none_or(|end| now < end)
-                && token.access_key.as_ref().is_some_and(is_unreadable)
+            token.is_valid_at(now) && token.access_key.as_ref().is_some_and(is_unreadable)
         });
         unreadable.map(|(name, _)| name.clone()).collect()
     }
@@ -372,10 +361,6 @@ fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
         aws: token.access_key.is_some(),
         owner: token.owner.clone(),
     }
-}
-
-fn keeps_grants(old: &Rights, new: &Rights) -> bool {
-    old.all_grants().all(|grant| new.all_grants().any(|kept| kept == grant))
 }
 
 /// Each setting as text, by its JSON name.

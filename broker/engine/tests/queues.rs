@@ -20,6 +20,7 @@ mod dropping;
 mod key_runs;
 mod late;
 mod lifetimes;
+mod private;
 mod recreated;
 mod routed;
 mod sessions;

@@ -60,6 +60,11 @@ impl<'a> PrivateName<'a> {
         self.tag == tag(self.random, Some(token))
     }
 
+    /// Whether it was made for the operator.
+    pub fn belongs_to_operator(self) -> bool {
+        self.tag == tag(self.random, None)
+    }
+
     /// Whether it is exactly as [`PrivateKind::name`] returns it.
     pub(crate) fn is_bare(self) -> bool {
         !self.has_suffix

@@ -241,8 +241,8 @@ async fn private_queues_end_with_the_grants_of_their_token() {
     let flags = "--allow consume --topic exchange..x";
     for (token, change) in [
         ("revoked", "token revoke revoked --yes"),
-        ("altered", "token alter altered --allow consume --topic other --yes"),
-        ("replaced", "token create replaced --allow consume --topic other --replace"),
+        ("altered", "token alter altered --allow monitor --yes"),
+        ("replaced", "token create replaced --allow monitor --replace"),
     ] {
         let mut client = connect(&broker, token, flags, "/").await;
         let name = client.call(durable("", &[])).await.queue.to_string();
@@ -255,6 +255,29 @@ async fn private_queues_end_with_the_grants_of_their_token() {
             assert!(!broker.run(list).await.ok().stdout.contains(&name), "{change}: {list}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_removed_grant_ends_only_what_needs_it() {
+    let (broker, mut operator) = start().await;
+    let kept = "--grant consume:topic:exchange..kept";
+    let flags = format!("{kept} --grant deploy:topic:exchange..lost");
+    let mut client = connect(&broker, "subscriber", &flags, "/").await;
+    let name = client.call(durable("", &[])).await.queue.to_string();
+    for source in ["kept", "lost"] {
+        operator.call(exchange_of(source, "direct")).await;
+        client.call(binding(&name, source, "k")).await;
+    }
+    let arguments = [("x-dead-letter-exchange", string("lost"))];
+    let routed = client.call(durable("", &arguments)).await.queue.to_string();
+    operator.publish("lost", "k", "before").await;
+
+    broker.run(&format!("token alter subscriber {kept} --yes")).await.ok();
+    for source in ["lost", "kept"] {
+        operator.publish(source, "k", source).await;
+    }
+    assert_eq!(operator.drain(&name).await, ["before", "kept"]);
+    operator.refused(passive(&routed)).await.assert_channel(404, "");
 }
 
 #[tokio::test]

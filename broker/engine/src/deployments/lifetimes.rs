@@ -15,6 +15,7 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::time::timeout;
 
 use super::Deployments;
+use super::private::KnownCreators;
 use super::removal::{Removal, exists_for_queue, subscribes};
 use super::topology::{RemoveIf, not_empty};
 use crate::Error;
@@ -45,8 +46,10 @@ impl Conditions {
     }
 }
 
-/// Deletes the queues that have ended, at least once per `interval`. Never returns.
+/// Deletes the queues that have ended, and what tokens may no longer have, at least once per `interval`.
+/// Never returns.
 pub(crate) async fn run(deployments: Deployments, interval: Duration) {
+    let mut creators = KnownCreators::new();
     loop {
         // Exposes the counter before the first deletion.
         metrics::counter!("logmill_queues_ended_total").increment(0);
@@ -61,6 +64,7 @@ pub(crate) async fn run(deployments: Deployments, interval: Duration) {
                 tracing::warn!(queue = %name, %error, "failed to delete a queue whose lifetime has ended; retrying");
             }
         }
+        Box::pin(deployments.end_all_private(&mut creators)).await;
         let released = deployments.supervisor.holders.released.notified();
         let _ = timeout(interval.min(QUEUE_LIFETIME_CHECK), released).await;
     }

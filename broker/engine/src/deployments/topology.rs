@@ -157,7 +157,7 @@ impl Binding {
     }
 
     /// None unless the deployment is a binding with one source and one destination.
-    fn find(catalog: &Catalog, name: &DeploymentName) -> Option<Self> {
+    pub(super) fn find(catalog: &Catalog, name: &DeploymentName) -> Option<Self> {
         let settings = &catalog.active_version(name)?.settings;
         let has_fallback = settings.config_entry(DeploymentSpec::BINDING_WITHOUT_QUEUE).is_some();
         let out = if has_fallback { settings.out.get(..1)? } else { settings.out.as_slice() };
@@ -228,6 +228,11 @@ impl Binding {
             change.configure_topic(&KafkaSettings::default(), &labels);
         }
         Ok(change)
+    }
+
+    /// Whether it only subscribes, to a source that this principal may bind from.
+    pub(super) fn subscribes_for(&self, principal: &Principal) -> bool {
+        self.only_subscribes() && principal.may_bind_from(&self.source)
     }
 
     /// Checks that its topics exist, and that it leads to no queue of another holder.
@@ -532,7 +537,7 @@ impl Deployments {
         replace: bool,
         holder: Option<&QueueHolder>,
     ) -> Result<bool, Error> {
-        let principal = if binding.only_subscribes() && principal.may_bind_from(&binding.source) {
+        let principal = if binding.subscribes_for(principal) {
             principal.deploying_on(&binding.source)?
         } else {
             principal.clone()

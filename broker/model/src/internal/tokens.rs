@@ -28,6 +28,13 @@ pub struct TokenRecord {
     pub scram: Option<Box<ScramVerifiers>>,
 }
 
+impl TokenRecord {
+    /// Whether it has not expired at this time.
+    pub fn is_valid_at(&self, now: Timestamp) -> bool {
+        self.expires_ts.is_none_or(|end| now < end)
+    }
+}
+
 /// The verifiers of a token's secret for each SCRAM mechanism.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScramVerifiers {
