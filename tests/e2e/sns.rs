@@ -693,3 +693,56 @@ async fn a_url_gets_its_credentials_and_no_message_waits_for_its_group() {
     }
     envelope_with(&receiver, "Message", "fine").await;
 }
+
+#[tokio::test]
+async fn a_queue_gets_only_the_messages_that_its_policy_allows() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let subscription = aws.subscribe_new_queue("q").await;
+    aws.redrive_to_new_queue(&subscription, "denied").await;
+    let allow = |name: &str| {
+        let statement = json!({
+            "Effect": "Allow",
+            "Principal": {"Service": "sns.amazonaws.com"},
+            "Action": "sqs:SendMessage",
+            "Resource": queue_arn("q"),
+            "Condition": {"ArnLike": {"aws:SourceArn": TOPIC.replace("orders", name)}},
+        });
+        json!({"Statement": [statement]}).to_string()
+    };
+    for (policy, queue) in [
+        (allow("other"), "denied"),
+        (allow("ord*"), "q"),
+        (allow("order"), "denied"),
+        (String::new(), "q"),
+    ] {
+        let change = json!({"QueueUrl": "q", "Attributes": {"Policy": policy}});
+        aws.sqs("SetQueueAttributes", change).await;
+        let id = aws.publish("m").await;
+        assert_eq!(text(&parse(&aws.receive(queue).await), "MessageId"), id, "{policy}");
+    }
+}
+
+#[tokio::test]
+async fn the_arn_of_another_account_is_rejected() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let subscription = aws.subscribe_new_queue("q").await;
+    let foreign = |arn: &str| arn.replace("000000000000", "123456789012");
+    let (topic, queue) = (foreign(TOPIC), foreign(&queue_arn("other")));
+    let redrive = json!({"deadLetterTargetArn": queue}).to_string();
+    let set = vec![
+        ("SubscriptionArn", subscription.as_str()),
+        ("AttributeName", "RedrivePolicy"),
+        ("AttributeValue", redrive.as_str()),
+    ];
+    for (action, parameters) in [
+        ("DeleteTopic", vec![("TopicArn", topic.as_str())]),
+        ("Subscribe", vec![("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", queue.as_str())]),
+        ("SetSubscriptionAttributes", set),
+    ] {
+        let response = aws.try_sns(action, &parameters).await;
+        assert_eq!(response.status, 400, "{action}");
+        assert!(response.body.contains("123456789012"), "{action}: {}", response.body);
+    }
+}

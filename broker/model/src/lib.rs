@@ -96,7 +96,7 @@ pub use module::{
 };
 pub use names::{
     CronName, DeploymentName, EnvironmentName, GroupName, ProducerName, ProjectName, TokenName,
-    TopicName, TopicPattern, TransactionalId,
+    TopicName, TopicPattern, TransactionalId, matches_wildcards,
 };
 pub use outgoing_webhook::{SecretHeader, WebhookKey, WebhookSettings};
 pub use owner::Owner;

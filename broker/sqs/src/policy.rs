@@ -1,9 +1,13 @@
-//! Access policies. Tokens decide who may do what, so a policy is accepted only if it asks for nothing else.
+//! Access policies. Tokens decide who may do what, so a policy is accepted only if it asks for nothing else,
+//! apart from which SNS topics may deliver to a queue.
 
 use std::collections::BTreeMap;
 
+use logmill_model::matches_wildcards;
 use serde::Deserialize;
 use serde_json::Value;
+
+use crate::settings::is_own_account;
 
 /// The condition keys that name where a request comes from within AWS.
 const SOURCE_KEYS: [&str; 3] = ["aws:SourceArn", "aws:SourceAccount", "aws:SourceOwner"];
@@ -15,8 +19,8 @@ const OPERATORS: [&str; 4] = ["ArnEquals", "ArnLike", "StringEquals", "StringLik
 pub struct Statement {
     #[serde(rename = "Sid", default)]
     _label: Value,
-    #[serde(rename = "Resource", default)]
-    _resource: Value,
+    #[serde(default)]
+    resource: Value,
     effect: String,
     principal: Value,
     action: Value,
@@ -62,21 +66,68 @@ impl Statement {
         })
     }
 
-    fn lets_sns_send(&self) -> bool {
-        let is_from_topic =
-            self.requires("aws:SourceArn", |arn| arn.split(':').nth(2) == Some("sns"));
+    /// The name patterns of the SNS topics that it lets send to a queue. None if it asks for anything else.
+    fn sns_topics(&self, queue: &str) -> Option<Vec<&str>> {
+        let mut topics = None;
+        for (operator, keys) in &self.condition {
+            for (key, values) in keys {
+                let values: Vec<&str> =
+                    items(values).iter().map(Value::as_str).collect::<Option<_>>()?;
+                // There, `*` would be an ordinary character.
+                if operator == "StringEquals" && values.iter().any(|value| value.contains('*')) {
+                    return None;
+                }
+                if key.eq_ignore_ascii_case("aws:SourceArn") {
+                    let names = values.into_iter().map(|arn| name_pattern(arn, "sns"));
+                    // Two conditions would both have to hold.
+                    if topics.replace(names.collect::<Option<Vec<_>>>()?).is_some() {
+                        return None;
+                    }
+                } else if values.is_empty() || !values.into_iter().all(covers_account) {
+                    return None;
+                }
+            }
+        }
+        let is_sns = |name: &str| name == "sns.amazonaws.com" || (name == "*" && topics.is_some());
         let sends = |action: &str| {
             ["sqs:SendMessage", "sqs:*"].iter().any(|known| known.eq_ignore_ascii_case(action))
         };
-        self.has_only_principals(|name| {
-            name == "sns.amazonaws.com" || (name == "*" && is_from_topic)
-        }) && items(&self.action).iter().filter_map(Value::as_str).any(sends)
+        let is_queue = |arn: &str| {
+            arn == "*"
+                || name_pattern(arn, "sqs").is_some_and(|name| matches_wildcards(name, queue))
+        };
+        let is_honored = self.has_only_principals(is_sns)
+            && items(&self.action).iter().filter_map(Value::as_str).any(sends)
+            && (self.resource.is_null()
+                || items(&self.resource).iter().filter_map(Value::as_str).any(is_queue));
+        is_honored.then(|| topics.unwrap_or_else(|| vec!["*"]))
     }
 }
 
-/// Whether a queue's policy only lets SNS send to it.
-pub(crate) fn only_allows_sns(policy: &str) -> bool {
-    Statement::parse_all(policy).is_some_and(|all| all.iter().all(Statement::lets_sns_send))
+/// The SNS topics that the policy of a queue lets send to it, as the value of
+/// [`QUEUE_SNS_TOPICS`](logmill_model::DeploymentSpec::QUEUE_SNS_TOPICS). None if it asks for anything else.
+pub(crate) fn sns_topics(policy: &str, queue: &str) -> Option<String> {
+    let statements = Statement::parse_all(policy)?;
+    let mut topics = Vec::new();
+    for statement in &statements {
+        topics.extend(statement.sns_topics(queue)?);
+    }
+    Some(topics.join(" "))
+}
+
+/// The name in an ARN of this service and of the broker's account. It may contain `*`. All regions have the
+/// same topics and queues.
+fn name_pattern<'a>(arn: &'a str, service: &str) -> Option<&'a str> {
+    let ["arn", _, found, _, account, name] = arn.split(':').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.*".contains(&byte);
+    (found == service && covers_account(account) && !name.is_empty() && name.bytes().all(is_plain))
+        .then_some(name)
+}
+
+fn covers_account(pattern: &str) -> bool {
+    pattern == "*" || is_own_account(pattern)
 }
 
 /// A policy may have one value in place of a list.
@@ -92,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_queue_policy_may_only_let_sns_send() {
-        let topic = json!({"ArnEquals": {"aws:SourceArn": "arn:aws:sns:r:1:t"}});
+        let topic = json!({"ArnEquals": {"aws:SourceArn": "arn:aws:sns:r:000000000000:t"}});
         let service = json!({"Service": "sns.amazonaws.com"});
         for (effect, principal, condition, is_accepted) in [
             ("Allow", service.clone(), topic.clone(), true),
@@ -104,8 +155,39 @@ mod tests {
         ] {
             let statement = json!({"Effect": effect, "Principal": principal, "Action": "sqs:SendMessage", "Condition": condition});
             let policy = json!({"Statement": [statement]}).to_string();
-            assert_eq!(only_allows_sns(&policy), is_accepted, "{policy}");
+            assert_eq!(sns_topics(&policy, "q").is_some(), is_accepted, "{policy}");
         }
-        assert!(!only_allows_sns("{}"));
+        assert_eq!(sns_topics("{}", "q"), None);
+    }
+
+    #[test]
+    fn a_condition_selects_topics_or_is_rejected() {
+        let arn = |name: &str| format!("arn:aws:sns:r:000000000000:{name}");
+        let source = |operator: &str, arns: Value| json!({operator: {"aws:SourceArn": arns}});
+        let account = |id: &str| json!({"StringEquals": {"aws:SourceAccount": id}});
+        let both = json!({"ArnLike": {"aws:SourceArn": arn("a*")}, "ArnEquals": {"aws:SourceArn": arn("b")}});
+        for (condition, queue, expected) in [
+            (json!({}), "q", Some("*")),
+            (account("000000000000"), "q", Some("*")),
+            (source("ArnLike", json!([arn("a"), "arn:aws:sns:*:*:b_*"])), "q", Some("a b_*")),
+            (source("StringEquals", json!(arn("a"))), "q", Some("a")),
+            (json!({}), "other", None),
+            (account("123456789012"), "q", None),
+            (source("ArnEquals", json!("arn:aws:sns:r:123456789012:a")), "q", None),
+            (source("ArnEquals", json!("arn:aws:s3:::bucket")), "q", None),
+            (source("ArnLike", json!(arn("a?"))), "q", None),
+            (source("StringEquals", json!(arn("a*"))), "q", None),
+            (both, "q", None),
+        ] {
+            let statement = json!({
+                "Effect": "Allow",
+                "Principal": {"Service": "sns.amazonaws.com"},
+                "Action": "sqs:SendMessage",
+                "Resource": "arn:aws:sqs:r:000000000000:q",
+                "Condition": condition,
+            });
+            let policy = json!({"Statement": statement}).to_string();
+            assert_eq!(sns_topics(&policy, queue).as_deref(), expected, "{policy}");
+        }
     }
 }

@@ -12,7 +12,7 @@ use logmill_model::{
 use logmill_service::Queue as Handle;
 use serde::Deserialize;
 
-use crate::policy::only_allows_sns;
+use crate::policy::sns_topics;
 use crate::{Error, Kind};
 
 /// The AWS account ID. A broker has a single account.
@@ -124,6 +124,12 @@ pub fn default_queue_storage(queue: &DeploymentName) -> TopicPolicy {
     Attributes::default().policy(queue)
 }
 
+/// Whether the account in an ARN is the broker's, whose zeros may be omitted.
+#[must_use]
+pub fn is_own_account(account: &str) -> bool {
+    ACCOUNT.starts_with(account)
+}
+
 /// Returns the ARN of a queue.
 pub(crate) fn arn(region: &str, queue: &str) -> String {
     format!("arn:aws:sqs:{region}:{ACCOUNT}:{queue}")
@@ -184,7 +190,9 @@ impl Attributes {
         let deleted = self.predecessor_deleted_ts().filter(|_| !is_fifo(queue));
         let deleted = deleted
             .map(|time| (DeploymentSpec::QUEUE_PREDECESSOR_DELETED.to_owned(), time.to_owned()));
-        own.chain(delay).chain(deleted).collect()
+        let topics = self.text(POLICY).and_then(|policy| sns_topics(policy, queue.as_str()));
+        let topics = topics.map(|topics| (DeploymentSpec::QUEUE_SNS_TOPICS.to_owned(), topics));
+        own.chain(delay).chain(deleted).chain(topics).collect()
     }
 
     /// Returns the lease duration. The engine's minimum is one second.
@@ -245,10 +253,10 @@ impl Attributes {
                 REDRIVE => drop(RedrivePolicy::parse(value)?),
                 REDRIVE_ALLOW => drop(AllowPolicy::parse(value)?),
                 "KmsMasterKeyId" if value.is_empty() => return Ok(()),
-                POLICY if only_allows_sns(value) => {}
+                POLICY if sns_topics(value, queue.as_str()).is_some() => {}
                 POLICY => {
                     return bad(
-                        "policies are not supported, except those that only let SNS send; grant rights with `logmill token create`",
+                        "policies are not supported, except those that only let SNS topics of account 000000000000 send to this queue; grant rights with `logmill token create`",
                     );
                 }
                 "KmsMasterKeyId" | "SqsManagedSseEnabled" if value != "false" => {

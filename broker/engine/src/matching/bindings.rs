@@ -29,6 +29,8 @@ pub(crate) struct Binding {
     /// Whether only the first destination that a queue reads gets a copy.
     needs_queue: bool,
     is_marked: bool,
+    /// The name of the SNS topic, if it is a subscription.
+    sns_topic: Option<String>,
     unrouted: Unrouted,
     /// Permits for batches whose records it copies.
     pub(crate) permits: Arc<Semaphore>,
@@ -53,8 +55,8 @@ impl Binding {
         }
         let mark = settings.config_entry(DeploymentSpec::BINDING_MARK);
         let mut matcher = Matcher::new(conditions)?;
-        matcher.protocol =
-            mark.and_then(SnsSubscriber::parse).map(|subscriber| subscriber.protocol);
+        let subscriber = mark.and_then(SnsSubscriber::parse);
+        matcher.protocol = subscriber.as_ref().map(|subscriber| subscriber.protocol);
         Ok(Self {
             matcher,
             headers: ConstantHeaders::new(&conditions.set_headers)?
@@ -62,6 +64,7 @@ impl Binding {
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
             needs_queue: fallback.is_some(),
             is_marked: mark.is_some(),
+            sns_topic: subscriber.map(|subscriber| subscriber.topic_name().to_owned()),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
             permits: Arc::new(Semaphore::new(BATCHES_MAX)),
         })
@@ -83,9 +86,9 @@ pub(crate) type NamedBinding = (DeploymentName, Arc<Binding>);
 pub(crate) struct Bindings {
     by_source: HashMap<TopicName, Vec<NamedBinding>>,
     route_only: HashSet<TopicName>,
-    /// The destinations that get no copies from the bindings that need a queue. None if that is not known,
+    /// The destinations that get no copies from each binding that needs a queue. None if that is not known,
     /// so that any destination may have a copy.
-    without_queue: Option<HashSet<TopicName>>,
+    without_queue: Option<HashMap<DeploymentName, Vec<TopicName>>>,
     /// The destinations of the bindings that need a queue.
     subscribed: HashSet<TopicName>,
     /// The number of marked bindings that lead to each topic.
@@ -245,23 +248,38 @@ impl Bindings {
         self.route_only.insert(topic.clone());
     }
 
-    /// Finds the destinations that lack a queue which their binding needs.
-    pub(crate) fn check_queues(&mut self, has_queue: impl Fn(&TopicName) -> bool) {
-        let topics = self.subscribed.iter();
-        self.without_queue = Some(topics.filter(|topic| !has_queue(topic)).cloned().collect());
+    /// Finds the destinations that lack a queue which their binding needs. `has_queue` also gets the binding's
+    /// SNS topic, which the queue has to accept.
+    pub(crate) fn check_queues(&mut self, has_queue: impl Fn(&TopicName, Option<&str>) -> bool) {
+        let mut without = HashMap::new();
+        let bindings = self.by_source.values().flatten().filter(|(_, binding)| binding.needs_queue);
+        for (name, binding) in bindings {
+            let sns_topic = binding.sns_topic.as_deref();
+            let topics: Vec<TopicName> =
+                binding.to.iter().filter(|topic| !has_queue(topic, sns_topic)).cloned().collect();
+            if !topics.is_empty() {
+                without.insert(name.clone(), topics);
+            }
+        }
+        self.without_queue = Some(without);
     }
 
     /// The topics that get a copy of a record that matches a binding.
-    fn targets<'a>(&self, binding: &'a Binding) -> &'a [TopicName] {
-        if binding.needs_queue { self.first_with_queue(&binding.to) } else { &binding.to }
+    fn targets<'a>(&self, name: &DeploymentName, binding: &'a Binding) -> &'a [TopicName] {
+        if binding.needs_queue { self.first_with_queue(name, &binding.to) } else { &binding.to }
     }
 
-    /// The first of these topics that has a queue; all of them if that is not known.
-    fn first_with_queue<'a>(&self, topics: &'a [TopicName]) -> &'a [TopicName] {
+    /// The first of these destinations of a binding that has a queue; all of them if that is not known.
+    fn first_with_queue<'a>(
+        &self,
+        name: &DeploymentName,
+        topics: &'a [TopicName],
+    ) -> &'a [TopicName] {
         let Some(without) = &self.without_queue else { return topics };
+        let without = without.get(name).map_or(&[][..], Vec::as_slice);
         topics
             .iter()
-            .find(|topic| !without.contains(*topic))
+            .find(|topic| !without.contains(topic))
             .map(std::slice::from_ref)
             .unwrap_or_default()
     }
@@ -358,7 +376,7 @@ impl Bindings {
         let bindings = self.by_source.get(topic).map_or(&[][..], Vec::as_slice);
         for (name, binding) in bindings {
             let binding: &'a Binding = binding;
-            let targets = self.targets(binding);
+            let targets = self.targets(name, binding);
             if targets.is_empty() {
                 continue;
             }
@@ -372,7 +390,7 @@ impl Bindings {
                         continue;
                     }
                     // The subscriber's dead-letter queue.
-                    self.first_with_queue(&binding.to[1..])
+                    self.first_with_queue(name, &binding.to[1..])
                 }
             };
             next.extend(targets.iter().map(|to| (name, to, Some(binding))));
@@ -419,6 +437,7 @@ mod tests {
             let binding = Binding {
                 needs_queue: false,
                 is_marked: false,
+                sns_topic: None,
                 matcher: Matcher::new(&RecordConditions { pattern, ..Default::default() }).unwrap(),
                 headers: ConstantHeaders::default(),
                 to: to.split(',').map(topic).collect(),

@@ -90,6 +90,7 @@ impl RoutingTable {
             }
         }
         let temporary = temporary_topics(&catalog);
+        let mut queues: HashMap<&TopicName, Vec<&DeploymentSpec>> = HashMap::new();
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
             if let DeploymentKind::Queue { .. } = version.settings.kind {
@@ -98,6 +99,7 @@ impl RoutingTable {
                     if version.settings.deduplicates_per_group() {
                         table.bindings.mark_per_group(topic);
                     }
+                    queues.entry(topic).or_default().push(&version.settings);
                 }
             }
             if let DeploymentKind::Router { .. } = version.settings.kind {
@@ -140,11 +142,14 @@ impl RoutingTable {
             }
             table.compiled.insert(name.clone(), compiled);
         }
-        // The queues of other shards are not known here.
-        let queued = &table.queue_counts;
-        table
-            .bindings
-            .check_queues(|topic| queued.contains_key(topic) || catalog.topic(topic).is_none());
+        table.bindings.check_queues(|topic, sns_topic| match queues.get(topic) {
+            // Each queue of a topic gets all its copies.
+            Some(all) => {
+                sns_topic.is_none_or(|name| all.iter().all(|queue| queue.accepts_sns_topic(name)))
+            }
+            // The queues of other shards are not known here.
+            None => catalog.topic(topic).is_none(),
+        });
         table.reachable = match previous.filter(|previous| previous.edges == table.edges) {
             Some(previous) => Arc::clone(&previous.reachable),
             None => Arc::new(closure(&table.edges)),

@@ -176,6 +176,10 @@ impl DeploymentSpec {
     pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
     /// The [`config`](Self::config) entry with the name under which an AMQP client has declared a queue.
     pub const QUEUE_DECLARED_NAME: &str = "amqp.name";
+    /// The [`config`](Self::config) entry with the only SNS topics whose subscriptions deliver to a queue: their
+    /// names, separated by spaces, in which `*` matches any text. To the others, the queue counts as
+    /// [missing](Self::BINDING_WITHOUT_QUEUE).
+    pub const QUEUE_SNS_TOPICS: &str = "queue.sns-topics";
     /// The [`config`](Self::config) entry that identifies the topic that the SQS API created for a queue.
     pub const QUEUE_OWN_TOPIC: &str = "sqs.own-topic";
     /// The [`config`](Self::config) entries in which the SQS API keeps a queue's history. They are not
@@ -364,6 +368,13 @@ impl DeploymentSpec {
     /// The value of [`QUEUE_TTL`](Self::QUEUE_TTL); `None` for other kinds.
     pub fn queue_ttl_ms(&self) -> Option<u64> {
         self.queue_number(Self::QUEUE_TTL)
+    }
+
+    /// Whether [`QUEUE_SNS_TOPICS`](Self::QUEUE_SNS_TOPICS) is absent, or covers the SNS topic of this name.
+    pub fn accepts_sns_topic(&self, name: &str) -> bool {
+        self.config_entry(Self::QUEUE_SNS_TOPICS).is_none_or(|patterns| {
+            patterns.split_whitespace().any(|pattern| crate::matches_wildcards(pattern, name))
+        })
     }
 
     /// Whether this is a binding with the entry [`BINDING_WITHOUT_QUEUE`](Self::BINDING_WITHOUT_QUEUE).

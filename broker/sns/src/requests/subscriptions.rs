@@ -11,13 +11,13 @@ use logmill_service::{ErrorCode, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, default_queue_storage};
 
 use super::{Context, Page, confirmations, new_id, unless_missing};
-use crate::Error;
-use crate::arn::{SubscriptionArn, parse_queue};
+use crate::arn::{SubscriptionArn, TopicArn, parse_queue, require_account};
 use crate::endpoint::{masked, without_credentials};
 use crate::form::{Form, excerpt, parse_bool};
 use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription, is_fifo};
 use crate::topic::Topic;
 use crate::xml::Xml;
+use crate::{Error, Kind};
 
 /// How long the dead letters of a URL without a redrive policy are kept: 14 days, the maximum of SQS.
 const DEAD_LETTERS_KEPT_MS: u64 = 14 * 24 * 3_600_000;
@@ -112,6 +112,7 @@ fn check_endpoint(
     let bad = |reason: &str| Err(Error::parameter("Endpoint", reason));
     if protocol == SnsProtocol::Sqs {
         let queue = parse_queue("Endpoint", endpoint)?;
+        require_account("Endpoint", endpoint)?;
         if is_fifo(&queue) && !topic.arn.is_fifo() {
             return bad("a FIFO queue cannot subscribe to a standard SNS topic");
         }
@@ -146,7 +147,7 @@ async fn create(
         region: topic.arn.region.clone(),
         protocol,
         destination: source,
-        dead_letters: dead_letter_topic(cx, &attributes).await?,
+        dead_letters: dead_letter_topic(cx, &topic.arn, &attributes).await?,
         attributes,
         stored: Stored {
             endpoint,
@@ -155,7 +156,7 @@ async fn create(
         },
     };
     if let Some(queue) = queue {
-        subscription.destination = queue_topic(cx, &queue).await?;
+        subscription.destination = queue_topic(cx, &topic.arn, &queue).await?;
         subscription.stored.is_authenticated = true;
         cx.topology.bind(subscription.to_binding()).await?;
         return Ok(subscription);
@@ -245,17 +246,22 @@ pub(super) async fn deploy_webhook(
 
 async fn dead_letter_topic(
     cx: &Context<'_>,
+    source: &TopicArn,
     attributes: &Attributes,
 ) -> Result<Option<TopicName>, Error> {
     match attributes.dead_letter_queue()? {
-        Some(queue) => queue_topic(cx, &queue).await.map(Some),
+        Some(queue) => queue_topic(cx, source, &queue).await.map(Some),
         None => Ok(None),
     }
 }
 
 /// The topic of a queue in any shard. As in AWS, the queue need not exist yet: it will then adopt the topic
 /// of its name, which this creates.
-async fn queue_topic(cx: &Context<'_>, queue: &DeploymentName) -> Result<TopicName, Error> {
+async fn queue_topic(
+    cx: &Context<'_>,
+    source: &TopicArn,
+    queue: &DeploymentName,
+) -> Result<TopicName, Error> {
     let caller = &cx.client.caller;
     let settings = match caller.queue_for(queue.clone(), Right::Deploy) {
         Err(fault) if matches!(fault.code, ErrorCode::OtherShard | ErrorCode::NotOwner) => {
@@ -263,6 +269,20 @@ async fn queue_topic(cx: &Context<'_>, queue: &DeploymentName) -> Result<TopicNa
         }
         opened => unless_missing(opened)?.map(|handle| handle.settings),
     };
+    // A policy applies to each publish, but only that of a queue in the topic's shard.
+    if settings.as_ref().is_some_and(|settings| !settings.accepts_sns_topic(&source.name)) {
+        match cx.topology.queue(queue).await {
+            Ok(_) => {}
+            Err(fault)
+                if matches!(fault.code, ErrorCode::BadRequest | ErrorCode::UnknownDeployment) =>
+            {
+                let text =
+                    format!("the Policy of queue {queue} does not allow topic {}", source.name);
+                return Err(Error::new(Kind::Denied, text));
+            }
+            Err(fault) => return Err(fault.into()),
+        }
+    }
     if let Some(topic) = settings.and_then(|settings| settings.on.into_iter().next()) {
         return Ok(topic);
     }
@@ -358,7 +378,8 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
         .caller
         .authorize("binding.declare", &permission(&arn.topic.topic(), subscription.is_queue()))?;
     if sets_redrive {
-        subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
+        subscription.dead_letters =
+            dead_letter_topic(cx, &topic.arn, &subscription.attributes).await?;
     }
     // First, because it may be rejected.
     deploy_webhook(cx, &topic, &subscription).await?;
