@@ -90,7 +90,7 @@ enum Access {
     Authenticated,
     /// Every client.
     Public,
-    /// Administrators. A client without a token gets a response without names.
+    /// Tokens that may monitor the broker. A client without a token gets a response without names.
     Monitor,
 }
 
@@ -258,8 +258,13 @@ impl<'a> Table<'a> {
         self.rows += 1;
         // A token for each row, so that the rate limit omits none of its denials.
         let foreign = fixture.principal(&format!("foreign-{}", self.rows), FOREIGN).await;
+        let monitor;
         let allowed = match row.access {
-            Access::Administrator | Access::Monitor => &fixture.administrator,
+            Access::Administrator => &fixture.administrator,
+            Access::Monitor => {
+                monitor = Box::pin(fixture.monitor(&format!("monitor-{}", self.rows))).await;
+                &monitor
+            }
             _ => &fixture.owner,
         };
         let mut problems = Vec::new();

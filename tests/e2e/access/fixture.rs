@@ -49,6 +49,10 @@ impl Principal {
                 format!("topic..{tenant}-*").parse().unwrap(),
             ));
         }
+        Self::with_rights(broker, admin, name, rights).await
+    }
+
+    async fn with_rights(broker: &Connector, admin: &Admin, name: &str, rights: Rights) -> Self {
         let create = ops::TokenCreate {
             name: name.parse().unwrap(),
             rights,
@@ -90,6 +94,12 @@ impl Fixture {
     /// Creates a token with all rights on the topics of a tenant.
     pub(super) async fn principal(&self, name: &str, tenant: &str) -> Principal {
         Principal::create(&self.broker, &self.admin, name, &format!("{tenant}.*")).await
+    }
+
+    /// A new token that may only monitor the broker.
+    pub(super) async fn monitor(&self, name: &str) -> Principal {
+        let rights = Rights::new([Right::Monitor], "*".parse().unwrap());
+        Principal::with_rights(&self.broker, &self.admin, name, rights).await
     }
 
     pub(super) async fn paused_replay(&self, tenant: &str) -> ReplayId {
