@@ -20,7 +20,9 @@ macro_rules! features {
 features! {
     Dedupe Ttl Delay Cron Retention Compaction Full Bindings Routers Modules State Claims Http Queues
     LateSettle KeyRuns Release Selection Webhooks Breaker Groups Redrive Edit Replay Deploy Rollback
-    Pause Seek Partitions Recreate Restore Crash Apply Rebuild Streams
+    Pause Seek Partitions Recreate Restore Crash Apply Rebuild
+    Names
+    Streams
 }
 
 /// The pairs that cannot meet, and why.
@@ -42,6 +44,11 @@ const ON_STREAMS: [Feature; 8] = [
 ];
 
 impl Feature {
+    /// Whether only the [topology seeds](crate::generate::topology) enable it.
+    pub(crate) fn is_topology(self) -> bool {
+        (Self::Names..Self::Streams).contains(&self)
+    }
+
     /// The features that `LOGMILL_WITHOUT` does not name.
     pub(crate) fn available() -> Vec<Self> {
         let names = std::env::var("LOGMILL_WITHOUT").unwrap_or_default();

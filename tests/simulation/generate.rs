@@ -5,12 +5,13 @@
 
 pub(crate) mod cluster;
 mod stream;
+pub(crate) mod topology;
 
 use logmill_tests::Rng;
 
 use crate::feature::Feature;
 use crate::operation::{
-    Answer, Health, Input, Kind, Leases, Operation, Policy, Spec, TOPICS, Target,
+    Answer, Health, Input, Kind, Layout, Leases, Operation, Policy, Spec, TOPICS, Target,
 };
 use stream::StreamGenerator;
 
@@ -67,6 +68,7 @@ const PRICES: [&str; 7] = ["450", "450.0", "4.5e2", "449.99", "400", "400.0", "3
 struct Generator {
     rng: Rng,
     features: Vec<Feature>,
+    layout: Layout,
     focus: usize,
     verbs: Vec<&'static str>,
     records: u32,
@@ -80,8 +82,12 @@ struct Generator {
 pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
     let mut rng = Rng::from_seed(seed);
     let share = rng.between(4, 9);
-    let others = available.iter().copied().filter(|feature| *feature != Feature::Streams);
-    let features: Vec<_> = others.filter(|_| rng.between(1, 10) <= share).collect();
+    let others = available
+        .iter()
+        .copied()
+        .filter(|feature| *feature != Feature::Streams && !feature.is_topology());
+    let mut features: Vec<_> = others.filter(|_| rng.between(1, 10) <= share).collect();
+    topology::add_features(seed, available, &mut features);
     let mut stream =
         StreamGenerator::new(seed, &features).filter(|_| available.contains(&Feature::Streams));
     let mut verbs = vec!["pass", "reject"];
@@ -92,13 +98,15 @@ pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
         focus: usize::from(rng.once_in(2)),
         rng,
         features,
+        layout: Layout::default(),
         verbs,
         records: 0,
         policies: Default::default(),
         deployments: Vec::new(),
         postponed: Vec::new(),
     };
-    let mut operations = stream.as_mut().map(StreamGenerator::set_up).unwrap_or_default();
+    let mut operations = generator.choose_layout();
+    operations.extend(stream.iter_mut().flat_map(StreamGenerator::set_up));
     operations.extend(generator.set_up());
     for _ in 0..STEPS {
         operations.extend(stream.iter_mut().flat_map(StreamGenerator::step));
@@ -227,6 +235,11 @@ impl Generator {
     }
 
     fn new_deployment(&mut self, kind: Kind, on: usize) -> Operation {
+        let spec = self.new_spec(kind, on);
+        self.add_deployment(spec)
+    }
+
+    fn new_spec(&mut self, kind: Kind, on: usize) -> Spec {
         let is_consumer = kind == Kind::Consumer;
         let is_patient = kind == Kind::Webhook && self.rng.once_in(2);
         let needs_keys = match kind {
@@ -234,7 +247,7 @@ impl Generator {
             Kind::Webhook => self.uses(Feature::Breaker, 2),
             _ => false,
         };
-        let spec = Spec {
+        Spec {
             kind,
             on,
             to: self.after(on),
@@ -247,8 +260,11 @@ impl Generator {
             selects: matches!(kind, Kind::Queue | Kind::Binding)
                 && self.has(Feature::Selection)
                 && !self.rng.once_in(4),
-        };
-        let name = format!("{kind:?}{}", self.deployments.len()).to_lowercase();
+        }
+    }
+
+    fn add_deployment(&mut self, spec: Spec) -> Operation {
+        let name = self.new_name(spec.kind);
         self.deployments.push((name.clone(), spec));
         Operation::Create { name, spec }
     }

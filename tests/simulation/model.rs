@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use logmill_model::Owner;
 use logmill_wire::BrokerStatus;
 
-use crate::broker::snapshot::{Snapshot, topic_name};
+use crate::broker::snapshot::Snapshot;
 use crate::feature::Exercised;
 use crate::operation::{Layout, TOPICS};
 use crate::violation::{Checked, Violation, ensure};
@@ -93,13 +93,15 @@ impl Model {
             Ok(())
         };
         for (topic, known) in self.topics.iter().enumerate() {
-            let name = topic_name(topic);
+            let name = self.layout.topic_name(topic);
             for described in status.topics.iter().filter(|described| described.name == name) {
                 check(name.as_str(), &described.owner, known.is_owned)?;
+                let has_labels = described.labels == self.layout.labels(topic);
+                ensure!(has_labels, "a topic keeps its labels", "{name}: {:?}", described.labels);
             }
         }
         for (topic, known) in &self.timers.crons {
-            let entry = &crons[&topic_name(*topic)].entry;
+            let entry = &crons[&self.layout.topic_name(*topic)].entry;
             check(entry.name.as_str(), &entry.owner, known.is_owned)?;
         }
         for (name, known) in &self.deployments {

@@ -3,7 +3,7 @@
 //! Every list is valid, so that any part of a failing one can be left out: an operation on something
 //! that does not exist does nothing.
 
-use logmill_model::{ShardId, is_default};
+use logmill_model::{ForeignName, ShardId, TopicLabels, TopicName, is_default};
 use serde::{Deserialize, Serialize};
 
 /// The number of topics, `t0` and so on. Records only move to topics with higher numbers.
@@ -28,10 +28,21 @@ pub(crate) const STATE_KEYS: usize = 2;
 /// The expression of a queue or binding that selects. It fails on other keys unless the value is JSON.
 pub(crate) const CONDITION: &str = "key < 'd' || value.price * value.count > 800";
 
+/// The names that the clients of other protocols give the topics. Two differ only in their kind, and the last
+/// one needs a hash.
+const FOREIGN_TOPICS: [ForeignName<'static>; TOPICS] = [
+    ForeignName::Exchange("celery"),
+    ForeignName::Queue("celery"),
+    ForeignName::Topic("orders:new.dlq"),
+    ForeignName::Queue("заказы, которые не удалось обработать"),
+];
+/// The namespace of all foreign names.
+pub(crate) const NAMESPACE: &str = "/shop";
+
 /// One step of a client, an operator or the environment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Operation {
-    /// Runs the list on a cluster. It does nothing unless it comes first.
+    /// Runs the list on a cluster, or with other topics. It does nothing unless it comes first.
     Shards(Layout),
     Produce {
         topic: usize,
@@ -184,6 +195,9 @@ pub(crate) struct Layout {
     pub(crate) streams: Place,
     /// The seed by which requests with forwarded records fail, if they do.
     pub(crate) link_faults: Option<u64>,
+    /// Whether the topics have foreign names instead of `t0` and so on. Reports still use those.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) foreign_names: bool,
 }
 
 /// Where the partitions of a topic are, and so the lanes of the deployments on it.
@@ -208,11 +222,30 @@ impl Place {
 
 impl Default for Layout {
     fn default() -> Self {
-        Self { shards: 1, topics: [Place::FIRST; TOPICS], streams: Place::FIRST, link_faults: None }
+        Self {
+            shards: 1,
+            topics: [Place::FIRST; TOPICS],
+            streams: Place::FIRST,
+            link_faults: None,
+            foreign_names: false,
+        }
     }
 }
 
 impl Layout {
+    pub(crate) fn topic_name(self, topic: usize) -> TopicName {
+        match self.foreign_names {
+            true => FOREIGN_TOPICS[topic].topic(NAMESPACE),
+            false => format!("t{topic}").parse().unwrap(),
+        }
+    }
+
+    /// A topic keeps its foreign name in a label.
+    pub(crate) fn labels(self, topic: usize) -> TopicLabels {
+        let label = || ("original".to_owned(), format!("{:?}", FOREIGN_TOPICS[topic]));
+        TopicLabels(self.foreign_names.then(label).into_iter().collect())
+    }
+
     pub(crate) fn is_cluster(self) -> bool {
         self.shards > 1
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use logmill_tests::{DEADLINE, soak, soaks};
 
 use crate::feature::{Coverage, Exercised, Feature};
-use crate::generate::cluster;
+use crate::generate::{cluster, topology};
 use crate::operation::{Operation, print};
 use crate::shrink::shrink;
 use crate::violation::Violation;
@@ -16,7 +16,9 @@ use crate::{driver, generate};
 
 /// The seeds from 0 that always run.
 const SEEDS: u64 = 80;
-/// More seeds run, up to this one, while a pair of features has not met.
+/// The number of topology seeds that always follow them.
+const TOPOLOGY_SEEDS: u64 = 20;
+/// More seeds run, up to this number, while a pair of features has not met.
 const SEEDS_MAX: u64 = 400;
 /// On several shards, the first number of seeds always runs, and more up to the second while there is time.
 const CLUSTER_SEEDS: (u64, u64) = (5, 40);
@@ -61,6 +63,8 @@ pub(crate) struct Report {
     only: Option<u64>,
     first_seed: u64,
     seeds: u64,
+    /// How many of them were the fixed topology seeds.
+    topology_seeds: u64,
     coverage: Coverage,
     forwarded: u64,
     /// The first failure of each rule.
@@ -69,7 +73,7 @@ pub(crate) struct Report {
 
 pub(crate) fn run(shards: Shards) -> Report {
     let mut features = Feature::available();
-    features.retain(|feature| shards == Shards::One || !cluster::UNAVAILABLE.contains(feature));
+    features.retain(|feature| shards == Shards::One || cluster::is_available(*feature));
     let only = only_seed();
     let fresh = || if soaks() { RandomState::new().hash_one(()) / 2 } else { 0 };
     driver::prepare();
@@ -79,6 +83,7 @@ pub(crate) fn run(shards: Shards) -> Report {
         only,
         first_seed: only.unwrap_or_else(fresh),
         seeds: 0,
+        topology_seeds: 0,
         coverage: Coverage::new(&features),
         forwarded: 0,
         failures: Vec::new(),
@@ -109,7 +114,7 @@ impl Report {
     /// A soak continues after a failure, to find those of other rules.
     fn next_seed(&mut self) -> Option<u64> {
         let (least, most) = match self.shards {
-            Shards::One => (SEEDS, SEEDS_MAX),
+            Shards::One => (SEEDS + TOPOLOGY_SEEDS, SEEDS_MAX),
             Shards::Several => CLUSTER_SEEDS,
         };
         let has_time = self.shards == Shards::Several && self.began.elapsed() < CLUSTER_TIME;
@@ -119,8 +124,26 @@ impl Report {
             None if self.began.elapsed() < soak() => true,
             None => self.failures.is_empty() && (self.seeds < least || wants_more),
         };
-        self.seeds += u64::from(continues);
-        continues.then(|| self.first_seed + self.seeds - 1)
+        if !continues {
+            return None;
+        }
+        let is_topology = self.needs_topology_seed();
+        let seed = match is_topology {
+            true => topology::seed(self.topology_seeds),
+            false => self.first_seed + self.seeds - self.topology_seeds,
+        };
+        self.seeds += 1;
+        self.topology_seeds += u64::from(is_topology);
+        Some(seed)
+    }
+
+    /// Half of the fresh seeds are topology seeds anyway.
+    fn needs_topology_seed(&self) -> bool {
+        let is_missing = self.coverage.missing().iter().any(|(_, second)| second.is_topology());
+        self.shards == Shards::One
+            && self.first_seed == 0
+            && self.seeds >= SEEDS
+            && (self.topology_seeds < TOPOLOGY_SEEDS || is_missing)
     }
 
     fn count(&mut self, exercised: &Exercised) {
@@ -171,9 +194,10 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{} seeds from {} in {:.0?}",
-            self.seeds,
+            "{} seeds from {} and {} fixed topology seeds in {:.0?}",
+            self.seeds - self.topology_seeds,
             self.first_seed,
+            self.topology_seeds,
             self.began.elapsed()
         )?;
         if self.shards == Shards::Several {

@@ -27,10 +27,6 @@ pub(crate) fn barrier(shard: ShardId) -> TopicName {
     format!("barrier{shard}").parse().unwrap()
 }
 
-pub(crate) fn topic_name(topic: usize) -> TopicName {
-    format!("t{topic}").parse().unwrap()
-}
-
 /// Each shard between two commits while nothing is under way, without what the model has already seen.
 pub(crate) struct Snapshot {
     pub(crate) status: BrokerStatus,
@@ -164,7 +160,7 @@ impl Broker {
         }
         let mut topics = Vec::new();
         for topic in 0..TOPICS {
-            let name = topic_name(topic);
+            let name = layout.topic_name(topic);
             let known = &model.topics[topic];
             let mut chunks = Vec::new();
             let described = status.topics.iter().filter(|described| described.name == name);

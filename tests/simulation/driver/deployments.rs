@@ -13,14 +13,15 @@ use super::apply::{Comparison, Via};
 use super::topics::anchor;
 use super::{Driver, module};
 use crate::broker::receiver::host;
-use crate::broker::snapshot::topic_name;
 use crate::feature::Feature;
 use crate::model::deployments::Deployment;
 use crate::model::modules::Replay;
 use crate::model::owner;
 use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
-use crate::operation::{BACKOFF_MS, CLAIM_MS, CONDITION, Kind, Place, STATE_KEYS, Spec, Target};
+use crate::operation::{
+    BACKOFF_MS, CLAIM_MS, CONDITION, Kind, Layout, Place, STATE_KEYS, Spec, Target,
+};
 use crate::violation::{Checked, ensure};
 
 /// The tight state limit. Each key has an overhead of 128 bytes.
@@ -30,35 +31,35 @@ pub(super) fn parsed(name: &str) -> DeploymentName {
     name.parse().unwrap()
 }
 
-fn patch(spec: Spec, place: Place, has_start: bool) -> DeploymentPatch {
+fn patch(spec: Spec, layout: Layout, has_start: bool) -> DeploymentPatch {
     let out = OutputGrant {
         alias: (spec.kind != Kind::Binding).then(|| "out".to_owned()),
-        topic: topic_name(spec.to),
+        topic: layout.topic_name(spec.to),
     };
     let out = (!matches!(spec.kind, Kind::Queue | Kind::Webhook)).then(|| vec![out]);
     if !spec.kind.has_lanes() {
         return DeploymentPatch {
-            on: Some(vec![topic_name(spec.on)]),
+            on: Some(vec![layout.topic_name(spec.on)]),
             out,
             ..DeploymentPatch::default()
         };
     }
     let otherwise = if spec.kind == Kind::Queue { Order::None } else { Order::Partition };
     DeploymentPatch {
-        on: Some(vec![topic_name(spec.on), anchor(place)]),
+        on: Some(vec![layout.topic_name(spec.on), anchor(layout.topics[spec.on])]),
         out,
         from: has_start.then_some(StartPosition::Earliest),
         max_attempts: Some(spec.attempts),
         backoff: Some(Backoff::Fixed(BACKOFF_MS)),
         order: Some(if spec.by_key { Order::Key } else { otherwise }),
-        dlq: Some(topic_name(spec.dlq)),
+        dlq: Some(layout.topic_name(spec.dlq)),
         ..DeploymentPatch::default()
     }
 }
 
 /// All that a webhook's specification can have. Its dead-letter topic has the default name.
-fn webhook(name: &str, spec: Spec, place: Place, owner: Option<Owner>) -> Box<CreateWebhook> {
-    let DeploymentPatch { on, max_attempts, backoff, order, .. } = patch(spec, place, false);
+fn webhook(name: &str, spec: Spec, layout: Layout, owner: Option<Owner>) -> Box<CreateWebhook> {
+    let DeploymentPatch { on, max_attempts, backoff, order, .. } = patch(spec, layout, false);
     Box::new(CreateWebhook {
         name: parsed(name),
         on: on.unwrap(),
@@ -121,7 +122,7 @@ impl Driver {
     ) -> Result<DeployRequest, Fault> {
         let complete = via == Via::Apply;
         let place = self.place(spec.on);
-        let mut patch = patch(spec, place, revision == 0 || complete);
+        let mut patch = patch(spec, self.model.layout, revision == 0 || complete);
         let expression = (spec.selects && revision.is_multiple_of(2)).then(|| CONDITION.to_owned());
         let request = match spec.kind {
             Kind::Queue => {
@@ -179,7 +180,12 @@ impl Driver {
     async fn probe(&self, topic: usize) -> Fault {
         loop {
             let append = async {
-                self.broker.caller.writer(&topic_name(topic))?.append(Vec::new()).await?.await
+                self.broker
+                    .caller
+                    .writer(&self.model.layout.topic_name(topic))?
+                    .append(Vec::new())
+                    .await?
+                    .await
             };
             if let Err(fault) = append.await {
                 return fault;
@@ -193,7 +199,12 @@ impl Driver {
         let (default, place) = (parsed(name).dead_letter_topic(), self.place(spec.on));
         self.create_topic(default.clone(), place).await?;
         self.broker
-            .call(ops::WebhookCreate(webhook(name, spec, place, owner(via == Via::Apply))))
+            .call(ops::WebhookCreate(webhook(
+                name,
+                spec,
+                self.model.layout,
+                owner(via == Via::Apply),
+            )))
             .await?;
         let version = self.set_webhook_dlq(name, spec).await;
         if version.is_err() {
@@ -206,8 +217,10 @@ impl Driver {
     }
 
     async fn set_webhook_dlq(&self, name: &str, spec: Spec) -> Result<u32, Fault> {
-        let patch =
-            DeploymentPatch { dlq: Some(topic_name(spec.dlq)), ..DeploymentPatch::default() };
+        let patch = DeploymentPatch {
+            dlq: Some(self.model.layout.topic_name(spec.dlq)),
+            ..DeploymentPatch::default()
+        };
         let request = DeployRequest {
             world: Some(World::Webhook),
             patch,
@@ -227,7 +240,8 @@ impl Driver {
         let is_owned = self.model.deployments.get(name).is_some_and(|known| known.is_owned);
         let place = self.place(spec.on);
         if spec.kind == Kind::Webhook {
-            let request = |owner| ops::WebhookPlan(webhook(name, spec, place, owner));
+            let layout = self.model.layout;
+            let request = |owner| ops::WebhookPlan(webhook(name, spec, layout, owner));
             return self.plan(place.home(), request, is_owned, expected).await;
         }
         let deploy = self.request(name, spec, revision, Via::Apply).await?;
@@ -329,8 +343,9 @@ impl Driver {
         self.pause(name).await?;
         let (default, place) = (parsed(name).dead_letter_topic(), self.place(spec.on));
         self.create_topic(default.clone(), place).await?;
+        let layout = self.model.layout;
         let replace = |confirmed| ops::WebhookReplace {
-            webhook: webhook(name, spec, place, owner(true)),
+            webhook: webhook(name, spec, layout, owner(true)),
             confirmed,
         };
         let confirmed = self.plan_revision(name, spec, revision, Comparison::Changed).await?;
@@ -429,7 +444,7 @@ impl Driver {
         let request = ResetRequest {
             name: parsed(name),
             to,
-            topic: Some(topic_name(spec.on)),
+            topic: Some(self.model.layout.topic_name(spec.on)),
             partition: None,
             forget_claims: false,
             forget_state: false,
@@ -488,7 +503,7 @@ impl Driver {
             && !self.model.may_block(spec.to)
             && !deployment.letters.iter().any(|(_, letter)| letter.is_edited);
         let request = ReplayRequest {
-            topic: Some(topic_name(spec.on)),
+            topic: Some(self.model.layout.topic_name(spec.on)),
             mode: if is_live { ReplayMode::Live } else { ReplayMode::DryRun },
             ..ReplayRequest::new(parsed(name), StartPosition::Earliest)
         };

@@ -14,14 +14,15 @@ use logmill_wire::{CronEntry, ScheduleRequest, TopicPartition};
 use super::Driver;
 use super::apply::{Comparison, Via};
 use crate::broker::clock;
-use crate::broker::snapshot::{barrier, topic_name};
+use crate::broker::snapshot::barrier;
 use crate::feature::Feature;
 use crate::model::owner;
 use crate::model::timers::{Cron, Delayed};
 use crate::model::topics::{Partition, Topic};
 use crate::model::writes::{Cause, Write};
 use crate::operation::{
-    CRON_MS, DEDUPE_MS, DELAY_MS, Input, Place, Policy, RECORD_TTL_MS, RETENTION_MS, TOPICS, TTL_MS,
+    CRON_MS, DEDUPE_MS, DELAY_MS, Input, Layout, Place, Policy, RECORD_TTL_MS, RETENTION_MS,
+    TOPICS, TTL_MS,
 };
 use crate::violation::{Checked, ensure};
 
@@ -71,12 +72,12 @@ fn settings(policy: Policy) -> TopicPolicy {
     }
 }
 
-fn cron_entry(topic: usize, input: &Input, owner: Option<Owner>) -> CronEntry {
+fn cron_entry(layout: Layout, topic: usize, input: &Input, owner: Option<Owner>) -> CronEntry {
     // Both mean the same, but the broker takes one for a new schedule when it replaces the other.
     let seconds = if input.key.as_str() < "d" { "*" } else { "0-59" };
     CronEntry {
         name: format!("cron{topic}").parse().unwrap(),
-        topic: topic_name(topic),
+        topic: layout.topic_name(topic),
         expression: format!("{seconds}/{} * * * * *", CRON_MS / 1000),
         timezone: "UTC".to_owned(),
         record: record(input),
@@ -132,9 +133,10 @@ impl Driver {
     }
 
     async fn create_modeled_topic(&mut self, topic: usize, is_owned: bool) -> Checked {
-        let creation = self.creation(topic_name(topic), self.place(topic));
+        let creation = self.creation(self.model.layout.topic_name(topic), self.place(topic));
         let partitions = vec![Partition::default(); creation.partitions as usize];
-        self.broker.call(ops::TopicCreate { owner: owner(is_owned), ..creation }).await?;
+        let labels = self.model.layout.labels(topic);
+        self.broker.call(ops::TopicCreate { owner: owner(is_owned), labels, ..creation }).await?;
         self.model.topics[topic] = Topic { is_owned, partitions, ..Topic::default() };
         Ok(())
     }
@@ -151,7 +153,8 @@ impl Driver {
         let is_unkeyed = self.model.layout.is_spread(topic) && records.len() % 2 == 1;
         let count = self.model.topics[topic].partitions.len();
         let partition = is_unkeyed.then_some((records.len() / 2 % count) as u32);
-        let result = self.broker.produce(&topic_name(topic), partition, &records).await;
+        let result =
+            self.broker.produce(&self.model.layout.topic_name(topic), partition, &records).await;
         let published = match self.unless_crashed(result) {
             Err(fault) if fault.code.is_retryable() && self.model.may_block(topic) => {
                 if fault.code == ErrorCode::TopicFull {
@@ -179,7 +182,7 @@ impl Driver {
 
     pub(super) async fn delay(&mut self, topic: usize, input: &Input) -> Checked {
         let request = ScheduleRequest {
-            topic: topic_name(topic),
+            topic: self.model.layout.topic_name(topic),
             partition: None,
             record: record(input),
             deliver: DeliverAt::Delay(DELAY_MS),
@@ -255,7 +258,7 @@ impl Driver {
     }
 
     async fn create_cron(&mut self, topic: usize, input: &Input, is_owned: bool) -> Checked {
-        let entry = cron_entry(topic, input, owner(is_owned));
+        let entry = cron_entry(self.model.layout, topic, input, owner(is_owned));
         self.broker.call_in(self.place(topic).home(), ops::CronCreate(Box::new(entry))).await?;
         let cron = Cron { content: input.into(), last_ms: self.model.now_ms, is_owned };
         self.model.timers.crons.insert(topic, cron);
@@ -265,7 +268,8 @@ impl Driver {
     /// The model keeps the time of a replaced entry, so it still expects each occurrence once.
     async fn apply_cron(&mut self, topic: usize, input: &Input) -> Checked {
         let home = self.place(topic).home();
-        let entry = |owner| Box::new(cron_entry(topic, input, owner));
+        let layout = self.model.layout;
+        let entry = |owner| Box::new(cron_entry(layout, topic, input, owner));
         let request = |owner| ops::CronPlan(entry(owner));
         let known = self.model.timers.crons.get(&topic);
         let expected = Comparison::new(known.map(|cron| &cron.content), &input.into());
@@ -298,8 +302,9 @@ impl Driver {
 
     async fn apply_topic(&mut self, topic: usize, policy: Policy, count: usize) -> Checked {
         let (home, partitions) = (self.place(topic).home(), count as u32);
+        let layout = self.model.layout;
         let request = |owner| ops::TopicPlan {
-            topic: topic_name(topic),
+            topic: layout.topic_name(topic),
             partitions,
             policy: settings(policy),
             kafka_settings: Default::default(),
@@ -350,7 +355,7 @@ impl Driver {
         partitions: Option<u32>,
         confirmed: bool,
     ) -> Checked {
-        let topic = topic_name(topic);
+        let topic = self.model.layout.topic_name(topic);
         let alter = ops::TopicAlter {
             topic,
             change,
@@ -368,7 +373,11 @@ impl Driver {
     pub(super) async fn recreate(&mut self, topic: usize, via: Via) -> Checked {
         let deleted = self
             .broker
-            .call(ops::TopicDelete { topic: topic_name(topic), owner: None, created_ts: None })
+            .call(ops::TopicDelete {
+                topic: self.model.layout.topic_name(topic),
+                owner: None,
+                created_ts: None,
+            })
             .await;
         let is_rejected = deleted.as_ref().is_err_and(|fault| fault.code == ErrorCode::TopicInUse);
         if self.model.deployments.values().any(|deployment| deployment.uses(topic)) {
@@ -419,7 +428,10 @@ impl Driver {
         for (partition, records) in (0..).zip(partitions) {
             let next = committed.entry(partition).or_default();
             *next = records.existing(*next).nth(2).map_or(records.end, |(offset, _)| offset);
-            offsets.push((TopicPartition { topic: topic_name(topic), partition }, Offset(*next)));
+            offsets.push((
+                TopicPartition { topic: self.model.layout.topic_name(topic), partition },
+                Offset(*next),
+            ));
         }
         self.broker.call(ops::GroupCommit { group: group(), member: None, offsets }).await?;
         self.mark(topic, Feature::Groups);
@@ -432,7 +444,8 @@ impl Driver {
         let groups = self.broker.call(ops::GroupLs).await?;
         for (topic, known) in self.model.topics.iter().enumerate() {
             let partitions = groups.iter().flat_map(|group| &group.partitions);
-            let own = partitions.filter(|partition| partition.topic == topic_name(topic));
+            let own = partitions
+                .filter(|partition| partition.topic == self.model.layout.topic_name(topic));
             let mut found = BTreeMap::new();
             for described in own {
                 let Some(Offset(committed)) = described.committed else { continue };

@@ -9,8 +9,10 @@ use crate::operation::Place::{In, Spread};
 use crate::operation::{Layout, Operation, Place, Spec, StreamOperation, TOPICS};
 
 /// A full topic blocks forwarding queues, and a snapshot needs them empty. The backup of a cluster needs an
-/// object store.
-pub(crate) const UNAVAILABLE: [Feature; 2] = [Feature::Full, Feature::Restore];
+/// object store. Other protocols create their topology in the first shard.
+pub(crate) fn is_available(feature: Feature) -> bool {
+    !matches!(feature, Feature::Full | Feature::Restore) && !feature.is_topology()
+}
 
 /// The shard counts and places that seeds take in turn. Most deployments read `t0` or `t1`, and each of
 /// those has a later topic in the same place for its dead letters.
@@ -34,7 +36,7 @@ pub(crate) fn adapt(seed: u64, operations: Vec<Operation>) -> Vec<Operation> {
     let (shards, topics) = LAYOUTS[(seed % LAYOUTS.len() as u64) as usize];
     let streams = if rng.once_in(2) { Spread } else { In(shards - 1) };
     let link_faults = (!rng.once_in(4)).then(|| rng.number());
-    let layout = Layout { shards, topics, streams, link_faults };
+    let layout = Layout { shards, topics, streams, link_faults, ..Layout::default() };
     let mut adapter = Adapter { rng, layout, routes: BTreeSet::new() };
     let mut adapted = vec![Operation::Shards(layout)];
     for mut operation in operations {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::FailureReason;
+use logmill_model::{FailureReason, TopicName};
 use logmill_wire::{
     BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, ProblemKind,
     TracedDecision, TracedVerdict,
@@ -13,7 +13,7 @@ use super::deployments::{Deployment, Letter, describe};
 use super::topics::{Content, Position, Provenance, Removal};
 use super::writes::{Cause, Write};
 use crate::broker::clock::TICK;
-use crate::broker::snapshot::{Snapshot, topic_name};
+use crate::broker::snapshot::Snapshot;
 use crate::feature::Feature;
 use crate::operation::{Answer, BACKOFF_MS, Kind, Leases, RECORD_TTL_MS, STATE_KEYS, Spec, TTL_MS};
 use crate::violation::{Checked, Violation, ensure};
@@ -266,7 +266,7 @@ impl Model {
         let responses = self.responses(name).clone();
         let Deployment { spec, lanes, counts, .. } = self.deployments.get_mut(name).unwrap();
         for (id, lane) in lanes {
-            let found = description(described, *spec, *id);
+            let found = description(described, &self.layout.topic_name(spec.on), *id);
             // The cursor says nothing about redriven records.
             let is_busy = found.is_some_and(|lane| lane.parked + lane.in_flight > 0);
             let cursor = match found {
@@ -293,7 +293,9 @@ impl Model {
         let deployment = self.deployments.get_mut(name).unwrap();
         let spec = deployment.spec;
         let lane = match decision.topic.as_str() {
-            topic if topic == topic_name(spec.on).as_str() => LaneId::Partition(decision.partition),
+            topic if topic == self.layout.topic_name(spec.on).as_str() => {
+                LaneId::Partition(decision.partition)
+            }
             // The anchor's record, which has expired and is not selected.
             _ => {
                 deployment.counts.expired += u64::from(!spec.selects);
@@ -407,7 +409,8 @@ impl Model {
             };
             let may_wait = deployment.destinations().iter().any(|topic| self.may_block(*topic));
             for id in deployment.lanes.keys() {
-                let found = description(described, deployment.spec, *id);
+                let found =
+                    description(described, &self.layout.topic_name(deployment.spec.on), *id);
                 let is_excused = match found.map(|lane| lane.state) {
                     _ if deployment.is_paused => reports(ProblemKind::Paused),
                     None => {
@@ -485,16 +488,15 @@ impl Model {
     }
 }
 
-fn description(
-    described: &DeploymentDescription,
-    spec: Spec,
+fn description<'a>(
+    described: &'a DeploymentDescription,
+    topic: &TopicName,
     id: LaneId,
-) -> Option<&LaneDescription> {
-    let topic = topic_name(spec.on);
+) -> Option<&'a LaneDescription> {
     described
         .lanes
         .iter()
-        .find(|lane| lane.topic == topic && LaneId::Partition(lane.partition) == id)
+        .find(|lane| lane.topic == *topic && LaneId::Partition(lane.partition) == id)
 }
 
 /// It belongs to the deployment that failed, even if the record was the dead letter of another.

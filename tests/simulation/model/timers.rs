@@ -7,7 +7,7 @@ use logmill_model::ScheduleId;
 use super::Model;
 use super::topics::Content;
 use super::writes::{Cause, Write};
-use crate::broker::snapshot::{Snapshot, topic_name};
+use crate::broker::snapshot::Snapshot;
 use crate::feature::Feature;
 use crate::operation::{CRON_MS, TOPICS};
 use crate::violation::{Checked, ensure};
@@ -82,7 +82,7 @@ impl Model {
             }
         }
         for (topic, cron) in &mut self.timers.crons {
-            let found = snapshot.crons.get(&topic_name(*topic));
+            let found = snapshot.crons.get(&self.layout.topic_name(*topic));
             ensure!(found.is_some(), "a cron entry stays", "t{topic}");
             let last_ms = found.and_then(|found| found.last_ts).map(|last_ts| last_ts.0);
             if let Some(last_ms) = last_ms.filter(|last_ms| *last_ms != cron.last_ms) {

@@ -177,6 +177,9 @@ impl Model {
         }
         for (position, stored) in &appended {
             self.exercised.forwarded += u64::from(stored.origin != stored.commit);
+            if self.layout.foreign_names {
+                self.exercised.mark(position.topic, Feature::Names);
+            }
             let readers = self.deployments.values_mut();
             for deployment in readers.filter(|deployment| deployment.spec.on == position.topic) {
                 deployment.enqueue(*position, stored, self.now_ms);
