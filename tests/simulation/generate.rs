@@ -108,6 +108,7 @@ pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
     let mut operations = generator.choose_layout();
     operations.extend(stream.iter_mut().flat_map(StreamGenerator::set_up));
     operations.extend(generator.set_up());
+    operations.extend(generator.set_up_topology());
     for _ in 0..STEPS {
         operations.extend(stream.iter_mut().flat_map(StreamGenerator::step));
         operations.extend(generator.step());
@@ -236,6 +237,7 @@ impl Generator {
 
     fn new_deployment(&mut self, kind: Kind, on: usize) -> Operation {
         let spec = self.new_spec(kind, on);
+        let spec = self.vary(spec);
         self.add_deployment(spec)
     }
 
@@ -271,7 +273,7 @@ impl Generator {
 
     fn produce(&mut self) -> Option<Vec<Operation>> {
         let records = (0..=self.below(5)).map(|_| self.input()).collect();
-        Some(vec![Operation::Produce { topic: self.topic(), records }])
+        Some(vec![Operation::Produce { topic: self.inlet(), records }])
     }
 
     fn advance(&mut self) -> Option<Vec<Operation>> {
@@ -293,13 +295,13 @@ impl Generator {
     fn delay(&mut self) -> Option<Vec<Operation>> {
         Some(vec![match self.rng.once_in(5) {
             true => Operation::Cancel,
-            false => Operation::Delay { topic: self.topic(), record: self.input() },
+            false => Operation::Delay { topic: self.inlet(), record: self.input() },
         }])
     }
 
     fn cron(&mut self) -> Option<Vec<Operation>> {
         let record = (!self.rng.once_in(5)).then(|| self.input());
-        Some(vec![Operation::Cron { topic: self.topic(), record }])
+        Some(vec![Operation::Cron { topic: self.inlet(), record }])
     }
 
     fn fill(&mut self) -> Option<Vec<Operation>> {

@@ -10,6 +10,7 @@ pub(crate) mod lanes;
 pub(crate) mod modules;
 pub(crate) mod queues;
 mod requests;
+mod routes;
 mod senders;
 pub(crate) mod stream;
 pub(crate) mod timers;

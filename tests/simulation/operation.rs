@@ -198,6 +198,9 @@ pub(crate) struct Layout {
     /// Whether the topics have foreign names instead of `t0` and so on. Reports still use those.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) foreign_names: bool,
+    /// The topics that store no records. They never have another policy, nor a group.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) route_only: [bool; TOPICS],
 }
 
 /// Where the partitions of a topic are, and so the lanes of the deployments on it.
@@ -228,6 +231,7 @@ impl Default for Layout {
             streams: Place::FIRST,
             link_faults: None,
             foreign_names: false,
+            route_only: [false; TOPICS],
         }
     }
 }

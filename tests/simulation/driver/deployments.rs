@@ -250,10 +250,10 @@ impl Driver {
     }
 
     pub(super) async fn create(&mut self, name: &str, spec: Spec, via: Via) -> Checked {
-        if self.spec(name).is_some() {
+        if self.spec(name).is_some() || !self.model.can_follow(spec) {
             return Ok(());
         }
-        let is_misplaced = self.model.is_misplaced(spec);
+        let is_misplaced = self.model.is_misplaced(spec) || self.model.lacks_records(spec);
         let via = if is_misplaced { Via::Command } else { via };
         let confirmed =
             via == Via::Command || self.plan_revision(name, spec, 0, Comparison::Missing).await?;
@@ -265,7 +265,7 @@ impl Driver {
         if is_misplaced {
             ensure!(
                 version.as_ref().is_err_and(|fault| fault.code == ErrorCode::DeploymentRejected),
-                "what cannot keep its guarantees across shards is rejected",
+                "what cannot keep its guarantees on its topics is rejected",
                 "{name}: {version:?}"
             );
             return Ok(());

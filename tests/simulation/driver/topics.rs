@@ -55,8 +55,9 @@ fn record(input: &Input) -> Record {
     }
 }
 
-fn settings(policy: Policy) -> TopicPolicy {
+fn settings(policy: Policy, route_only: bool) -> TopicPolicy {
     TopicPolicy {
+        route_only,
         retention_time_ms: policy.retention.then_some(RETENTION_MS),
         retention_bytes: policy.full.then_some(1),
         on_full: if policy.full { OnFull::Reject } else { OnFull::DropOldest },
@@ -136,7 +137,10 @@ impl Driver {
         let creation = self.creation(self.model.layout.topic_name(topic), self.place(topic));
         let partitions = vec![Partition::default(); creation.partitions as usize];
         let labels = self.model.layout.labels(topic);
-        self.broker.call(ops::TopicCreate { owner: owner(is_owned), labels, ..creation }).await?;
+        let policy = settings(Policy::default(), self.model.layout.route_only[topic]);
+        self.broker
+            .call(ops::TopicCreate { owner: owner(is_owned), labels, policy, ..creation })
+            .await?;
         self.model.topics[topic] = Topic { is_owned, partitions, ..Topic::default() };
         Ok(())
     }
@@ -169,6 +173,12 @@ impl Driver {
             Some(Stored::Forwarded { .. }) | None => None,
         };
         for (index, input) in inputs.iter().enumerate() {
+            let is_routed = self.model.reaches_storage(topic, &input.into());
+            ensure!(
+                published.as_ref().is_none_or(|all| all.is_unrouted(index) != is_routed),
+                "an ack names the records that reached no storing topic",
+                "t{topic}: {input:?} in {published:?}"
+            );
             let stored = positions.map(|all| all[index]).filter(|at| at.append_ts.is_some());
             self.model.writes.push(Write {
                 sequence: Some("client".to_owned()),
@@ -288,9 +298,12 @@ impl Driver {
     }
 
     pub(super) async fn alter(&mut self, topic: usize, policy: Policy, via: Via) -> Checked {
+        if self.model.layout.route_only[topic] {
+            return Ok(());
+        }
         match via {
             Via::Command => {
-                self.change_topic(topic, settings(policy).as_change(), None, true).await?
+                self.change_topic(topic, settings(policy, false).as_change(), None, true).await?
             }
             Via::Apply => {
                 self.apply_topic(topic, policy, self.model.topics[topic].partitions.len()).await?;
@@ -303,10 +316,11 @@ impl Driver {
     async fn apply_topic(&mut self, topic: usize, policy: Policy, count: usize) -> Checked {
         let (home, partitions) = (self.place(topic).home(), count as u32);
         let layout = self.model.layout;
+        let specified = settings(policy, layout.route_only[topic]);
         let request = |owner| ops::TopicPlan {
             topic: layout.topic_name(topic),
             partitions,
-            policy: settings(policy),
+            policy: specified,
             kafka_settings: Default::default(),
             labels: Default::default(),
             shard: None,
@@ -318,7 +332,7 @@ impl Driver {
         let expected =
             Comparison::new(Some((known.policy, known.partitions.len())), (policy, count));
         let confirmed = self.plan(home, request, is_owned, expected).await?;
-        self.change_topic(topic, settings(policy).as_change(), Some(partitions), confirmed).await?;
+        self.change_topic(topic, specified.as_change(), Some(partitions), confirmed).await?;
         self.plan(home, request, is_owned, Comparison::Unchanged).await?;
         self.mark(topic, Feature::Apply);
         Ok(())
@@ -422,6 +436,9 @@ impl Driver {
     }
 
     pub(super) async fn consume(&mut self, topic: usize) -> Checked {
+        if self.model.layout.route_only[topic] {
+            return Ok(());
+        }
         self.check_groups().await?;
         let Topic { partitions, committed, .. } = &mut self.model.topics[topic];
         let mut offsets = Vec::new();

@@ -8,7 +8,7 @@ use logmill_tests::Rng;
 
 use super::Generator;
 use crate::feature::Feature;
-use crate::operation::{Kind, NAMESPACE, Operation};
+use crate::operation::{Kind, NAMESPACE, Operation, Spec, TOPICS};
 
 const FIRST_SEED: u64 = 1001;
 
@@ -28,6 +28,8 @@ pub(super) fn add_features(seed: u64, available: &[Feature], features: &mut Vec<
         let is_added = match feature {
             Feature::Bindings | Feature::Queues => true,
             Feature::Streams => false,
+            // It keeps routers from the topic that most operations concern.
+            Feature::RouteOnly => rng.once_in(2),
             _ if feature.is_topology() => !rng.once_in(4),
             _ => rng.once_in(2),
         };
@@ -42,6 +44,11 @@ impl Generator {
     pub(super) fn choose_layout(&mut self) -> Vec<Operation> {
         let usual = self.layout;
         self.layout.foreign_names = self.has(Feature::Names);
+        if self.has(Feature::RouteOnly) {
+            // Clients write to the first of them, and deployments to the second.
+            self.layout.route_only = [true, false, self.rng.once_in(2), false];
+            self.focus = 1;
+        }
         (self.layout != usual).then_some(Operation::Shards(self.layout)).into_iter().collect()
     }
 
@@ -56,5 +63,40 @@ impl Generator {
             }
             _ => name,
         }
+    }
+
+    /// Creates the deployments that only these features need.
+    pub(super) fn set_up_topology(&mut self) -> Vec<Operation> {
+        let mut specs = Vec::new();
+        let route_only = self.layout.route_only;
+        for on in (0..TOPICS).filter(|topic| route_only[*topic]) {
+            specs.push(Spec { to: on + 1, selects: false, ..self.new_spec(Kind::Binding, on) });
+        }
+        specs.into_iter().map(|spec| self.add_deployment(spec)).collect()
+    }
+
+    /// A topic that a client writes to.
+    pub(super) fn inlet(&mut self) -> usize {
+        let topic = self.topic();
+        if topic == self.focus && self.uses(Feature::RouteOnly, 2) { 0 } else { topic }
+    }
+
+    /// Adapts the settings of any new deployment to these features.
+    pub(super) fn vary(&mut self, mut spec: Spec) -> Spec {
+        let route_only = self.layout.route_only;
+        // A binding writes to the next topic, so that cannot have a router.
+        if spec.kind == Kind::Router && spec.on > 0 && route_only[spec.on - 1] {
+            spec.on -= 1;
+        }
+        // A few keep the topics that the broker must reject.
+        if spec.kind.has_lanes() && !self.uses(Feature::RouteOnly, 12) {
+            let stored = |topic: usize| topic + usize::from(route_only[topic]);
+            if route_only[spec.on] {
+                spec = Spec { on: 1, to: spec.to.max(2), dlq: spec.dlq.max(2), ..spec };
+            }
+            spec.dlq = stored(spec.dlq);
+            spec.to = if spec.http { stored(spec.to) } else { spec.to };
+        }
+        spec
     }
 }

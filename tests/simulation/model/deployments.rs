@@ -171,6 +171,23 @@ impl Model {
         routers.any(|router| all().any(|writer| writer.destinations().contains(&router.spec.on)))
     }
 
+    /// Whether a new deployment needs the records of a route-only topic. The broker must reject that.
+    pub(crate) fn lacks_records(&self, new: Spec) -> bool {
+        let route_only = self.layout.route_only;
+        new.kind.has_lanes() && (route_only[new.on] || route_only[new.dlq])
+    }
+
+    /// Whether the model could tell what a new deployment does. The driver creates no others.
+    pub(crate) fn can_follow(&self, new: Spec) -> bool {
+        let exceptions = [
+            // Only its stored reply shows that a request has an outcome.
+            new.http && self.layout.route_only[new.to],
+            // It is created in several steps.
+            new.kind == Kind::Webhook && self.lacks_records(new),
+        ];
+        !exceptions.contains(&true)
+    }
+
     /// Whether a new deployment could not keep its guarantees across shards. The broker must reject that.
     pub(crate) fn is_misplaced(&self, new: Spec) -> bool {
         let layout = self.layout;

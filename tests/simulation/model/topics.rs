@@ -157,7 +157,14 @@ impl Model {
                     chunk.end,
                     known.end
                 );
-                for offset in known.end..chunk.end {
+                let is_route_only = self.layout.route_only[topic];
+                ensure!(
+                    !is_route_only || chunk.records.is_empty(),
+                    "a route-only topic stores nothing",
+                    "t{topic}/{partition}: {:?}",
+                    chunk.records
+                );
+                for offset in (known.end..chunk.end).filter(|_| !is_route_only) {
                     let position = Position { topic, partition, offset };
                     ensure!(
                         chunk.records.contains_key(&offset),

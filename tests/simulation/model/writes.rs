@@ -6,7 +6,7 @@ use super::Model;
 use super::deployments::Letter;
 use super::topics::{Commit, Content, Position, Stored};
 use crate::feature::Feature;
-use crate::operation::{DEDUPE_MS, Kind};
+use crate::operation::DEDUPE_MS;
 use crate::violation::{Checked, ensure};
 
 /// A record that the broker has undertaken to write.
@@ -80,8 +80,13 @@ struct Accounts {
 impl Model {
     pub(super) fn account_for(&mut self, appended: Vec<(Position, Stored)>) -> Checked {
         let mut writes = std::mem::take(&mut self.writes);
-        let is_stored =
-            |write: &Write| appended.iter().any(|(at, found)| write.is(at.topic, &found.content));
+        let is_stored = |write: &Write| {
+            appended.iter().any(|(at, found)| match self.layout.route_only[write.topic] {
+                // A client's values are unique, and a router only adds a prefix.
+                true => found.content.value.ends_with(&write.content.value),
+                false => write.is(at.topic, &found.content),
+            })
+        };
         if !writes.iter().any(|write| write.is_unknown && is_stored(write)) {
             writes.retain(|write| !write.is_unknown);
         }
@@ -144,25 +149,23 @@ impl Model {
         let mut reached = BTreeSet::from([first.topic]);
         let mut next = VecDeque::from([(first.clone(), format!("{:?}", first.cause), commits)]);
         while let Some((write, what, commits)) = next.pop_front() {
-            let Some(stored) = self.find(&write, &what, commits, accounts)? else { continue };
-            let commits = Some([stored.origin, stored.commit]);
-            let routes =
-                self.routes(write.topic).map(|(name, route)| (name.clone(), route.clone()));
-            for (name, deployment) in routes.collect::<Vec<_>>() {
-                let to = deployment.spec.to;
-                if deployment.spec.kind == Kind::Router {
-                    self.exercised.mark(write.topic, Feature::Routers);
-                    let Content { key, value, idempotency_key, .. } = stored.content.clone();
-                    let value = format!("{name}.{}:{value}", deployment.revision);
-                    let content = Content { key, value, idempotency_key, ..Content::default() };
-                    self.follow(&Write::new(to, content, Cause::Routed), commits, accounts)?;
-                } else if !deployment.selects(deployment.version, &stored.content) {
-                    self.exercised.mark(write.topic, Feature::Selection);
-                } else if deployment.copies(&stored.content) && reached.insert(to) {
+            let (content, commits) = if self.layout.route_only[write.topic] {
+                (write.content.clone(), commits)
+            } else {
+                let Some(stored) = self.find(&write, &what, commits, accounts)? else { continue };
+                (stored.content, Some([stored.origin, stored.commit]))
+            };
+            self.mark_routing(write.topic, &content);
+            for output in self.router_outputs(write.topic, &content) {
+                self.exercised.mark(write.topic, Feature::Routers);
+                self.follow(&output, commits, accounts)?;
+            }
+            for to in self.next_topics(write.topic, &content) {
+                if reached.insert(to) {
                     self.exercised.mark(write.topic, Feature::Bindings);
                     let copy = Write {
                         is_exempt: write.is_exempt,
-                        ..Write::new(to, stored.content.clone(), write.cause)
+                        ..Write::new(to, content.clone(), write.cause)
                     };
                     next.push_back((copy, format!("copy of {:?}", first.cause), commits));
                 }
