@@ -193,7 +193,7 @@ impl Generator {
 
     fn value(&mut self) -> String {
         self.records += 1;
-        if self.uses(Feature::Selection, 4) {
+        if self.uses(Feature::Selection, 4) || self.uses(Feature::Filters, 5) {
             let price = PRICES[self.below(PRICES.len())];
             return format!(r#"{{"id":{},"price":{price},"count":2}}"#, self.records);
         }
@@ -262,6 +262,7 @@ impl Generator {
             selects: matches!(kind, Kind::Queue | Kind::Binding)
                 && self.has(Feature::Selection)
                 && !self.rng.once_in(4),
+            filters: false,
         }
     }
 

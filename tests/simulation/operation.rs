@@ -28,6 +28,9 @@ pub(crate) const STATE_KEYS: usize = 2;
 /// The expression of a queue or binding that selects. It fails on other keys unless the value is JSON.
 pub(crate) const CONDITION: &str = "key < 'd' || value.price * value.count > 800";
 
+/// The filter policy of a binding, for the value. It matches no value that is not JSON.
+pub(crate) const FILTER_POLICY: &str = r#"{"price":[{"numeric":[">",400]}],"count":[2]}"#;
+
 /// The names that the clients of other protocols give the topics. Two differ only in their kind, and the last
 /// one needs a hash.
 const FOREIGN_TOPICS: [ForeignName<'static>; TOPICS] = [
@@ -399,6 +402,9 @@ pub(crate) struct Spec {
     /// Whether the even revisions of a queue or binding have the [`CONDITION`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) selects: bool,
+    /// Whether the even revisions of a binding have the [`FILTER_POLICY`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) filters: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -66,6 +66,7 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
             Spec { claims: false, ..spec },
             Spec { http: false, ..spec },
             Spec { selects: false, ..spec },
+            Spec { filters: false, ..spec },
         ]
         .map(|spec| Operation::Create { name: name.clone(), spec })
         .into(),

@@ -1,8 +1,8 @@
 //! Operations on deployments.
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, ModuleDigest, ModuleLimits, Order, OutputGrant,
-    Owner, RecordConditions, RecordSelection, StartPosition, World,
+    Backoff, DeploymentName, DeploymentPatch, FilterPolicyScope, ModuleDigest, ModuleLimits, Order,
+    OutputGrant, Owner, RecordConditions, RecordSelection, StartPosition, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
@@ -20,7 +20,7 @@ use crate::model::owner;
 use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
 use crate::operation::{
-    BACKOFF_MS, CLAIM_MS, CONDITION, Kind, Layout, Place, STATE_KEYS, Spec, Target,
+    BACKOFF_MS, CLAIM_MS, CONDITION, FILTER_POLICY, Kind, Layout, Place, STATE_KEYS, Spec, Target,
 };
 use crate::violation::{Checked, ensure};
 
@@ -134,11 +134,13 @@ impl Driver {
                 let key = (revision % 4 == 1).then(|| "a".to_owned());
                 let pattern = if revision % 2 == 1 { "a" } else { "#" };
                 let pattern = key.is_none().then(|| pattern.to_owned());
-                DeployRequest::binding(
-                    parsed(name),
-                    RecordConditions { key, pattern, expression, ..Default::default() },
-                    patch,
-                )
+                let mut conditions =
+                    RecordConditions { key, pattern, expression, ..Default::default() };
+                if spec.filters && revision.is_multiple_of(2) {
+                    conditions.filter_policy = Some(FILTER_POLICY.to_owned());
+                    conditions.filter_policy_scope = FilterPolicyScope::MessageBody;
+                }
+                DeployRequest::binding(parsed(name), conditions, patch)
             }
             Kind::Webhook => unreachable!("a webhook has its own operations"),
             Kind::Consumer | Kind::Router => {

@@ -88,6 +88,9 @@ impl Generator {
         if spec.kind == Kind::Router && spec.on > 0 && route_only[spec.on - 1] {
             spec.on -= 1;
         }
+        if spec.kind == Kind::Binding {
+            spec.filters = self.mostly_uses(Feature::Filters);
+        }
         // A few keep the topics that the broker must reject.
         if spec.kind.has_lanes() && !self.uses(Feature::RouteOnly, 12) {
             let stored = |topic: usize| topic + usize::from(route_only[topic]);
@@ -98,5 +101,10 @@ impl Generator {
             spec.to = if spec.http { stored(spec.to) } else { spec.to };
         }
         spec
+    }
+
+    /// True three times in four, if the feature is enabled.
+    fn mostly_uses(&mut self, feature: Feature) -> bool {
+        self.has(feature) && !self.rng.once_in(4)
     }
 }

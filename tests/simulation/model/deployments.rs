@@ -88,6 +88,11 @@ impl Deployment {
         !self.is_odd() || content.key == "a"
     }
 
+    /// Whether the active version of a binding has a filter policy that does not match a record.
+    pub(crate) fn filters_out(&self, content: &Content) -> bool {
+        self.spec.filters && !self.is_odd() && !content.meets_filter_policy()
+    }
+
     /// Whether a record passes the condition of a version, if that has one.
     pub(crate) fn selects(&self, version: u32, content: &Content) -> bool {
         !self.spec.selects || self.versions[&version] % 2 == 1 || content.meets_condition()

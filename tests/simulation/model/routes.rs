@@ -15,7 +15,9 @@ impl Model {
     /// The bindings of a topic that match a record, in the order of their names.
     fn matching(&self, topic: usize, content: &Content) -> Vec<(&String, &Deployment)> {
         let matches = |binding: &Deployment| {
-            binding.selects(binding.version, content) && binding.copies(content)
+            binding.selects(binding.version, content)
+                && binding.copies(content)
+                && !binding.filters_out(content)
         };
         self.bindings(topic).filter(|(_, binding)| matches(binding)).collect()
     }
@@ -51,6 +53,9 @@ impl Model {
         for (_, binding) in self.bindings(topic) {
             if !binding.selects(binding.version, content) {
                 marks.push((topic, Feature::Selection));
+            }
+            if binding.filters_out(content) {
+                marks.push((topic, Feature::Filters));
             }
         }
         if self.layout.route_only[topic] {

@@ -42,6 +42,13 @@ impl From<&Input> for Content {
 }
 
 impl Content {
+    /// Whether it matches the [`FILTER_POLICY`](crate::operation::FILTER_POLICY).
+    pub(crate) fn meets_filter_policy(&self) -> bool {
+        let value: serde_json::Value = serde_json::from_str(&self.value).unwrap_or_default();
+        value["price"].as_f64().is_some_and(|price| price > 400.0)
+            && value["count"].as_u64() == Some(2)
+    }
+
     /// Whether it matches the [`CONDITION`](crate::operation::CONDITION).
     pub(crate) fn meets_condition(&self) -> bool {
         let value: serde_json::Value = serde_json::from_str(&self.value).unwrap_or_default();
