@@ -263,6 +263,7 @@ impl Generator {
                 && self.has(Feature::Selection)
                 && !self.rng.once_in(4),
             filters: false,
+            alternate: false,
         }
     }
 

@@ -405,6 +405,9 @@ pub(crate) struct Spec {
     /// Whether the even revisions of a binding have the [`FILTER_POLICY`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) filters: bool,
+    /// Whether a binding copies the records that no binding of its source matches to `dlq`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) alternate: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -67,6 +67,7 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
             Spec { http: false, ..spec },
             Spec { selects: false, ..spec },
             Spec { filters: false, ..spec },
+            Spec { alternate: false, ..spec },
         ]
         .map(|spec| Operation::Create { name: name.clone(), spec })
         .into(),

@@ -2,7 +2,7 @@
 
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, FilterPolicyScope, ModuleDigest, ModuleLimits, Order,
-    OutputGrant, Owner, RecordConditions, RecordSelection, StartPosition, World,
+    OutputGrant, Owner, RecordConditions, RecordSelection, StartPosition, Unrouted, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
@@ -40,6 +40,7 @@ fn patch(spec: Spec, layout: Layout, has_start: bool) -> DeploymentPatch {
     if !spec.kind.has_lanes() {
         return DeploymentPatch {
             on: Some(vec![layout.topic_name(spec.on)]),
+            unrouted: spec.alternate.then(|| Unrouted::Alternate(layout.topic_name(spec.dlq))),
             out,
             ..DeploymentPatch::default()
         };

@@ -90,6 +90,9 @@ impl Generator {
         }
         if spec.kind == Kind::Binding {
             spec.filters = self.mostly_uses(Feature::Filters);
+            spec.alternate = self.mostly_uses(Feature::Alternates);
+            // Otherwise its first revision would match every record.
+            spec.selects |= spec.alternate && !spec.filters;
         }
         // A few keep the topics that the broker must reject.
         if spec.kind.has_lanes() && !self.uses(Feature::RouteOnly, 12) {

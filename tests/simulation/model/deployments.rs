@@ -103,6 +103,7 @@ impl Deployment {
         match self.spec.kind {
             Kind::Consumer => vec![self.spec.to, self.spec.dlq],
             Kind::Queue | Kind::Webhook => vec![self.spec.dlq],
+            Kind::Binding if self.spec.alternate => vec![self.spec.to, self.spec.dlq],
             Kind::Binding | Kind::Router => vec![self.spec.to],
         }
     }

@@ -24,7 +24,17 @@ impl Model {
 
     /// The topics to which the bindings of a topic copy a record.
     pub(super) fn next_topics(&self, topic: usize, content: &Content) -> Vec<usize> {
-        self.matching(topic, content).iter().map(|(_, binding)| binding.spec.to).collect()
+        let matching = self.matching(topic, content);
+        if matching.is_empty() {
+            return self.alternates(topic);
+        }
+        matching.iter().map(|(_, binding)| binding.spec.to).collect()
+    }
+
+    /// The topics that get the records which no binding of a topic matches.
+    fn alternates(&self, topic: usize) -> Vec<usize> {
+        let specs = self.bindings(topic).map(|(_, binding)| binding.spec);
+        specs.filter(|spec| spec.alternate).map(|spec| spec.dlq).collect()
     }
 
     /// What the routers of a topic make of a record.
@@ -56,6 +66,11 @@ impl Model {
             }
             if binding.filters_out(content) {
                 marks.push((topic, Feature::Filters));
+            }
+        }
+        if self.matching(topic, content).is_empty() {
+            for to in self.alternates(topic) {
+                marks.extend([(topic, Feature::Alternates), (to, Feature::Alternates)]);
             }
         }
         if self.layout.route_only[topic] {

@@ -225,6 +225,8 @@ impl Model {
     /// Whether a write to this topic may have to wait: it leads to a full topic, or to a paused route.
     pub(crate) fn may_block(&self, topic: usize) -> bool {
         self.topics[topic].policy.full
-            || self.routes(topic).any(|(_, route)| route.is_paused || self.may_block(route.spec.to))
+            || self.routes(topic).any(|(_, route)| {
+                route.is_paused || route.destinations().iter().any(|to| self.may_block(*to))
+            })
     }
 }
