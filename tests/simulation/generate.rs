@@ -264,6 +264,7 @@ impl Generator {
                 && !self.rng.once_in(4),
             filters: false,
             alternate: false,
+            sets_header: false,
         }
     }
 

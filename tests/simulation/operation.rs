@@ -31,6 +31,9 @@ pub(crate) const CONDITION: &str = "key < 'd' || value.price * value.count > 800
 /// The filter policy of a binding, for the value. It matches no value that is not JSON.
 pub(crate) const FILTER_POLICY: &str = r#"{"price":[{"numeric":[">",400]}],"count":[2]}"#;
 
+/// The constant header of a binding.
+pub(crate) const VIA_HEADER: &str = "via";
+
 /// The names that the clients of other protocols give the topics. Two differ only in their kind, and the last
 /// one needs a hash.
 const FOREIGN_TOPICS: [ForeignName<'static>; TOPICS] = [
@@ -408,6 +411,9 @@ pub(crate) struct Spec {
     /// Whether a binding copies the records that no binding of its source matches to `dlq`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) alternate: bool,
+    /// Whether a binding sets the [`VIA_HEADER`] of its copies to its name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) sets_header: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -68,6 +68,7 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
             Spec { selects: false, ..spec },
             Spec { filters: false, ..spec },
             Spec { alternate: false, ..spec },
+            Spec { sets_header: false, ..spec },
         ]
         .map(|spec| Operation::Create { name: name.clone(), spec })
         .into(),

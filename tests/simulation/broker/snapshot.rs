@@ -20,7 +20,7 @@ use crate::model::Model;
 use crate::model::queues::worker_name;
 use crate::model::stream::History;
 use crate::model::topics::{Content, Provenance, Stored};
-use crate::operation::{Kind, Leases, TOPICS};
+use crate::operation::{Kind, Leases, TOPICS, VIA_HEADER};
 
 /// The topic whose commits enclose a snapshot in this shard.
 pub(crate) fn barrier(shard: ShardId) -> TopicName {
@@ -89,6 +89,7 @@ impl From<&Record> for Content {
             ttl: record.control(TTL_HEADER).is_some(),
             data: is_data(TTL_HEADER) && is_data(DeliverAt::HEADER),
             count: record.header("count").and_then(|count| text(count).parse().ok()),
+            via: record.header(VIA_HEADER).map(text),
             letter,
         }
     }

@@ -21,6 +21,7 @@ use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
 use crate::operation::{
     BACKOFF_MS, CLAIM_MS, CONDITION, FILTER_POLICY, Kind, Layout, Place, STATE_KEYS, Spec, Target,
+    VIA_HEADER,
 };
 use crate::violation::{Checked, ensure};
 
@@ -140,6 +141,9 @@ impl Driver {
                 if spec.filters && revision.is_multiple_of(2) {
                     conditions.filter_policy = Some(FILTER_POLICY.to_owned());
                     conditions.filter_policy_scope = FilterPolicyScope::MessageBody;
+                }
+                if spec.sets_header {
+                    conditions.set_headers = vec![(VIA_HEADER.to_owned(), name.to_owned())];
                 }
                 DeployRequest::binding(parsed(name), conditions, patch)
             }

@@ -70,7 +70,13 @@ impl Generator {
         let mut specs = Vec::new();
         let route_only = self.layout.route_only;
         for on in (0..TOPICS).filter(|topic| route_only[*topic]) {
-            specs.push(Spec { to: on + 1, selects: false, ..self.new_spec(Kind::Binding, on) });
+            let sets_header = self.mostly_uses(Feature::Headers);
+            specs.push(Spec {
+                to: on + 1,
+                selects: false,
+                sets_header,
+                ..self.new_spec(Kind::Binding, on)
+            });
         }
         specs.into_iter().map(|spec| self.add_deployment(spec)).collect()
     }
@@ -89,6 +95,7 @@ impl Generator {
             spec.on -= 1;
         }
         if spec.kind == Kind::Binding {
+            spec.sets_header = self.mostly_uses(Feature::Headers);
             spec.filters = self.mostly_uses(Feature::Filters);
             spec.alternate = self.mostly_uses(Feature::Alternates);
             // Otherwise its first revision would match every record.

@@ -1,5 +1,7 @@
 //! Where the bindings and routers of a topic send a record.
 
+use std::collections::{BTreeMap, VecDeque};
+
 use super::Model;
 use super::deployments::Deployment;
 use super::topics::Content;
@@ -37,6 +39,28 @@ impl Model {
         specs.filter(|spec| spec.alternate).map(|spec| spec.dlq).collect()
     }
 
+    /// The constant header of a record in each topic that it reaches. That is the header of the first shortest
+    /// path, even if a dedupe window on it drops the record and another path does not.
+    pub(super) fn constant_headers(
+        &self,
+        topic: usize,
+        content: &Content,
+    ) -> BTreeMap<usize, Option<String>> {
+        let mut found = BTreeMap::new();
+        let mut next = VecDeque::from([(topic, content.via.clone())]);
+        while let Some((from, via)) = next.pop_front() {
+            let matching = self.matching(from, content);
+            for to in self.next_topics(from, content) {
+                // No binding matches a record for an alternate.
+                let first = matching.iter().find(|(_, binding)| binding.spec.to == to);
+                let setter = first.filter(|(_, binding)| binding.spec.sets_header);
+                next.push_back((to, setter.map(|(name, _)| *name).or(via.as_ref()).cloned()));
+            }
+            found.entry(from).or_insert(via);
+        }
+        found
+    }
+
     /// What the routers of a topic make of a record.
     pub(super) fn router_outputs(&self, topic: usize, content: &Content) -> Vec<Write> {
         let routers = self.routes(topic).filter(|(_, route)| route.spec.kind == Kind::Router);
@@ -68,7 +92,11 @@ impl Model {
                 marks.push((topic, Feature::Filters));
             }
         }
-        if self.matching(topic, content).is_empty() {
+        let matching = self.matching(topic, content);
+        for (_, binding) in matching.iter().filter(|(_, binding)| binding.spec.sets_header) {
+            marks.extend([(topic, Feature::Headers), (binding.spec.to, Feature::Headers)]);
+        }
+        if matching.is_empty() {
             for to in self.alternates(topic) {
                 marks.extend([(topic, Feature::Alternates), (to, Feature::Alternates)]);
             }

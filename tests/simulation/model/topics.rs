@@ -22,6 +22,8 @@ pub(crate) struct Content {
     pub(crate) data: bool,
     /// The module's count for the key, in an output.
     pub(crate) count: Option<u64>,
+    /// The last binding that has set its constant header.
+    pub(crate) via: Option<String>,
     pub(crate) letter: Option<Provenance>,
 }
 

@@ -62,6 +62,7 @@ impl Write {
             && (found.key == expected.key || expected.key.is_empty())
             && (found.idempotency_key == expected.idempotency_key || self.cause == Cause::Reply)
             && (found.ttl, found.data) == (expected.ttl, expected.data)
+            && found.via == expected.via
     }
 }
 
@@ -147,6 +148,7 @@ impl Model {
         accounts: &mut Accounts,
     ) -> Checked {
         let mut reached = BTreeSet::from([first.topic]);
+        let mut headers = BTreeMap::new();
         let mut next = VecDeque::from([(first.clone(), format!("{:?}", first.cause), commits)]);
         while let Some((write, what, commits)) = next.pop_front() {
             let (content, commits) = if self.layout.route_only[write.topic] {
@@ -155,6 +157,9 @@ impl Model {
                 let Some(stored) = self.find(&write, &what, commits, accounts)? else { continue };
                 (stored.content, Some([stored.origin, stored.commit]))
             };
+            if write.topic == first.topic {
+                headers = self.constant_headers(write.topic, &content);
+            }
             self.mark_routing(write.topic, &content);
             for output in self.router_outputs(write.topic, &content) {
                 self.exercised.mark(write.topic, Feature::Routers);
@@ -163,9 +168,10 @@ impl Model {
             for to in self.next_topics(write.topic, &content) {
                 if reached.insert(to) {
                     self.exercised.mark(write.topic, Feature::Bindings);
+                    let content = Content { via: headers[&to].clone(), ..content.clone() };
                     let copy = Write {
                         is_exempt: write.is_exempt,
-                        ..Write::new(to, content.clone(), write.cause)
+                        ..Write::new(to, content, write.cause)
                     };
                     next.push_back((copy, format!("copy of {:?}", first.cause), commits));
                 }
