@@ -23,7 +23,7 @@ use crate::broker::snapshot::Snapshot;
 use crate::broker::{Broker, Machine, clock};
 use crate::feature::Exercised;
 use crate::model::Model;
-use crate::operation::{Answer, Health, Kind, Layout, Operation, Policy, TOPICS};
+use crate::operation::{Health, Kind, Layout, Operation, Policy, TOPICS};
 use crate::violation::{Checked, Violation, ensure};
 use apply::Via;
 use faults::Crash;
@@ -147,7 +147,8 @@ impl Driver {
             Operation::Alter { topic, policy } => self.alter(*topic, *policy, via).await,
             Operation::AddPartition { topic } => self.add_partition(*topic, via).await,
             Operation::Recreate { topic } => self.recreate(*topic, via).await,
-            Operation::Consume { topic } => self.consume(*topic).await,
+            Operation::Consume { topic } => self.consume(*topic, 2).await,
+            Operation::CatchUp { topic } => self.consume(*topic, usize::MAX).await,
             Operation::Create { name, spec } => self.create(name, *spec, via).await,
             Operation::Deploy { name } => self.deploy(name, via).await,
             Operation::Rollback { name } => self.rollback(name).await,
@@ -165,6 +166,7 @@ impl Driver {
             Operation::Settle { name, lease, late, answer } => {
                 self.answer(name, *lease, *late, *answer).await
             }
+            Operation::AckAll { name } => self.ack_all(name).await,
             Operation::Redrive { name, letter } => self.redrive(name, *letter).await,
             Operation::Edit { name, letter, value } => self.edit(name, *letter, value).await,
             Operation::Clean => self.clean().await,
@@ -311,10 +313,7 @@ impl Driver {
         if kind == Kind::Queue {
             self.step(&Operation::Receive { name: name(), max: 100, worker: 0, key_runs: false })
                 .await?;
-            for ticket in self.current_tickets(&name()) {
-                self.settle_ticket(&name(), ticket, Answer::Ack).await?;
-            }
-            self.settle().await?;
+            self.step(&Operation::AckAll { name: name() }).await?;
         }
         Ok(())
     }

@@ -21,14 +21,16 @@ features! {
     Dedupe Ttl Delay Cron Retention Compaction Full Bindings Routers Modules State Claims Http Queues
     LateSettle KeyRuns Release Selection Webhooks Breaker Groups Redrive Edit Replay Deploy Rollback
     Pause Seek Partitions Recreate Restore Crash Apply Rebuild
-    Names RouteOnly Filters Alternates Headers
+    Names RouteOnly Filters Alternates Headers Processed
     Streams
 }
 
 /// The pairs that cannot meet, and why.
-const EXCLUSIVE: [(Feature, Feature, &str); 2] = [
+const EXCLUSIVE: [(Feature, Feature, &str); 4] = [
     (Feature::Dedupe, Feature::Compaction, "a compacted topic cannot have a dedupe window"),
     (Feature::Compaction, Feature::Full, "a compacted topic cannot reject records when it is full"),
+    (Feature::Dedupe, Feature::Processed, "a dedupe window needs the processed records"),
+    (Feature::Compaction, Feature::Processed, "a compacted topic keeps the last record of a key"),
 ];
 
 /// The features that can act on the stream module, which has topics of its own.

@@ -52,6 +52,7 @@ const TABLE: &[(u64, Option<Feature>, Step)] = &[
     (3, Some(Feature::Crash), Generator::crash),
     (2, Some(Feature::Apply), Generator::apply),
     (3, Some(Feature::Rebuild), Generator::rebuild),
+    (3, Some(Feature::Processed), Generator::process),
 ];
 
 const KINDS: [(Kind, Feature); 5] = [
@@ -107,6 +108,7 @@ pub(crate) fn operations(seed: u64, available: &[Feature]) -> Vec<Operation> {
     };
     let mut operations = generator.choose_layout();
     operations.extend(stream.iter_mut().flat_map(StreamGenerator::set_up));
+    operations.extend(generator.move_start());
     operations.extend(generator.set_up());
     operations.extend(generator.set_up_topology());
     for _ in 0..STEPS {
@@ -223,14 +225,16 @@ impl Generator {
     }
 
     fn new_policy(&mut self, topic: usize) -> Operation {
-        let compact = self.uses(Feature::Compaction, 2);
+        let processed = self.uses(Feature::Processed, 4);
+        let compact = !processed && self.uses(Feature::Compaction, 2);
         self.policies[topic] = Policy {
-            dedupe: !compact && self.has(Feature::Dedupe) && !self.rng.once_in(4),
+            dedupe: !compact && !processed && self.has(Feature::Dedupe) && !self.rng.once_in(4),
             ttl: self.uses(Feature::Ttl, 2),
             dead_letter_expired: self.uses(Feature::Ttl, 2),
             retention: self.uses(Feature::Retention, 2),
             compact,
             full: false,
+            processed,
         };
         Operation::Alter { topic, policy: self.policies[topic] }
     }

@@ -8,6 +8,7 @@
 pub(crate) mod deployments;
 pub(crate) mod lanes;
 pub(crate) mod modules;
+mod processed;
 pub(crate) mod queues;
 mod requests;
 mod routes;
@@ -115,6 +116,7 @@ impl Model {
     pub(crate) fn check_idle(&self, status: &BrokerStatus) -> Checked {
         self.check_timers_idle()?;
         self.check_replay_idle()?;
+        self.check_processed_idle()?;
         self.stream.iter().try_for_each(|stream| stream.check_idle(status, self.now_ms))?;
         self.check_lanes_idle(status)
     }

@@ -80,6 +80,10 @@ pub(crate) enum Operation {
     Consume {
         topic: usize,
     },
+    /// Commits the end of each partition as the group.
+    CatchUp {
+        topic: usize,
+    },
     Create {
         name: String,
         spec: Spec,
@@ -129,6 +133,10 @@ pub(crate) enum Operation {
         lease: usize,
         late: bool,
         answer: Answer,
+    },
+    /// Acks all current leases.
+    AckAll {
+        name: String,
     },
     /// Redrives an open dead letter, counted from the oldest.
     Redrive {
@@ -368,6 +376,10 @@ pub(crate) struct Policy {
     /// Whether a partition that has a record rejects more.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) full: bool,
+    /// Whether records are removed once all readers have processed them. The group is always one of those, and
+    /// commits only what the model has seen, so no record comes and goes between two snapshots.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) processed: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -57,6 +57,7 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
             Policy { dead_letter_expired: false, ..policy },
             Policy { retention: false, ..policy },
             Policy { compact: false, ..policy },
+            Policy { processed: false, ..policy },
         ]
         .map(|policy| Operation::Alter { topic, policy })
         .into(),

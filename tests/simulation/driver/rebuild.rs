@@ -48,6 +48,8 @@ impl Driver {
             has_state_limit: deployment.has_state_limit,
         };
         let place = self.place(spec.on);
+        let may_crash = self.crash.is_some();
+        self.deployment(name).may_be_rebuilding |= may_crash;
         // After a swap, another rebuild has nothing to change.
         if self.rebuild(name, place, aborts, was_odd).await? > 0 && self.crash.is_none() {
             self.rebuild(name, place, aborts, false).await?;

@@ -62,6 +62,7 @@ fn settings(policy: Policy, route_only: bool) -> TopicPolicy {
         retention_bytes: policy.full.then_some(1),
         on_full: if policy.full { OnFull::Reject } else { OnFull::DropOldest },
         compact: policy.compact,
+        remove_processed: policy.processed,
         dedupe_window_ms: policy.dedupe.then_some(DEDUPE_MS),
         ttl_ms: policy.ttl.then_some(TTL_MS),
         on_expired: if policy.dead_letter_expired {
@@ -301,6 +302,9 @@ impl Driver {
         if self.model.layout.route_only[topic] {
             return Ok(());
         }
+        if policy.processed && self.model.topics[topic].committed.is_empty() {
+            self.consume(topic, 0).await?;
+        }
         match via {
             Via::Command => {
                 self.change_topic(topic, settings(policy, false).as_change(), None, true).await?
@@ -435,7 +439,8 @@ impl Driver {
         Ok(())
     }
 
-    pub(super) async fn consume(&mut self, topic: usize) -> Checked {
+    /// Moves the group past up to `count` records of each partition.
+    pub(super) async fn consume(&mut self, topic: usize, count: usize) -> Checked {
         if self.model.layout.route_only[topic] {
             return Ok(());
         }
@@ -444,7 +449,7 @@ impl Driver {
         let mut offsets = Vec::new();
         for (partition, records) in (0..).zip(partitions) {
             let next = committed.entry(partition).or_default();
-            *next = records.existing(*next).nth(2).map_or(records.end, |(offset, _)| offset);
+            *next = records.existing(*next).nth(count).map_or(records.end, |(offset, _)| offset);
             offsets.push((
                 TopicPartition { topic: self.model.layout.topic_name(topic), partition },
                 Offset(*next),

@@ -86,7 +86,7 @@ impl Driver {
     }
 
     /// The indexes of the leases that have not ended.
-    pub(super) fn current_tickets(&self, name: &str) -> Vec<usize> {
+    fn current_tickets(&self, name: &str) -> Vec<usize> {
         let all = 0..self.model.deployments[name].tickets.len();
         all.filter(|ticket| self.model.standing(name, *ticket) == Standing::Current).collect()
     }
@@ -101,18 +101,24 @@ impl Driver {
         let Some(queue) = self.model.deployments.get(name) else { return Ok(()) };
         let tickets =
             if late { (0..queue.tickets.len()).collect() } else { self.current_tickets(name) };
-        match tickets.iter().rev().cycle().nth(lease) {
-            Some(ticket) => self.settle_ticket(name, *ticket, answer).await,
-            None => Ok(()),
+        let Some(&ticket) = tickets.iter().rev().cycle().nth(lease) else { return Ok(()) };
+        // The others leave no decision, from which the model could learn an unknown outcome.
+        if !matches!(answer, Answer::Release | Answer::Extend) {
+            self.arm_crash();
         }
+        self.settle_ticket(name, ticket, answer).await
     }
 
-    pub(super) async fn settle_ticket(
-        &mut self,
-        name: &str,
-        ticket: usize,
-        answer: Answer,
-    ) -> Checked {
+    pub(super) async fn ack_all(&mut self, name: &str) -> Checked {
+        if self.spec(name).is_some() {
+            for ticket in self.current_tickets(name) {
+                self.settle_ticket(name, ticket, Answer::Ack).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn settle_ticket(&mut self, name: &str, ticket: usize, answer: Answer) -> Checked {
         let disposition = match answer {
             Answer::Ack => Disposition::Ack,
             Answer::Retry => Disposition::Retry { after_ms: None, reason: "scripted".to_owned() },
@@ -120,10 +126,6 @@ impl Driver {
             Answer::Release => Disposition::Release,
             Answer::Extend => Disposition::Extend { lease_ms: LEASE_MS },
         };
-        // The others leave no decision, from which the model could learn an unknown outcome.
-        if !matches!(answer, Answer::Release | Answer::Extend) {
-            self.arm_crash();
-        }
         let id = self.deployment(name).tickets[ticket].id;
         let outcomes = self.queue(name)?.settle(vec![(id, disposition)]).await;
         let outcome = self.unless_crashed(outcomes)?.and_then(|mut outcomes| outcomes.pop());

@@ -8,7 +8,7 @@ use logmill_tests::Rng;
 
 use super::Generator;
 use crate::feature::Feature;
-use crate::operation::{Kind, NAMESPACE, Operation, Spec, TOPICS};
+use crate::operation::{Kind, NAMESPACE, Operation, Policy, Spec, TOPICS};
 
 const FIRST_SEED: u64 = 1001;
 
@@ -79,6 +79,34 @@ impl Generator {
             });
         }
         specs.into_iter().map(|spec| self.add_deployment(spec)).collect()
+    }
+
+    /// Removes processed records before there is a deployment, so that those begin at a later offset.
+    pub(super) fn move_start(&mut self) -> Vec<Operation> {
+        if !self.has(Feature::Processed) {
+            return Vec::new();
+        }
+        let topic = self.focus;
+        vec![
+            Operation::Alter { topic, policy: Policy { processed: true, ..Policy::default() } },
+            Operation::Produce { topic, records: vec![self.input(), self.input()] },
+            Operation::CatchUp { topic },
+        ]
+    }
+
+    /// Lets a topic remove processed records, and its group and most of its queues process some.
+    pub(super) fn process(&mut self) -> Option<Vec<Operation>> {
+        let topic = self.topic();
+        let policy =
+            Policy { processed: true, dedupe: false, compact: false, ..self.policies[topic] };
+        self.policies[topic] = policy;
+        let mut operations = vec![Operation::Alter { topic, policy }, Operation::CatchUp { topic }];
+        for (name, spec) in self.deployments.clone() {
+            if spec.kind == Kind::Queue && spec.on == topic && !self.rng.once_in(6) {
+                operations.extend([self.receive(&name, 100), Operation::AckAll { name }]);
+            }
+        }
+        Some(operations)
     }
 
     /// A topic that a client writes to.

@@ -26,6 +26,8 @@ pub(crate) struct Deployment {
     pub(crate) has_state_limit: bool,
     /// Whether the outcomes so far are those that the active version would reach from the start.
     pub(crate) is_reproducible: bool,
+    /// Whether a crash may have left a rebuild unfinished.
+    pub(crate) may_be_rebuilding: bool,
     pub(crate) lanes: BTreeMap<LaneId, Lane>,
     /// The open dead letters.
     pub(crate) letters: Vec<(Position, Letter)>,
@@ -62,6 +64,7 @@ impl Deployment {
             is_paused: false,
             has_state_limit: false,
             is_reproducible: true,
+            may_be_rebuilding: false,
             lanes: BTreeMap::new(),
             letters: Vec::new(),
             claims: BTreeMap::new(),
@@ -185,11 +188,16 @@ impl Model {
 
     /// Whether the model could tell what a new deployment does. The driver creates no others.
     pub(crate) fn can_follow(&self, new: Spec) -> bool {
+        let is_reader = |other: &Deployment| other.spec.on == new.on && other.spec.kind.has_lanes();
         let exceptions = [
             // Only its stored reply shows that a request has an outcome.
             new.http && self.layout.route_only[new.to],
             // It is created in several steps.
             new.kind == Kind::Webhook && self.lacks_records(new),
+            // It would skip records that are then removed, and its request cannot confirm that.
+            new.kind == Kind::Webhook
+                && self.topics[new.on].policy.processed
+                && !self.deployments.values().any(is_reader),
         ];
         !exceptions.contains(&true)
     }

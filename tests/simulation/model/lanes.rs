@@ -49,6 +49,8 @@ pub(crate) struct Entry {
     pub(crate) entered_ms: u64,
     pub(crate) redriven: Option<Letter>,
     pub(crate) removed: Option<Removal>,
+    /// Whether a snapshot has had the record since it entered the lane. Until then, it may have been gone before.
+    pub(crate) is_held: bool,
     pub(crate) failures: u32,
     /// The next attempt may begin from the first time on, and must have begun by the second.
     pub(crate) not_before_ms: u64,
@@ -225,6 +227,7 @@ impl Model {
                 .unwrap()
                 .next_decision
                 .clone_from(&progress.next_decision);
+            self.check_held(name)?;
             self.forget_removed(name, describe(&snapshot.status, name)?);
             self.postpone_expired(name);
             self.check_answers(name)?;

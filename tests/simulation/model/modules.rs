@@ -188,7 +188,9 @@ impl Model {
         let deployment = &self.deployments[&name];
         let source = &self.topics[deployment.spec.on];
         ensure!(
-            described.state == ReplayState::Done || source.had_retention,
+            described.state == ReplayState::Done
+                || source.had_retention
+                || source.removed_processed,
             "a replay completes",
             "{described:?}"
         );

@@ -1,4 +1,4 @@
-//! Topics: a stored record never changes, and only retention and compaction remove it.
+//! Topics: a stored record never changes, and only the policies of its topic remove it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,6 +82,7 @@ pub(crate) struct Position {
 pub(crate) enum Removal {
     Retention,
     Compaction,
+    Processed,
 }
 
 #[derive(Clone, Default)]
@@ -91,6 +92,7 @@ pub(crate) struct Topic {
     /// A removal may take effect after the policy has changed again.
     pub(crate) was_compacted: bool,
     pub(crate) had_retention: bool,
+    pub(crate) removed_processed: bool,
     pub(crate) partitions: Vec<Partition>,
     /// When each idempotency key was last stored, and whether the topic has had a dedupe window since.
     pub(crate) keys: BTreeMap<String, (u64, bool)>,
@@ -112,6 +114,7 @@ impl Topic {
         self.policy = policy;
         self.was_compacted |= policy.compact;
         self.had_retention |= policy.retention;
+        self.removed_processed |= policy.processed;
         self.keys.values_mut().for_each(|(_, is_known)| *is_known &= policy.dedupe);
     }
 
@@ -125,7 +128,7 @@ impl Topic {
     }
 
     pub(crate) fn may_remove(&self) -> bool {
-        self.was_compacted || self.had_retention
+        self.was_compacted || self.had_retention || self.removed_processed
     }
 }
 
@@ -205,11 +208,17 @@ impl Model {
     }
 
     fn observe_removals(&mut self, topic: usize, partition: u32, chunk: &Chunk) -> Checked {
-        let Topic { was_compacted, had_retention, partitions, .. } = &mut self.topics[topic];
+        let Topic {
+            was_compacted, had_retention, partitions, removed_processed, committed, ..
+        } = &mut self.topics[topic];
         let known = &mut partitions[partition as usize];
         let mut removed = Vec::new();
         for (offset, stored) in known.existing(0) {
             let place = format_args!("t{topic}/{partition}@{offset}: {stored:?}");
+            let may_be_compacted = || {
+                let mut later = known.records.range(offset + 1..);
+                *was_compacted && later.any(|(_, later)| later.content.key == stored.content.key)
+            };
             if let Some(found) = chunk.records.get(&offset) {
                 ensure!(found == stored, "a record never changes", "{place} is now {found:?}");
             } else if offset < chunk.start
@@ -218,11 +227,19 @@ impl Model {
             {
                 removed.push((offset, Removal::Retention));
                 self.exercised.mark(topic, Feature::Retention);
-            } else if offset < chunk.start || offset >= chunk.from {
-                let mut later = known.records.range(offset + 1..);
-                let is_superseded = later.any(|(_, later)| later.content.key == stored.content.key);
+            } else if offset < chunk.start && *removed_processed && !may_be_compacted() {
+                // The lanes are checked once their decisions are known.
+                let is_read = committed.get(&partition).is_some_and(|next| offset < *next);
                 ensure!(
-                    *was_compacted && is_superseded,
+                    is_read,
+                    "a record stays until its group has committed it",
+                    "{place}; {committed:?}"
+                );
+                removed.push((offset, Removal::Processed));
+                self.exercised.mark(topic, Feature::Processed);
+            } else if offset < chunk.start || offset >= chunk.from {
+                ensure!(
+                    may_be_compacted(),
                     "only old or superseded records are removed",
                     "{place}"
                 );
