@@ -6,6 +6,7 @@ mod faults;
 pub(crate) mod module;
 pub(crate) mod panics;
 mod rebuild;
+mod sessions;
 mod stream;
 mod topics;
 mod workers;
@@ -23,11 +24,12 @@ use crate::broker::snapshot::Snapshot;
 use crate::broker::{Broker, Machine, clock};
 use crate::feature::Exercised;
 use crate::model::Model;
-use crate::operation::{Health, Kind, Layout, Operation, Policy, TOPICS};
+use crate::operation::{Health, Kind, Layout, Operation, Policy, SESSION_WORKER, TOPICS};
 use crate::violation::{Checked, Violation, ensure};
 use apply::Via;
 use faults::Crash;
 pub(crate) use module::prepare;
+use sessions::Session;
 
 /// The most rounds that draining may take.
 const DRAIN_ROUNDS_MAX: u32 = 300;
@@ -44,6 +46,8 @@ struct Driver {
     /// The crash that the current or next operation suffers.
     crash: Option<Crash>,
     backup: Option<(TempDir, Model)>,
+    /// By queue.
+    sessions: BTreeMap<String, Session>,
     /// Whether the cache of module state is deleted before the next start.
     deletes_cache: bool,
     /// Whether the next snapshot reads all records again.
@@ -95,6 +99,7 @@ impl Driver {
             patience,
             crash: None,
             backup: None,
+            sessions: BTreeMap::new(),
             deletes_cache: false,
             needs_audit: false,
             exchanges: Vec::new(),
@@ -161,6 +166,13 @@ impl Driver {
             Operation::Rebuild { name } => Box::pin(self.rebuild_consumer(name)).await,
             Operation::Receive { name, max, worker, key_runs } => {
                 self.receive(name, *max, *worker, *key_runs).await
+            }
+            Operation::Deliver { name, credit } => {
+                self.receive(name, *credit, SESSION_WORKER, false).await
+            }
+            Operation::CloseSession { name } => {
+                self.close_session(name);
+                Ok(())
             }
             Operation::Release { name, only } => self.release(name, *only).await,
             Operation::Settle { name, lease, late, answer } => {

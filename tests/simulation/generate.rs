@@ -53,6 +53,7 @@ const TABLE: &[(u64, Option<Feature>, Step)] = &[
     (2, Some(Feature::Apply), Generator::apply),
     (3, Some(Feature::Rebuild), Generator::rebuild),
     (3, Some(Feature::Processed), Generator::process),
+    (6, Some(Feature::Sessions), Generator::work_in_session),
 ];
 
 const KINDS: [(Kind, Feature); 5] = [

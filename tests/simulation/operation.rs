@@ -31,6 +31,9 @@ pub(crate) const CONDITION: &str = "key < 'd' || value.price * value.count > 800
 /// The filter policy of a binding, for the value. It matches no value that is not JSON.
 pub(crate) const FILTER_POLICY: &str = r#"{"price":[{"numeric":[">",400]}],"count":[2]}"#;
 
+/// The worker whose leases belong to a session.
+pub(crate) const SESSION_WORKER: u32 = 2;
+
 /// The constant header of a binding.
 pub(crate) const VIA_HEADER: &str = "via";
 
@@ -121,6 +124,14 @@ pub(crate) enum Operation {
         worker: u32,
         #[serde(default, skip_serializing_if = "is_default")]
         key_runs: bool,
+    },
+    /// Receives in the queue's session until that has `credit` unsettled records. Opens one if there is none.
+    Deliver {
+        name: String,
+        credit: u32,
+    },
+    CloseSession {
+        name: String,
     },
     /// Lists leases as an operator, and releases them.
     Release {

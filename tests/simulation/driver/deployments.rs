@@ -432,6 +432,7 @@ impl Driver {
     pub(super) async fn delete(&mut self, name: &str) -> Checked {
         let Some(spec) = self.spec(name) else { return Ok(()) };
         self.broker.call(ops::ModuleDelete { name: parsed(name), owner: None }).await?;
+        self.sessions.remove(name);
         self.model.deployments.remove(name);
         self.model.forget_requests(name);
         self.mark(spec.on, Feature::Recreate);

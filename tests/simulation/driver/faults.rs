@@ -109,6 +109,7 @@ impl Driver {
     }
 
     async fn start_again(&mut self, shard: ShardId, feature: Feature) -> Checked {
+        self.lose_sessions();
         let machine = &self.machines[usize::from(shard.0)];
         module::install(machine);
         if std::mem::take(&mut self.deletes_cache) {

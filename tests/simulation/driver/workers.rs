@@ -16,11 +16,11 @@ use crate::model::deployments::Letter;
 use crate::model::queues::{Poll, Standing, worker_name};
 use crate::model::topics::{Content, Position};
 use crate::model::writes::{Cause, Write};
-use crate::operation::{Answer, Kind, LEASE_MS, Leases};
+use crate::operation::{Answer, Kind, LEASE_MS, Leases, SESSION_WORKER};
 use crate::violation::{Checked, ensure};
 
 impl Driver {
-    fn queue(&self, name: &str) -> Checked<Queue> {
+    pub(super) fn queue(&self, name: &str) -> Checked<Queue> {
         Ok(self.broker.caller.queue(parsed(name), Some(Right::Consume))?)
     }
 
@@ -36,10 +36,15 @@ impl Driver {
         }
         let began = Instant::now();
         loop {
-            let mut queue = self.queue(name)?;
-            queue.worker = Some(worker_name(worker));
-            queue.key_runs = key_runs;
-            let polled = queue.receive(max, 0, None).await?;
+            let polled = if worker == SESSION_WORKER {
+                let Some(polled) = Box::pin(self.deliver(name, max)).await? else { return Ok(()) };
+                polled
+            } else {
+                let mut queue = self.queue(name)?;
+                queue.worker = Some(worker_name(worker));
+                queue.key_runs = key_runs;
+                queue.receive(max, 0, None).await?
+            };
             let first = self.deployment(name).tickets.len();
             let poll = Poll { worker, run: key_runs.then_some(first) };
             for (id, queued) in &polled.records {
@@ -102,8 +107,12 @@ impl Driver {
         let tickets =
             if late { (0..queue.tickets.len()).collect() } else { self.current_tickets(name) };
         let Some(&ticket) = tickets.iter().rev().cycle().nth(lease) else { return Ok(()) };
-        // The others leave no decision, from which the model could learn an unknown outcome.
-        if !matches!(answer, Answer::Release | Answer::Extend) {
+        if answer == Answer::Extend && queue.tickets[ticket].is_of_session() {
+            return Ok(());
+        }
+        // The others leave no decision, from which the model could learn an unknown outcome. The end of a session
+        // leaves one that it could mistake for that.
+        if !matches!(answer, Answer::Release | Answer::Extend) && !queue.has_session {
             self.arm_crash();
         }
         self.settle_ticket(name, ticket, answer).await
@@ -127,7 +136,19 @@ impl Driver {
             Answer::Extend => Disposition::Extend { lease_ms: LEASE_MS },
         };
         let id = self.deployment(name).tickets[ticket].id;
-        let outcomes = self.queue(name)?.settle(vec![(id, disposition)]).await;
+        let answers = vec![(id, disposition)];
+        let session =
+            self.sessions.get_mut(name).filter(|session| session.unsettled.contains(&ticket));
+        let outcomes = match session {
+            Some(session) => {
+                let outcomes = Box::pin(session.handle.settle(answers)).await?;
+                if !matches!(outcomes[..], [SettleOutcome::Failed(_)]) {
+                    session.unsettled.remove(&ticket);
+                }
+                Ok(outcomes)
+            }
+            None => self.queue(name)?.settle(answers).await,
+        };
         let outcome = self.unless_crashed(outcomes)?.and_then(|mut outcomes| outcomes.pop());
         let has_crashed = self.has_stopped();
         let outcome = outcome.filter(|outcome| *outcome == SettleOutcome::Done || !has_crashed);

@@ -145,4 +145,23 @@ impl Generator {
     fn mostly_uses(&mut self, feature: Feature) -> bool {
         self.has(feature) && !self.rng.once_in(4)
     }
+
+    /// Leaves leases in a session. It ends at once, after a few other steps, or with the next crash.
+    pub(super) fn work_in_session(&mut self) -> Option<Vec<Operation>> {
+        let (name, spec) = self.deployment(|spec| spec.kind == Kind::Queue)?;
+        let mut operations = vec![
+            Operation::Produce { topic: spec.on, records: vec![self.input(), self.input()] },
+            Operation::Deliver { name: name.clone(), credit: 1 + self.below(5) as u32 },
+        ];
+        if self.rng.once_in(2) {
+            operations.push(self.settle(&name, false)?);
+        }
+        match self.below(3) {
+            0 => operations
+                .extend([Operation::CloseSession { name: name.clone() }, self.receive(&name, 4)]),
+            1 => self.postponed.push(Operation::CloseSession { name }),
+            _ => {}
+        }
+        Some(operations)
+    }
 }

@@ -35,6 +35,7 @@ pub(crate) struct Deployment {
     pub(crate) claims: BTreeMap<String, (u64, LaneId)>,
     /// All leases that workers have received.
     pub(crate) tickets: Vec<Ticket>,
+    pub(crate) has_session: bool,
     /// The number of HTTP requests that its module has made.
     pub(crate) requests: u64,
     pub(crate) request_counts: Counts,
@@ -69,6 +70,7 @@ impl Deployment {
             letters: Vec::new(),
             claims: BTreeMap::new(),
             tickets: Vec::new(),
+            has_session: false,
             requests: 0,
             request_counts: Counts::default(),
             counts: Counts::default(),

@@ -10,6 +10,7 @@ use logmill_wire::{
 
 use super::Model;
 use super::deployments::{Deployment, Letter, describe};
+use super::queues::SESSION_ENDED_MS;
 use super::topics::{Content, Position, Provenance, Removal};
 use super::writes::{Cause, Write};
 use crate::broker::clock::TICK;
@@ -366,7 +367,8 @@ impl Model {
         if expected == TracedVerdict::Retry {
             let entry = pending.get_mut(offset).unwrap();
             let is_timeout = spec.kind == Kind::Queue && entry.answer.take().is_none();
-            entry.due_ms = self.now_ms + BACKOFF_MS;
+            let has_lost_session = is_timeout && entry.leased_until_ms == Some(SESSION_ENDED_MS);
+            entry.due_ms = self.now_ms + if has_lost_session { 0 } else { BACKOFF_MS };
             entry.not_before_ms = if is_timeout { self.now_ms } else { entry.due_ms };
             entry.failures += 1;
             entry.leased_until_ms = None;
@@ -414,6 +416,10 @@ impl Model {
             for id in deployment.lanes.keys() {
                 let found =
                     description(described, &self.layout.topic_name(deployment.spec.on), *id);
+                // A pause stops deliveries, but leases still end.
+                if deployment.is_paused && !may_wait {
+                    self.check_leases_idle(name, *id)?;
+                }
                 let is_excused = match found.map(|lane| lane.state) {
                     _ if deployment.is_paused => reports(ProblemKind::Paused),
                     None => {

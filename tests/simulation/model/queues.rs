@@ -10,8 +10,13 @@ use super::deployments::Deployment;
 use super::lanes::{Attempt, Entry, LaneId, Outcome};
 use super::topics::{Position, Removal};
 use crate::feature::Feature;
-use crate::operation::{Answer, LEASE_MS, Leases};
+use crate::operation::{Answer, LEASE_MS, Leases, SESSION_WORKER};
 use crate::violation::{Checked, Violation, ensure};
+
+/// The deadline of a lease while its session is open: the end of the year 9999.
+const SESSION_OPEN_MS: u64 = 253_402_300_799_999;
+/// Its deadline in the model once the session has ended. It has then expired like any other.
+pub(super) const SESSION_ENDED_MS: u64 = 0;
 
 /// A lease that a worker has received. It may have ended.
 #[derive(Debug, Clone)]
@@ -41,7 +46,22 @@ pub(crate) enum Standing {
     Void,
 }
 
+impl Ticket {
+    pub(crate) fn is_of_session(&self) -> bool {
+        self.poll.worker == SESSION_WORKER
+    }
+}
+
 impl Deployment {
+    pub(crate) fn end_session(&mut self) {
+        self.has_session = false;
+        for entry in self.lanes.values_mut().flat_map(|lane| lane.pending.values_mut()) {
+            if entry.leased_until_ms == Some(SESSION_OPEN_MS) {
+                entry.leased_until_ms = Some(SESSION_ENDED_MS);
+            }
+        }
+    }
+
     /// The ticket of a leased record.
     fn ticket(&self, entry: &Entry) -> Option<&Ticket> {
         let last = entry.tickets.last().filter(|_| entry.leased_until_ms.is_some());
@@ -108,7 +128,12 @@ impl Model {
         self.check_turn(name, lane, offset)?;
         let queue = self.deployments.get_mut(name).unwrap();
         let ticket = queue.tickets.len();
-        let lease_ms = lease_ms(queue.revision);
+        let until_ms = if poll.worker == SESSION_WORKER {
+            self.exercised.mark(queue.spec.on, Feature::Sessions);
+            SESSION_OPEN_MS
+        } else {
+            self.now_ms + lease_ms(queue.revision)
+        };
         queue.tickets.push(Ticket { id: lease.id, lane, offset, poll, since_ms: self.now_ms });
         self.exercised.mark(queue.spec.on, Feature::Queues);
         let entry = queue.lane(lane).pending.get_mut(&offset).unwrap();
@@ -118,7 +143,7 @@ impl Model {
             "{lease:?}; {entry:?}"
         );
         entry.tickets.push(ticket);
-        entry.leased_until_ms = Some(self.now_ms + lease_ms);
+        entry.leased_until_ms = Some(until_ms);
         Ok(())
     }
 
@@ -266,7 +291,8 @@ impl Model {
                     && (LaneId::Partition(found.partition), found.offset.0) == (*lane, *offset)
                     && found.worker == Some(worker_name(poll.worker))
                     && (found.age_ms, found.attempt) == (Some(age_ms), entry.failures + 1)
-                    && Some(found.until_ts.0) == entry.leased_until_ms
+                    && [Some(found.until_ts.0), Some(SESSION_ENDED_MS)]
+                        .contains(&entry.leased_until_ms)
             };
             let is_listed = listed.extract_if(.., is_it).count() == 1;
             ensure!(

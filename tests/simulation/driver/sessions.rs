@@ -1,0 +1,56 @@
+//! The sessions of queues. Each queue has at most one, next to the workers that poll it.
+
+use std::collections::BTreeSet;
+
+use logmill_service::{Credit, Polled, QueueSession};
+
+use super::Driver;
+use crate::model::queues::worker_name;
+use crate::operation::SESSION_WORKER;
+use crate::violation::{Checked, ensure};
+
+pub(super) struct Session {
+    pub(super) handle: QueueSession,
+    /// The tickets that use its credit. Only their settlement in the session frees it.
+    pub(super) unsettled: BTreeSet<usize>,
+}
+
+impl Driver {
+    /// Receives in a queue's session; `None` if that has no credit left.
+    pub(super) async fn deliver(&mut self, name: &str, credit: u32) -> Checked<Option<Polled>> {
+        if !self.sessions.contains_key(name) {
+            let mut queue = self.queue(name)?;
+            queue.worker = Some(worker_name(SESSION_WORKER));
+            let handle = Box::pin(queue.open_session(false)).await?;
+            self.sessions.insert(name.to_owned(), Session { handle, unsettled: BTreeSet::new() });
+            self.deployment(name).has_session = true;
+        }
+        let first = self.deployment(name).tickets.len();
+        let Session { handle, unsettled } = self.sessions.get_mut(name).unwrap();
+        let polled =
+            Box::pin(handle.receive(Credit { records: credit, bytes: 1 << 20 }, 0)).await?;
+        let (count, left) =
+            (polled.records.len(), (credit as usize).saturating_sub(unsettled.len()));
+        ensure!(
+            count <= left,
+            "a session keeps to its credit",
+            "{name}: {count} records for {left}"
+        );
+        unsettled.extend(first..first + count);
+        Ok((left > 0).then_some(polled))
+    }
+
+    pub(super) fn close_session(&mut self, name: &str) {
+        if self.sessions.remove(name).is_some() {
+            self.deployment(name).end_session();
+        }
+    }
+
+    /// Sessions end with the run of their shard. After a restore, so do those of the backup.
+    pub(super) fn lose_sessions(&mut self) {
+        self.sessions.clear();
+        for queue in self.model.deployments.values_mut().filter(|queue| queue.has_session) {
+            queue.end_session();
+        }
+    }
+}
