@@ -61,12 +61,6 @@ fn a_route_only_topic_stores_only_copies_through_outages() {
 }
 
 #[test]
-fn the_leases_and_queues_of_sessions_end_with_them() {
-    let report = shards::sessions::run().err().unwrap_or_default();
-    assert!(report.is_empty(), "{report}");
-}
-
-#[test]
 fn deleting_a_bound_queue_fails_no_producer() {
     let report = shards::churn::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

@@ -201,6 +201,7 @@ impl Driver {
             Operation::Advance { ms } => {
                 self.arm_crash();
                 self.advance(*ms).await;
+                Box::pin(self.expire_queues(*ms)).await;
                 Ok(())
             }
             Operation::Crash { .. } => unreachable!("a crash is part of the next step"),

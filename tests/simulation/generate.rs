@@ -54,6 +54,7 @@ const TABLE: &[(u64, Option<Feature>, Step)] = &[
     (3, Some(Feature::Rebuild), Generator::rebuild),
     (3, Some(Feature::Processed), Generator::process),
     (6, Some(Feature::Sessions), Generator::work_in_session),
+    (3, Some(Feature::Lifetimes), Generator::end_queue),
 ];
 
 const KINDS: [(Kind, Feature); 5] = [
@@ -270,6 +271,7 @@ impl Generator {
             filters: false,
             alternate: false,
             sets_header: false,
+            lifetime: None,
         }
     }
 

@@ -7,6 +7,7 @@
 
 pub(crate) mod deployments;
 pub(crate) mod lanes;
+pub(crate) mod lifetimes;
 pub(crate) mod modules;
 mod processed;
 pub(crate) mod queues;
@@ -71,7 +72,8 @@ impl Model {
     pub(crate) fn observe(&mut self, snapshot: &Snapshot) -> Checked<bool> {
         let appended = self.observe_topics(&snapshot.topics)?;
         self.observe_exchanges(&snapshot.exchanges);
-        let has_decided = self.observe_lanes(snapshot)?;
+        let has_ended = self.observe_lifetimes(&snapshot.status, &appended)?;
+        let has_decided = self.observe_lanes(snapshot)? || has_ended;
         // After the lanes: a module may delay a value again just as its first delay ends.
         self.observe_timers(snapshot)?;
         self.observe_requests(&appended, &snapshot.status)?;
@@ -114,6 +116,7 @@ impl Model {
 
     /// Fails while the broker has work to do now, unless `status` names what blocks it.
     pub(crate) fn check_idle(&self, status: &BrokerStatus) -> Checked {
+        self.check_lifetimes_idle()?;
         self.check_timers_idle()?;
         self.check_replay_idle()?;
         self.check_processed_idle()?;

@@ -21,6 +21,7 @@ pub(crate) const CLAIM_MS: u64 = 20_050;
 pub(crate) const CRON_MS: u64 = 10_000;
 pub(crate) const GRACE_MS: u64 = 1_050;
 pub(crate) const IDLE_MS: u64 = 5_050;
+pub(crate) const EXPIRES_MS: u64 = 12_050;
 
 /// The number of keys that a lane's state can have under the tight limit.
 pub(crate) const STATE_KEYS: usize = 2;
@@ -437,6 +438,17 @@ pub(crate) struct Spec {
     /// Whether a binding sets the [`VIA_HEADER`] of its copies to its name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) sets_header: bool,
+    /// When a queue is deleted by the broker.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) lifetime: Option<Lifetime>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Lifetime {
+    /// It ends with its first session.
+    AutoDelete,
+    /// It ends once it was unused for [`EXPIRES_MS`].
+    Expires,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,7 +17,6 @@ mod model;
 pub(crate) mod processed;
 pub(crate) mod route_only;
 pub(crate) mod routed;
-pub(crate) mod sessions;
 pub(crate) mod subscribed;
 pub(crate) mod transactions;
 

@@ -70,6 +70,7 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
             Spec { filters: false, ..spec },
             Spec { alternate: false, ..spec },
             Spec { sets_header: false, ..spec },
+            Spec { lifetime: None, ..spec },
         ]
         .map(|spec| Operation::Create { name: name.clone(), spec })
         .into(),

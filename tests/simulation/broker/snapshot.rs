@@ -17,6 +17,7 @@ use logmill_wire::{
 use super::receiver::Exchange;
 use super::{Broker, Machine, clock};
 use crate::model::Model;
+use crate::model::deployments::describe;
 use crate::model::queues::worker_name;
 use crate::model::stream::History;
 use crate::model::topics::{Content, Provenance, Stored};
@@ -181,6 +182,10 @@ impl Broker {
         for (name, known) in
             model.deployments.iter().filter(|(_, known)| known.spec.kind.has_lanes())
         {
+            // The model decides whether it may have ended.
+            if known.spec.lifetime.is_some() && describe(&status, name).is_err() {
+                continue;
+            }
             // Reading the state of a lane that is not running can take a second.
             let reads_state = known.spec.state && (audit || !known.is_paused);
             let next_decision = known.next_decision.clone();

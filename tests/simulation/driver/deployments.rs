@@ -1,8 +1,9 @@
 //! Operations on deployments.
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, FilterPolicyScope, ModuleDigest, ModuleLimits, Order,
-    OutputGrant, Owner, RecordConditions, RecordSelection, StartPosition, Unrouted, World,
+    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, ModuleDigest,
+    ModuleLimits, Order, OutputGrant, Owner, RecordConditions, RecordSelection, StartPosition,
+    Unrouted, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
@@ -20,8 +21,8 @@ use crate::model::owner;
 use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
 use crate::operation::{
-    BACKOFF_MS, CLAIM_MS, CONDITION, FILTER_POLICY, Kind, Layout, Place, STATE_KEYS, Spec, Target,
-    VIA_HEADER,
+    BACKOFF_MS, CLAIM_MS, CONDITION, EXPIRES_MS, FILTER_POLICY, Kind, Layout, Lifetime, Place,
+    STATE_KEYS, Spec, Target, VIA_HEADER,
 };
 use crate::violation::{Checked, ensure};
 
@@ -79,6 +80,18 @@ fn webhook(name: &str, spec: Spec, layout: Layout, owner: Option<Owner>) -> Box<
     })
 }
 
+/// The config of a queue, unless it has none.
+fn queue_config(spec: Spec) -> Option<Vec<(String, String)>> {
+    let mut config = Vec::new();
+    let mut set = |key: &str, value: String| config.push((key.to_owned(), value));
+    match spec.lifetime {
+        Some(Lifetime::AutoDelete) => set(DeploymentSpec::QUEUE_AUTO_DELETE, "true".to_owned()),
+        Some(Lifetime::Expires) => set(DeploymentSpec::QUEUE_EXPIRES, EXPIRES_MS.to_string()),
+        None => {}
+    }
+    (!config.is_empty()).then_some(config)
+}
+
 /// The config of `tests/guests/simulated`.
 fn config(name: &str, spec: Spec, revision: u32) -> Vec<(String, String)> {
     let entries = [
@@ -129,6 +142,7 @@ impl Driver {
         let request = match spec.kind {
             Kind::Queue => {
                 patch.selection = Some(RecordSelection { expression, filter: None });
+                patch.config = queue_config(spec);
                 DeployRequest::queue(parsed(name), Some(lease_ms(revision)), patch)
             }
             Kind::Binding => {
@@ -285,6 +299,7 @@ impl Driver {
                 Deployment { is_owned: via == Via::Apply, ..Deployment::new(spec, version?) }
             }
         };
+        deployment.used_ms = self.model.now_ms;
         let source = &self.model.topics[spec.on];
         if matches!(spec.kind, Kind::Consumer | Kind::Queue) {
             for (partition, records) in (0..).zip(&source.partitions) {

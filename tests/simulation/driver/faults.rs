@@ -110,6 +110,7 @@ impl Driver {
 
     async fn start_again(&mut self, shard: ShardId, feature: Feature) -> Checked {
         self.lose_sessions();
+        self.model.restart_idle_times();
         let machine = &self.machines[usize::from(shard.0)];
         module::install(machine);
         if std::mem::take(&mut self.deletes_cache) {

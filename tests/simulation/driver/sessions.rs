@@ -1,10 +1,13 @@
-//! The sessions of queues. Each queue has at most one, next to the workers that poll it.
+//! The sessions and lifetimes of queues. Each queue has at most one session, next to the workers that poll it.
 
 use std::collections::BTreeSet;
 
-use logmill_service::{Credit, Polled, QueueSession};
+use logmill_model::ShardId;
+use logmill_service::{Credit, Polled, QueueSession, SessionRole};
 
 use super::Driver;
+use super::deployments::parsed;
+use crate::model::lifetimes::Fate;
 use crate::model::queues::worker_name;
 use crate::operation::SESSION_WORKER;
 use crate::violation::{Checked, ensure};
@@ -42,7 +45,8 @@ impl Driver {
 
     pub(super) fn close_session(&mut self, name: &str) {
         if self.sessions.remove(name).is_some() {
-            self.deployment(name).end_session();
+            let now_ms = self.model.now_ms;
+            self.deployment(name).end_session(now_ms);
         }
     }
 
@@ -50,7 +54,28 @@ impl Driver {
     pub(super) fn lose_sessions(&mut self) {
         self.sessions.clear();
         for queue in self.model.deployments.values_mut().filter(|queue| queue.has_session) {
-            queue.end_session();
+            queue.end_session(self.model.now_ms);
+        }
+    }
+
+    /// Decides which queues end now that `ms` have passed. One that only may expire would do so during a later
+    /// operation, so this tries to use it: that either restarts its idle time, or fails because it is ending.
+    pub(super) async fn expire_queues(&mut self, ms: u64) {
+        for (name, must_end) in self.model.idle_queues(ms) {
+            let ends = must_end || self.crash.is_some() || {
+                let (queues, queue) =
+                    (self.broker.shard(ShardId::FIRST).engine.queues(), parsed(&name));
+                let worker = worker_name(SESSION_WORKER);
+                let opening = queues.open_session_as(&queue, worker, SessionRole::Passive, None);
+                Box::pin(opening).await.is_err()
+            };
+            let now_ms = self.model.now_ms;
+            let queue = self.deployment(&name);
+            if ends {
+                queue.fate = Fate::Ends;
+            } else {
+                queue.used_ms = now_ms;
+            }
         }
     }
 }

@@ -34,6 +34,8 @@ impl Driver {
         if self.spec(name).is_none_or(|spec| spec.kind != Kind::Queue) {
             return Ok(());
         }
+        let now_ms = self.model.now_ms;
+        self.deployment(name).used_ms = now_ms;
         let began = Instant::now();
         loop {
             let polled = if worker == SESSION_WORKER {

@@ -8,7 +8,7 @@ use logmill_tests::Rng;
 
 use super::Generator;
 use crate::feature::Feature;
-use crate::operation::{Kind, NAMESPACE, Operation, Policy, Spec, TOPICS};
+use crate::operation::{Kind, Lifetime, NAMESPACE, Operation, Policy, Spec, TOPICS};
 
 const FIRST_SEED: u64 = 1001;
 
@@ -77,6 +77,15 @@ impl Generator {
                 sets_header,
                 ..self.new_spec(Kind::Binding, on)
             });
+        }
+        if self.has(Feature::Lifetimes) {
+            let lifetime = if self.uses(Feature::Sessions, 2) {
+                Lifetime::AutoDelete
+            } else {
+                Lifetime::Expires
+            };
+            let spec = self.new_spec(Kind::Queue, self.focus);
+            specs.push(Spec { lifetime: Some(lifetime), ..self.vary(spec) });
         }
         specs.into_iter().map(|spec| self.add_deployment(spec)).collect()
     }
@@ -162,6 +171,28 @@ impl Generator {
             1 => self.postponed.push(Operation::CloseSession { name }),
             _ => {}
         }
+        Some(operations)
+    }
+
+    /// Lets a queue end, perhaps with leases or during a crash. It is created again a few steps later.
+    pub(super) fn end_queue(&mut self) -> Option<Vec<Operation>> {
+        let (name, spec) = self.deployment(|spec| spec.lifetime.is_some())?;
+        let mut operations = Vec::new();
+        let end = if spec.lifetime == Some(Lifetime::AutoDelete) {
+            operations.push(Operation::Deliver { name: name.clone(), credit: 2 });
+            Operation::CloseSession { name: name.clone() }
+        } else {
+            Operation::Advance { ms: 13_000 }
+        };
+        if self.uses(Feature::Crash, 3) {
+            operations.push(Operation::Crash {
+                at: self.rng.between(1, 4),
+                power_cut: true,
+                shard: 0,
+            });
+        }
+        operations.push(end);
+        self.postponed.push(Operation::Create { name, spec });
         Some(operations)
     }
 }

@@ -7,6 +7,7 @@ use logmill_wire::{BrokerStatus, DeploymentDescription, DeploymentStatus};
 
 use super::Model;
 use super::lanes::{Entry, Lane, LaneId};
+use super::lifetimes::Fate;
 use super::queues::Ticket;
 use super::stream::Stream;
 use super::topics::{Content, Position, Stored, Topic};
@@ -36,6 +37,9 @@ pub(crate) struct Deployment {
     /// All leases that workers have received.
     pub(crate) tickets: Vec<Ticket>,
     pub(crate) has_session: bool,
+    /// A time at which a queue is known to have been in use. It may have been later.
+    pub(crate) used_ms: u64,
+    pub(crate) fate: Fate,
     /// The number of HTTP requests that its module has made.
     pub(crate) requests: u64,
     pub(crate) request_counts: Counts,
@@ -71,6 +75,8 @@ impl Deployment {
             claims: BTreeMap::new(),
             tickets: Vec::new(),
             has_session: false,
+            used_ms: 0,
+            fate: Fate::Stays,
             requests: 0,
             request_counts: Counts::default(),
             counts: Counts::default(),

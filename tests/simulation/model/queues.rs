@@ -8,9 +8,10 @@ use logmill_wire::{LeaseDescription, LeaseId, SettleOutcome};
 use super::Model;
 use super::deployments::Deployment;
 use super::lanes::{Attempt, Entry, LaneId, Outcome};
+use super::lifetimes::Fate;
 use super::topics::{Position, Removal};
 use crate::feature::Feature;
-use crate::operation::{Answer, LEASE_MS, Leases, SESSION_WORKER};
+use crate::operation::{Answer, LEASE_MS, Leases, Lifetime, SESSION_WORKER};
 use crate::violation::{Checked, Violation, ensure};
 
 /// The deadline of a lease while its session is open: the end of the year 9999.
@@ -53,8 +54,12 @@ impl Ticket {
 }
 
 impl Deployment {
-    pub(crate) fn end_session(&mut self) {
+    pub(crate) fn end_session(&mut self, now_ms: u64) {
         self.has_session = false;
+        self.used_ms = now_ms;
+        if self.spec.lifetime == Some(Lifetime::AutoDelete) {
+            self.fate = Fate::Ends;
+        }
         for entry in self.lanes.values_mut().flat_map(|lane| lane.pending.values_mut()) {
             if entry.leased_until_ms == Some(SESSION_OPEN_MS) {
                 entry.leased_until_ms = Some(SESSION_ENDED_MS);

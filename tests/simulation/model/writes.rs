@@ -221,9 +221,11 @@ impl Model {
         if !write.is_exempt {
             accounts.checked.push((position, stored.clone(), what.to_owned()));
         }
-        if let Some((name, letter)) = &write.letter {
-            let letters = &mut self.deployments.get_mut(name).unwrap().letters;
-            letters.push((position, letter.clone()));
+        // A queue may have ended since.
+        if let Some((name, letter)) = &write.letter
+            && let Some(deployment) = self.deployments.get_mut(name)
+        {
+            deployment.letters.push((position, letter.clone()));
         }
         Ok(Some(stored))
     }
