@@ -21,7 +21,7 @@ features! {
     Dedupe Ttl Delay Cron Retention Compaction Full Bindings Routers Modules State Claims Http Queues
     LateSettle KeyRuns Release Selection Webhooks Breaker Groups Redrive Edit Replay Deploy Rollback
     Pause Seek Partitions Recreate Restore Crash Apply Rebuild
-    Names RouteOnly Filters Alternates Headers Processed Sessions Lifetimes
+    Names RouteOnly Filters Alternates Headers Processed Sessions Lifetimes RoutedFailures
     Streams
 }
 

@@ -272,6 +272,8 @@ impl Generator {
             alternate: false,
             sets_header: false,
             lifetime: None,
+            routes: false,
+            ttl: false,
         }
     }
 
@@ -416,7 +418,7 @@ impl Generator {
 
     /// A deployment with lanes, and perhaps a record that it makes a dead letter.
     fn dead_letter(&mut self) -> Option<(String, Vec<Operation>)> {
-        let (name, spec) = self.deployment(|spec| spec.kind.has_lanes())?;
+        let (name, spec) = self.deployment(|spec| spec.kind.has_lanes() && !spec.routes)?;
         let mut record = self.input();
         record.value = format!("r{} reject", self.records);
         let produce = Operation::Produce { topic: spec.on, records: vec![record] };

@@ -12,6 +12,7 @@ pub(crate) const TOPICS: usize = 4;
 // Time advances in multiples of 100 ms, and these are none, so nothing happens exactly at a deadline.
 pub(crate) const DEDUPE_MS: u64 = 10_050;
 pub(crate) const TTL_MS: u64 = 6_050;
+pub(crate) const QUEUE_TTL_MS: u64 = 4_050;
 pub(crate) const RECORD_TTL_MS: u64 = 2_050;
 pub(crate) const RETENTION_MS: u64 = 12_050;
 pub(crate) const DELAY_MS: u64 = 3_050;
@@ -441,6 +442,12 @@ pub(crate) struct Spec {
     /// When a queue is deleted by the broker.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) lifetime: Option<Lifetime>,
+    /// Whether a queue routes its failed records to `dlq`, as ordinary records. It begins at the end of its sources.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) routes: bool,
+    /// Whether the records of a queue expire after [`QUEUE_TTL_MS`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) ttl: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -71,6 +71,8 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
             Spec { alternate: false, ..spec },
             Spec { sets_header: false, ..spec },
             Spec { lifetime: None, ..spec },
+            Spec { routes: false, ..spec },
+            Spec { ttl: false, ..spec },
         ]
         .map(|spec| Operation::Create { name: name.clone(), spec })
         .into(),

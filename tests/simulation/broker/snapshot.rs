@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use logmill_engine::ScanQuota;
 use logmill_model::{
-    DeadLetter, DeliverAt, Envelope, FailureReason, HeaderRole, Idempotency, Offset, Record,
-    RecordBatch, ShardId, StartPosition, TTL_HEADER, TopicName, World,
+    DeadLetter, DeathHistory, DeliverAt, Envelope, FailureReason, HeaderRole, Idempotency, Offset,
+    Record, RecordBatch, ShardId, StartPosition, TTL_HEADER, TopicName, World,
 };
 use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
 use logmill_wire::ops::{LeaseFilter, PendingLease};
@@ -79,6 +79,7 @@ impl From<&Record> for Content {
                 deployment: letter.deployment,
                 offset: letter.source.offset.0,
             });
+        let deaths = DeathHistory::from_record(record).into_iter().flat_map(|all| all.deaths);
         let is_data = |name| {
             let mut headers = record.headers.iter();
             headers.any(|header| header.name == name && header.role == HeaderRole::Data)
@@ -92,6 +93,7 @@ impl From<&Record> for Content {
             count: record.header("count").and_then(|count| text(count).parse().ok()),
             via: record.header(VIA_HEADER).map(text),
             letter,
+            deaths: deaths.map(|death| (death.queue, death.reason, death.count)).collect(),
         }
     }
 }

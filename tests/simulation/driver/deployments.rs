@@ -1,9 +1,9 @@
 //! Operations on deployments.
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, ModuleDigest,
-    ModuleLimits, Order, OutputGrant, Owner, RecordConditions, RecordSelection, StartPosition,
-    Unrouted, World,
+    Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope,
+    ModuleDigest, ModuleLimits, Order, OutputGrant, Owner, RecordConditions, RecordSelection,
+    RouteTarget, StartPosition, Unrouted, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
@@ -22,7 +22,7 @@ use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
 use crate::operation::{
     BACKOFF_MS, CLAIM_MS, CONDITION, EXPIRES_MS, FILTER_POLICY, Kind, Layout, Lifetime, Place,
-    STATE_KEYS, Spec, Target, VIA_HEADER,
+    QUEUE_TTL_MS, STATE_KEYS, Spec, Target, VIA_HEADER,
 };
 use crate::violation::{Checked, ensure};
 
@@ -47,15 +47,17 @@ fn patch(spec: Spec, layout: Layout, has_start: bool) -> DeploymentPatch {
             ..DeploymentPatch::default()
         };
     }
+    // A queue would route the expired record of the anchor.
+    let from = if spec.routes { StartPosition::Latest } else { StartPosition::Earliest };
     let otherwise = if spec.kind == Kind::Queue { Order::None } else { Order::Partition };
     DeploymentPatch {
         on: Some(vec![layout.topic_name(spec.on), anchor(layout.topics[spec.on])]),
         out,
-        from: has_start.then_some(StartPosition::Earliest),
+        from: has_start.then_some(from),
         max_attempts: Some(spec.attempts),
         backoff: Some(Backoff::Fixed(BACKOFF_MS)),
         order: Some(if spec.by_key { Order::Key } else { otherwise }),
-        dlq: Some(layout.topic_name(spec.dlq)),
+        dlq: (!spec.routes).then(|| layout.topic_name(spec.dlq)),
         ..DeploymentPatch::default()
     }
 }
@@ -81,13 +83,21 @@ fn webhook(name: &str, spec: Spec, layout: Layout, owner: Option<Owner>) -> Box<
 }
 
 /// The config of a queue, unless it has none.
-fn queue_config(spec: Spec) -> Option<Vec<(String, String)>> {
+fn queue_config(spec: Spec, layout: Layout) -> Option<Vec<(String, String)>> {
     let mut config = Vec::new();
     let mut set = |key: &str, value: String| config.push((key.to_owned(), value));
     match spec.lifetime {
         Some(Lifetime::AutoDelete) => set(DeploymentSpec::QUEUE_AUTO_DELETE, "true".to_owned()),
         Some(Lifetime::Expires) => set(DeploymentSpec::QUEUE_EXPIRES, EXPIRES_MS.to_string()),
         None => {}
+    }
+    if spec.ttl {
+        set(DeploymentSpec::QUEUE_TTL, QUEUE_TTL_MS.to_string());
+    }
+    if spec.routes {
+        config.extend(
+            DeadLetterRoute::new(RouteTarget::Topic(layout.topic_name(spec.dlq))).to_config(),
+        );
     }
     (!config.is_empty()).then_some(config)
 }
@@ -142,7 +152,7 @@ impl Driver {
         let request = match spec.kind {
             Kind::Queue => {
                 patch.selection = Some(RecordSelection { expression, filter: None });
-                patch.config = queue_config(spec);
+                patch.config = queue_config(spec, self.model.layout);
                 DeployRequest::queue(parsed(name), Some(lease_ms(revision)), patch)
             }
             Kind::Binding => {
@@ -275,10 +285,11 @@ impl Driver {
             return Ok(());
         }
         let is_misplaced = self.model.is_misplaced(spec) || self.model.lacks_records(spec);
-        let via = if is_misplaced { Via::Command } else { via };
+        let may_be_rejected = self.model.would_feed_router(&Deployment::new(spec, 0));
+        // Even the plan of a route to a router is rejected.
+        let via = if is_misplaced || (spec.routes && may_be_rejected) { Via::Command } else { via };
         let confirmed =
             via == Via::Command || self.plan_revision(name, spec, 0, Comparison::Missing).await?;
-        let may_be_rejected = self.model.would_feed_router(&Deployment::new(spec, 0));
         let version = match spec.kind {
             Kind::Webhook => self.create_webhook(name, spec, via).await,
             _ => self.install(name, spec, 0, via, confirmed).await,
@@ -301,7 +312,7 @@ impl Driver {
         };
         deployment.used_ms = self.model.now_ms;
         let source = &self.model.topics[spec.on];
-        if matches!(spec.kind, Kind::Consumer | Kind::Queue) {
+        if matches!(spec.kind, Kind::Consumer | Kind::Queue) && !spec.routes {
             for (partition, records) in (0..).zip(&source.partitions) {
                 let start = Position { topic: spec.on, partition, offset: records.start };
                 deployment.seek(source, start, self.model.now_ms);

@@ -389,6 +389,11 @@ impl Driver {
     }
 
     pub(super) async fn recreate(&mut self, topic: usize, via: Via) -> Checked {
+        // A route does not keep its topic, and would drop an unknown number of records while that is missing.
+        if self.model.deployments.values().any(|queue| queue.spec.routes && queue.spec.dlq == topic)
+        {
+            return Ok(());
+        }
         let deleted = self
             .broker
             .call(ops::TopicDelete {

@@ -87,6 +87,15 @@ impl Generator {
             let spec = self.new_spec(Kind::Queue, self.focus);
             specs.push(Spec { lifetime: Some(lifetime), ..self.vary(spec) });
         }
+        if self.has(Feature::RoutedFailures) {
+            // The second one gets the failed records of the first. A route may lead to a route-only topic.
+            let first = Spec { routes: true, ttl: true, ..self.new_spec(Kind::Queue, self.focus) };
+            specs.push(first);
+            if first.dlq < TOPICS - 1 && !route_only[first.dlq] && self.rng.once_in(2) {
+                let ttl = self.rng.once_in(2);
+                specs.push(Spec { routes: true, ttl, ..self.new_spec(Kind::Queue, first.dlq) });
+            }
+        }
         specs.into_iter().map(|spec| self.add_deployment(spec)).collect()
     }
 
@@ -138,6 +147,7 @@ impl Generator {
             // Otherwise its first revision would match every record.
             spec.selects |= spec.alternate && !spec.filters;
         }
+        spec.ttl = spec.kind == Kind::Queue && self.uses(Feature::RoutedFailures, 5);
         // A few keep the topics that the broker must reject.
         if spec.kind.has_lanes() && !self.uses(Feature::RouteOnly, 12) {
             let stored = |topic: usize| topic + usize::from(route_only[topic]);

@@ -191,7 +191,7 @@ impl Model {
     /// Whether a new deployment needs the records of a route-only topic. The broker must reject that.
     pub(crate) fn lacks_records(&self, new: Spec) -> bool {
         let route_only = self.layout.route_only;
-        new.kind.has_lanes() && (route_only[new.on] || route_only[new.dlq])
+        new.kind.has_lanes() && (route_only[new.on] || (route_only[new.dlq] && !new.routes))
     }
 
     /// Whether the model could tell what a new deployment does. The driver creates no others.
@@ -200,6 +200,8 @@ impl Model {
         let exceptions = [
             // Only its stored reply shows that a request has an outcome.
             new.http && self.layout.route_only[new.to],
+            // Only the dead letters of a queue are followed after its end.
+            new.routes && new.lifetime.is_some(),
             // It is created in several steps.
             new.kind == Kind::Webhook && self.lacks_records(new),
             // It would skip records that are then removed, and its request cannot confirm that.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::{FailureReason, TopicName};
+use logmill_model::{DeathReason, FailureReason, TopicName};
 use logmill_wire::{
     BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, ProblemKind,
     TracedDecision, TracedVerdict,
@@ -16,7 +16,9 @@ use super::writes::{Cause, Write};
 use crate::broker::clock::TICK;
 use crate::broker::snapshot::Snapshot;
 use crate::feature::Feature;
-use crate::operation::{Answer, BACKOFF_MS, Kind, Leases, RECORD_TTL_MS, STATE_KEYS, Spec, TTL_MS};
+use crate::operation::{
+    Answer, BACKOFF_MS, Kind, Leases, QUEUE_TTL_MS, RECORD_TTL_MS, STATE_KEYS, Spec, TTL_MS,
+};
 use crate::violation::{Checked, Violation, ensure};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,13 +149,11 @@ impl Model {
         // A dead letter is never dropped as expired, and does not expire twice in a row.
         let is_letter = entry.content.letter.is_some();
         let own = (entry.content.ttl && !is_letter).then_some(RECORD_TTL_MS);
-        let applies = policy.ttl
-            && entry
-                .content
-                .letter
-                .as_ref()
-                .is_none_or(|letter| policy.dead_letter_expired && !letter.is_expired);
-        let ttl_ms = own.or_else(|| applies.then_some(TTL_MS));
+        let is_kept = policy.dead_letter_expired || spec.routes;
+        let applies =
+            entry.content.letter.as_ref().is_none_or(|letter| is_kept && !letter.is_expired);
+        let shared = [spec.ttl.then_some(QUEUE_TTL_MS), policy.ttl.then_some(TTL_MS)];
+        let ttl_ms = shared.into_iter().flatten().filter(|_| applies).chain(own).min();
         entry.home.is_some()
             && entry.redriven.is_none()
             && ttl_ms.is_some_and(|ttl_ms| entry.append_ms + ttl_ms < self.now_ms)
@@ -340,7 +340,7 @@ impl Model {
             attempt.describe()
         );
         self.exercised.mark(spec.on, Feature::Ttl);
-        if self.topics[spec.on].policy.dead_letter_expired && !is_removed {
+        if (self.topics[spec.on].policy.dead_letter_expired || spec.routes) && !is_removed {
             return Ok(Outcome::Rejected);
         }
         let deployment = self.deployments.get_mut(*name).unwrap();
@@ -391,7 +391,16 @@ impl Model {
         }
         deployment.counts.done += u64::from(expected == TracedVerdict::Done);
         deployment.counts.dead_lettered += u64::from(expected == TracedVerdict::DeadLetter);
-        if expected == TracedVerdict::DeadLetter {
+        if expected == TracedVerdict::DeadLetter && spec.routes {
+            let reason = match outcome {
+                _ if is_expired => DeathReason::Expired,
+                Outcome::Rejected => DeathReason::Rejected,
+                _ => DeathReason::DeliveryLimit,
+            };
+            self.writes.push(routed_failure(name, *spec, entry, reason));
+            self.exercised.mark(spec.on, Feature::RoutedFailures);
+            self.exercised.mark(spec.dlq, Feature::RoutedFailures);
+        } else if expected == TracedVerdict::DeadLetter {
             self.writes.push(dead_letter(name, *spec, *lane, *offset, entry, is_expired));
         }
         Ok(())
@@ -517,7 +526,7 @@ pub(super) fn dead_letter(
     entry: &Entry,
     is_expired: bool,
 ) -> Write {
-    let mut content = Content { letter: None, ..entry.content.clone() };
+    let mut content = Content { letter: None, deaths: Vec::new(), ..entry.content.clone() };
     let letter =
         Letter { lane, offset, content: content.clone(), is_edited: false, is_superseded: false };
     content.letter = Some(Provenance { deployment: name.to_owned(), offset, is_expired });
@@ -528,4 +537,11 @@ pub(super) fn dead_letter(
         letter: Some((name.to_owned(), letter)),
         ..Write::new(spec.dlq, content, Cause::DeadLetter)
     }
+}
+
+/// It loses its own TTL, and is no dead letter. Records only move to later topics, so none fails twice in a queue.
+fn routed_failure(name: &str, spec: Spec, entry: &Entry, reason: DeathReason) -> Write {
+    let mut content = Content { letter: None, ttl: false, ..entry.content.clone() };
+    content.deaths.insert(0, (name.to_owned(), reason, 1));
+    Write::new(spec.dlq, content, Cause::RoutedFailure)
 }

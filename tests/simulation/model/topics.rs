@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::ShardId;
+use logmill_model::{DeathReason, ShardId};
 
 use super::Model;
 use crate::broker::snapshot::Chunk;
@@ -25,6 +25,8 @@ pub(crate) struct Content {
     /// The last binding that has set its constant header.
     pub(crate) via: Option<String>,
     pub(crate) letter: Option<Provenance>,
+    /// The queues that have routed it, most recent first, each with the reason and its count.
+    pub(crate) deaths: Vec<(String, DeathReason, u64)>,
 }
 
 /// The deployment and the source record of a dead letter.

@@ -37,11 +37,14 @@ pub(crate) enum Cause {
     DeadLetter,
     Edit,
     Routed,
+    /// The route of a queue for its failed records.
+    RoutedFailure,
 }
 
 impl Write {
     pub(crate) fn new(topic: usize, content: Content, cause: Cause) -> Self {
-        let is_exempt = matches!(cause, Cause::DeadLetter | Cause::Edit | Cause::Routed);
+        let is_exempt =
+            matches!(cause, Cause::DeadLetter | Cause::Edit | Cause::Routed | Cause::RoutedFailure);
         Self {
             topic,
             content,
@@ -62,7 +65,7 @@ impl Write {
             && (found.key == expected.key || expected.key.is_empty())
             && (found.idempotency_key == expected.idempotency_key || self.cause == Cause::Reply)
             && (found.ttl, found.data) == (expected.ttl, expected.data)
-            && found.via == expected.via
+            && (&found.via, &found.deaths) == (&expected.via, &expected.deaths)
     }
 }
 
