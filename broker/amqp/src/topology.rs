@@ -173,11 +173,16 @@ impl VirtualHost {
         Code::ResourceLocked.error(format!("cannot obtain exclusive access to locked {queue}"))
     }
 
-    /// The topic of exactly this name, if the virtual host reaches it and the caller has a right on it.
-    fn plain_topic(&self, name: &str) -> Option<TopicName> {
+    /// The topic name `name`, if the virtual host addresses that topic without escapes or a prefix.
+    fn plain_name(&self, name: &str) -> Option<TopicName> {
         let topic = ForeignName::Queue(name).topic(&self.namespace);
-        let is_visible = topic.as_str() == name && self.caller.principal().sees(&topic);
-        (is_visible && self.caller.topic(&topic).is_ok()).then_some(topic)
+        (topic.as_str() == name).then_some(topic)
+    }
+
+    /// The topic with the plain name `name`, if it exists and the caller has a right on it.
+    fn plain_topic(&self, name: &str) -> Option<TopicName> {
+        let topic = self.plain_name(name)?;
+        (self.caller.principal().sees(&topic) && self.caller.topic(&topic).is_ok()).then_some(topic)
     }
 
     fn exchange_topic(&self, name: &str) -> TopicName {
@@ -188,38 +193,27 @@ impl VirtualHost {
         Code::NotFound.error(format!("no {}", self.describe("exchange", name)))
     }
 
-    /// Whether an older native exchange keeps the name of an exchange's topic, however that was created.
-    fn is_superseded(&self, name: &str, topic: &TopicName) -> bool {
-        let plain = ForeignName::Queue(name).topic(&self.namespace);
-        plain.as_str() == name
-            && ExchangeType::of_predeclared(name).is_none()
-            && self.caller.yields_to(topic, &plain)
-    }
-
     /// Finds an exchange that is predeclared, or on which the caller has a right.
     fn visible_exchange(&self, name: &str) -> Option<Exchange> {
-        let topic = self.exchange_topic(name);
-        let is_visible = self.caller.principal().sees(&topic);
-        if is_visible
-            && !self.is_superseded(name, &topic)
-            && let Ok(labels) = self.caller.topic_labels(&topic)
+        let declared = self.exchange_topic(name);
+        let predeclared = ExchangeType::of_predeclared(name);
+        if predeclared.is_none()
+            && let Some(topic) = self.plain_name(name)
+            && self.caller.acts_as_exchange(&topic, Some(&declared))
+        {
+            let is_visible = self.caller.principal().sees(&topic);
+            let exchange = Exchange { topic, kind: ExchangeType::Topic, is_internal: false };
+            return is_visible.then_some(exchange);
+        }
+        if self.caller.principal().sees(&declared)
+            && let Ok(labels) = self.caller.topic_labels(&declared)
         {
             let kind = labels.0.get(TYPE).and_then(|kind| ExchangeType::parse(kind));
             let is_internal = labels.0.get(INTERNAL).is_some_and(|flag| flag == "true");
             let kind = kind.unwrap_or(ExchangeType::Topic);
-            return Some(Exchange { topic, kind, is_internal });
+            return Some(Exchange { topic: declared, kind, is_internal });
         }
-        if let Some(kind) = ExchangeType::of_predeclared(name) {
-            return Some(Exchange { topic, kind, is_internal: false });
-        }
-        let topic = self.plain_topic(name)?;
-        let placement = self.caller.topic(&topic).ok()?;
-        let queue = self.caller.queue(self.queue_name(name), None);
-        let has_queue = placement.is_for_queue
-            || placement.queue_deleted_ts.is_some()
-            || queue.err().is_none_or(|fault| fault.code == ErrorCode::QueueLocked);
-        let kind = ExchangeType::Topic;
-        (!has_queue).then_some(Exchange { topic, kind, is_internal: false })
+        predeclared.map(|kind| Exchange { topic: declared, kind, is_internal: false })
     }
 
     /// The topic of exactly this name, if that acts as the exchange.
@@ -236,8 +230,9 @@ impl VirtualHost {
 
     /// Refuses a new exchange that would replace a native one on which the caller has no right.
     fn check_hides_nothing(&self, name: &str) -> Result<()> {
-        let plain = ForeignName::Queue(name).topic(&self.namespace);
-        if plain.as_str() == name && self.topology.would_hide(&self.exchange_topic(name), &plain) {
+        if let Some(plain) = self.plain_name(name)
+            && self.topology.would_hide(&self.exchange_topic(name), &plain)
+        {
             return Err(self.native_error(name, "on which the token has no right"));
         }
         Ok(())
@@ -287,11 +282,7 @@ impl VirtualHost {
             Ok(queue) => queue.settings.on.first().cloned(),
             // A topic that exists only for a missing queue is no destination.
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
-                self.plain_topic(name).filter(|topic| {
-                    self.caller
-                        .topic(topic)
-                        .is_ok_and(|found| !found.is_for_queue && found.queue_deleted_ts.is_none())
-                })
+                self.plain_topic(name).filter(|topic| self.caller.acts_as_exchange(topic, None))
             }
             Err(fault) if fault.code == ErrorCode::OtherShard => self.plain_topic(name),
             Err(fault) => return Err(fault.into()),

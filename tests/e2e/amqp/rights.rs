@@ -235,6 +235,16 @@ async fn a_later_exchange_topic_does_not_take_over_a_native_exchange() {
 }
 
 #[tokio::test]
+async fn a_later_topic_is_no_exchange_for_a_token_that_cannot_see_the_older_exchange() {
+    let (broker, mut operator) = start().await;
+    operator.call(exchange_of("pay", "topic")).await;
+    broker.run("topic create pay").await.ok();
+    let mut tenant = connect(&broker, "tenant", "--allow produce --topic pay", "/").await;
+    assert_cannot_publish(&mut tenant, "pay", "k").await;
+    assert!(broker.values("pay").await.is_empty());
+}
+
+#[tokio::test]
 async fn private_queues_end_with_the_grants_of_their_token() {
     let (broker, mut operator) = start().await;
     operator.call(exchange_of("x", "direct")).await;

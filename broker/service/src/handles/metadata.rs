@@ -122,18 +122,20 @@ impl Caller {
         })
     }
 
-    /// Whether `topic` yields a name by which clients know both to `rival`: that belongs to no queue, and is
-    /// at least as old. It needs no right, so that all clients get the same answer.
-    pub fn yields_to(&self, topic: &TopicName, rival: &TopicName) -> bool {
-        let Some(own) = self.place(topic) else { return false };
+    /// Whether a topic with a plain name exists and [acts as the exchange](TopicRecord::acts_as_exchange) of
+    /// that name. `declared` is the topic that declaring the exchange creates; pass None to disregard it.
+    ///
+    /// This checks no right, so that a name resolves to the same topic for all clients.
+    pub fn acts_as_exchange(&self, topic: &TopicName, declared: Option<&TopicName>) -> bool {
+        let declared_ts = declared.and_then(|name| self.place(name)).map(|found| found.created_ts);
         let is_queue = |name: DeploymentName| {
             self.contexts().any(|cx| {
                 let settings = cx.engine().queues().settings(&name);
                 !matches!(settings, Err(Error::UnknownDeployment(_) | Error::NotAQueue { .. }))
             })
         };
-        let has_queue = || rival.as_str().parse::<DeploymentName>().is_ok_and(is_queue);
-        self.read_topic(rival, |_, record| record.acts_as_exchange(Some(own.created_ts), has_queue))
+        let has_queue = || topic.as_str().parse::<DeploymentName>().is_ok_and(is_queue);
+        self.read_topic(topic, |_, record| record.acts_as_exchange(declared_ts, has_queue))
             .unwrap_or(false)
     }
 

@@ -172,20 +172,13 @@ impl Topology {
         self.find("topic.open", &Permission::Find(needed, name), find).await
     }
 
-    /// Whether creating the topic `new` would hide `existing`, a topic that belongs to no queue, from the
-    /// clients that know both by one name. The caller needs no right on `existing`, so the answer is `false`
+    /// Whether the topic `existing` already [acts as the exchange](Caller::acts_as_exchange) for which the
+    /// caller would create the topic `new`. The caller needs no right on `existing`, so the result is `false`
     /// unless it may create `new`.
     #[must_use]
     pub fn would_hide(&self, new: &TopicName, existing: &TopicName) -> bool {
-        let engine = self.cx.engine();
-        let is_queue = |name: DeploymentName| {
-            let state = engine.deployments().queue_state(&name, None);
-            !matches!(state, Err(Error::UnknownDeployment(_) | Error::NotAQueue { .. }))
-        };
-        let has_queue = || existing.as_str().parse::<DeploymentName>().is_ok_and(is_queue);
-        let is_exchange = |record: Arc<TopicRecord>| record.acts_as_exchange(None, has_queue);
         self.cx.principal().require(Right::Deploy, [new]).is_ok()
-            && engine.topics().record(existing).is_ok_and(is_exchange)
+            && self.cx.caller.acts_as_exchange(existing, None)
     }
 
     /// The topics with this prefix on which the caller has a right, by name.
