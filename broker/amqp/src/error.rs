@@ -29,7 +29,7 @@ pub(crate) enum Code {
 }
 
 impl Code {
-    /// Its number, its name, and whether it closes the connection.
+    /// Returns the number and the name of the code, and whether it closes the connection.
     fn describe(self) -> (u16, &'static str, bool) {
         match self {
             Self::ConnectionForced => (320, "CONNECTION_FORCED", true),

@@ -16,7 +16,6 @@ use logmill_service::{
     Binding, Caller, ErrorCode, Fault, ImplicitTopics, QueueSession, QueueState, RemoveIf,
     SessionRole, TopicWriter, Topology, random_token,
 };
-use tokio::sync::Mutex;
 
 use crate::arguments::{self, ExchangeType, NAME, PREFIX};
 use crate::error::{Code, Error, Result};
@@ -39,9 +38,9 @@ pub(crate) struct VirtualHost {
     caller: Caller,
     topology: Topology,
     /// The alternate of each exchange that this connection has declared with one.
-    alternates: Mutex<BTreeMap<String, String>>,
+    alternates: BTreeMap<String, String>,
     /// The native exchanges that this connection has declared.
-    native_exchanges: Mutex<BTreeSet<String>>,
+    native_exchanges: BTreeSet<String>,
 }
 
 /// A topic that messages are produced to.
@@ -135,8 +134,8 @@ impl VirtualHost {
             namespace,
             topology: caller.topology()?,
             caller,
-            alternates: Mutex::default(),
-            native_exchanges: Mutex::default(),
+            alternates: BTreeMap::new(),
+            native_exchanges: BTreeSet::new(),
         })
     }
 
@@ -301,7 +300,7 @@ impl VirtualHost {
         Some(Destination { writer, partitions })
     }
 
-    pub(crate) async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<()> {
+    pub(crate) async fn declare_exchange(&mut self, declare: &exchange::Declare) -> Result<()> {
         let name = declare.exchange.as_str();
         if declare.passive {
             return self.exchange(name, None).await.map(drop);
@@ -316,7 +315,7 @@ impl VirtualHost {
                 let why = "which can only be declared with type 'topic', and without auto-delete, internal or an alternate exchange";
                 return Err(self.native_error(name, why));
             }
-            self.remember_native_exchange(name).await;
+            self.remember_native_exchange(name);
             return Ok(());
         }
         let mut received = labels(name, kind, Flags { durable, auto_delete, internal });
@@ -344,7 +343,7 @@ impl VirtualHost {
         let exchange = self.describe("exchange", name);
         arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))?;
         if let Some(alternate) = alternate {
-            self.remember_alternate(name, alternate).await;
+            self.remember_alternate(name, alternate);
             match Box::pin(self.link_alternate(topic, alternate)).await {
                 // Any right allows declaring what exists.
                 Err(error) if error.code == Code::AccessRefused && !is_new => {}
@@ -376,16 +375,16 @@ impl VirtualHost {
         }
     }
 
-    async fn remember_native_exchange(&self, name: &str) {
-        let mut declared = self.native_exchanges.lock().await;
+    fn remember_native_exchange(&mut self, name: &str) {
+        let declared = &mut self.native_exchanges;
         if declared.len() >= limits::NATIVE_EXCHANGES_MAX && !declared.contains(name) {
             declared.pop_first();
         }
         declared.insert(name.to_owned());
     }
 
-    async fn remember_alternate(&self, name: &str, alternate: &str) {
-        let mut alternates = self.alternates.lock().await;
+    fn remember_alternate(&mut self, name: &str, alternate: &str) {
+        let alternates = &mut self.alternates;
         if alternates.len() >= limits::ALTERNATES_MAX && !alternates.contains_key(name) {
             alternates.pop_first();
         }
@@ -395,7 +394,9 @@ impl VirtualHost {
     /// Binds the exchanges that this connection has declared with a new one as their alternate. A label
     /// alone is no reason to use the caller's rights, since another client may have written it.
     async fn link_as_alternate(&self, name: &str) -> Result<()> {
-        let sources: Vec<TopicName> = (self.alternates.lock().await.iter())
+        let sources: Vec<TopicName> = self
+            .alternates
+            .iter()
             .filter(|(_, alternate)| *alternate == name)
             .map(|(source, _)| self.exchange_topic(source))
             .collect();
@@ -538,7 +539,7 @@ impl VirtualHost {
     /// connection has declared.
     async fn check_takes_no_exchange(&self, name: &str) -> Result<()> {
         let Some(topic) = self.native_exchange(name) else { return Ok(()) };
-        let is_declared = self.native_exchanges.lock().await.contains(name);
+        let is_declared = self.native_exchanges.contains(name);
         if !is_declared && self.topology.bindings(Some(&topic)).await?.is_empty() {
             return Ok(());
         }

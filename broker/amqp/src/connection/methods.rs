@@ -174,7 +174,7 @@ impl Connection {
         method: exchange::AMQPMethod,
     ) -> Result<Option<exchange::AMQPMethod>> {
         use exchange::AMQPMethod as M;
-        let host = &self.host;
+        let host = &mut self.host;
         let (nowait, reply) = match method {
             M::Declare(declare) => {
                 host.declare_exchange(&declare).await?;

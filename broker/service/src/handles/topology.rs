@@ -303,11 +303,6 @@ impl Topology {
         self.find("binding.ls", &Permission::Authenticated, find).await
     }
 
-    /// Waits until this broker stops serving shard 0. The connection should close then.
-    pub async fn stopping(&self) {
-        self.cx.shard.stopping().await;
-    }
-
     fn sees(&self, binding: &Binding) -> bool {
         self.cx.principal().sees(&binding.source) && self.cx.principal().sees(&binding.destination)
     }
