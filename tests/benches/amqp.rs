@@ -58,7 +58,7 @@ async fn main() {
         Program::new(repository().join(path).to_str().unwrap().to_owned().leak())
     });
     let broker = Broker::start_with(program, Setup::default().with_amqp()).await;
-    let brokers = [Login::of(&broker, amqp::OPERATOR), rabbitmq()];
+    let brokers = [Login::from_connector(&broker, amqp::OPERATOR), rabbitmq()];
     let publishing = Duration::from_secs(measure::setting("LOGMILL_BENCH_SECONDS", 3));
     let mut out = std::io::stdout();
     writeln!(out, "| queue | size | Logmill | RabbitMQ | ratio (target ≥ 2) | client CPU |")

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use logmill_tests::amqp::{
     Closed, Connection, Event, Login, Message, OPERATOR, basic, binding, consumer, durable,
-    exchange_of, persistent, route,
+    persistent, route, typed_exchange,
 };
 use logmill_tests::{
     Broker, Cluster, DataDir, LoadBalancer, ObjectStore, Rng, Setup, rounds, until, within,
@@ -39,7 +39,7 @@ struct Session {
 
 async fn declare(login: &Login) {
     let mut client = connect(login).await;
-    client.call(exchange_of("x", "topic")).await;
+    client.call(typed_exchange("x", "topic")).await;
     client.call(durable("q", &[])).await;
     client.call(binding("q", "x", "a.*")).await;
 }
@@ -147,14 +147,14 @@ async fn amqp_messages_survive_the_kill_of_a_standalone_broker() {
     let mut history = History::default();
     let setup = Setup::default().with_amqp();
     let mut broker = Broker::start_with(PROGRAM, setup.clone()).await;
-    declare(&Login::of(&broker, OPERATOR)).await;
+    declare(&Login::from_connector(&broker, OPERATOR)).await;
     for _ in rounds(4) {
-        let session = history.work(&Login::of(&broker, OPERATOR), &mut rng).await;
+        let session = history.work(&Login::from_connector(&broker, OPERATOR), &mut rng).await;
         broker.kill().await;
         history.read_to_end(session).await;
         broker = Broker::start_with(PROGRAM, setup.clone()).await;
     }
-    history.check(&Login::of(&broker, OPERATOR)).await;
+    history.check(&Login::from_connector(&broker, OPERATOR)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -163,15 +163,16 @@ async fn amqp_messages_survive_the_kill_of_the_owner_behind_another_broker() {
     let mut history = History::default();
     let mut cluster = Cluster::with_amqp(PROGRAM, ObjectStore::directory(), 2).await;
     let mut owner = cluster.owner().await;
-    declare(&Login::of(cluster.other(owner), OPERATOR)).await;
+    declare(&Login::from_connector(cluster.other(owner), OPERATOR)).await;
     for _ in rounds(2) {
-        let session = history.work(&Login::of(cluster.other(owner), OPERATOR), &mut rng).await;
+        let session =
+            history.work(&Login::from_connector(cluster.other(owner), OPERATOR), &mut rng).await;
         owner = cluster.owner().await;
         cluster.kill_and_restart(owner).await;
         history.read_to_end(session).await;
         owner = cluster.owner().await;
     }
-    history.check(&Login::of(cluster.other(owner), OPERATOR)).await;
+    history.check(&Login::from_connector(cluster.other(owner), OPERATOR)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -37,7 +37,7 @@ async fn ready(client: &mut Connection, queue: &str, count: u32) {
     .await;
 }
 
-/// Waits until a queue does not exist. Asking counts as a use of the queue.
+/// Waits until a queue does not exist. Each check counts as a use of the queue.
 async fn deleted(client: &mut Connection, queue: &str) {
     until(&format!("{queue} is deleted"), async || {
         let closed = client.try_call(passive(queue)).await.err()?;

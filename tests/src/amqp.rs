@@ -60,15 +60,18 @@ pub fn passive(name: &str) -> queue::Declare {
 
 /// Declares a durable exchange.
 #[must_use]
-pub fn exchange_of(name: &str, kind: &str) -> exchange::Declare {
-    let (exchange, kind) = (name.into(), kind.into());
+pub fn typed_exchange(name: &str, kind: &str) -> exchange::Declare {
+    let exchange = name.into();
+    let kind = kind.into();
     exchange::Declare { exchange, kind, durable: true, ..Default::default() }
 }
 
 /// Binds a queue to an exchange.
 #[must_use]
 pub fn binding(queue: &str, exchange: &str, key: &str) -> queue::Bind {
-    let (queue, exchange, routing_key) = (queue.into(), exchange.into(), key.into());
+    let queue = queue.into();
+    let exchange = exchange.into();
+    let routing_key = key.into();
     queue::Bind { queue, exchange, routing_key, ..Default::default() }
 }
 
@@ -120,7 +123,7 @@ impl Login {
 
     /// With the connector's token, whose name is `user`.
     #[must_use]
-    pub fn of(broker: &Connector, user: &str) -> Self {
+    pub fn from_connector(broker: &Connector, user: &str) -> Self {
         Self::new(&address(broker), user, broker.token())
     }
 
@@ -178,7 +181,7 @@ pub struct Connection {
 impl Connection {
     /// Connects with the token that the broker has generated. See [`Login::connect`].
     pub async fn open(broker: &Connector) -> Self {
-        Login::of(broker, OPERATOR).connect().await.unwrap()
+        Login::from_connector(broker, OPERATOR).connect().await.unwrap()
     }
 
     /// Connects, and sends nothing.
@@ -325,11 +328,11 @@ impl Connection {
         self.try_call(method).await.unwrap_or_else(|closed| panic!("{request}: {closed:?}"))
     }
 
-    /// Sends a method that the broker must refuse. See [`closed`](Self::closed).
-    pub async fn refused(&mut self, method: impl Method) -> Closed {
+    /// Sends a method that the broker must reject. See [`closed`](Self::closed).
+    pub async fn rejected(&mut self, method: impl Method) -> Closed {
         let request = format!("{method:?}");
         self.send(method);
-        within(&format!("the refusal of {request}"), self.closed()).await
+        within(&format!("the rejection of {request}"), self.closed()).await
     }
 
     /// Publishes a message, and returns whether the broker has confirmed it with an ack.

@@ -1,6 +1,7 @@
 //! Translates the arguments of queues, exchanges, bindings and consumers. Pure.
 //!
-//! An argument whose name starts with `x-` is honored or refused. Others are an application's notes.
+//! An argument whose name starts with `x-` is either honored or rejected. Other arguments belong to the
+//! application, and have no effect.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -19,14 +20,14 @@ use crate::limits::EXPIRY_MS_MAX;
 use crate::message::readable;
 use crate::properties::{as_bytes, as_integer};
 
-/// Precedes the names of the config entries and labels that record a declaration.
+/// The prefix of the config entries and labels that record a declaration.
 pub(crate) const PREFIX: &str = "amqp.";
 /// The entry with the client's name for a queue or exchange.
 pub(crate) const NAME: &str = DeploymentSpec::QUEUE_DECLARED_NAME;
 const DURABLE: &str = "amqp.durable";
 /// The entry of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
 pub(crate) const QUORUM: &str = "amqp-quorum";
-/// The beginnings of the names of RabbitMQ's queue arguments.
+/// The name prefixes of RabbitMQ's queue arguments.
 const QUEUE_ARGUMENTS: [&str; 16] = [
     "x-consumer-timeout",
     "x-dead-letter-",
@@ -89,7 +90,7 @@ impl ExchangeType {
     }
 
     /// The type of an exchange that every virtual host has.
-    pub(crate) fn of_predeclared(exchange: &str) -> Option<Self> {
+    pub(crate) fn from_predeclared_name(exchange: &str) -> Option<Self> {
         match exchange.strip_prefix("amq.")? {
             "match" => Some(Self::Headers),
             name => Self::parse(name),
@@ -111,8 +112,9 @@ impl ExchangeType {
     }
 }
 
-/// The CEL expression of a headers binding; None if it matches all. Plain header conditions cannot tell 1
-/// from "1", or test for presence. It has few spaces, since its size is limited.
+/// The CEL expression of a headers binding; None if it matches every message. Plain header conditions cannot
+/// distinguish 1 from "1", or test for presence. Spaces are omitted, because the size of an expression is
+/// limited.
 fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
     let mode = arguments.inner().get("x-match").map(|value| text("x-match", value)).transpose()?;
     let (is_any, with_x) = match mode.unwrap_or("all") {
@@ -173,7 +175,7 @@ fn invalid(name: &str, expected: &str) -> Error {
     Code::PreconditionFailed.error(format!("invalid arg '{name}': must be {expected}"))
 }
 
-fn refused(name: &str) -> Error {
+fn unsupported_argument(name: &str) -> Error {
     Code::PreconditionFailed.error(format!("Logmill does not support the argument {name}"))
 }
 
@@ -203,7 +205,7 @@ pub(crate) fn alternate_exchange(arguments: &FieldTable) -> Result<Option<&str>>
             },
             // They have no effect on an exchange in RabbitMQ either. MassTransit sends them.
             name if QUEUE_ARGUMENTS.iter().any(|start| name.starts_with(start)) => {}
-            name if name.starts_with("x-") => return Err(refused(name)),
+            name if name.starts_with("x-") => return Err(unsupported_argument(name)),
             _ => {}
         }
     }
@@ -217,7 +219,7 @@ pub(crate) fn check_consumer(arguments: &FieldTable) -> Result<()> {
             "x-priority" if as_integer(value) == Some(0) => {}
             // A failover closes the connection.
             "x-cancel-on-ha-failover" => {}
-            name if name.starts_with("x-") => return Err(refused(name)),
+            name if name.starts_with("x-") => return Err(unsupported_argument(name)),
             _ => {}
         }
     }
@@ -232,7 +234,8 @@ pub(crate) fn queue_declaration(
 ) -> Result<QueueDeclaration> {
     check_name("the name of a queue", name)?;
     let mut queue = QueueDeclaration::new(ForeignName::Queue(name).deployment(namespace));
-    (queue.is_held, queue.auto_delete) = (declare.exclusive, declare.auto_delete);
+    queue.is_held = declare.exclusive;
+    queue.auto_delete = declare.auto_delete;
     let mut config = vec![
         (NAME.to_owned(), name.to_owned()),
         (DURABLE.to_owned(), (declare.durable && !declare.exclusive).to_string()),
@@ -241,7 +244,8 @@ pub(crate) fn queue_declaration(
         config.push((format!("{PREFIX}auto_delete"), "true".to_owned()));
     }
     let mut max_attempts = DeliverySpec::UNLIMITED_ATTEMPTS;
-    let (mut exchange, mut key) = (None, None);
+    let mut exchange = None;
+    let mut key = None;
     for (argument, value) in declare.arguments.inner() {
         let argument = argument.as_str();
         let recorded = match argument {
@@ -291,11 +295,11 @@ pub(crate) fn queue_declaration(
     Ok(queue)
 }
 
-/// Accepts a queue's argument if every queue already behaves as it asks.
+/// Accepts a queue argument that requests behavior which every queue already has.
 fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
     let allowed: &[&str] = match name {
         "x-queue-type" if text(name, value)? == "stream" => {
-            return Err(refused("x-queue-type=stream"));
+            return Err(unsupported_argument("x-queue-type=stream"));
         }
         "x-queue-type" => &["classic", "quorum"],
         // There is no length limit at which it would apply.
@@ -312,7 +316,7 @@ fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
         "x-queue-master-locator" | "x-queue-leader-locator" => return text(name, value).map(drop),
         // RabbitMQ no longer reads it.
         "x-ha-policy" => return Ok(()),
-        _ if name.starts_with("x-") => return Err(refused(name)),
+        _ if name.starts_with("x-") => return Err(unsupported_argument(name)),
         _ => return Ok(()),
     };
     if allowed.contains(&text(name, value)?) {
@@ -322,7 +326,7 @@ fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
 }
 
 /// Compares a redeclaration of `resource` with the recorded entries. A queue that was not created over AMQP
-/// has none, and is as durable as a client asks.
+/// has no such entries, and accepts either value of `durable`.
 pub(crate) fn check_equivalent(
     resource: &str,
     received: &[(String, String)],
@@ -383,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_arguments_are_refused_by_name() {
+    fn unsupported_arguments_are_rejected_by_name() {
         for name in ["x-max-priority", "x-max-length", "x-single-active-consumer"] {
             let error = declare(&[(name, AMQPValue::LongInt(1))]).unwrap_err();
             assert!(error.to_string().contains(name), "{error}");
@@ -405,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_cannot_be_sent_back_are_refused() {
+    fn names_that_cannot_be_sent_back_are_rejected() {
         assert!(queue_declaration("", "q\0", &queue::Declare::default()).is_err());
         let key = ("x-dead-letter-routing-key", string("k\0"));
         assert!(declare(&[("x-dead-letter-exchange", string("")), key]).is_err());
@@ -413,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_out_of_range_are_refused_by_name() {
+    fn numbers_out_of_range_are_rejected_by_name() {
         let with = |name: &str, number: i64| declare(&[(name, AMQPValue::LongLongInt(number))]);
         for (name, max) in [
             ("x-delivery-limit", 9999),
@@ -438,7 +442,8 @@ mod tests {
     fn a_redeclaration_must_repeat_the_arguments() {
         let config =
             |arguments: &[(&str, AMQPValue)]| declare(arguments).unwrap().patch.config.unwrap();
-        let (plain, ttl) = (config(&[]), config(&[("x-message-ttl", AMQPValue::LongInt(5))]));
+        let plain = config(&[]);
+        let ttl = config(&[("x-message-ttl", AMQPValue::LongInt(5))]);
         let wide = config(&[("x-message-ttl", AMQPValue::LongLongInt(5))]);
         assert_eq!(check_equivalent("q", &ttl, &wide), Ok(()));
         assert!(check_equivalent("q", &plain, &ttl).is_err());

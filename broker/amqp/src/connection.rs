@@ -3,7 +3,7 @@
 //! One loop handles its frames in order. Messages and settlements are buffered until no further frame has
 //! arrived, and then committed in batches while the loop reads on. **Any other method first waits until they
 //! are durable**, so it observes them, and no close loses them. Consumers run on their own tasks, and the
-//! [`Outbox`] sends heartbeats, so both continue while the loop waits.
+//! [`SendBuffer`] sends heartbeats, so both continue while the loop waits.
 
 mod consuming;
 mod methods;
@@ -26,63 +26,64 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
-use crate::consumer::{Lease, Outlet};
+use crate::consumer::{ChannelSender, Lease};
 use crate::error::{Code, Error, Result};
 use crate::frame::{Frames, Payload};
-use crate::handshake::Terms;
-use crate::ledger::Ledger;
+use crate::handshake::Negotiated;
 use crate::limits;
-use crate::outbox::Outbox;
+use crate::send_buffer::SendBuffer;
 use crate::topology::VirtualHost;
+use crate::unacked::UnackedDeliveries;
 use consuming::Subscription;
-use publishing::{Batch, Flight, Incoming};
+use publishing::{Batch, Incoming, PendingBatch};
 
 /// The state of a connection after its handshake.
 pub(crate) struct Connection {
     caller: Caller,
     host: VirtualHost,
-    terms: Terms,
-    outbox: Outbox,
+    negotiated: Negotiated,
+    send_buffer: SendBuffer,
     channels: BTreeMap<u16, Channel>,
     /// The channels that the broker has closed, until the client confirms that.
     closing: BTreeSet<u16>,
-    /// The errors for which channels or the connection have yet to be closed.
+    /// Errors that have not closed their channel or the connection yet, with their channel numbers.
     failures: Vec<(u16, Error)>,
     /// The messages that are not produced yet.
     batch: Batch,
     /// The batches that are not confirmed yet, the oldest first.
-    flights: FuturesOrdered<Flight>,
+    pending_batches: FuturesOrdered<PendingBatch>,
     /// The size of the messages whose frames are still arriving, and their memory.
     incomplete_bytes: usize,
     incomplete_memory: Option<MemoryPermit>,
     /// The settlements that are not submitted yet, with their channels.
     settlements: Vec<(u16, Lease, Disposition)>,
     settling: JoinSet<(u16, Result<()>)>,
-    /// For each queue with refusals in flight, what closes when the last of them has its outcome.
-    refusing: BTreeMap<DeploymentName, oneshot::Receiver<()>>,
-    /// Each yields its channel and its tag.
+    /// For each queue with nacks in flight, a receiver that closes when the latest of them has completed.
+    pending_nacks: BTreeMap<DeploymentName, oneshot::Receiver<()>>,
+    /// The consumer tasks. Each returns its channel number, its tag and its result.
     consumers: JoinSet<(u16, ShortString, Result<()>)>,
 }
 
 struct Channel {
-    outlet: Outlet,
+    sender: ChannelSender,
     /// The message whose frames are arriving.
     incoming: Option<Incoming>,
     /// In confirm mode, the number of messages since `confirm.select`.
     published: Option<u64>,
-    /// The prefetch of its next consumer; 0 for none.
+    /// The prefetch count for consumers that start later; 0 for none.
     prefetch: u16,
     subscriptions: BTreeMap<ShortString, Subscription>,
-    /// The queue and the session of its last `basic.get`. Only unacknowledged messages keep that open.
+    /// The queue and the session of the last `basic.get`. The session stays open only while it has
+    /// unacknowledged messages.
     fetching: Option<(String, Weak<QueueSession>)>,
     /// The queue that an empty name stands for.
     last_queue: Option<String>,
-    /// The tag and the queue of its consumer of direct replies.
+    /// The tag and the queue of the channel's direct reply-to consumer.
     replies: Option<(ShortString, String)>,
 }
 
-/// How a client has ended its connection.
-enum End {
+/// How a client has closed its connection.
+enum CloseKind {
     Closed,
     Disconnected,
 }
@@ -112,55 +113,61 @@ async fn evicted(memory: Option<&MemoryPermit>) {
 }
 
 impl Connection {
-    pub(crate) fn new(caller: Caller, host: VirtualHost, terms: Terms, outbox: Outbox) -> Self {
+    pub(crate) fn new(
+        caller: Caller,
+        host: VirtualHost,
+        negotiated: Negotiated,
+        send_buffer: SendBuffer,
+    ) -> Self {
         Self {
             caller,
             host,
-            terms,
-            outbox,
+            negotiated,
+            send_buffer,
             channels: BTreeMap::new(),
             closing: BTreeSet::new(),
             failures: Vec::new(),
             batch: Batch::default(),
-            flights: FuturesOrdered::new(),
+            pending_batches: FuturesOrdered::new(),
             incomplete_bytes: 0,
             incomplete_memory: None,
             settlements: Vec::new(),
             settling: JoinSet::new(),
-            refusing: BTreeMap::new(),
+            pending_nacks: BTreeMap::new(),
             consumers: JoinSet::new(),
         }
     }
 
-    /// Handles frames until the connection ends, and finishes what the client has sent. The caller sends the
-    /// `connection.close` for an error.
+    /// Handles frames until the connection closes, and then completes the work that the client has sent. On
+    /// an error, the caller must send `connection.close`.
     pub(crate) async fn serve(mut self, frames: &mut Frames<impl AsyncRead + Unpin>) -> Result<()> {
-        let end = Box::pin(self.run(frames)).await;
+        let result = Box::pin(self.run(frames)).await;
         let numbers: Vec<u16> = self.channels.keys().copied().collect();
         Box::pin(self.remove_channels(&numbers)).await;
-        let (outbox, failure) = (self.outbox.clone(), self.failures.pop());
-        // The exclusive queues end before the client has its response.
+        let send_buffer = self.send_buffer.clone();
+        let failure = self.failures.pop();
+        // Releases the exclusive queues before the client receives `close-ok`.
         drop(self);
-        let end = end?;
-        // A `close-ok` would tell the client that all its messages are stored.
+        let result = result?;
+        // A `close-ok` would imply that all of the client's messages are stored.
         if let Some((_, error)) = failure {
             return Err(error);
         }
-        if matches!(end, End::Closed) {
+        if matches!(result, CloseKind::Closed) {
             let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
-            outbox.method(0, AMQPClass::Connection(ok));
+            send_buffer.method(0, AMQPClass::Connection(ok));
         }
         Ok(())
     }
 
-    async fn run(&mut self, frames: &mut Frames<impl AsyncRead + Unpin>) -> Result<End> {
+    async fn run(&mut self, frames: &mut Frames<impl AsyncRead + Unpin>) -> Result<CloseKind> {
         let mut forced = Box::pin(forced(self.caller.clone()));
         // Only the time in which the loop waits for bytes counts, so backpressure never looks like silence.
-        let silence_max = self.terms.heartbeat.map_or(Duration::MAX, |interval| 2 * interval);
+        let silence_max = self.negotiated.heartbeat.map_or(Duration::MAX, |interval| 2 * interval);
         loop {
             while let Some((number, payload)) = frames.take()? {
                 if self.handle(number, payload).await?.is_break() {
-                    return Ok(End::Closed);
+                    return Ok(CloseKind::Closed);
                 }
                 self.close_failed().await?;
             }
@@ -169,17 +176,17 @@ impl Connection {
             self.charge_incomplete().await?;
             self.close_failed().await?;
             let unread = |_| Code::OutOfResources.error("the client does not read its responses");
-            timeout(limits::REPLY_DEADLINE, self.outbox.room_for_replies())
+            timeout(limits::REPLY_DEADLINE, self.send_buffer.wait_for_reply_capacity())
                 .await
                 .map_err(unread)?;
             tokio::select! {
                 biased;
                 error = &mut forced => return Err(error),
-                Some(landed) = self.flights.next() => self.land(landed).await,
-                Some(joined) = self.settling.join_next() => self.note_settled(joined),
+                Some(completed) = self.pending_batches.next() => self.confirm_batch(completed).await,
+                Some(joined) = self.settling.join_next() => self.handle_settled(joined),
                 Some(joined) = self.consumers.join_next() => {
-                    let (number, tag, end) = joined.map_err(|error| panicked(&error))?;
-                    self.note_consumer_end(number, &tag, end);
+                    let (number, tag, result) = joined.map_err(|error| panicked(&error))?;
+                    self.handle_consumer_exit(number, &tag, result);
                 }
                 () = evicted(self.incomplete_memory.as_ref()) => {
                     let text = "a message arrived too slowly while other clients waited for memory";
@@ -187,7 +194,7 @@ impl Connection {
                 }
                 filled = timeout(silence_max, frames.fill()) => match filled {
                     Ok(true) => {}
-                    Ok(false) => return Ok(End::Disconnected),
+                    Ok(false) => return Ok(CloseKind::Disconnected),
                     Err(_) => return Err(Code::ConnectionForced.error("missed heartbeats from the client")),
                 },
             }
@@ -224,7 +231,7 @@ impl Connection {
             // As with RabbitMQ's passwords, the connection keeps its credentials.
             AMQPClass::Connection(M::UpdateSecret(_)) => {
                 let ok = M::UpdateSecretOk(connection::UpdateSecretOk {});
-                self.outbox.method(0, AMQPClass::Connection(ok));
+                self.send_buffer.method(0, AMQPClass::Connection(ok));
             }
             // A client may report its own state; the socket already slows the broker down.
             AMQPClass::Connection(M::Blocked(_) | M::Unblocked(_)) => {}
@@ -247,11 +254,11 @@ impl Connection {
                     return self.settle(number, ack.delivery_tag, ack.multiple, &Disposition::Ack);
                 }
                 AMQPClass::Basic(B::Nack(nack)) => {
-                    let disposition = consuming::refusal(nack.requeue);
+                    let disposition = consuming::nack_disposition(nack.requeue);
                     return self.settle(number, nack.delivery_tag, nack.multiple, &disposition);
                 }
                 AMQPClass::Basic(B::Reject(reject)) => {
-                    let disposition = consuming::refusal(reject.requeue);
+                    let disposition = consuming::nack_disposition(reject.requeue);
                     return self.settle(number, reject.delivery_tag, false, &disposition);
                 }
                 _ => {}
@@ -287,7 +294,7 @@ impl Connection {
             method => Box::pin(self.call(number, method)).await?,
         };
         if let Some(reply) = reply {
-            self.outbox.method(number, reply);
+            self.send_buffer.method(number, reply);
         }
         Ok(())
     }
@@ -297,19 +304,19 @@ impl Connection {
             return Err(Code::BadChannel.error("second 'channel.open' seen"));
         }
         // As in RabbitMQ, this limits how many channels are open, and not their numbers.
-        let max = self.terms.channels_max;
+        let max = self.negotiated.channels_max;
         if self.channels.len() >= usize::from(max) {
             return Err(Code::NotAllowed.error(format!("a connection may have {max} channels")));
         }
-        let outlet = Outlet {
+        let sender = ChannelSender {
             channel: number,
-            ledger: watch::Sender::new(Ledger::new()),
-            outbox: self.outbox.clone(),
-            frame_bytes_max: self.terms.frame_bytes_max,
+            unacked: watch::Sender::new(UnackedDeliveries::new()),
+            send_buffer: self.send_buffer.clone(),
+            frame_bytes_max: self.negotiated.frame_bytes_max,
             caller: self.caller.clone(),
         };
         let channel = Channel {
-            outlet,
+            sender,
             incoming: None,
             published: None,
             prefetch: 0,
@@ -324,7 +331,7 @@ impl Connection {
 
     /// Finishes the work of channels, and returns their unacknowledged messages to the queues.
     async fn remove_channels(&mut self, numbers: &[u16]) {
-        // Otherwise the settlements would make room for further deliveries.
+        // Consumers are canceled first, or the settlements would free prefetch capacity for more deliveries.
         for number in numbers {
             self.cancel_all(*number).await;
         }
@@ -332,11 +339,12 @@ impl Connection {
         for number in numbers {
             let Some(channel) = self.channels.remove(number) else { continue };
             self.incomplete_bytes -= channel.incoming.as_ref().map_or(0, Incoming::bytes);
-            self.requeue_all(&channel.outlet).await;
+            self.requeue_all(&channel.sender).await;
         }
     }
 
-    /// Notes an error. A channel is closed for its first one.
+    /// Records an error for [`close_failed`](Self::close_failed). Only a channel's first error is kept,
+    /// unless a later one is fatal.
     fn fail(&mut self, number: u16, error: Error) {
         let is_known = |(failed, known): &(u16, Error)| {
             *failed == number && (known.is_fatal || !error.is_fatal)
@@ -356,7 +364,7 @@ impl Connection {
                 tracing::debug!(channel = number, %error, "closing an AMQP channel");
                 Box::pin(self.remove_channels(&[number])).await;
                 self.closing.insert(number);
-                self.outbox.method(number, error.close_channel());
+                self.send_buffer.method(number, error.close_channel());
             }
             self.failures.remove(0);
         }
@@ -375,12 +383,12 @@ impl Connection {
         self.submit_settlements().await;
     }
 
-    /// Waits until all messages and settlements have their outcome.
+    /// Waits until all buffered and in-flight messages and settlements have completed.
     async fn drain(&mut self) {
         self.flush().await;
-        self.land_all().await;
+        self.confirm_pending().await;
         while let Some(joined) = self.settling.join_next().await {
-            self.note_settled(joined);
+            self.handle_settled(joined);
         }
     }
 }

@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{Code, Error, Result};
-use crate::ledger::Ledger;
 use crate::message::render;
-use crate::outbox::Outbox;
+use crate::send_buffer::SendBuffer;
+use crate::unacked::UnackedDeliveries;
 use crate::{frame, limits};
 
 /// An unacknowledged delivery. It keeps its session open, also after its consumer is canceled.
@@ -22,19 +22,19 @@ pub(crate) struct Lease {
     pub(crate) id: LeaseId,
 }
 
-/// The way to the client of one channel.
+/// Sends the deliveries of one channel, and tracks those that are not acknowledged.
 #[derive(Clone)]
-pub(crate) struct Outlet {
+pub(crate) struct ChannelSender {
     pub(crate) channel: u16,
-    pub(crate) ledger: watch::Sender<Ledger<Lease>>,
-    pub(crate) outbox: Outbox,
+    pub(crate) unacked: watch::Sender<UnackedDeliveries<Lease>>,
+    pub(crate) send_buffer: SendBuffer,
     pub(crate) frame_bytes_max: usize,
     pub(crate) caller: Caller,
 }
 
-impl Outlet {
-    /// Waits for the memory that these records take until they are sent.
-    async fn charge(&self, records: &[(LeaseId, QueuedRecord)]) -> (usize, MemoryPermit) {
+impl ChannelSender {
+    /// Reserves the memory that these records occupy until they are sent. Also returns their size in bytes.
+    async fn reserve_memory(&self, records: &[(LeaseId, QueuedRecord)]) -> (usize, MemoryPermit) {
         let bytes: usize =
             records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
         let mut permit = self.caller.peer().responses.permit();
@@ -52,14 +52,14 @@ impl Outlet {
         message_count: u32,
     ) -> Result<()> {
         let (id, queued) = fetched;
-        let (bytes, permit) = self.charge(std::slice::from_ref(fetched)).await;
-        self.ledger.send_modify(|ledger| {
+        let (bytes, permit) = self.reserve_memory(std::slice::from_ref(fetched)).await;
+        self.unacked.send_modify(|unacked| {
             let lease = Lease { session: Arc::clone(&session), id: *id };
-            let delivery_tag = if no_ack { ledger.next_tag() } else { ledger.add(lease, false) };
+            let delivery_tag = if no_ack { unacked.next_tag() } else { unacked.add(lease, false) };
             let mut out = Vec::with_capacity(bytes);
             // RabbitMQ 3.10 sends the count with a first `basic.get` too.
             let count = is_quorum.then_some(queued.attempt.saturating_sub(1));
-            self.put(&mut out, &queued.record, count, |exchange, routing_key| {
+            self.put_message(&mut out, &queued.record, count, |exchange, routing_key| {
                 let redelivered = queued.attempt > 1;
                 let ok = basic::GetOk {
                     delivery_tag,
@@ -70,14 +70,14 @@ impl Outlet {
                 };
                 basic::AMQPMethod::GetOk(ok)
             });
-            self.outbox.push(out, Some(permit));
+            self.send_buffer.push(out, Some(permit));
         });
-        let answers = if no_ack { vec![(*id, Disposition::Ack)] } else { Vec::new() };
-        settle(&self.caller, &session, answers).await
+        let dispositions = if no_ack { vec![(*id, Disposition::Ack)] } else { Vec::new() };
+        settle(&self.caller, &session, dispositions).await
     }
 
     /// Appends the frames of a message. `method` gets its exchange and routing key.
-    pub(crate) fn put(
+    pub(crate) fn put_message(
         &self,
         out: &mut Vec<u8>,
         record: &Record,
@@ -97,10 +97,10 @@ impl Outlet {
     }
 }
 
-/// What a connection tells a running consumer.
+/// The settings through which a connection controls a running consumer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Control {
-    /// Its own limit of unacknowledged deliveries; 0 for none.
+    /// The consumer's own limit of unacknowledged deliveries; 0 for none.
     pub(crate) prefetch: u16,
     pub(crate) is_canceled: bool,
 }
@@ -111,8 +111,8 @@ pub(crate) struct Consumer {
     pub(crate) no_ack: bool,
     pub(crate) is_quorum: bool,
     pub(crate) session: Arc<QueueSession>,
-    pub(crate) outlet: Outlet,
-    /// Its sender sees from the closing of this receiver that nothing more is delivered.
+    pub(crate) sender: ChannelSender,
+    /// Dropping this receiver signals to the connection that the consumer has stopped delivering.
     pub(crate) control: watch::Receiver<Control>,
 }
 
@@ -124,14 +124,17 @@ impl Consumer {
             if is_canceled {
                 return Ok(());
             }
-            let (outlet, session, no_ack) = (&self.outlet, &self.session, self.no_ack);
+            let sender = &self.sender;
+            let session = &self.session;
+            let no_ack = self.no_ack;
             let receive = async {
-                outlet.outbox.room_for_deliveries().await;
+                sender.send_buffer.wait_for_delivery_capacity().await;
                 let mut records = u32::MAX;
                 if !no_ack {
-                    // The outlet keeps the channel open.
-                    let _ = outlet.ledger.subscribe().wait_for(Ledger::has_room).await;
-                    let both = [prefetch, outlet.ledger.borrow().prefetch];
+                    // This cannot fail, because `sender` keeps the watch channel open.
+                    let _ =
+                        sender.unacked.subscribe().wait_for(UnackedDeliveries::has_capacity).await;
+                    let both = [prefetch, sender.unacked.borrow().prefetch];
                     records =
                         both.into_iter().filter(|max| *max > 0).min().map_or(records, u32::from);
                 }
@@ -151,8 +154,10 @@ impl Consumer {
                 Ok(polled) if polled.records.is_empty() => {}
                 Ok(polled) => self.deliver(&polled.records).await?,
                 Err(fault) if fault.code == ErrorCode::UnknownDeployment => return Ok(()),
-                Err(fault) if fault.retryable && Code::of(&fault) != Code::ConnectionForced => {
-                    sleep(limits::REFUSAL_INTERVAL).await;
+                Err(fault)
+                    if fault.retryable && Code::from_fault(&fault) != Code::ConnectionForced =>
+                {
+                    sleep(limits::RETRY_INTERVAL).await;
                 }
                 Err(fault) => return Err(fault.into()),
             }
@@ -160,26 +165,26 @@ impl Consumer {
     }
 
     async fn deliver(&self, records: &[(LeaseId, QueuedRecord)]) -> Result<()> {
-        let Self { tag, no_ack, is_quorum, session, outlet, .. } = self;
-        let (bytes, permit) = outlet.charge(records).await;
-        let is_connected = !outlet.outbox.is_closed();
-        let mut answers = Vec::new();
-        // The frames are added under the ledger's lock, so that a channel's tags arrive in order.
-        outlet.ledger.send_modify(|ledger| {
+        let Self { tag, no_ack, is_quorum, session, sender, .. } = self;
+        let (bytes, permit) = sender.reserve_memory(records).await;
+        let is_connected = !sender.send_buffer.is_closed();
+        let mut dispositions = Vec::new();
+        // The frames are added while `unacked` is locked, so that a channel's tags arrive in order.
+        sender.unacked.send_modify(|unacked| {
             let mut out = Vec::with_capacity(bytes + 64 * records.len());
             for (id, queued) in records {
                 let delivery_tag = if is_connected && *no_ack {
-                    answers.push((*id, Disposition::Ack));
-                    ledger.next_tag()
-                } else if is_connected && ledger.has_room() {
-                    ledger.add(Lease { session: Arc::clone(session), id: *id }, true)
+                    dispositions.push((*id, Disposition::Ack));
+                    unacked.next_tag()
+                } else if is_connected && unacked.has_capacity() {
+                    unacked.add(Lease { session: Arc::clone(session), id: *id }, true)
                 } else {
                     // Another consumer has used the global prefetch, or the client has left.
-                    answers.push((*id, Disposition::Release));
+                    dispositions.push((*id, Disposition::Release));
                     continue;
                 };
                 let count = (*is_quorum && queued.attempt > 1).then(|| queued.attempt - 1);
-                outlet.put(&mut out, &queued.record, count, |exchange, routing_key| {
+                sender.put_message(&mut out, &queued.record, count, |exchange, routing_key| {
                     basic::AMQPMethod::Deliver(basic::Deliver {
                         consumer_tag: tag.clone(),
                         delivery_tag,
@@ -189,30 +194,31 @@ impl Consumer {
                     })
                 });
             }
-            outlet.outbox.push(out, Some(permit));
+            sender.send_buffer.push(out, Some(permit));
         });
-        settle(&outlet.caller, session, answers).await
+        settle(&sender.caller, session, dispositions).await
     }
 }
 
-/// Settles up to 1,000 leases durably. AMQP has no response that could report a failure, so one that may
-/// pass is waited out. The leases of a deleted queue count as settled.
+/// Settles up to 1,000 leases durably. AMQP has no response that could report a failure, so failed
+/// settlements are retried for [`RETRY_TIMEOUT`](limits::RETRY_TIMEOUT). The leases of a deleted queue count
+/// as settled.
 pub(crate) async fn settle(
     caller: &Caller,
     session: &QueueSession,
-    mut answers: Vec<(LeaseId, Disposition)>,
+    mut dispositions: Vec<(LeaseId, Disposition)>,
 ) -> Result<()> {
-    let deadline = Instant::now() + limits::REFUSAL_WAIT;
-    while !answers.is_empty() {
-        let outcomes = match Box::pin(session.settle(answers.clone())).await {
+    let deadline = Instant::now() + limits::RETRY_TIMEOUT;
+    while !dispositions.is_empty() {
+        let outcomes = match Box::pin(session.settle(dispositions.clone())).await {
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => return Ok(()),
             outcomes => outcomes?,
         };
         let mut reason = None;
         let mut outcomes = outcomes.into_iter();
-        answers.retain(|_| {
-            let Some(SettleOutcome::Failed(why)) = outcomes.next() else { return false };
-            reason = Some(why);
+        dispositions.retain(|_| {
+            let Some(SettleOutcome::Failed(error)) = outcomes.next() else { return false };
+            reason = Some(error);
             true
         });
         if let Some(reason) = reason {
@@ -220,7 +226,7 @@ pub(crate) async fn settle(
                 let text = format!("cannot settle a delivery: {reason}");
                 return Err(Code::PreconditionFailed.error(text));
             }
-            sleep(limits::REFUSAL_INTERVAL).await;
+            sleep(limits::RETRY_INTERVAL).await;
         }
     }
     Ok(())

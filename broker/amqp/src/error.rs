@@ -52,7 +52,7 @@ impl Code {
         Error { code: self, text: text.into(), method: (0, 0), is_fatal: self.describe().2 }
     }
 
-    pub(crate) fn of(fault: &Fault) -> Self {
+    pub(crate) fn from_fault(fault: &Fault) -> Self {
         use logmill_service::ErrorCode as E;
         match fault.code {
             E::Unauthenticated | E::RightsChanged | E::ShuttingDown | E::NotOwner => {
@@ -109,21 +109,21 @@ impl Code {
 pub(crate) struct Error {
     pub(crate) code: Code,
     text: String,
-    /// The class ID and method ID of its cause, or zeros.
+    /// The class ID and method ID of the method that caused the error, or zeros.
     method: (u16, u16),
-    /// Whether it closes the connection.
+    /// Whether the error closes the connection, and not only a channel.
     pub(crate) is_fatal: bool,
 }
 
 impl Error {
-    /// The refusal of a feature of AMQP or RabbitMQ.
+    /// The error for a feature of AMQP or RabbitMQ that Logmill does not implement.
     pub(crate) fn unsupported(feature: &str) -> Self {
         Code::NotImplemented.error(format!("Logmill does not support {feature}"))
     }
 
     /// The broker no longer serves the first shard, or no longer reaches its owner.
     pub(crate) fn moved() -> Self {
-        let text = "the broker is shutting down, or another one has taken over; connect again";
+        let text = "the broker is shutting down, or a failover is in progress; reconnect";
         Code::ConnectionForced.error(text)
     }
 
@@ -164,6 +164,6 @@ impl fmt::Display for Error {
 impl From<Fault> for Error {
     fn from(fault: Fault) -> Self {
         metrics::fault(fault.code);
-        Code::of(&fault).error(fault.text)
+        Code::from_fault(&fault).error(fault.text)
     }
 }

@@ -49,7 +49,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Self { reader, buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, bytes_max }
     }
 
-    /// Reads more bytes, and returns false once the stream has ended or failed. It may be canceled.
+    /// Reads more bytes. Returns false at the end of the stream, or after a read error. Cancellation safe.
     pub(crate) async fn fill(&mut self) -> bool {
         self.buffer.reserve(self.read_bytes);
         let read = self.reader.read_buf(&mut self.buffer).await.unwrap_or(0);
@@ -101,7 +101,9 @@ pub(crate) fn decode(mut frame: Bytes) -> Result<(u16, Payload)> {
     if frame.last() != Some(&FRAME_END) {
         return Err(Code::BadFrame.error("a frame has no end marker"));
     }
-    let (kind, channel, size) = (frame.get_u8(), frame.get_u16(), frame.get_u32());
+    let kind = frame.get_u8();
+    let channel = frame.get_u16();
+    let size = frame.get_u32();
     frame.truncate(size as usize);
     let payload = match kind {
         FRAME_METHOD => Payload::Method(decode_method(&frame)?),
@@ -134,7 +136,7 @@ pub(crate) fn short(text: &str) -> ShortString {
     ShortString::truncated(text.replace('\0', " "))
 }
 
-/// Refuses a client's name that [`short`] would change when it is sent back.
+/// Rejects a name that [`short`] would alter when it is sent back to a client.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
     if name.contains('\0') {
         return Err(Code::PreconditionFailed.error(format!("{what} must not contain NUL")));
@@ -215,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_prefetch_size_is_refused() {
+    async fn a_prefetch_size_is_rejected() {
         let qos = b"\x01\0\x01\0\0\0\x0b\0\x3c\0\x0a\0\0\0\x01\0\0\0\xce";
         assert_eq!(first(qos).await.unwrap_err().code, Code::NotImplemented);
     }

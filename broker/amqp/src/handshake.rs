@@ -12,8 +12,8 @@ use tokio::io::AsyncRead;
 use crate::error::{Code, Result};
 use crate::frame::{Frames, Payload};
 use crate::limits;
-use crate::outbox::Outbox;
 use crate::properties::{HEADERS, Properties, as_bytes, text};
+use crate::send_buffer::SendBuffer;
 use crate::topology::VirtualHost;
 
 const CAPABILITIES: [&str; 8] = [
@@ -33,35 +33,35 @@ const GUEST: &str = "guest";
 pub(crate) struct Opened {
     pub(crate) caller: Caller,
     pub(crate) host: VirtualHost,
-    pub(crate) terms: Terms,
+    pub(crate) negotiated: Negotiated,
 }
 
-/// What the client has chosen.
-pub(crate) struct Terms {
+/// The parameters and client capabilities that the handshake has negotiated.
+pub(crate) struct Negotiated {
     pub(crate) user: String,
     pub(crate) channels_max: u16,
     pub(crate) frame_bytes_max: usize,
     pub(crate) heartbeat: Option<Duration>,
-    /// Whether it accepts `basic.cancel`.
+    /// Whether the client accepts `basic.cancel`.
     pub(crate) accepts_cancel: bool,
-    /// Whether it accepts `connection.blocked`.
+    /// Whether the client accepts `connection.blocked`.
     pub(crate) accepts_blocked: bool,
-    /// Whether it expects a prefetch that is not global to affect running consumers. Celery does, from any
-    /// server that is not named RabbitMQ, and stalls on tasks with a countdown otherwise.
+    /// Whether the client expects a per-consumer prefetch count to apply to running consumers. Celery expects
+    /// that from any server that is not named RabbitMQ, and otherwise stalls on tasks with a countdown.
     pub(crate) adjusts_consumers: bool,
 }
 
 /// Runs the handshake up to the client's `connection.open`. Returns None if the client leaves.
 pub(crate) async fn run(
     frames: &mut Frames<impl AsyncRead + Unpin>,
-    outbox: &Outbox,
+    send_buffer: &SendBuffer,
     peer: &Peer,
     shard: &Arc<Shard>,
 ) -> Result<Option<Opened>> {
-    let send = |method| outbox.method(0, AMQPClass::Connection(method));
+    let send = |method| send_buffer.method(0, AMQPClass::Connection(method));
     let unexpected = |name: &str| Code::CommandInvalid.error(format!("expected connection.{name}"));
     send(AMQPMethod::Start(start()));
-    let Some(method) = next_method(frames, outbox).await? else { return Ok(None) };
+    let Some(method) = next_method(frames, send_buffer).await? else { return Ok(None) };
     let AMQPMethod::StartOk(client) = method else { return Err(unexpected("start-ok")) };
     let mechanism = client.mechanism.as_str();
     let Some((user, password)) = credentials(mechanism, client.response.as_bytes()) else {
@@ -81,25 +81,25 @@ pub(crate) async fn run(
         frame_max: limits::FRAME_BYTES_MAX,
         heartbeat: limits::HEARTBEAT_SECONDS,
     }));
-    let Some(method) = next_method(frames, outbox).await? else { return Ok(None) };
+    let Some(method) = next_method(frames, send_buffer).await? else { return Ok(None) };
     let AMQPMethod::TuneOk(tuned) = method else { return Err(unexpected("tune-ok")) };
-    let terms = Terms::new(user, &client.client_properties, &tuned)?;
-    let Some(method) = next_method(frames, outbox).await? else { return Ok(None) };
+    let negotiated = Negotiated::new(user, &client.client_properties, &tuned)?;
+    let Some(method) = next_method(frames, send_buffer).await? else { return Ok(None) };
     let AMQPMethod::Open(open) = method else { return Err(unexpected("open")) };
     let host = VirtualHost::open(caller.clone(), open.virtual_host.into())?;
-    Ok(Some(Opened { caller, host, terms }))
+    Ok(Some(Opened { caller, host, negotiated }))
 }
 
 async fn next_method(
     frames: &mut Frames<impl AsyncRead + Unpin>,
-    outbox: &Outbox,
+    send_buffer: &SendBuffer,
 ) -> Result<Option<AMQPMethod>> {
     loop {
         match frames.next().await? {
             None => return Ok(None),
             Some((_, Payload::Heartbeat)) => {}
             Some((0, Payload::Method(AMQPClass::Connection(AMQPMethod::Close(_))))) => {
-                outbox
+                send_buffer
                     .method(0, AMQPClass::Connection(AMQPMethod::CloseOk(connection::CloseOk {})));
                 return Ok(None);
             }
@@ -134,7 +134,9 @@ fn credentials(mechanism: &str, response: &[u8]) -> Option<(String, String)> {
     match mechanism {
         "PLAIN" => {
             let mut parts = response.splitn(3, |byte| *byte == 0);
-            let (identity, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+            let identity = parts.next()?;
+            let user = parts.next()?;
+            let password = parts.next()?;
             owned(user).zip(owned(password)).filter(|_| identity.is_empty() || identity == user)
         }
         "AMQPLAIN" => {
@@ -150,9 +152,10 @@ fn credentials(mechanism: &str, response: &[u8]) -> Option<(String, String)> {
     }
 }
 
-impl Terms {
+impl Negotiated {
     fn new(user: String, client: &FieldTable, tuned: &connection::TuneOk) -> Result<Self> {
-        let (min, max) = (limits::FRAME_BYTES_MIN, limits::FRAME_BYTES_MAX);
+        let min = limits::FRAME_BYTES_MIN;
+        let max = limits::FRAME_BYTES_MAX;
         let frame_max = if tuned.frame_max == 0 { max } else { tuned.frame_max };
         if !(min..=max).contains(&frame_max) {
             return Err(Code::NotAllowed.error(format!("frame_max must be {min} to {max}")));
@@ -197,8 +200,8 @@ mod tests {
     fn a_client_cannot_raise_the_limits() {
         let tune = |channel_max, frame_max| {
             let tuned = connection::TuneOk { channel_max, frame_max, heartbeat: 0 };
-            let terms = Terms::new(String::new(), &FieldTable::default(), &tuned).ok()?;
-            Some((terms.channels_max, terms.frame_bytes_max))
+            let negotiated = Negotiated::new(String::new(), &FieldTable::default(), &tuned).ok()?;
+            Some((negotiated.channels_max, negotiated.frame_bytes_max))
         };
         assert_eq!(tune(0, 0), Some((2047, 131_072)));
         assert_eq!([tune(2048, 4096), tune(1, 8), tune(1, 131_073)], [None; 3]);

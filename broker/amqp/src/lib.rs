@@ -4,10 +4,10 @@
 //! | Concern | File |
 //! |---|---|
 //! | sockets and tunnels | `listener.rs` |
-//! | frames, and their buffers | `frame.rs`, `outbox.rs` |
+//! | frames, and their buffers | `frame.rs`, `send_buffer.rs` |
 //! | authentication and tuning | `handshake.rs` |
 //! | the state of a connection and its channels | `connection.rs`, `connection/` |
-//! | deliveries and their tags | `consumer.rs`, `ledger.rs` |
+//! | deliveries and their tags | `consumer.rs`, `unacked.rs` |
 //! | exchanges, queues and bindings | `topology.rs`, `arguments.rs` |
 //! | conversion between messages and records | `message.rs`, `deaths.rs` |
 
@@ -20,12 +20,12 @@ mod deaths;
 mod error;
 mod frame;
 mod handshake;
-mod ledger;
 mod limits;
 mod listener;
 mod message;
-mod outbox;
+mod send_buffer;
 mod topology;
+mod unacked;
 
 use logmill_headers::amqp_properties as properties;
 

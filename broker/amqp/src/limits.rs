@@ -20,26 +20,29 @@ pub(crate) const CONSUMERS_MAX: usize = 4096;
 pub(crate) const UNACKED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Maximum bytes of a connection's incomplete messages.
 pub(crate) const INCOMPLETE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The size from which buffered messages are produced without waiting for more.
+/// Buffered messages are submitted without waiting for more once they have this many bytes.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 512 * 1024;
-/// The number of destinations from which that happens.
+/// Buffered messages are submitted without waiting for more once they have this many destinations.
 pub(crate) const BUFFERED_DESTINATIONS_MAX: usize = 64;
 /// Maximum batches of a connection's messages, and of its settlements, that are not durable yet.
 pub(crate) const IN_FLIGHT_MAX: usize = 16;
 /// The longest TTL of a message, and idle time of a queue, in milliseconds: ten years, as in RabbitMQ.
 pub(crate) const EXPIRY_MS_MAX: u64 = 315_360_000_000;
-/// Maximum exchanges whose alternate a connection remembers, to link it if it creates that later.
+/// Maximum exchanges whose alternate exchange a connection remembers, in order to bind the two if the
+/// connection declares the alternate later.
 pub(crate) const ALTERNATES_MAX: usize = 1024;
-/// Maximum native exchanges whose declaration a connection remembers, to refuse queues of their names.
+/// Maximum native exchanges whose declaration a connection remembers, in order to reject queues with their
+/// names.
 pub(crate) const NATIVE_EXCHANGES_MAX: usize = 1024;
-/// The unsent bytes from which a connection's consumers lease nothing.
+/// A connection's consumers pause while its send buffer has this many bytes.
 pub(crate) const UNSENT_DELIVERY_BYTES_MAX: usize = 256 * 1024;
-/// The unsent bytes, apart from deliveries, from which a connection is not read.
+/// A connection is not read while its send buffer has this many bytes, not counting deliveries.
 pub(crate) const UNSENT_REPLY_BYTES_MAX: usize = 1024 * 1024;
-/// How long a refusal that may pass is waited out, unless it blocks the connection.
-pub(crate) const REFUSAL_WAIT: Duration = Duration::from_secs(10);
-/// The time between attempts during that wait.
-pub(crate) const REFUSAL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a publish or settlement is retried after a transient error. A blocked connection retries without
+/// a limit.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay between retries.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 const _: () = assert!(
     BUFFERED_BYTES_MAX + logmill_model::limits::RECORD_BYTES_MAX

@@ -1,4 +1,4 @@
-//! AMQP connections from their first byte to their last, and tunnels to the owner of the first shard.
+//! Accepts AMQP connections, and serves them or relays them to the owner of the first shard.
 
 use std::io::{self, ErrorKind};
 use std::pin::pin;
@@ -8,7 +8,7 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk};
 use bytes::BytesMut;
 use logmill_model::ShardId;
-use logmill_service::tcp::{self, Refused, TcpClient, TcpProtocol, Visitor};
+use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{LinkStream, Peer, Resource, Route, Service, Shard, Tunnel};
 use logmill_wire::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
@@ -20,7 +20,7 @@ use crate::connection::Connection;
 use crate::error::{Code, Error};
 use crate::frame::{self, Frames, PROTOCOL_HEADER, Payload};
 use crate::handshake::Opened;
-use crate::outbox::Outbox;
+use crate::send_buffer::SendBuffer;
 use crate::{handshake, limits};
 
 /// Why the broker closed a connection.
@@ -31,11 +31,11 @@ pub enum Closed {
     Io(#[from] io::Error),
     /// The client was not admitted.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    NotAdmitted(#[from] AdmissionError),
     /// The client sent another protocol header.
     #[error("the client does not speak AMQP 0-9-1")]
     OtherProtocol,
-    /// The client did not read while others waited for memory.
+    /// The client stopped reading while other clients waited for memory.
     #[error("the client does not read its deliveries")]
     Stalled,
     /// The text of the broker's `connection.close`, or why no broker can serve the client.
@@ -54,7 +54,7 @@ pub async fn serve(
     tcp::listen(service, protocol, listener, tls, serve_client).await;
 }
 
-/// Serves one connection until it ends, or relays it to the owner of the first shard.
+/// Serves one connection until it closes, or relays it to the owner of the first shard.
 ///
 /// # Errors
 /// If the broker has closed it.
@@ -90,60 +90,61 @@ async fn serve_here(
 ) -> Result<(), Closed> {
     let (reader, writer) = tokio::io::split(stream);
     let frames = Frames::new(reader, limits::HANDSHAKE_BYTES_MAX);
-    let outbox = Outbox::default();
-    let mut writing = pin!(outbox.write_to(writer, &peer.responses));
-    let mut talking = Box::pin(talk(frames, &outbox, peer, shard, visitor));
+    let send_buffer = SendBuffer::default();
+    let mut writing = pin!(send_buffer.write_to(writer, &peer.responses));
+    let mut handling = Box::pin(handle_frames(frames, &send_buffer, peer, shard, visitor));
     tokio::select! {
-        end = &mut talking => {
-            outbox.close();
+        result = &mut handling => {
+            send_buffer.close();
             // A `close-ok` may be behind many deliveries.
-            let wait = if end.is_ok() { limits::REPLY_DEADLINE } else { limits::GOODBYE_DEADLINE };
+            let wait = if result.is_ok() { limits::REPLY_DEADLINE } else { limits::GOODBYE_DEADLINE };
             // Fails if the client has left.
             let _ = timeout(wait, writing).await;
-            end
+            result
         }
         written = &mut writing => {
             if written.is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
                 return Err(Closed::Stalled);
             }
             // What the client sent before it left still takes effect.
-            timeout(limits::FRAME_DEADLINE, talking).await.unwrap_or(Ok(()))
+            timeout(limits::FRAME_DEADLINE, handling).await.unwrap_or(Ok(()))
         }
     }
 }
 
 /// Handles all frames of a connection.
-async fn talk(
+async fn handle_frames(
     mut frames: Frames<impl AsyncRead + Unpin + Send>,
-    outbox: &Outbox,
+    send_buffer: &SendBuffer,
     peer: &Peer,
     shard: &Arc<Shard>,
     visitor: Visitor,
 ) -> Result<(), Closed> {
-    let opened = visitor.step(Box::pin(handshake::run(&mut frames, outbox, peer, shard))).await?;
-    let Opened { caller, host, terms } = match opened {
+    let opened =
+        visitor.step(Box::pin(handshake::run(&mut frames, send_buffer, peer, shard))).await?;
+    let Opened { caller, host, negotiated } = match opened {
         Ok(Some(opened)) => opened,
         Ok(None) => return Ok(()),
-        Err(error) => return Err(close(&mut frames, outbox, &error).await),
+        Err(error) => return Err(close(&mut frames, send_buffer, &error).await),
     };
     let _permit = match visitor.admit(&peer.service) {
         Ok(permit) => permit,
-        Err(refused) => {
-            let error = Code::NotAllowed.error(refused.to_string());
-            return Err(close(&mut frames, outbox, &error).await);
+        Err(error) => {
+            let error = Code::NotAllowed.error(error.to_string());
+            return Err(close(&mut frames, send_buffer, &error).await);
         }
     };
-    frames.bytes_max = terms.frame_bytes_max;
-    outbox.set_heartbeat(terms.heartbeat.map(|interval| interval / 2));
-    outbox.method(0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
-    let connection = Connection::new(caller, host, terms, outbox.clone());
-    let end = Box::pin(connection.serve(&mut frames)).await;
-    match end {
+    frames.bytes_max = negotiated.frame_bytes_max;
+    send_buffer.set_heartbeat(negotiated.heartbeat.map(|interval| interval / 2));
+    send_buffer.method(0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
+    let connection = Connection::new(caller, host, negotiated, send_buffer.clone());
+    let result = Box::pin(connection.serve(&mut frames)).await;
+    match result {
         Ok(()) => {
             linger(&mut frames).await;
             Ok(())
         }
-        Err(error) => Err(close(&mut frames, outbox, &error).await),
+        Err(error) => Err(close(&mut frames, send_buffer, &error).await),
     }
 }
 
@@ -163,33 +164,33 @@ async fn linger(frames: &mut Frames<impl AsyncRead + Unpin>) {
 /// reset it, and the client could miss the reason.
 async fn close(
     frames: &mut Frames<impl AsyncRead + Unpin>,
-    outbox: &Outbox,
+    send_buffer: &SendBuffer,
     error: &Error,
 ) -> Closed {
-    outbox.method(0, error.close_connection());
-    let answered = async {
+    send_buffer.method(0, error.close_connection());
+    let acknowledged = async {
         loop {
             match frames.next().await {
                 Ok(None) => return,
-                Ok(Some((_, payload))) if ends_connection(&payload) => return,
+                Ok(Some((_, payload))) if is_connection_close(&payload) => return,
                 Ok(Some(_)) => {}
                 Err(_) => frames.clear(),
             }
         }
     };
-    let _ = timeout(limits::GOODBYE_DEADLINE, answered).await;
+    let _ = timeout(limits::GOODBYE_DEADLINE, acknowledged).await;
     Closed::Reason(error.to_string())
 }
 
-fn ends_connection(payload: &Payload) -> bool {
+fn is_connection_close(payload: &Payload) -> bool {
     matches!(
         payload,
         Payload::Method(AMQPClass::Connection(AMQPMethod::Close(_) | AMQPMethod::CloseOk(_)))
     )
 }
 
-/// Relays a connection to the owner, which authenticates it. The owner's frames are passed on whole, so that
-/// this broker can add a `connection.close` when the tunnel ends.
+/// Relays a connection to the owner, which authenticates it. The owner's frames are forwarded whole, so that
+/// this broker can add a `connection.close` when the tunnel closes.
 async fn relay(
     service: &Service,
     client: Box<dyn LinkStream>,
@@ -200,9 +201,11 @@ async fn relay(
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (from_owner, mut to_owner) = tokio::io::split(owner);
     let mut frames = Frames::new(from_owner, usize::MAX);
-    let (mut visitor, mut _permit) = (Some(visitor), None);
-    // The bytes that the client has yet to receive, and whether they or earlier ones close the connection.
-    let (mut unsent, mut is_closed) = (BytesMut::new(), false);
+    let mut visitor = Some(visitor);
+    let mut _permit = None;
+    let mut unsent = BytesMut::new();
+    // Whether the owner has sent `connection.close` or `close-ok`.
+    let mut is_closed = false;
     let requests = async {
         // The owner sees the end of the stream either way, and finishes what it has received.
         let _ = tokio::io::copy(&mut from_client, &mut to_owner).await;
@@ -223,7 +226,7 @@ async fn relay(
                 let is_for_connection = encoded[1..3] == [0, 0];
                 let decoded = is_for_connection.then(|| frame::decode(encoded));
                 let Some(Ok((_, payload))) = decoded else { continue };
-                is_closed |= ends_connection(&payload);
+                is_closed |= is_connection_close(&payload);
                 if matches!(payload, Payload::Method(AMQPClass::Connection(AMQPMethod::OpenOk(_))))
                     && let Some(visitor) = visitor.take()
                 {
@@ -236,7 +239,7 @@ async fn relay(
     };
     tokio::select! {
         () = requests => {}
-        end = responses => end?,
+        result = responses => result?,
         () = service.owner_changes(ShardId::FIRST) => {}
         () = service.ending() => {}
     }
@@ -244,12 +247,12 @@ async fn relay(
     if !is_closed {
         frame::put_method(&mut last, 0, Error::moved().close_connection());
     }
-    let goodbye = async {
+    let closing = async {
         to_client.write_all(&last).await?;
         to_client.shutdown().await?;
         tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await
     };
     // Fails if the client has left.
-    let _ = timeout(limits::GOODBYE_DEADLINE, goodbye).await;
+    let _ = timeout(limits::GOODBYE_DEADLINE, closing).await;
     Ok(())
 }

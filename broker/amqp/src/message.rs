@@ -43,7 +43,7 @@ pub(crate) struct Message<'a> {
     pub(crate) body: Bytes,
 }
 
-/// What a message is checked against.
+/// The state of the publishing channel that is needed to validate and convert a message.
 pub(crate) struct Publisher<'a> {
     pub(crate) user: &'a str,
     /// The queue for the direct replies of its channel.
@@ -148,8 +148,9 @@ pub(crate) struct Rendered<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// Renders any record. Its properties are the published bytes, unless it has gained headers or died.
-/// `delivery_count` is the number of its earlier deliveries, if it should get a header with that.
+/// Renders any record as a message. The properties are the published bytes, unless the record has gained
+/// headers or was dead-lettered. `delivery_count` is the value for the header `x-delivery-count`, if the
+/// message should have one.
 pub(crate) fn render(record: &Record, delivery_count: Option<u32>) -> Rendered<'_> {
     let history = DeathHistory::from_record(record);
     let published = record.control(Header::AMQP_EXCHANGE).map(|name| String::from_utf8_lossy(name));
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_headers_of_an_application_never_command_the_broker() {
+    fn application_headers_are_never_control_headers() {
         for name in ["ttl", "deliver-at", "idempotency-key", "dlq-deaths", "amqp-x", "sqs-x"] {
             let sent =
                 with(HEADERS, &properties::encode_field(name, &properties::text("1")).unwrap());
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_properties_are_refused() {
+    fn invalid_properties_are_rejected() {
         for (sent, code) in [
             (with(USER_ID, b"you"), Code::PreconditionFailed),
             (with(EXPIRATION, b"-1"), Code::PreconditionFailed),

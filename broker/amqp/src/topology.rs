@@ -31,7 +31,7 @@ const DEAD_LETTER_EXCHANGE: &str = "amqp.x-dead-letter-exchange";
 const RESERVED_PREFIX: &str = "amq.";
 const PREDECLARED: Flags = Flags { durable: true, auto_delete: false, internal: false };
 
-/// A connection's view of its virtual host. Its exclusive queues end when this is dropped.
+/// A connection's view of its virtual host. Dropping it deletes the connection's exclusive queues.
 pub(crate) struct VirtualHost {
     name: String,
     namespace: String,
@@ -79,7 +79,7 @@ struct Exchange {
     is_internal: bool,
 }
 
-/// A name that the broker chooses.
+/// Generates a random name with this prefix.
 pub(crate) fn unique_name(prefix: &str) -> Result<String> {
     Ok([prefix, &random_token()?[..32]].concat())
 }
@@ -89,7 +89,7 @@ pub(crate) fn is_quorum(queue: &QueueState) -> bool {
     queue.settings.config_entry(arguments::QUORUM).is_some()
 }
 
-/// A count in a response.
+/// Converts a count to the 32 bits that a response has.
 pub(crate) fn saturate(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
@@ -147,7 +147,7 @@ impl VirtualHost {
         ForeignName::Queue(name).deployment(&self.namespace)
     }
 
-    /// Words the faults that clients parse as RabbitMQ does.
+    /// Converts a fault. The errors that clients parse get RabbitMQ's texts.
     fn queue_error(&self, name: &str, fault: Fault) -> Error {
         let error = Error::from(fault);
         let queue = self.describe("queue", name);
@@ -195,7 +195,7 @@ impl VirtualHost {
     /// Finds an exchange that is predeclared, or on which the caller has a right.
     fn visible_exchange(&self, name: &str) -> Option<Exchange> {
         let declared = self.exchange_topic(name);
-        let predeclared = ExchangeType::of_predeclared(name);
+        let predeclared = ExchangeType::from_predeclared_name(name);
         if predeclared.is_none()
             && let Some(topic) = self.plain_name(name)
             && self.caller.acts_as_exchange(&topic, Some(&declared))
@@ -215,20 +215,20 @@ impl VirtualHost {
         predeclared.map(|kind| Exchange { topic: declared, kind, is_internal: false })
     }
 
-    /// The topic of exactly this name, if that acts as the exchange.
+    /// The topic with the plain name `name`, if it acts as the exchange of that name.
     fn native_exchange(&self, name: &str) -> Option<TopicName> {
         let topic = self.visible_exchange(name)?.topic;
         (topic != self.exchange_topic(name)).then_some(topic)
     }
 
-    /// Refuses what a native exchange cannot do.
-    fn native_error(&self, name: &str, why: &str) -> Error {
+    /// The error for an operation that a native exchange does not support.
+    fn native_error(&self, name: &str, reason: &str) -> Error {
         let exchange = self.describe("exchange", name);
-        Code::PreconditionFailed.error(format!("{exchange} is a Logmill topic, {why}"))
+        Code::PreconditionFailed.error(format!("{exchange} is a Logmill topic, {reason}"))
     }
 
-    /// Refuses a new exchange that would replace a native one on which the caller has no right.
-    fn check_hides_nothing(&self, name: &str) -> Result<()> {
+    /// Rejects a new exchange with the name of a native exchange on which the caller has no right.
+    fn check_exchange_name_is_free(&self, name: &str) -> Result<()> {
         if let Some(plain) = self.plain_name(name)
             && self.topology.would_hide(&self.exchange_topic(name), &plain)
         {
@@ -237,8 +237,8 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// Finds an exchange. A caller without a right on its name does not learn whether it exists, and
-    /// is told that it lacks the `needed` one.
+    /// Finds an exchange. A caller without any right on its name does not learn whether it exists: the denial
+    /// names the `needed` right.
     async fn exchange(&self, name: &str, needed: Option<Right>) -> Result<Exchange> {
         require_named(name)?;
         let found = self.visible_exchange(name);
@@ -265,7 +265,7 @@ impl VirtualHost {
                 format!("cannot publish to internal {}", self.describe("exchange", exchange));
             return Err(Code::AccessRefused.error(text));
         }
-        Ok(self.existing(&found.topic, writer))
+        Ok(self.existing_destination(&found.topic, writer))
     }
 
     /// The topic of the queue `name`, or else the topic of that name.
@@ -288,11 +288,11 @@ impl VirtualHost {
         };
         let Some(topic) = topic else { return Ok(None) };
         let writer = if topic == named { writer } else { self.caller.writer(&topic)? };
-        Ok(self.existing(&topic, writer))
+        Ok(self.existing_destination(&topic, writer))
     }
 
-    /// None if no shard has the topic. A message never creates one.
-    fn existing(&self, topic: &TopicName, writer: TopicWriter) -> Option<Destination> {
+    /// The destination for a topic; None if no shard has it. Publishing never creates a topic.
+    fn existing_destination(&self, topic: &TopicName, writer: TopicWriter) -> Option<Destination> {
         let partitions = match writer.record() {
             Some(record) => record.partitions,
             None => self.caller.topic(topic).ok()?.partitions,
@@ -312,8 +312,8 @@ impl VirtualHost {
         let exchange::Declare { durable, auto_delete, internal, .. } = *declare;
         if self.native_exchange(name).is_some() {
             if kind != ExchangeType::Topic || auto_delete || internal || alternate.is_some() {
-                let why = "which can only be declared with type 'topic', and without auto-delete, internal or an alternate exchange";
-                return Err(self.native_error(name, why));
+                let reason = "which can only be declared with type 'topic', and without auto-delete, internal or an alternate exchange";
+                return Err(self.native_error(name, reason));
             }
             self.remember_native_exchange(name);
             return Ok(());
@@ -322,7 +322,7 @@ impl VirtualHost {
         received.0.extend(alternate.map(|alternate| (ALTERNATE.to_owned(), alternate.to_owned())));
         let topic = self.exchange_topic(name);
         let mut is_new = false;
-        let current = match ExchangeType::of_predeclared(name) {
+        let current = match ExchangeType::from_predeclared_name(name) {
             Some(kind) => labels(name, kind, PREDECLARED),
             None if name.starts_with(RESERVED_PREFIX) => return Err(reserved("exchange", name)),
             None => {
@@ -331,7 +331,7 @@ impl VirtualHost {
                     found => found.map(|_| false)?,
                 };
                 if is_new {
-                    self.check_hides_nothing(name)?;
+                    self.check_exchange_name_is_free(name)?;
                 }
                 // Checked first, so that a denial creates nothing.
                 if let Some(alternate) = alternate.filter(|_| is_new) {
@@ -345,7 +345,7 @@ impl VirtualHost {
         if let Some(alternate) = alternate {
             self.remember_alternate(name, alternate);
             match Box::pin(self.link_alternate(topic, alternate)).await {
-                // Any right allows declaring what exists.
+                // Any right allows redeclaring an existing exchange.
                 Err(error) if error.code == Code::AccessRefused && !is_new => {}
                 linked => linked?,
             }
@@ -391,8 +391,9 @@ impl VirtualHost {
         alternates.insert(name.to_owned(), alternate.to_owned());
     }
 
-    /// Binds the exchanges that this connection has declared with a new one as their alternate. A label
-    /// alone is no reason to use the caller's rights, since another client may have written it.
+    /// Binds the new exchange `name` to the exchanges that this connection has declared with `name` as their
+    /// alternate. The label of an exchange is not enough to use the caller's rights, because another client
+    /// may have written it.
     async fn link_as_alternate(&self, name: &str) -> Result<()> {
         let sources: Vec<TopicName> = self
             .alternates
@@ -466,13 +467,14 @@ impl VirtualHost {
         })
     }
 
-    /// The topics of those of these exchanges that are predeclared. They exist only while they have bindings.
+    /// The topics of the predeclared exchanges among `exchanges`. These topics exist only while they have
+    /// bindings.
     fn predeclared_topics<'a>(
         &self,
         exchanges: impl IntoIterator<Item = &'a str>,
     ) -> ImplicitTopics {
         let topic = |name: &str| {
-            let kind = ExchangeType::of_predeclared(name)?;
+            let kind = ExchangeType::from_predeclared_name(name)?;
             Some((self.exchange_topic(name), labels(name, kind, PREDECLARED)))
         };
         exchanges.into_iter().filter_map(topic).collect()
@@ -515,7 +517,7 @@ impl VirtualHost {
         name: &str,
         declare: &queue::Declare,
     ) -> Result<(u64, u64)> {
-        // A responder checks with this whether the requester is still there.
+        // A responder declares the reply queue to check whether the requester is still connected.
         if let Some(suffix) = name.strip_prefix(DIRECT_REPLY_TO).filter(|_| !declare.exclusive) {
             if !suffix.is_empty()
                 && let Err(error) = self.queue(name).await
@@ -535,33 +537,34 @@ impl VirtualHost {
         Ok((state.ready, state.consumers))
     }
 
-    /// Refuses a new queue that would take over a native exchange that has bindings, or that this
-    /// connection has declared.
-    async fn check_takes_no_exchange(&self, name: &str) -> Result<()> {
+    /// Rejects a new queue with the name of a native exchange that has bindings, or that this connection has
+    /// declared. The topic would stop acting as an exchange.
+    async fn check_queue_name_is_free(&self, name: &str) -> Result<()> {
         let Some(topic) = self.native_exchange(name) else { return Ok(()) };
         let is_declared = self.native_exchanges.contains(name);
         if !is_declared && self.topology.bindings(Some(&topic)).await?.is_empty() {
             return Ok(());
         }
-        let why = "which has bindings or was declared, and would stop being an exchange with a queue of its name; name the queue differently";
-        Err(self.native_error(name, why))
+        let reason = "which has bindings or was declared, and would stop being an exchange with a queue of its name; name the queue differently";
+        Err(self.native_error(name, reason))
     }
 
-    /// Lets the route in a queue's config follow the name of its dead-letter exchange, if that can be a native
-    /// one. It may lead to those of the name's two topics on which the caller may deploy.
-    fn follow_exchange(&self, config: &mut Vec<(String, String)>) {
+    /// If the dead-letter exchange in a queue's config can be a native exchange, makes the route resolve that
+    /// name for each dead letter. The route may lead to `NAME` or `exchange..NAME`, but only to those on
+    /// which the caller may deploy.
+    fn route_by_exchange_name(&self, config: &mut Vec<(String, String)>) {
         let entry = config.iter().find(|(key, _)| key == DEAD_LETTER_EXCHANGE);
         let Some((_, name)) = entry.cloned() else { return };
         let can_be_native =
-            self.namespace.is_empty() && ExchangeType::of_predeclared(&name).is_none();
+            self.namespace.is_empty() && ExchangeType::from_predeclared_name(&name).is_none();
         let Some(topics) = DeadLetterRoute::exchange_topics(&name).filter(|_| can_be_native) else {
             return;
         };
         let mut allowed = Vec::from(topics);
         allowed.retain(|topic| self.caller.principal().allows(Right::Deploy, topic));
-        // The deploy checks the first topic, so it fails if the present exchange cannot take dead letters.
-        let present = self.visible_exchange(&name).map(|exchange| exchange.topic);
-        let Some(first) = present.or_else(|| allowed.first().cloned()) else { return };
+        // The deploy checks the first topic, so it fails if the current exchange cannot take dead letters.
+        let current = self.visible_exchange(&name).map(|exchange| exchange.topic);
+        let Some(first) = current.or_else(|| allowed.first().cloned()) else { return };
         let second = allowed.iter().find(|topic| **topic != first);
         config.retain(|(key, _)| key != DeadLetterRoute::TOPIC);
         config.push((DeadLetterRoute::TOPIC.to_owned(), first.to_string()));
@@ -573,9 +576,9 @@ impl VirtualHost {
 
     async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
         let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
-        Box::pin(self.check_takes_no_exchange(name)).await?;
+        Box::pin(self.check_queue_name_is_free(name)).await?;
         let config = declaration.patch.config.get_or_insert_default();
-        self.follow_exchange(config);
+        self.route_by_exchange_name(config);
         let received = config.clone();
         let state = Box::pin(self.topology.declare_queue(declaration)).await;
         let state = state.map_err(|fault| self.queue_error(name, fault))?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use logmill_service::tcp::{self, Refused, TcpClient, TcpProtocol, Visitor};
+use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{
     Caller, Fault, MemoryBudget, MemoryPermit, Peer, Resource, Route, Service, Tunnel,
 };
@@ -33,7 +33,7 @@ pub(crate) type Advertised = Option<(String, u16)>;
 #[derive(Debug, thiserror::Error)]
 enum Closed {
     #[error(transparent)]
-    Refused(#[from] Refused),
+    NotAdmitted(#[from] AdmissionError),
     #[error(transparent)]
     Rejected(#[from] Rejected),
     #[error("{}", .0.text)]

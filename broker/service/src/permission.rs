@@ -29,8 +29,8 @@ pub enum Permission<'a> {
     Topic(Right, &'a TopicName),
     /// Any right on a topic, other than `read-state`.
     Describe(&'a TopicName),
-    /// The same, as the first step of a request that needs this right, which a denial names. None is a
-    /// declaration, which needs `deploy` only if the topic is missing.
+    /// Like `Describe`, as the first step of a request that needs this right. A denial names that right. None
+    /// stands for a declaration, which needs `deploy` only if the topic is missing.
     Find(Option<Right>, &'a TopicName),
     /// Binding from a topic. The engine authorizes the destination and the conditions.
     Bind(&'a TopicName),
@@ -137,7 +137,8 @@ impl Permission<'_> {
                 require(Admin, principal.allows(Admin, topic))?;
                 authorize_exclusive(principal, engine, topic.as_str())
             }
-            // Owning a private queue allows no cron entries or further topics.
+            // `allows` is also true for the creator of a private queue, who must not gain the right to create
+            // cron entries or other topics from that.
             Self::Topic(right, topic) => {
                 require(right, principal.has(right) && principal.allows(right, topic))
             }

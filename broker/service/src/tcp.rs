@@ -33,9 +33,9 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 pub struct TcpProtocol {
     /// Selects the tunnels that the listener serves.
     pub protocol: Protocol,
-    /// Its name in the log.
+    /// The protocol's name in log messages.
     pub name: &'static str,
-    /// How its clients enable TLS.
+    /// How a client enables TLS, for the log message about a plaintext connection.
     pub tls_hint: &'static str,
 }
 
@@ -43,7 +43,7 @@ pub struct TcpProtocol {
 pub struct TcpClient {
     /// The service that it is connected to.
     pub service: Arc<Service>,
-    /// Its plain bytes.
+    /// The byte stream, decrypted if the client uses TLS.
     pub stream: Box<dyn LinkStream>,
     /// The client, as seen by the broker that accepted it.
     pub origin: Origin,
@@ -55,11 +55,11 @@ pub struct TcpClient {
 
 /// Why a connection was not admitted.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
+pub enum AdmissionError {
     /// The socket or the TLS handshake failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It has no TLS, and is not on loopback.
+    /// The connection has no TLS, and is not on loopback.
     #[error("TLS is required; {0}")]
     TlsRequired(&'static str),
     /// [`AUTHENTICATION_DEADLINE`](limits::AUTHENTICATION_DEADLINE) has passed.
@@ -92,11 +92,11 @@ impl Visitor {
     ///
     /// # Errors
     /// If the deadline passes or the connection is displaced first.
-    pub async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, Refused> {
+    pub async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, AdmissionError> {
         tokio::select! {
             done = step => Ok(done),
-            () = sleep_until(self.deadline) => Err(Refused::HandshakeTimeout),
-            () = self.displaced() => Err(Refused::Displaced),
+            () = sleep_until(self.deadline) => Err(AdmissionError::HandshakeTimeout),
+            () = self.displaced() => Err(AdmissionError::Displaced),
         }
     }
 
@@ -108,14 +108,14 @@ impl Visitor {
     /// Exchanges the handshake slot for a connection slot.
     ///
     /// # Errors
-    /// [`Refused::ConnectionLimit`].
-    pub fn admit(self, service: &Service) -> Result<ConnectionPermit, Refused> {
-        service.admission.admit(self.peer.ip()).ok_or(Refused::ConnectionLimit)
+    /// [`AdmissionError::ConnectionLimit`].
+    pub fn admit(self, service: &Service) -> Result<ConnectionPermit, AdmissionError> {
+        service.admission.admit(self.peer.ip()).ok_or(AdmissionError::ConnectionLimit)
     }
 }
 
 /// Yields None for a connection that sends nothing.
-type Accepting = Pin<Box<dyn Future<Output = Result<Option<TcpClient>, Refused>> + Send>>;
+type Accepting = Pin<Box<dyn Future<Output = Result<Option<TcpClient>, AdmissionError>> + Send>>;
 
 /// Accepts connections and the tunnels of other brokers until the process stops, and runs `serve` for each on
 /// its own task. Logs the errors that it returns.
@@ -150,7 +150,7 @@ pub async fn listen<S, F, E>(
                 let visitor = Visitor::new(&handshakes, origin.address);
                 let service = Arc::clone(&service);
                 let client = TcpClient { service, stream, origin, visitor, local: None };
-                (origin.address, Box::pin(std::future::ready(Ok::<_, Refused>(Some(client)))) as Accepting)
+                (origin.address, Box::pin(std::future::ready(Ok::<_, AdmissionError>(Some(client)))) as Accepting)
             }
         };
         let serve = serve.clone();
@@ -158,13 +158,13 @@ pub async fn listen<S, F, E>(
             let reason = match accepting.await {
                 Ok(None) => return,
                 Ok(Some(client)) if lacks_required_tls(client.origin) => {
-                    Refused::TlsRequired(tls_hint).to_string()
+                    AdmissionError::TlsRequired(tls_hint).to_string()
                 }
                 Ok(Some(client)) => match Box::pin(serve(client)).await {
                     Ok(()) => return,
                     Err(closed) => closed.to_string(),
                 },
-                Err(refused) => refused.to_string(),
+                Err(error) => error.to_string(),
             };
             info!(%peer, reason, "{name} connection closed");
         };
@@ -176,7 +176,7 @@ pub async fn listen<S, F, E>(
             .await;
 }
 
-/// Whether a client must be refused before it sends credentials, also if it comes through a tunnel.
+/// Whether a client must be rejected before it sends credentials. This also applies to tunneled clients.
 fn lacks_required_tls(origin: Origin) -> bool {
     !origin.is_tls && !origin.is_loopback
 }
@@ -186,7 +186,7 @@ async fn accept(
     stream: TcpStream,
     visitor: Visitor,
     tls: TlsAcceptor,
-) -> Result<Option<TcpClient>, Refused> {
+) -> Result<Option<TcpClient>, AdmissionError> {
     stream.set_nodelay(true)?;
     let local = stream.local_addr()?;
     let mut first = [0];
@@ -250,12 +250,12 @@ mod tests {
     fn plaintext_is_accepted_only_on_loopback() {
         // The address that the client has connected to decides, and not its own.
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        for (is_tls, is_loopback, is_refused) in
+        for (is_tls, is_loopback, is_rejected) in
             [(false, false, true), (false, true, false), (true, false, false), (true, true, false)]
         {
             for hops in [0, 1] {
                 let origin = Origin { address, is_loopback, is_tls, hops };
-                assert_eq!(lacks_required_tls(origin), is_refused, "{is_tls} {is_loopback}");
+                assert_eq!(lacks_required_tls(origin), is_rejected, "{is_tls} {is_loopback}");
             }
         }
     }

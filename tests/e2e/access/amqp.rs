@@ -2,7 +2,7 @@
 
 use logmill_tests::amqp::{
     self, AMQPClass, AMQPFrame, Closed, Event, Login, Method, basic, binding, channel, consumer,
-    durable, exchange, exchange_of, passive, persistent, queue, route,
+    durable, exchange, passive, persistent, queue, route, typed_exchange,
 };
 use logmill_tests::{Connector, within};
 
@@ -21,7 +21,9 @@ const STATUSES: Statuses = Statuses {
 pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     let alter = "token alter owner --allow admin --topic acme.* --topic exchange..acme.* --yes";
     fixture.broker.run(alter).await.ok();
-    let (q, x, y) = ("acme.amqp", "acme.x", "acme.y");
+    let q = "acme.amqp";
+    let x = "acme.x";
+    let y = "acme.y";
     let link = exchange::Bind { destination: y.into(), source: x.into(), ..Default::default() };
     let unlink = exchange::Unbind { destination: y.into(), source: x.into(), ..Default::default() };
     let unbind = queue::Unbind { queue: q.into(), exchange: x.into(), ..Default::default() };
@@ -33,9 +35,9 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         on_queue(row(durable(q, &[]), "queue.declare").audited()),
         on_queue(row(durable(q, &[]), "queue.open")),
         on_queue(row(passive(q), "queue.open")).shows(q),
-        on_exchange(row(exchange_of(x, "fanout"), "topic.declare").audited()),
-        on_exchange(row(exchange_of(y, "fanout"), "topic.declare").audited()),
-        on_exchange(row(exchange_of(x, "fanout"), "topic.open")),
+        on_exchange(row(typed_exchange(x, "fanout"), "topic.declare").audited()),
+        on_exchange(row(typed_exchange(y, "fanout"), "topic.declare").audited()),
+        on_exchange(row(typed_exchange(x, "fanout"), "topic.open")),
         on_exchange(row(binding(q, x, ""), "binding.declare").audited()),
         on_exchange(row(link, "binding.declare").audited()),
         row(route(x, ""), "produce"),

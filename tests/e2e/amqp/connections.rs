@@ -24,7 +24,7 @@ async fn a_client_may_write_its_buffered_frames_after_it_has_closed_the_connecti
 }
 
 #[tokio::test]
-async fn a_connection_needs_a_token_and_ends_when_that_is_revoked() {
+async fn a_connection_needs_a_token_and_closes_when_that_is_revoked() {
     let (broker, mut operator) = start().await;
     let capabilities = operator.server_properties.inner()["capabilities"].as_field_table().unwrap();
     for name in [
@@ -41,7 +41,7 @@ async fn a_connection_needs_a_token_and_ends_when_that_is_revoked() {
     }
 
     let app = broker.with_token("app", "--allow consume").await;
-    let login = Login::of(&app, "app");
+    let login = Login::from_connector(&app, "app");
     for (user, password) in [("guest", "guest"), ("app", ""), ("other", app.token())] {
         let closed = Login::new(&login.address, user, password).connect().await.unwrap_err();
         assert_eq!((closed.scope, closed.code), (Scope::Connection, 403), "{user}: {closed:?}");
@@ -70,11 +70,11 @@ async fn a_connection_needs_a_token_and_ends_when_that_is_revoked() {
 }
 
 #[tokio::test]
-async fn heartbeats_keep_a_connection_and_silence_ends_it() {
+async fn heartbeats_keep_a_connection_and_silence_closes_it() {
     let (broker, mut unmonitored) = start().await;
     unmonitored.call(durable("q", &[])).await;
     enqueue(&mut unmonitored, "q", &["held"]).await;
-    let login = Login { heartbeat: 2, ..Login::of(&broker, OPERATOR) };
+    let login = Login { heartbeat: 2, ..Login::from_connector(&broker, OPERATOR) };
     let mut alive = login.connect().await.unwrap();
     let silence = Box::pin(async {
         let mut silent = login.connect().await.unwrap();
@@ -92,7 +92,7 @@ async fn heartbeats_keep_a_connection_and_silence_ends_it() {
         }
     };
     tokio::select! {
-        heartbeats = within("the silent connection ends", silence) => assert!(heartbeats > 0),
+        heartbeats = within("the silent connection closes", silence) => assert!(heartbeats > 0),
         () = beat => panic!("the connection with heartbeats has ended"),
     }
     assert!(alive.get("q").await.redelivered);

@@ -1,8 +1,8 @@
 //! TTLs, dead-letter exchanges and `x-death`.
 
 use logmill_tests::amqp::{
-    AMQPValue, Connection, Message, basic, binding, consumer, durable, exchange_of, persistent,
-    route, string, table,
+    AMQPValue, Connection, Message, basic, binding, consumer, durable, persistent, route, string,
+    table, typed_exchange,
 };
 
 use super::{enqueue, ready, start};
@@ -70,7 +70,7 @@ async fn dead_letters_are_routed_by_their_exchange_or_dropped_without_one() {
     let dlx = || ("x-dead-letter-exchange", string("dlx"));
     // The exchange need not exist yet.
     client.call(durable("q", &[dlx()])).await;
-    client.call(exchange_of("dlx", "direct")).await;
+    client.call(typed_exchange("dlx", "direct")).await;
     client.call(durable("dead", &[])).await;
     for key in ["q", "limited"] {
         client.call(binding("dead", "dlx", key)).await;

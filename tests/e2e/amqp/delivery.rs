@@ -94,7 +94,7 @@ async fn a_message_returns_until_it_is_acknowledged_or_rejected() {
 }
 
 #[tokio::test]
-async fn unacknowledged_messages_return_to_the_front_when_their_channel_ends() {
+async fn unacknowledged_messages_return_to_the_front_when_their_channel_closes() {
     let (broker, mut client) = start().await;
     client.call(durable("q", &[])).await;
     enqueue(&mut client, "q", &["a", "b", "c", "d"]).await;
@@ -187,7 +187,7 @@ async fn properties_headers_and_bodies_arrive_unchanged() {
 }
 
 #[tokio::test]
-async fn a_direct_reply_reaches_the_channel_that_asked() {
+async fn a_direct_reply_reaches_the_requesting_channel() {
     const REPLY_TO: &str = "amq.rabbitmq.reply-to";
     let (broker, mut server) = start().await;
     server.call(durable("rpc", &[])).await;
@@ -214,8 +214,8 @@ async fn a_direct_reply_reaches_the_channel_that_asked() {
     }
     server.publish("", &address, "too late").await;
 
-    server.refused(consumer(REPLY_TO)).await.assert_channel(406, "");
-    server.writer.publish(server.channel, route("", "rpc"), request(), b"nobody listens");
+    server.rejected(consumer(REPLY_TO)).await.assert_channel(406, "");
+    server.writer.publish(server.channel, route("", "rpc"), request(), b"no consumer");
     server.closed().await.assert_channel(406, "");
 }
 

@@ -1,8 +1,8 @@
 //! Errors close only their channel, and name their cause.
 
 use logmill_tests::amqp::{
-    AMQPValue, Closed, Scope, basic, binding, channel, consumer, durable, exchange, exchange_of,
-    passive, persistent, queue, route, string, table, tx,
+    AMQPValue, Closed, Scope, basic, binding, channel, consumer, durable, exchange, passive,
+    persistent, queue, route, string, table, tx, typed_exchange,
 };
 
 use super::{enqueue, start};
@@ -11,8 +11,8 @@ use super::{enqueue, start};
 async fn errors_have_the_codes_of_rabbitmq() {
     let (_broker, mut client) = start().await;
     client.call(durable("q", &[])).await;
-    client.call(exchange_of("x", "direct")).await;
-    client.call(exchange::Declare { internal: true, ..exchange_of("inner", "fanout") }).await;
+    client.call(typed_exchange("x", "direct")).await;
+    client.call(exchange::Declare { internal: true, ..typed_exchange("inner", "fanout") }).await;
     client.call(binding("q", "x", "k")).await;
     client.call(durable("busy", &[])).await;
     client.call(basic::Consume { exclusive: true, ..consumer("busy") }).await;
@@ -20,26 +20,26 @@ async fn errors_have_the_codes_of_rabbitmq() {
     let delete = |name: &str| queue::Delete { queue: name.into(), ..Default::default() };
     let remove = |name: &str| exchange::Delete { exchange: name.into(), ..Default::default() };
 
-    client.refused(passive("missing")).await.assert_channel(404, "missing");
-    client.refused(consumer("missing")).await.assert_channel(404, "missing");
-    client.refused(binding("missing", "x", "")).await.assert_channel(404, "missing");
-    client.refused(binding("q", "missing", "")).await.assert_channel(404, "missing");
+    client.rejected(passive("missing")).await.assert_channel(404, "missing");
+    client.rejected(consumer("missing")).await.assert_channel(404, "missing");
+    client.rejected(binding("missing", "x", "")).await.assert_channel(404, "missing");
+    client.rejected(binding("q", "missing", "")).await.assert_channel(404, "missing");
     let get = basic::Get { queue: "missing".into(), no_ack: true };
-    client.refused(get).await.assert_channel(404, "missing");
-    let exists = exchange::Declare { passive: true, ..exchange_of("missing", "direct") };
-    client.refused(exists).await.assert_channel(404, "missing");
+    client.rejected(get).await.assert_channel(404, "missing");
+    let exists = exchange::Declare { passive: true, ..typed_exchange("missing", "direct") };
+    client.rejected(exists).await.assert_channel(404, "missing");
     client.call(delete("missing")).await;
     client.call(remove("missing")).await;
 
-    client.refused(durable("amq.own", &[])).await.assert_channel(403, "amq.");
-    client.refused(exchange_of("amq.own", "direct")).await.assert_channel(403, "amq.");
-    client.refused(remove("amq.direct")).await.assert_channel(403, "amq.");
-    client.refused(binding("q", "", "k")).await.assert_channel(403, "default exchange");
-    client.refused(consumer("busy")).await.assert_channel(403, "exclusive");
+    client.rejected(durable("amq.own", &[])).await.assert_channel(403, "amq.");
+    client.rejected(typed_exchange("amq.own", "direct")).await.assert_channel(403, "amq.");
+    client.rejected(remove("amq.direct")).await.assert_channel(403, "amq.");
+    client.rejected(binding("q", "", "k")).await.assert_channel(403, "default exchange");
+    client.rejected(consumer("busy")).await.assert_channel(403, "exclusive");
 
     client.call(durable("q", &[])).await;
-    client.call(exchange_of("x", "direct")).await;
-    client.refused(exchange_of("x", "topic")).await.assert_channel(406, "");
+    client.call(typed_exchange("x", "direct")).await;
+    client.rejected(typed_exchange("x", "topic")).await.assert_channel(406, "");
     let ttl = |value| [("x-message-ttl", value)];
     for different in [
         queue::Declare { durable: false, ..durable("q", &[]) },
@@ -48,14 +48,14 @@ async fn errors_have_the_codes_of_rabbitmq() {
         durable("new", &ttl(AMQPValue::LongInt(-1))),
         durable("new", &ttl(string("soon"))),
     ] {
-        client.refused(different).await.assert_channel(406, "");
+        client.rejected(different).await.assert_channel(406, "");
     }
     enqueue(&mut client, "q", &["m"]).await;
-    client.refused(queue::Delete { if_empty: true, ..delete("q") }).await.assert_channel(406, "");
+    client.rejected(queue::Delete { if_empty: true, ..delete("q") }).await.assert_channel(406, "");
     let unused = queue::Delete { if_unused: true, ..delete("busy") };
-    client.refused(unused).await.assert_channel(406, "");
+    client.rejected(unused).await.assert_channel(406, "");
     let unused = exchange::Delete { if_unused: true, ..remove("x") };
-    client.refused(unused).await.assert_channel(406, "");
+    client.rejected(unused).await.assert_channel(406, "");
     let message = client.get("q").await;
     client.ack(&message);
     client.ack(&message);
@@ -66,9 +66,9 @@ async fn errors_have_the_codes_of_rabbitmq() {
         ("inner", persistent(), 403, "internal"),
         ("x", persistent().with_expiration("soon".into()), 406, "expiration"),
         ("x", persistent().with_expiration("315360000001".into()), 406, "expiration"),
-        ("x", persistent().with_user_id("somebody".into()), 406, "user_id"),
+        ("x", persistent().with_user_id("other".into()), 406, "user_id"),
     ] {
-        client.writer.publish(client.channel, route(exchange, "k"), properties, b"refused");
+        client.writer.publish(client.channel, route(exchange, "k"), properties, b"rejected");
         // The broker discards what follows on a closed channel.
         client.writer.publish(client.channel, route("x", "k"), persistent(), b"discarded");
         client.closed().await.assert_channel(code, cause);
@@ -81,13 +81,13 @@ async fn errors_have_the_codes_of_rabbitmq() {
 #[tokio::test]
 async fn an_invalid_exchange_type_closes_the_connection() {
     let (_broker, mut client) = start().await;
-    let closed = client.refused(exchange_of("x", "nope")).await;
+    let closed = client.rejected(typed_exchange("x", "nope")).await;
     assert_eq!((closed.scope, closed.code), (Scope::Connection, 503));
     assert_eq!(closed.text, "COMMAND_INVALID - unknown exchange type 'nope'");
 }
 
 #[tokio::test]
-async fn any_channel_number_is_valid_and_immediate_is_refused_as_by_rabbitmq() {
+async fn any_channel_number_is_valid_and_immediate_is_rejected_as_by_rabbitmq() {
     let (_broker, mut client) = start().await;
     let immediate = basic::Publish { immediate: true, ..route("", "q") };
     client.writer.publish(client.channel, immediate, persistent(), b"m");
@@ -100,14 +100,14 @@ async fn any_channel_number_is_valid_and_immediate_is_refused_as_by_rabbitmq() {
 
 #[track_caller]
 fn assert_names(closed: &Closed, feature: &str) {
-    let is_refusal = matches!((closed.scope, closed.code), (Scope::Channel(_), 406 | 540));
-    assert!(is_refusal && closed.text.contains(feature), "{feature}: {closed:?}");
+    let is_rejection = matches!((closed.scope, closed.code), (Scope::Channel(_), 406 | 540));
+    assert!(is_rejection && closed.text.contains(feature), "{feature}: {closed:?}");
 }
 
 #[tokio::test]
 async fn an_unsupported_feature_is_named() {
     let (_broker, mut client) = start().await;
-    assert_names(&client.refused(tx::Select {}).await, "transaction");
+    assert_names(&client.rejected(tx::Select {}).await, "transaction");
     for (name, value, feature) in [
         ("x-max-priority", AMQPValue::LongInt(10), "x-max-priority"),
         ("x-max-length", AMQPValue::LongInt(10), "x-max-length"),
@@ -115,11 +115,11 @@ async fn an_unsupported_feature_is_named() {
         ("x-single-active-consumer", AMQPValue::Boolean(true), "x-single-active-consumer"),
         ("x-queue-type", string("stream"), "stream"),
     ] {
-        assert_names(&client.refused(durable("q", &[(name, value)])).await, feature);
+        assert_names(&client.rejected(durable("q", &[(name, value)])).await, feature);
     }
-    client.refused(passive("q")).await.assert_channel(404, "q");
+    client.rejected(passive("q")).await.assert_channel(404, "q");
     for kind in ["x-delayed-message", "x-consistent-hash"] {
-        assert_names(&client.refused(exchange_of("x", kind)).await, kind);
+        assert_names(&client.rejected(typed_exchange("x", kind)).await, kind);
     }
 
     // Celery's delay queues have these.

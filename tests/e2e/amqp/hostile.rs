@@ -85,7 +85,7 @@ async fn exchange(address: &str, bytes: &[u8]) -> Vec<u8> {
     let mut response = Vec::new();
     // Both fail if the broker resets the connection.
     let _ = stream.write_all(bytes).await;
-    let _ = within("the connection ends", stream.read_to_end(&mut response)).await;
+    let _ = within("the connection closes", stream.read_to_end(&mut response)).await;
     response
 }
 
@@ -126,7 +126,7 @@ async fn invalid_frames_close_only_their_connection() {
 }
 
 #[tokio::test]
-async fn an_invalid_or_slow_handshake_ends_its_connection() {
+async fn an_invalid_or_slow_handshake_closes_its_connection() {
     let (broker, mut bystander) = start().await;
     let address = amqp::address(&broker);
     for other in [b"AMQP\0\x01\0\0", b"GET / HT"] {
@@ -148,6 +148,6 @@ async fn an_invalid_or_slow_handshake_ends_its_connection() {
             pause(Duration::from_millis(100)).await;
         }
     };
-    tokio::join!(within("the slow connection ends", trickle), exchange(&address, b""));
+    tokio::join!(within("the slow connection closes", trickle), exchange(&address, b""));
     bystander.call(durable("q", &[])).await;
 }

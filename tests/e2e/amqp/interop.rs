@@ -1,8 +1,8 @@
 //! AMQP together with the other protocols and with operations.
 
 use logmill_tests::amqp::{
-    Connection, Login, basic, binding, durable, exchange, exchange_of, persistent, queue, route,
-    string, table,
+    Connection, Login, basic, binding, durable, exchange, persistent, queue, route, string, table,
+    typed_exchange,
 };
 use logmill_tests::{
     Broker, DataDir, Setup, form, http_at, kafka, metric, read_all, sqs, text, until,
@@ -70,7 +70,7 @@ async fn deliveries_from_a_native_queue_are_traced_and_counted() {
 #[tokio::test]
 async fn a_backup_has_exchanges_bindings_and_unacknowledged_messages() {
     let (broker, mut client) = start().await;
-    client.call(exchange_of("x", "topic")).await;
+    client.call(typed_exchange("x", "topic")).await;
     client.call(durable("orders:new", &[])).await;
     client.call(binding("orders:new", "x", "a.*")).await;
     client.call(queue::Declare { exclusive: true, ..durable("own", &[]) }).await;
@@ -88,7 +88,7 @@ async fn a_backup_has_exchanges_bindings_and_unacknowledged_messages() {
     let restored = Broker::start_with(PROGRAM, Setup::on(&to).with_amqp()).await;
     let mut client = Connection::open(&restored).await;
     deleted(&mut client, "own").await;
-    client.refused(exchange_of("x", "direct")).await.assert_channel(406, "");
+    client.rejected(typed_exchange("x", "direct")).await.assert_channel(406, "");
     client.call(durable("orders:new", &[])).await;
     client.publish_with(route("x", "a.1"), properties.clone(), "later").await;
     for expected in [("held", true), ("ready", false), ("later", false)] {
@@ -105,14 +105,17 @@ async fn declaring_a_topic_as_an_exchange_keeps_it_connected() {
     client.call(durable("shipping", &[])).await;
     client.call(binding("shipping", "orders", "eu.*")).await;
 
-    client.call(exchange_of("orders", "topic")).await;
-    client.refused(exchange_of("orders", "fanout")).await.assert_channel(406, "a Logmill topic");
+    client.call(typed_exchange("orders", "topic")).await;
+    client
+        .rejected(typed_exchange("orders", "fanout"))
+        .await
+        .assert_channel(406, "a Logmill topic");
     let delete = exchange::Delete { exchange: "orders".into(), ..Default::default() };
-    client.refused(delete).await.assert_channel(406, "logmill topic delete");
-    client.refused(durable("orders", &[])).await.assert_channel(406, "has bindings");
+    client.rejected(delete).await.assert_channel(406, "logmill topic delete");
+    client.rejected(durable("orders", &[])).await.assert_channel(406, "has bindings");
     let token = broker.with_token("old", "--grant deploy:topic:exchange..*").await;
-    let mut old = Login::of(&token, "old").connect().await.unwrap();
-    old.refused(exchange_of("orders", "topic")).await.assert_channel(406, "has no right");
+    let mut old = Login::from_connector(&token, "old").connect().await.unwrap();
+    old.rejected(typed_exchange("orders", "topic")).await.assert_channel(406, "has no right");
     client.publish("orders", "eu.de", "published").await;
     assert_eq!(client.get("shipping").await.text(), "published");
     assert_eq!(read_all(&broker.client().await, "orders").await.len(), 1);
@@ -129,8 +132,8 @@ async fn declaring_a_topic_as_an_exchange_keeps_it_connected() {
 async fn a_queue_does_not_take_over_a_topic_that_was_declared_as_an_exchange() {
     let (broker, mut client) = start().await;
     broker.run("topic create events").await.ok();
-    client.call(exchange_of("events", "topic")).await;
-    client.refused(durable("events", &[])).await.assert_channel(406, "was declared");
+    client.call(typed_exchange("events", "topic")).await;
+    client.rejected(durable("events", &[])).await.assert_channel(406, "was declared");
     client.call(durable("q", &[])).await;
     client.call(binding("q", "events", "#")).await;
 }
@@ -169,7 +172,7 @@ async fn a_dead_letter_exchange_is_looked_up_when_a_message_fails() {
     assert_routed(&mut client, "a later topic").await;
 
     broker.run("topic delete failed --yes").await.ok();
-    client.call(exchange_of("failed", "topic")).await;
+    client.call(typed_exchange("failed", "topic")).await;
     assert_routed(&mut client, "an exchange after a topic").await;
     broker.run("topic create failed").await.ok();
     assert_routed(&mut client, "the older of both").await;
@@ -184,7 +187,8 @@ async fn the_audit_log_names_a_removed_binding() {
     let (broker, mut client) = start().await;
     client.call(durable("q", &[])).await;
     client.call(binding("q", "amq.fanout", "")).await;
-    let (queue, exchange) = ("q".into(), "amq.fanout".into());
+    let queue = "q".into();
+    let exchange = "amq.fanout".into();
     client.call(queue::Unbind { queue, exchange, ..Default::default() }).await;
     let entries: Vec<Value> = broker.run("audit -o json").await.ok().json();
     let entry = entries.iter().find(|entry| entry["operation"] == "binding.remove").unwrap();
@@ -194,13 +198,13 @@ async fn the_audit_log_names_a_removed_binding() {
 #[tokio::test]
 async fn an_exchange_keeps_its_name_when_a_topic_gets_it_too() {
     let (broker, mut client) = start().await;
-    client.call(exchange_of("orders", "fanout")).await;
+    client.call(typed_exchange("orders", "fanout")).await;
     client.call(durable("q", &[])).await;
     client.call(binding("q", "orders", "")).await;
     broker.run("topic create orders").await.ok();
     broker.run("produce orders native").await.ok();
 
-    client.call(exchange_of("orders", "fanout")).await;
+    client.call(typed_exchange("orders", "fanout")).await;
     client.publish("orders", "", "m").await;
     assert_eq!(client.get("q").await.text(), "m");
     client.call(exchange::Delete { exchange: "orders".into(), ..Default::default() }).await;
@@ -210,10 +214,12 @@ async fn an_exchange_keeps_its_name_when_a_topic_gets_it_too() {
 #[tokio::test]
 async fn an_export_reproduces_what_clients_have_declared() {
     async fn declare(client: &mut Connection) {
-        client.call(exchange_of("x", "topic")).await;
+        client.call(typed_exchange("x", "topic")).await;
         client.call(durable("orders:new", &[("x-dead-letter-exchange", string("x"))])).await;
         client.call(binding("orders:new", "x", "a.*")).await;
-        client.call(exchange::Declare { auto_delete: true, ..exchange_of("brief", "topic") }).await;
+        client
+            .call(exchange::Declare { auto_delete: true, ..typed_exchange("brief", "topic") })
+            .await;
         client.call(binding("orders:new", "brief", "#")).await;
     }
     let (broker, mut client) = start().await;

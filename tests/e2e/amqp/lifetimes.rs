@@ -1,8 +1,8 @@
-//! Queues that end with their connection, their last consumer or their idle time.
+//! Exclusive, auto-delete and expiring queues.
 
 use logmill_tests::amqp::{
-    AMQPValue, Connection, basic, binding, consumer, durable, exchange, exchange_of, passive,
-    persistent, queue, route,
+    AMQPValue, Connection, basic, binding, consumer, durable, exchange, passive, persistent, queue,
+    route, typed_exchange,
 };
 use logmill_tests::until;
 
@@ -21,17 +21,17 @@ async fn an_exclusive_queue_belongs_to_its_connection() {
     owner.call(exclusive("own")).await;
     owner.call(binding("own", "amq.fanout", "")).await;
 
-    other.refused(exclusive("own")).await.assert_channel(405, "own");
-    other.refused(passive("own")).await.assert_channel(405, "own");
-    other.refused(consumer("own")).await.assert_channel(405, "own");
-    other.refused(binding("own", "amq.direct", "")).await.assert_channel(405, "own");
-    other.refused(basic::Get { queue: "own".into(), no_ack: true }).await.assert_channel(405, "");
+    other.rejected(exclusive("own")).await.assert_channel(405, "own");
+    other.rejected(passive("own")).await.assert_channel(405, "own");
+    other.rejected(consumer("own")).await.assert_channel(405, "own");
+    other.rejected(binding("own", "amq.direct", "")).await.assert_channel(405, "own");
+    other.rejected(basic::Get { queue: "own".into(), no_ack: true }).await.assert_channel(405, "");
     other
-        .refused(queue::Purge { queue: "own".into(), nowait: false })
+        .rejected(queue::Purge { queue: "own".into(), nowait: false })
         .await
         .assert_channel(405, "");
     let delete = queue::Delete { queue: "own".into(), ..Default::default() };
-    other.refused(delete).await.assert_channel(405, "own");
+    other.rejected(delete).await.assert_channel(405, "own");
     other.publish("", &name, "reply").await;
     assert_eq!(owner.drain(&name).await, ["reply"]);
 
@@ -50,7 +50,7 @@ async fn an_exclusive_queue_belongs_to_its_connection() {
 }
 
 #[tokio::test]
-async fn unused_queues_and_exchanges_are_deleted_if_they_ask_for_it() {
+async fn unused_queues_and_exchanges_are_deleted_if_declared_so() {
     let (broker, mut client) = start().await;
     client.call(queue::Declare { auto_delete: true, ..durable("auto", &[]) }).await;
     // Only a consumer counts.
@@ -65,11 +65,11 @@ async fn unused_queues_and_exchanges_are_deleted_if_they_ask_for_it() {
     last.replace_channel().await;
     deleted(&mut client, "auto").await;
 
-    client.call(exchange::Declare { auto_delete: true, ..exchange_of("x", "fanout") }).await;
+    client.call(exchange::Declare { auto_delete: true, ..typed_exchange("x", "fanout") }).await;
     client.call(durable("bound", &[])).await;
     client.call(binding("bound", "x", "")).await;
     client.call(queue::Delete { queue: "bound".into(), ..Default::default() }).await;
-    let exists = || exchange::Declare { passive: true, ..exchange_of("x", "fanout") };
+    let exists = || exchange::Declare { passive: true, ..typed_exchange("x", "fanout") };
     let closed = until("x is deleted", async || client.try_call(exists()).await.err()).await;
     closed.assert_channel(404, "x");
     client.open_channel().await.unwrap();

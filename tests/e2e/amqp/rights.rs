@@ -1,8 +1,8 @@
 //! The rights that AMQP applications need. `access/amqp.rs` checks each method against a foreign token.
 
 use logmill_tests::amqp::{
-    Connection, Login, basic, binding, consumer, durable, exchange, exchange_of, passive,
-    persistent, queue, route, string,
+    Connection, Login, basic, binding, consumer, durable, exchange, passive, persistent, queue,
+    route, string, typed_exchange,
 };
 use logmill_tests::{Connector, http};
 
@@ -17,12 +17,13 @@ async fn read_status(broker: &Connector, topic: &str) -> u16 {
 
 async fn connect(broker: &Connector, name: &str, flags: &str, virtual_host: &str) -> Connection {
     let token = broker.with_token(name, flags).await;
-    let login = Login { virtual_host: virtual_host.to_owned(), ..Login::of(&token, name) };
+    let login =
+        Login { virtual_host: virtual_host.to_owned(), ..Login::from_connector(&token, name) };
     login.connect().await.unwrap()
 }
 
 async fn declare(client: &mut Connection) {
-    client.call(exchange_of("x", "direct")).await;
+    client.call(typed_exchange("x", "direct")).await;
     client.call(durable("q", &[])).await;
     client.call(binding("q", "x", "k")).await;
 }
@@ -40,17 +41,17 @@ async fn any_right_repeats_a_declaration_and_only_deploy_changes_one() {
     let mut worker = connect(&broker, "worker", "--allow consume", "/").await;
     for client in [&mut producer, &mut worker] {
         declare(client).await;
-        client.refused(durable("new", &[])).await.assert_channel(403, "");
-        client.refused(exchange_of("new", "direct")).await.assert_channel(403, "");
-        client.refused(binding("q", "x", "new")).await.assert_channel(403, "");
+        client.rejected(durable("new", &[])).await.assert_channel(403, "");
+        client.rejected(typed_exchange("new", "direct")).await.assert_channel(403, "");
+        client.rejected(binding("q", "x", "new")).await.assert_channel(403, "");
         let delete = queue::Delete { queue: "q".into(), ..Default::default() };
-        client.refused(delete).await.assert_channel(403, "");
+        client.rejected(delete).await.assert_channel(403, "");
     }
     producer.publish("x", "k", "allowed").await;
-    producer.refused(consumer("q")).await.assert_channel(403, "");
-    producer.refused(basic::Get { queue: "q".into(), no_ack: true }).await.assert_channel(403, "");
+    producer.rejected(consumer("q")).await.assert_channel(403, "");
+    producer.rejected(basic::Get { queue: "q".into(), no_ack: true }).await.assert_channel(403, "");
     let purge = queue::Purge { queue: "q".into(), nowait: false };
-    producer.refused(purge).await.assert_channel(403, "");
+    producer.rejected(purge).await.assert_channel(403, "");
     assert_cannot_publish(&mut worker, "x", "k").await;
     assert_cannot_publish(&mut worker, "", "q").await;
     assert_eq!(worker.drain("q").await, ["allowed"]);
@@ -63,9 +64,9 @@ async fn a_restricted_token_reaches_no_foreign_queue() {
     let flags = "--allow admin --topic own* --topic exchange..own*";
     let mut tenant = connect(&broker, "tenant", flags, "/").await;
     tenant.call(durable("own", &[])).await;
-    tenant.call(exchange_of("own", "fanout")).await;
-    tenant.refused(binding("own", "x", "k")).await.assert_channel(403, "");
-    tenant.refused(binding("q", "own", "")).await.assert_channel(403, "");
+    tenant.call(typed_exchange("own", "fanout")).await;
+    tenant.rejected(binding("own", "x", "k")).await.assert_channel(403, "");
+    tenant.rejected(binding("q", "own", "")).await.assert_channel(403, "");
     assert_cannot_publish(&mut tenant, "", "q").await;
     let exchange = |name: &str| ("x-dead-letter-exchange", string(name));
     for arguments in [
@@ -73,7 +74,7 @@ async fn a_restricted_token_reaches_no_foreign_queue() {
         vec![exchange("")],
         vec![exchange(""), ("x-dead-letter-routing-key", string("q"))],
     ] {
-        tenant.refused(durable("own-leak", &arguments)).await.assert_channel(403, "");
+        tenant.rejected(durable("own-leak", &arguments)).await.assert_channel(403, "");
     }
 
     // One pattern covers a virtual host.
@@ -86,7 +87,7 @@ async fn a_restricted_token_reaches_no_foreign_queue() {
     }
     assert_eq!(inside.drain("q").await, ["x", "amq.direct"]);
     let mut outside = connect(&broker, "outside", flags, "/").await;
-    outside.refused(consumer("q")).await.assert_channel(403, "");
+    outside.rejected(consumer("q")).await.assert_channel(403, "");
     assert_cannot_publish(&mut outside, "x", "k").await;
     assert!(operator.drain("q").await.is_empty());
 }
@@ -117,17 +118,17 @@ async fn a_server_named_queue_needs_no_grant_and_is_private() {
     let mut owner = connect(&broker, "owner", "--allow produce --topic rpc", "/").await;
     let mut server = connect(&broker, "server", "--allow produce --topic other", "/").await;
     let spy = broker.with_token("spy", "--allow consume --allow deploy").await;
-    let mut spying = Login::of(&spy, "spy").connect().await.unwrap();
+    let mut spying = Login::from_connector(&spy, "spy").connect().await.unwrap();
     for exclusive in [true, false] {
         let declare = queue::Declare { exclusive, ..durable("", &[]) };
         let name = owner.call(declare).await.queue.to_string();
         server.publish("", &name, "secret").await;
-        server.refused(passive(&name)).await.assert_channel(405, "private to another token");
+        server.rejected(passive(&name)).await.assert_channel(405, "private to another token");
 
         let delete = || queue::Delete { queue: name.as_str().into(), ..Default::default() };
-        spying.refused(consumer(&name)).await.assert_channel(403, "");
-        spying.refused(binding(&name, "amq.fanout", "")).await.assert_channel(403, "");
-        spying.refused(delete()).await.assert_channel(403, "");
+        spying.rejected(consumer(&name)).await.assert_channel(403, "");
+        spying.rejected(binding(&name, "amq.fanout", "")).await.assert_channel(403, "");
+        spying.rejected(delete()).await.assert_channel(403, "");
         assert_cannot_publish(&mut spying, "", &name).await;
         assert_eq!(read_status(&spy, &name).await, 403);
         for list in ["topic ls", "queue ls"] {
@@ -140,7 +141,7 @@ async fn a_server_named_queue_needs_no_grant_and_is_private() {
     }
     owner.call(basic::Consume { no_ack: true, ..consumer("amq.rabbitmq.reply-to") }).await;
     let mut deployer = connect(&broker, "deployer", "--allow deploy", "/").await;
-    deployer.refused(durable("", &[])).await.assert_channel(403, "server-named");
+    deployer.rejected(durable("", &[])).await.assert_channel(403, "server-named");
 }
 
 #[tokio::test]
@@ -162,7 +163,7 @@ async fn an_exclusive_queue_is_not_reached_through_its_topic() {
 async fn a_subscriber_binds_with_the_right_to_consume_and_within_its_quota() {
     let (broker, mut operator) = start().await;
     declare(&mut operator).await;
-    operator.call(exchange_of("hidden", "direct")).await;
+    operator.call(typed_exchange("hidden", "direct")).await;
     let flags = "--allow consume --topic exchange..x --topic exchange..amq.* --max-deployments 3";
     let mut client = connect(&broker, "subscriber", flags, "/").await;
     let name = client.call(durable("", &[])).await.queue.to_string();
@@ -171,7 +172,7 @@ async fn a_subscriber_binds_with_the_right_to_consume_and_within_its_quota() {
         operator.publish(source, "k", source).await;
     }
     assert_eq!(client.drain(&name).await, ["x", "amq.topic"]);
-    assert!(client.refused(binding(&name, "x", "more")).await.text.contains("quota"));
+    assert!(client.rejected(binding(&name, "x", "more")).await.text.contains("quota"));
 
     let unbind = |target: &str| queue::Unbind {
         queue: target.into(),
@@ -180,13 +181,14 @@ async fn a_subscriber_binds_with_the_right_to_consume_and_within_its_quota() {
         ..Default::default()
     };
     client.call(unbind(&name)).await;
-    let (consume, deploy) = ("lacks the consume right", "lacks the deploy right");
-    client.refused(binding(&name, "hidden", "k")).await.assert_channel(403, consume);
-    client.refused(unbind("q")).await.assert_channel(403, deploy);
-    client.refused(durable("new", &[])).await.assert_channel(403, deploy);
-    client.refused(exchange_of("hidden", "direct")).await.assert_channel(403, "any right");
+    let consume = "lacks the consume right";
+    let deploy = "lacks the deploy right";
+    client.rejected(binding(&name, "hidden", "k")).await.assert_channel(403, consume);
+    client.rejected(unbind("q")).await.assert_channel(403, deploy);
+    client.rejected(durable("new", &[])).await.assert_channel(403, deploy);
+    client.rejected(typed_exchange("hidden", "direct")).await.assert_channel(403, "any right");
     let delete = exchange::Delete { exchange: "x".into(), ..Default::default() };
-    client.refused(delete).await.assert_channel(403, deploy);
+    client.rejected(delete).await.assert_channel(403, deploy);
 }
 
 #[tokio::test]
@@ -200,14 +202,15 @@ async fn the_topics_of_predeclared_exchanges_exist_only_with_their_bindings() {
     let mut client = connect(&broker, "subscriber", flags, "eu").await;
     let name = client.call(durable("", &[])).await.queue.to_string();
     client.call(binding(&name, "amq.topic", "k")).await;
-    assert!(client.refused(binding(&name, "amq.direct", "k")).await.text.contains("quota"));
-    client.refused(binding("foreign", "amq.fanout", "")).await.assert_channel(403, "");
+    assert!(client.rejected(binding(&name, "amq.direct", "k")).await.text.contains("quota"));
+    client.rejected(binding("foreign", "amq.fanout", "")).await.assert_channel(403, "");
     assert_eq!(topic_count(&broker).await, 1);
 
     // A binding to such an exchange keeps its topic too.
     let mut admin = connect(&broker, "admin", "--allow admin", "eu").await;
-    admin.call(exchange_of("x", "fanout")).await;
-    let (source, destination) = ("x".into(), "amq.topic".into());
+    admin.call(typed_exchange("x", "fanout")).await;
+    let source = "x".into();
+    let destination = "amq.topic".into();
     admin.call(exchange::Bind { source, destination, ..Default::default() }).await;
     client.call(queue::Delete { queue: name.as_str().into(), ..Default::default() }).await;
     assert_eq!(topic_count(&broker).await, 1);
@@ -218,7 +221,9 @@ async fn the_topics_of_predeclared_exchanges_exist_only_with_their_bindings() {
     admin.call(binding("q", "amq.topic", "k")).await;
     admin.publish("amq.topic", "k", "m").await;
     assert_eq!(admin.drain("q").await, ["m"]);
-    let (queue, exchange, routing_key) = ("q".into(), "amq.topic".into(), "k".into());
+    let queue = "q".into();
+    let exchange = "amq.topic".into();
+    let routing_key = "k".into();
     admin.call(queue::Unbind { queue, exchange, routing_key, ..Default::default() }).await;
     assert_eq!(topic_count(&broker).await, 0);
 }
@@ -237,7 +242,7 @@ async fn a_later_exchange_topic_does_not_take_over_a_native_exchange() {
 #[tokio::test]
 async fn a_later_topic_is_no_exchange_for_a_token_that_cannot_see_the_older_exchange() {
     let (broker, mut operator) = start().await;
-    operator.call(exchange_of("pay", "topic")).await;
+    operator.call(typed_exchange("pay", "topic")).await;
     broker.run("topic create pay").await.ok();
     let mut tenant = connect(&broker, "tenant", "--allow produce --topic pay", "/").await;
     assert_cannot_publish(&mut tenant, "pay", "k").await;
@@ -245,9 +250,9 @@ async fn a_later_topic_is_no_exchange_for_a_token_that_cannot_see_the_older_exch
 }
 
 #[tokio::test]
-async fn private_queues_end_with_the_grants_of_their_token() {
+async fn private_queues_are_deleted_with_the_grants_of_their_token() {
     let (broker, mut operator) = start().await;
-    operator.call(exchange_of("x", "direct")).await;
+    operator.call(typed_exchange("x", "direct")).await;
     let flags = "--allow consume --topic exchange..x";
     for (token, change) in [
         ("revoked", "token revoke revoked --yes"),
@@ -260,7 +265,7 @@ async fn private_queues_end_with_the_grants_of_their_token() {
         broker.run(&format!("token alter {token} {flags} --allow produce --yes")).await.ok();
         operator.call(passive(&name)).await;
         broker.run(change).await.ok();
-        operator.refused(passive(&name)).await.assert_channel(404, "");
+        operator.rejected(passive(&name)).await.assert_channel(404, "");
         for list in ["topic ls", "binding ls"] {
             assert!(!broker.run(list).await.ok().stdout.contains(&name), "{change}: {list}");
         }
@@ -268,14 +273,14 @@ async fn private_queues_end_with_the_grants_of_their_token() {
 }
 
 #[tokio::test]
-async fn a_removed_grant_ends_only_what_needs_it() {
+async fn a_removed_grant_deletes_only_what_needs_it() {
     let (broker, mut operator) = start().await;
     let kept = "--grant consume:topic:exchange..kept";
     let flags = format!("{kept} --grant deploy:topic:exchange..lost");
     let mut client = connect(&broker, "subscriber", &flags, "/").await;
     let name = client.call(durable("", &[])).await.queue.to_string();
     for source in ["kept", "lost"] {
-        operator.call(exchange_of(source, "direct")).await;
+        operator.call(typed_exchange(source, "direct")).await;
         client.call(binding(&name, source, "k")).await;
     }
     let arguments = [("x-dead-letter-exchange", string("lost"))];
@@ -287,11 +292,11 @@ async fn a_removed_grant_ends_only_what_needs_it() {
         operator.publish(source, "k", source).await;
     }
     assert_eq!(operator.drain(&name).await, ["before", "kept"]);
-    operator.refused(passive(&routed)).await.assert_channel(404, "");
+    operator.rejected(passive(&routed)).await.assert_channel(404, "");
 }
 
 #[tokio::test]
-async fn a_denial_says_that_a_queue_is_private() {
+async fn a_denial_states_that_a_queue_is_private() {
     let (broker, mut operator) = start().await;
     let name = operator.call(durable("", &[])).await.queue.to_string();
     let spy = broker.with_token("spy", "--allow consume").await;
@@ -311,11 +316,11 @@ async fn a_monitoring_token_reads_the_metrics_and_changes_nothing() {
         assert!(!metrics.body.contains("Series with names are omitted"), "{name}");
     }
     let mut client = connect(&broker, "scraper", "--allow monitor", "/").await;
-    client.refused(durable("", &[])).await.assert_channel(403, "server-named");
-    client.refused(binding("q", "x", "new")).await.assert_channel(403, "");
-    client.refused(consumer("q")).await.assert_channel(403, "");
+    client.rejected(durable("", &[])).await.assert_channel(403, "server-named");
+    client.rejected(binding("q", "x", "new")).await.assert_channel(403, "");
+    client.rejected(consumer("q")).await.assert_channel(403, "");
     let purge = queue::Purge { queue: "q".into(), nowait: false };
-    client.refused(purge).await.assert_channel(403, "");
+    client.rejected(purge).await.assert_channel(403, "");
     assert_cannot_publish(&mut client, "x", "k").await;
     broker.run("token create some --allow monitor --topic q").await.rejected(1, "whole broker");
 }

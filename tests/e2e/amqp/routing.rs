@@ -1,8 +1,8 @@
 //! Exchanges, bindings, confirms and returns.
 
 use logmill_tests::amqp::{
-    AMQPValue, Connection, Login, OPERATOR, basic, binding, durable, exchange, exchange_of,
-    passive, persistent, queue, route, string, table,
+    AMQPValue, Connection, Login, OPERATOR, basic, binding, durable, exchange, passive, persistent,
+    queue, route, string, table, typed_exchange,
 };
 
 use super::start;
@@ -27,14 +27,14 @@ async fn exchanges_route_by_key() {
     let (_broker, mut client) = start().await;
     let keys = ["a", "a.b", "a.b.c", "a.*", "b", ""];
 
-    client.call(exchange_of("direct", "direct")).await;
+    client.call(typed_exchange("direct", "direct")).await;
     bound(&mut client, "exact", "direct", &["a.b", "a.b", ""]).await;
     bound(&mut client, "literal", "direct", &["a.*", "#"]).await;
     publish_keys(&mut client, "direct", &keys).await;
     assert_eq!(client.drain("exact").await, ["a.b", ""]);
     assert_eq!(client.drain("literal").await, ["a.*"]);
 
-    client.call(exchange_of("topic", "topic")).await;
+    client.call(typed_exchange("topic", "topic")).await;
     let cases: [(&str, &[&str], &[&str]); 4] = [
         ("one-word", &["a.*"], &["a.b", "a.*"]),
         ("any-words", &["a.#"], &["a", "a.b", "a.b.c", "a.*"]),
@@ -50,7 +50,7 @@ async fn exchanges_route_by_key() {
     }
 
     // Celery gives an exchange and a queue the same name.
-    client.call(exchange_of("fanout", "fanout")).await;
+    client.call(typed_exchange("fanout", "fanout")).await;
     bound(&mut client, "fanout", "fanout", &["ignored", "also ignored"]).await;
     bound(&mut client, "w@host:é", "fanout", &[""]).await;
     publish_keys(&mut client, "fanout", &keys).await;
@@ -79,13 +79,13 @@ async fn exchanges_route_by_key() {
     publish_keys(&mut client, "direct", &keys).await;
     assert_eq!(client.drain("exact").await, [""]);
 
-    // The bindings end with their queue, and with their exchange.
+    // The bindings are deleted with their queue, and with their exchange.
     client.call(queue::Delete { queue: "exact".into(), ..Default::default() }).await;
     client.call(durable("exact", &[])).await;
     publish_keys(&mut client, "direct", &keys).await;
     assert!(client.drain("exact").await.is_empty());
     client.call(exchange::Delete { exchange: "topic".into(), ..Default::default() }).await;
-    client.call(exchange_of("topic", "topic")).await;
+    client.call(typed_exchange("topic", "topic")).await;
     publish_keys(&mut client, "topic", &keys).await;
     assert!(client.drain("everything").await.is_empty());
 }
@@ -93,7 +93,7 @@ async fn exchanges_route_by_key() {
 #[tokio::test]
 async fn a_headers_exchange_compares_values_with_their_types() {
     let (_broker, mut client) = start().await;
-    client.call(exchange_of("x", "headers")).await;
+    client.call(typed_exchange("x", "headers")).await;
     let number = || ("n", AMQPValue::LongInt(1));
     let color = || ("color", string("red"));
     let cases = [
@@ -128,7 +128,7 @@ async fn a_headers_exchange_compares_values_with_their_types() {
 #[tokio::test]
 async fn a_headers_exchange_sees_the_headers_that_a_consumer_would() {
     let (_broker, mut client) = start().await;
-    client.call(exchange_of("x", "headers")).await;
+    client.call(typed_exchange("x", "headers")).await;
     let death =
         vec![("x-match", string("all-with-x")), ("x-first-death-reason", string("rejected"))];
     let cases = [
@@ -161,8 +161,8 @@ async fn a_headers_exchange_sees_the_headers_that_a_consumer_would() {
 #[tokio::test]
 async fn exchanges_route_to_exchanges_and_a_queue_gets_one_copy() {
     let (_broker, mut client) = start().await;
-    client.call(exchange_of("outer", "topic")).await;
-    client.call(exchange::Declare { internal: true, ..exchange_of("inner", "fanout") }).await;
+    client.call(typed_exchange("outer", "topic")).await;
+    client.call(exchange::Declare { internal: true, ..typed_exchange("inner", "fanout") }).await;
     let link = exchange::Bind {
         destination: "inner".into(),
         source: "outer".into(),
@@ -237,7 +237,7 @@ async fn every_message_is_confirmed_and_an_unroutable_mandatory_one_is_returned_
 }
 
 #[tokio::test]
-async fn queues_that_come_and_go_neither_refuse_nor_reorder_messages() {
+async fn concurrent_queue_deletions_neither_reject_nor_reorder_messages() {
     let (broker, mut client) = start().await;
     bound(&mut client, "stable", "amq.fanout", &[""]).await;
     let mut other = Connection::open(&broker).await;
@@ -255,7 +255,8 @@ async fn queues_that_come_and_go_neither_refuse_nor_reorder_messages() {
         while !is_done.get() {
             for (exchange, key) in [("amq.fanout", ""), ("", "brief")].repeat(4) {
                 tag += 1;
-                let (method, body) = (route(exchange, key), tag.to_string());
+                let method = route(exchange, key);
+                let body = tag.to_string();
                 client.writer.publish(client.channel, method, persistent(), body.as_bytes());
                 client.writer.flush().await.unwrap();
                 sent.extend(key.is_empty().then_some(body));
@@ -272,12 +273,13 @@ async fn queues_that_come_and_go_neither_refuse_nor_reorder_messages() {
 #[tokio::test]
 async fn virtual_hosts_share_nothing() {
     let (broker, mut root) = start().await;
-    let login = Login { virtual_host: "/eu".to_owned(), ..Login::of(&broker, OPERATOR) };
+    let login =
+        Login { virtual_host: "/eu".to_owned(), ..Login::from_connector(&broker, OPERATOR) };
     let mut other = login.connect().await.unwrap();
     bound(&mut root, "q", "amq.fanout", &[""]).await;
-    root.call(exchange_of("x", "direct")).await;
-    other.refused(passive("q")).await.assert_channel(404, "q");
-    other.call(exchange_of("x", "topic")).await;
+    root.call(typed_exchange("x", "direct")).await;
+    other.rejected(passive("q")).await.assert_channel(404, "q");
+    other.call(typed_exchange("x", "topic")).await;
     bound(&mut other, "q", "amq.fanout", &[""]).await;
     for (client, body) in [(&mut root, "root"), (&mut other, "other")] {
         client.publish("amq.fanout", "", body).await;
@@ -298,16 +300,19 @@ async fn an_alternate_exchange_gets_what_no_binding_matches() {
     let (broker, mut client) = start().await;
     let main = || exchange::Declare {
         arguments: table(&[("alternate-exchange", string("other"))]),
-        ..exchange_of("main", "direct")
+        ..typed_exchange("main", "direct")
     };
     let remove = |name: &str| exchange::Delete { exchange: name.into(), ..Default::default() };
     client.call(main()).await;
-    client.refused(exchange_of("main", "direct")).await.assert_channel(406, "alternate-exchange");
+    client
+        .rejected(typed_exchange("main", "direct"))
+        .await
+        .assert_channel(406, "alternate-exchange");
     bound(&mut client, "known", "main", &["k"]).await;
     // The alternate does not exist yet, and then no longer.
     for _ in 0..2 {
         assert!(is_returned(&mut client, "lost").await);
-        client.call(exchange_of("other", "fanout")).await;
+        client.call(typed_exchange("other", "fanout")).await;
         assert!(is_returned(&mut client, "unbound").await);
         bound(&mut client, "rest", "other", &[""]).await;
         assert!(!is_returned(&mut client, "k").await);
@@ -319,7 +324,7 @@ async fn an_alternate_exchange_gets_what_no_binding_matches() {
 
     // A connection links only what it has declared itself.
     let mut stranger = Connection::open(&broker).await;
-    stranger.call(exchange_of("other", "fanout")).await;
+    stranger.call(typed_exchange("other", "fanout")).await;
     bound(&mut client, "rest", "other", &[""]).await;
     assert!(is_returned(&mut client, "unlinked").await);
     client.call(main()).await;
@@ -329,7 +334,7 @@ async fn an_alternate_exchange_gets_what_no_binding_matches() {
 
     // An exchange without bindings uses its alternate, and counts as unused.
     client.call(remove("main")).await;
-    client.call(exchange_of("other", "fanout")).await;
+    client.call(typed_exchange("other", "fanout")).await;
     bound(&mut client, "rest", "other", &[""]).await;
     client.call(main()).await;
     assert!(!is_returned(&mut client, "k").await);

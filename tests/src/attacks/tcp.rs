@@ -177,7 +177,7 @@ pub(super) async fn attack(
 }
 
 async fn attack_amqp(broker: Connector, abuse: Abuse, mut first: Option<mpsc::Sender<()>>) {
-    let login = Login::of(&broker, amqp::OPERATOR);
+    let login = Login::from_connector(&broker, amqp::OPERATOR);
     loop {
         let client = abuse.amqp(&login).await;
         drop(first.take());

@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinError;
 
 use super::{Channel, Connection, open_channel, panicked};
-use crate::consumer::{self, Consumer, Control, Lease, Outlet};
+use crate::consumer::{self, ChannelSender, Consumer, Control, Lease};
 use crate::error::{Code, Result};
 use crate::frame::{check_name, short};
 use crate::message::DIRECT_REPLY_TO;
@@ -26,11 +26,11 @@ pub(super) struct Subscription {
     session: Arc<QueueSession>,
 }
 
-/// The settlements of one session, with their channel.
-type Answers = (u16, Arc<QueueSession>, Vec<(LeaseId, Disposition)>);
+/// A channel number, a session of that channel, and the settlements to submit to it.
+type SettleRequest = (u16, Arc<QueueSession>, Vec<(LeaseId, Disposition)>);
 
 /// The disposition for `basic.nack` and `basic.reject`.
-pub(super) fn refusal(requeue: bool) -> Disposition {
+pub(super) fn nack_disposition(requeue: bool) -> Disposition {
     if requeue {
         Disposition::Retry { after_ms: Some(0), reason: "requeued".to_owned() }
     } else {
@@ -53,11 +53,11 @@ impl Channel {
         self.subscriptions.remove(tag)
     }
 
-    /// As in RabbitMQ, a global prefetch is shared by the channel's consumers, and another one applies to each
-    /// later consumer. With `adjusts_consumers`, that also applies to the running ones.
+    /// As in RabbitMQ, a global prefetch count is shared by the channel's consumers, and a per-consumer count
+    /// applies to consumers that start later. With `adjusts_consumers`, it also applies to running consumers.
     pub(super) fn set_prefetch(&mut self, qos: &basic::Qos, adjusts_consumers: bool) {
         if qos.global {
-            self.outlet.ledger.send_modify(|ledger| ledger.prefetch = qos.prefetch_count);
+            self.sender.unacked.send_modify(|unacked| unacked.prefetch = qos.prefetch_count);
         } else {
             self.prefetch = qos.prefetch_count;
         }
@@ -74,7 +74,7 @@ impl Channel {
 }
 
 impl Connection {
-    /// Responds itself, since `consume-ok` must precede the first delivery.
+    /// Starts a consumer. This sends `consume-ok` itself, because that must precede the first delivery.
     pub(super) async fn consume(&mut self, number: u16, consume: &basic::Consume) -> Result<()> {
         check_name("a consumer tag", consume.consumer_tag.as_str())?;
         arguments::check_consumer(&consume.arguments)?;
@@ -106,19 +106,20 @@ impl Connection {
         let session = Arc::new(self.host.open_session(&queue, role).await?);
         if !consume.nowait {
             let ok = basic::AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag.clone() });
-            self.outbox.method(number, AMQPClass::Basic(ok));
+            self.send_buffer.method(number, AMQPClass::Basic(ok));
         }
-        let (sender, control) =
+        let (control_sender, control) =
             watch::channel(Control { prefetch: channel.prefetch, is_canceled: false });
-        let subscription = Subscription { control: sender, session: Arc::clone(&session) };
+        let subscription = Subscription { control: control_sender, session: Arc::clone(&session) };
         channel.subscriptions.insert(tag.clone(), subscription);
-        let (no_ack, outlet) = (consume.no_ack, channel.outlet.clone());
+        let no_ack = consume.no_ack;
+        let sender = channel.sender.clone();
         let mut consumer =
-            Consumer { tag: tag.clone(), no_ack, is_quorum, session, outlet, control };
+            Consumer { tag: tag.clone(), no_ack, is_quorum, session, sender, control };
         self.consumers.spawn(async move {
-            let end = Box::pin(consumer.run()).await;
+            let result = Box::pin(consumer.run()).await;
             drop(consumer);
-            (number, tag, end)
+            (number, tag, result)
         });
         Ok(())
     }
@@ -131,18 +132,24 @@ impl Connection {
         }
     }
 
-    /// Tells the client about a consumer that has ended without being canceled.
-    pub(super) fn note_consumer_end(&mut self, number: u16, tag: &ShortString, end: Result<()>) {
+    /// Notifies the client of a consumer that has exited without being canceled.
+    pub(super) fn handle_consumer_exit(
+        &mut self,
+        number: u16,
+        tag: &ShortString,
+        result: Result<()>,
+    ) {
         let Some(channel) = self.channels.get_mut(&number) else { return };
         // The tag may belong to a later consumer by now.
         if !channel.subscriptions.get(tag).is_some_and(|found| found.control.is_closed()) {
             return;
         }
         channel.unsubscribe(tag);
-        match end {
-            Ok(()) if self.terms.accepts_cancel => {
+        match result {
+            Ok(()) if self.negotiated.accepts_cancel => {
                 let cancel = basic::Cancel { consumer_tag: tag.clone(), nowait: true };
-                self.outbox.method(number, AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)));
+                self.send_buffer
+                    .method(number, AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)));
             }
             Ok(()) => {}
             Err(error) => self.fail(number, error),
@@ -172,8 +179,9 @@ impl Connection {
         channel.fetching = Some((queue.clone(), Arc::downgrade(&session)));
         let Some(fetched) = polled.records.first() else { return Ok(false) };
         let state = self.host.queue(&queue).await?;
-        let (is_quorum, remaining) = (is_quorum(&state), saturate(state.ready));
-        channel.outlet.send_fetched(session, fetched, get.no_ack, is_quorum, remaining).await?;
+        let is_quorum = is_quorum(&state);
+        let remaining = saturate(state.ready);
+        channel.sender.send_fetched(session, fetched, get.no_ack, is_quorum, remaining).await?;
         Ok(true)
     }
 
@@ -187,9 +195,9 @@ impl Connection {
     ) -> Result<()> {
         let channel = open_channel(&mut self.channels, number)?;
         let mut result = Ok(());
-        channel.outlet.ledger.send_if_modified(|ledger| {
-            let was_full = !ledger.has_room();
-            result = ledger.remove(tag, multiple, |lease| {
+        channel.sender.unacked.send_if_modified(|unacked| {
+            let was_full = !unacked.has_capacity();
+            result = unacked.remove(tag, multiple, |lease| {
                 self.settlements.push((number, lease, disposition.clone()));
             });
             was_full
@@ -197,54 +205,56 @@ impl Connection {
         result
     }
 
-    /// Returns the unacknowledged messages of a closed channel, so that the client's next method finds them.
-    /// Those that fail return a moment later, with the end of their sessions.
-    pub(super) async fn requeue_all(&mut self, outlet: &Outlet) {
+    /// Requeues the unacknowledged messages of a closed channel, so that the client's next method finds them.
+    /// If that fails, they are requeued shortly afterward, when their sessions close.
+    pub(super) async fn requeue_all(&mut self, sender: &ChannelSender) {
         let mut leases = Vec::new();
-        outlet.ledger.send_modify(|ledger| leases = ledger.take_all());
+        sender.unacked.send_modify(|unacked| leases = unacked.take_all());
         if self.caller.home().is_stopping() {
             return;
         }
-        let requeued = leases.into_iter().map(|lease| (outlet.channel, lease, refusal(true)));
-        for (_, session, answers) in by_session(requeued, |_| false) {
-            if let Err(error) = consumer::settle(&self.caller, &session, answers).await {
+        let requeued =
+            leases.into_iter().map(|lease| (sender.channel, lease, nack_disposition(true)));
+        for (_, session, dispositions) in by_session(requeued, |_| false) {
+            if let Err(error) = consumer::settle(&self.caller, &session, dispositions).await {
                 tracing::debug!(%error, "failed to requeue the messages of an AMQP channel");
                 return;
             }
         }
     }
 
-    /// Requests run concurrently, except that those with refusals take turns per queue.
+    /// Submits the buffered settlements. The requests run concurrently, except that those with nacks run one
+    /// at a time for each queue.
     pub(super) async fn submit_settlements(&mut self) {
-        self.refusing.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
+        self.pending_nacks.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
         let settlements = std::mem::take(&mut self.settlements);
-        for (number, session, answers) in by_session(settlements, is_refusal) {
+        for (number, session, dispositions) in by_session(settlements, is_nack) {
             if self.settling.len() >= limits::IN_FLIGHT_MAX
                 && let Some(joined) = self.settling.join_next().await
             {
-                self.note_settled(joined);
+                self.handle_settled(joined);
             }
             let caller = self.caller.clone();
-            let (turn, ended) = oneshot::channel::<()>();
-            let has_refusal = answers.iter().any(|(_, disposition)| is_refusal(disposition));
-            let previous = if has_refusal {
-                self.refusing.insert(session.queue_name().clone(), ended)
+            let (done_sender, done) = oneshot::channel::<()>();
+            let has_nack = dispositions.iter().any(|(_, disposition)| is_nack(disposition));
+            let previous = if has_nack {
+                self.pending_nacks.insert(session.queue_name().clone(), done)
             } else {
                 None
             };
             self.settling.spawn(async move {
                 if let Some(previous) = previous {
-                    // It only ever closes.
+                    // Nothing is sent: the previous request drops its sender when it completes.
                     let _ = previous.await;
                 }
-                let settled = consumer::settle(&caller, &session, answers).await;
-                drop(turn);
+                let settled = consumer::settle(&caller, &session, dispositions).await;
+                drop(done_sender);
                 (number, settled)
             });
         }
     }
 
-    pub(super) fn note_settled(&mut self, joined: Result<(u16, Result<()>), JoinError>) {
+    pub(super) fn handle_settled(&mut self, joined: Result<(u16, Result<()>), JoinError>) {
         match joined {
             Ok((_, Ok(()))) => {}
             Ok((number, Err(error))) => self.fail(number, error),
@@ -253,18 +263,18 @@ impl Connection {
     }
 }
 
-/// Whether it passes the message on, so that a client can observe its order.
-fn is_refusal(disposition: &Disposition) -> bool {
+/// Whether a disposition requeues or dead-letters the message. Clients can observe the order of those.
+fn is_nack(disposition: &Disposition) -> bool {
     !matches!(disposition, Disposition::Ack)
 }
 
-/// Groups settlements into requests, in the order of their first ones. Those that are `is_ordered` keep
-/// their order per queue.
+/// Groups settlements into requests of one session each, ordered by their first settlement. The settlements
+/// for which `is_ordered` is true keep their order within each queue.
 fn by_session(
     settlements: impl IntoIterator<Item = (u16, Lease, Disposition)>,
     is_ordered: fn(&Disposition) -> bool,
-) -> Vec<Answers> {
-    let mut requests: Vec<Answers> = Vec::new();
+) -> Vec<SettleRequest> {
+    let mut requests: Vec<SettleRequest> = Vec::new();
     // The index of the request that each session is filling.
     let mut filling: BTreeMap<usize, usize> = BTreeMap::new();
     // The index of the request with the last ordered settlement of each queue.

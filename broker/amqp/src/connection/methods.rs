@@ -4,7 +4,7 @@ use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchang
 use amq_protocol::types::ShortString;
 use logmill_service::RemoveIf;
 
-use super::consuming::refusal;
+use super::consuming::nack_disposition;
 use super::{Channel, Connection, open_channel};
 use crate::error::{Code, Error, Result};
 use crate::frame::short;
@@ -77,7 +77,7 @@ impl Connection {
         let channel = open_channel(&mut self.channels, number)?;
         Ok(match method {
             M::Qos(qos) => {
-                channel.set_prefetch(&qos, self.terms.adjusts_consumers);
+                channel.set_prefetch(&qos, self.negotiated.adjusts_consumers);
                 Some(M::QosOk(basic::QosOk {}))
             }
             M::Consume(consume) => {
@@ -110,7 +110,7 @@ impl Connection {
         if !requeue {
             return Err(Error::unsupported("basic.recover with requeue=false"));
         }
-        self.settle(number, 0, true, &refusal(true))
+        self.settle(number, 0, true, &nack_disposition(true))
     }
 
     async fn call_queue(
@@ -119,7 +119,8 @@ impl Connection {
         method: queue::AMQPMethod,
     ) -> Result<Option<queue::AMQPMethod>> {
         use queue::AMQPMethod as M;
-        let (channel, host) = (open_channel(&mut self.channels, number)?, &self.host);
+        let channel = open_channel(&mut self.channels, number)?;
+        let host = &self.host;
         let (nowait, reply) = match method {
             M::Declare(declare) => {
                 let name = if declare.queue.is_empty() && !declare.passive {
@@ -128,7 +129,8 @@ impl Connection {
                     channel.queue_name(&declare.queue)?
                 };
                 let (ready, consumers) = host.declare_queue(&name, &declare).await?;
-                let (message_count, consumer_count) = (saturate(ready), saturate(consumers));
+                let message_count = saturate(ready);
+                let consumer_count = saturate(consumers);
                 let ok = queue::DeclareOk { queue: short(&name), message_count, consumer_count };
                 channel.last_queue = Some(name);
                 (declare.nowait, M::DeclareOk(ok))
@@ -142,14 +144,16 @@ impl Connection {
             }) => {
                 let name = channel.queue_name(&queue_name)?;
                 let key = binding_key(&queue_name, &routing_key, &name);
-                let (source, target) = (exchange.as_str(), Target::Queue(&name));
+                let source = exchange.as_str();
+                let target = Target::Queue(&name);
                 host.bind(&Route { source, target, key, arguments: &arguments }).await?;
                 (nowait, M::BindOk(queue::BindOk {}))
             }
             M::Unbind(queue::Unbind { queue: queue_name, exchange, routing_key, arguments }) => {
                 let name = channel.queue_name(&queue_name)?;
                 let key = binding_key(&queue_name, &routing_key, &name);
-                let (source, target) = (exchange.as_str(), Target::Queue(&name));
+                let source = exchange.as_str();
+                let target = Target::Queue(&name);
                 host.unbind(&Route { source, target, key, arguments: &arguments }).await?;
                 (false, M::UnbindOk(queue::UnbindOk {}))
             }
@@ -185,13 +189,15 @@ impl Connection {
                 (delete.nowait, M::DeleteOk(exchange::DeleteOk {}))
             }
             M::Bind(exchange::Bind { destination, source, routing_key, nowait, arguments }) => {
-                let (source, key) = (source.as_str(), routing_key.as_str());
+                let source = source.as_str();
+                let key = routing_key.as_str();
                 let target = Target::Exchange(destination.as_str());
                 host.bind(&Route { source, target, key, arguments: &arguments }).await?;
                 (nowait, M::BindOk(exchange::BindOk {}))
             }
             M::Unbind(exchange::Unbind { destination, source, routing_key, nowait, arguments }) => {
-                let (source, key) = (source.as_str(), routing_key.as_str());
+                let source = source.as_str();
+                let key = routing_key.as_str();
                 let target = Target::Exchange(destination.as_str());
                 host.unbind(&Route { source, target, key, arguments: &arguments }).await?;
                 (nowait, M::UnbindOk(exchange::UnbindOk {}))

@@ -1,10 +1,10 @@
 //! Assembles messages, produces them in batches, and confirms or returns them.
 //!
-//! Batches land in the order of their messages, and each message gets a fate. So a confirm with `multiple`
-//! covers only messages that are durable, or that already have their `basic.nack`.
+//! Batches are confirmed in publishing order, after each of their messages has an [`Outcome`]. So a confirm
+//! with `multiple` covers only messages that are durable, or for which a `basic.nack` was already sent.
 //!
-//! A commit is refused when it is submitted, never in flight. It is retried or bisected before the next one is
-//! submitted, so no message overtakes it.
+//! The service rejects a commit only when it is submitted, never while it is in flight. A rejected commit is
+//! retried or bisected before the next one is submitted, so no later message overtakes it.
 
 use std::pin::Pin;
 
@@ -57,23 +57,23 @@ struct Address {
     /// The routing key if the exchange is the default one, or else empty.
     queue: String,
     destination: Option<Destination>,
-    /// The only topic that its messages reach; None for an exchange, or if there may be others.
+    /// The only topic that messages to this address reach; None for an exchange, or if there may be others.
     sole_topic: Option<TopicName>,
 }
 
 struct Publication {
     channel: u16,
-    /// Its number, if its channel is in confirm mode.
+    /// The publish sequence number, if the channel is in confirm mode.
     tag: Option<u64>,
-    /// A copy to return, if it is mandatory.
+    /// A copy for `basic.return`, if the message is mandatory.
     returnable: Option<Record>,
-    fate: Fate,
+    outcome: Outcome,
 }
 
-enum Fate {
+enum Outcome {
     Stored,
     Unroutable,
-    Refused(Error),
+    Rejected(Error),
 }
 
 /// The records of one commit.
@@ -87,12 +87,12 @@ struct Group {
 }
 
 /// A batch that is being made durable.
-pub(super) type Flight = Pin<Box<dyn Future<Output = Landed> + Send>>;
+pub(super) type PendingBatch = Pin<Box<dyn Future<Output = CompletedBatch> + Send>>;
 
-/// A batch whose commits have their outcomes.
-pub(super) struct Landed {
+/// A batch whose commits have completed.
+pub(super) struct CompletedBatch {
     messages: Vec<Publication>,
-    outcomes: Vec<(Group, Result<Stored, Fault>)>,
+    results: Vec<(Group, Result<Stored, Fault>)>,
     _memory: MemoryPermit,
 }
 
@@ -125,7 +125,8 @@ impl Batch {
             }
             None => {
                 let destination = destination.clone();
-                let (records, messages) = (vec![record], vec![index]);
+                let records = vec![record];
+                let messages = vec![index];
                 self.groups.push(Group { address, destination, records, messages });
             }
         }
@@ -144,33 +145,35 @@ impl Group {
     }
 }
 
-/// The reaction to a refused commit.
+/// What to do after a commit has failed.
 #[derive(Debug, PartialEq, Eq)]
-enum Reaction {
+enum Recovery {
     /// The destination was deleted meanwhile.
     Unroutable,
-    /// Block the connection until it succeeds.
+    /// Send `connection.blocked`, and retry until the commit succeeds.
     Block,
-    Wait,
-    /// Commit each half on its own, to find the messages at fault.
+    /// Retry after a delay, until the deadline.
+    Retry,
+    /// Commit each half separately, to find the messages that cause the error.
     Split,
-    Refuse,
+    /// Report the error to the client.
+    Reject,
 }
 
 /// `can_nack` is whether all of the `messages` are in confirm mode.
-fn react(fault: &Fault, messages: usize, can_nack: bool, is_overdue: bool) -> Reaction {
+fn choose_recovery(fault: &Fault, messages: usize, can_nack: bool, is_overdue: bool) -> Recovery {
     match fault.code {
-        _ if !fault.no_side_effects || Code::of(fault) == Code::ConnectionForced => {
-            Reaction::Refuse
+        _ if !fault.no_side_effects || Code::from_fault(fault) == Code::ConnectionForced => {
+            Recovery::Reject
         }
-        ErrorCode::UnknownTopic | ErrorCode::TopicReplaced => Reaction::Unroutable,
-        ErrorCode::DiskFull => Reaction::Block,
-        ErrorCode::TopicFull if !can_nack => Reaction::Block,
-        ErrorCode::TopicFull if messages > 1 => Reaction::Split,
-        ErrorCode::TopicFull => Reaction::Refuse,
-        _ if fault.retryable && !is_overdue => Reaction::Wait,
-        _ if messages > 1 => Reaction::Split,
-        _ => Reaction::Refuse,
+        ErrorCode::UnknownTopic | ErrorCode::TopicReplaced => Recovery::Unroutable,
+        ErrorCode::DiskFull => Recovery::Block,
+        ErrorCode::TopicFull if !can_nack => Recovery::Block,
+        ErrorCode::TopicFull if messages > 1 => Recovery::Split,
+        ErrorCode::TopicFull => Recovery::Reject,
+        _ if fault.retryable && !is_overdue => Recovery::Retry,
+        _ if messages > 1 => Recovery::Split,
+        _ => Recovery::Reject,
     }
 }
 
@@ -223,10 +226,11 @@ impl Connection {
     /// Checks a complete message, and adds it to the batch.
     fn buffer(&mut self, number: u16, incoming: Incoming) -> Result<()> {
         let Incoming { publish, header, body } = incoming;
-        let (exchange, routing_key) = (publish.exchange.as_str(), publish.routing_key.as_str());
+        let exchange = publish.exchange.as_str();
+        let routing_key = publish.routing_key.as_str();
         let channel = open_channel(&mut self.channels, number)?;
         let publisher = Publisher {
-            user: &self.terms.user,
+            user: &self.negotiated.user,
             reply_queue: channel.replies.as_ref().map(|(_, queue)| queue.as_str()),
             now: self.caller.home().now(),
         };
@@ -254,7 +258,7 @@ impl Connection {
             channel: number,
             tag: channel.published,
             returnable: publish.mandatory.then(|| record.clone()),
-            fate: Fate::Unroutable,
+            outcome: Outcome::Unroutable,
         };
         self.batch.push(address, record, publication);
         Ok(())
@@ -272,30 +276,32 @@ impl Connection {
         }
         let mut memory = held.unwrap_or_else(|| self.caller.peer().requests.permit());
         memory.shrink(bytes);
-        // With a missing byte, the permit can be evicted.
+        // Declaring one more byte as missing lets the budget evict the permit.
         if !memory.try_grow(bytes, 1) {
             // The connection's own batches may hold the memory.
-            self.land_all().await;
+            self.confirm_pending().await;
             memory.grow(bytes, 1).await;
         }
         self.incomplete_memory = Some(memory);
         Ok(())
     }
 
-    /// Fixes the order of the batch's records in the log, and leaves the rest to a [`Flight`].
+    /// Submits the buffered messages, which fixes their order in the log. A [`PendingBatch`] then waits until
+    /// they are durable.
     pub(super) async fn produce(&mut self) {
         let Batch { mut messages, groups, bytes, .. } = std::mem::take(&mut self.batch);
-        // It may hold the budget's only reserve, for which the batch would then wait forever.
+        // This permit may hold the budget's only reserve, for which the batch would wait forever.
         self.incomplete_memory = None;
-        if self.flights.len() >= limits::IN_FLIGHT_MAX
-            && let Some(landed) = self.flights.next().await
+        if self.pending_batches.len() >= limits::IN_FLIGHT_MAX
+            && let Some(completed) = self.pending_batches.next().await
         {
-            self.land(landed).await;
+            self.confirm_batch(completed).await;
         }
-        // The records stay next to their encoding, in case that is refused.
+        // Twice the size, because the records are kept besides their encoding in case the commit must be
+        // retried.
         let mut memory = self.caller.peer().requests.permit();
         if !memory.try_grow(2 * bytes, 0) {
-            self.land_all().await;
+            self.confirm_pending().await;
             memory.grow(2 * bytes, 0).await;
         }
         let mut storing = Vec::with_capacity(groups.len());
@@ -304,44 +310,46 @@ impl Connection {
                 Ok(durable) => storing.push((group, durable)),
                 Err(fault) => {
                     // Earlier batches are confirmed first, since this may block for long.
-                    self.land_all().await;
+                    self.confirm_pending().await;
                     self.resolve(&group, Err(fault), &mut messages).await;
-                    self.note_refusals(&messages);
+                    self.fail_unconfirmed(&messages);
                 }
             }
         }
-        self.flights.push_back(Box::pin(async move {
-            let mut outcomes = Vec::with_capacity(storing.len());
+        self.pending_batches.push_back(Box::pin(async move {
+            let mut results = Vec::with_capacity(storing.len());
             for (group, durable) in storing {
-                outcomes.push((group, durable.await));
+                results.push((group, durable.await));
             }
-            Landed { messages, outcomes, _memory: memory }
+            CompletedBatch { messages, results, _memory: memory }
         }));
     }
 
-    pub(super) async fn land_all(&mut self) {
-        while let Some(landed) = self.flights.next().await {
-            self.land(landed).await;
+    pub(super) async fn confirm_pending(&mut self) {
+        while let Some(completed) = self.pending_batches.next().await {
+            self.confirm_batch(completed).await;
         }
     }
 
-    /// Tells the client the fates of a batch's messages.
-    pub(super) async fn land(&mut self, mut landed: Landed) {
-        for (group, outcome) in std::mem::take(&mut landed.outcomes) {
-            Box::pin(self.resolve(&group, outcome, &mut landed.messages)).await;
+    /// Sends the confirms and returns for a completed batch.
+    pub(super) async fn confirm_batch(&mut self, mut completed: CompletedBatch) {
+        for (group, result) in std::mem::take(&mut completed.results) {
+            Box::pin(self.resolve(&group, result, &mut completed.messages)).await;
         }
-        self.note_refusals(&landed.messages);
+        self.fail_unconfirmed(&completed.messages);
         let mut out = Vec::new();
-        let is_acked = |message: &Publication| !matches!(message.fate, Fate::Refused(_));
+        let is_acked = |message: &Publication| !matches!(message.outcome, Outcome::Rejected(_));
         for run in
-            landed.messages.chunk_by(|a, b| a.channel == b.channel && is_acked(a) == is_acked(b))
+            completed.messages.chunk_by(|a, b| a.channel == b.channel && is_acked(a) == is_acked(b))
         {
             let Some(last) = run.last() else { continue };
             let Some(channel) = self.channels.get(&last.channel) else { continue };
-            let unroutable = run.iter().filter(|message| matches!(message.fate, Fate::Unroutable));
+            let unroutable =
+                run.iter().filter(|message| matches!(message.outcome, Outcome::Unroutable));
             for record in unroutable.filter_map(|message| message.returnable.as_ref()) {
-                channel.outlet.put(&mut out, record, None, |exchange, routing_key| {
-                    let (reply_code, reply_text) = (NO_ROUTE, short("NO_ROUTE"));
+                channel.sender.put_message(&mut out, record, None, |exchange, routing_key| {
+                    let reply_code = NO_ROUTE;
+                    let reply_text = short("NO_ROUTE");
                     let returned = basic::Return { reply_code, reply_text, exchange, routing_key };
                     basic::AMQPMethod::Return(returned)
                 });
@@ -355,13 +363,14 @@ impl Connection {
             };
             frame::put_method(&mut out, last.channel, AMQPClass::Basic(confirm));
         }
-        self.outbox.push(out, None);
+        self.send_buffer.push(out, None);
     }
 
-    /// Without confirms, only closing its channel reports a refused message.
-    fn note_refusals(&mut self, messages: &[Publication]) {
+    /// Fails the channels of rejected messages that a `basic.nack` cannot report: those without confirms, and
+    /// those with a fatal error.
+    fn fail_unconfirmed(&mut self, messages: &[Publication]) {
         for message in messages {
-            if let Fate::Refused(error) = &message.fate
+            if let Outcome::Rejected(error) = &message.outcome
                 && (message.tag.is_none() || error.is_fatal)
             {
                 self.fail(message.channel, error.clone().caused_by(PUBLISH));
@@ -369,67 +378,68 @@ impl Connection {
         }
     }
 
-    /// Sets the fates of a group's messages from the outcome of its commit. What was refused without any
-    /// effect is committed again, in order, while the connection reads nothing.
+    /// Sets the outcomes of a group's messages from the result of its commit. If the commit failed without
+    /// side effects, its messages may be retried in order. The connection is not read in the meantime.
     async fn resolve(
         &mut self,
         group: &Group,
-        outcome: Result<Stored, Fault>,
+        result: Result<Stored, Fault>,
         messages: &mut [Publication],
     ) {
-        let deadline = Instant::now() + limits::REFUSAL_WAIT;
+        let deadline = Instant::now() + limits::RETRY_TIMEOUT;
         let mut parts = vec![(0, group.records.len())];
-        let (mut known, mut is_blocked) = (Some(outcome), false);
+        let mut first_result = Some(result);
+        let mut is_blocked = false;
         while let Some((start, end)) = parts.pop() {
             let members = &group.messages[start..end];
-            let outcome = match known.take() {
-                Some(outcome) => outcome,
+            let result = match first_result.take() {
+                Some(result) => result,
                 None => Box::pin(group.store((start, end))).await,
             };
-            let fault = match outcome {
+            let fault = match result {
                 Ok(stored) => {
                     for (index, at) in members.iter().enumerate() {
                         let is_unrouted = stored.is_unrouted(index);
-                        messages[*at].fate =
-                            if is_unrouted { Fate::Unroutable } else { Fate::Stored };
+                        messages[*at].outcome =
+                            if is_unrouted { Outcome::Unroutable } else { Outcome::Stored };
                     }
                     continue;
                 }
                 Err(fault) => fault,
             };
             let can_nack = members.iter().all(|at| messages[*at].tag.is_some());
-            let may_wait = !self.outbox.is_closed() && !self.caller.home().is_stopping();
-            match react(&fault, members.len(), can_nack, Instant::now() >= deadline) {
-                // That is the fate with which a message starts.
-                Reaction::Unroutable => {}
-                Reaction::Split => {
+            let may_wait = !self.send_buffer.is_closed() && !self.caller.home().is_stopping();
+            match choose_recovery(&fault, members.len(), can_nack, Instant::now() >= deadline) {
+                // Every message starts with this outcome.
+                Recovery::Unroutable => {}
+                Recovery::Split => {
                     parts.extend([(start.midpoint(end), end), (start, start.midpoint(end))])
                 }
-                reaction @ (Reaction::Block | Reaction::Wait) if may_wait => {
-                    if reaction == Reaction::Block && !std::mem::replace(&mut is_blocked, true) {
+                recovery @ (Recovery::Block | Recovery::Retry) if may_wait => {
+                    if recovery == Recovery::Block && !std::mem::replace(&mut is_blocked, true) {
                         let blocked = connection::Blocked { reason: short(&fault.text) };
-                        self.announce(connection::AMQPMethod::Blocked(blocked));
+                        self.notify_blocking(connection::AMQPMethod::Blocked(blocked));
                     }
-                    sleep(limits::REFUSAL_INTERVAL).await;
+                    sleep(limits::RETRY_INTERVAL).await;
                     parts.push((start, end));
                 }
-                Reaction::Block | Reaction::Wait | Reaction::Refuse => {
+                Recovery::Block | Recovery::Retry | Recovery::Reject => {
                     let error = Error::from(fault);
-                    tracing::debug!(%error, messages = members.len(), "refused AMQP messages");
+                    tracing::debug!(%error, messages = members.len(), "rejected AMQP messages");
                     for at in members {
-                        messages[*at].fate = Fate::Refused(error.clone());
+                        messages[*at].outcome = Outcome::Rejected(error.clone());
                     }
                 }
             }
         }
         if is_blocked {
-            self.announce(connection::AMQPMethod::Unblocked(connection::Unblocked {}));
+            self.notify_blocking(connection::AMQPMethod::Unblocked(connection::Unblocked {}));
         }
     }
 
-    fn announce(&self, blocking: connection::AMQPMethod) {
-        if self.terms.accepts_blocked {
-            self.outbox.method(0, AMQPClass::Connection(blocking));
+    fn notify_blocking(&self, blocking: connection::AMQPMethod) {
+        if self.negotiated.accepts_blocked {
+            self.send_buffer.method(0, AMQPClass::Connection(blocking));
         }
     }
 }
@@ -439,22 +449,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_waited_out_narrowed_down_or_reported() {
+    fn a_failed_commit_is_retried_bisected_or_rejected() {
         for (code, messages, can_nack, is_overdue, expected) in [
-            (ErrorCode::DiskFull, 2, true, true, Reaction::Block),
-            (ErrorCode::TopicFull, 1, false, true, Reaction::Block),
-            (ErrorCode::TopicFull, 1, true, false, Reaction::Refuse),
-            (ErrorCode::RouterNotReady, 2, false, false, Reaction::Wait),
-            (ErrorCode::RouterNotReady, 1, false, true, Reaction::Refuse),
-            (ErrorCode::RouterRejected, 2, true, false, Reaction::Split),
-            (ErrorCode::RouterRejected, 1, true, false, Reaction::Refuse),
-            (ErrorCode::UnknownTopic, 2, true, false, Reaction::Unroutable),
-            (ErrorCode::ShuttingDown, 2, true, false, Reaction::Refuse),
+            (ErrorCode::DiskFull, 2, true, true, Recovery::Block),
+            (ErrorCode::TopicFull, 1, false, true, Recovery::Block),
+            (ErrorCode::TopicFull, 1, true, false, Recovery::Reject),
+            (ErrorCode::RouterNotReady, 2, false, false, Recovery::Retry),
+            (ErrorCode::RouterNotReady, 1, false, true, Recovery::Reject),
+            (ErrorCode::RouterRejected, 2, true, false, Recovery::Split),
+            (ErrorCode::RouterRejected, 1, true, false, Recovery::Reject),
+            (ErrorCode::UnknownTopic, 2, true, false, Recovery::Unroutable),
+            (ErrorCode::ShuttingDown, 2, true, false, Recovery::Reject),
             // Another attempt could store the messages twice.
-            (ErrorCode::Unknown, 2, true, false, Reaction::Refuse),
+            (ErrorCode::Unknown, 2, true, false, Recovery::Reject),
         ] {
-            let reaction = react(&Fault::new(code, ""), messages, can_nack, is_overdue);
-            assert_eq!(reaction, expected, "{code:?}");
+            let recovery = choose_recovery(&Fault::new(code, ""), messages, can_nack, is_overdue);
+            assert_eq!(recovery, expected, "{code:?}");
         }
     }
 }

@@ -56,7 +56,8 @@ impl Caller {
         self.open_queue(name, right, Right::Consume)
     }
 
-    /// Opens a queue on which it has any right, for a request that needs this one, which a denial names.
+    /// Opens a queue on which the caller has any right. A denial names the `needed` right, which the caller's
+    /// request requires next.
     ///
     /// # Errors
     /// As [`queue`](Self::queue).

@@ -78,7 +78,7 @@ impl QueueSession {
         cx.confirmed(outcomes).await
     }
 
-    /// Leases one further record if one is ready, however many are unsettled.
+    /// Leases one more record if one is ready, regardless of how many are unsettled.
     ///
     /// # Errors
     /// As [`receive`](Self::receive).
@@ -93,7 +93,7 @@ impl QueueSession {
         &self.queue.name
     }
 
-    /// Makes it [passive](SessionRole::Passive), for a canceled consumer that keeps its leases.
+    /// Makes the session [passive](SessionRole::Passive), for a canceled consumer that keeps its leases.
     pub fn make_passive(&self) {
         self.session.make_passive();
     }

@@ -24,9 +24,10 @@ use crate::permission::Permission;
 
 /// A connection's view of the queues, topics and bindings in shard 0.
 ///
-/// Finding or redeclaring one needs any right on it. Creating or removing one needs `deploy`; for a binding,
-/// on its destination and not on its name, and [`Permission::Bind`] on its source. Only changes are audited. A name that belongs to another shard is a
-/// bad request. The connection's exclusive queues end when the last clone is dropped.
+/// Finding or redeclaring a resource needs any right on it, and creating or removing one needs `deploy`. A
+/// binding needs no right on its own name, but `deploy` on its destination and [`Permission::Bind`] on its
+/// source. Only changes are audited. A name that belongs to another shard is a bad request. The connection's
+/// exclusive queues are deleted when the last clone is dropped.
 #[derive(Clone)]
 pub struct Topology {
     cx: Context,
@@ -70,7 +71,7 @@ impl Topology {
     /// A new name for a queue that is private to the caller's token, and needs no grant.
     ///
     /// # Errors
-    /// Internal, without random numbers.
+    /// Internal, if the system's random number generator fails.
     pub fn private_name(&self, kind: PrivateKind) -> Result<String> {
         Ok(kind.name(&random_token()?, self.cx.principal().token_name()))
     }
@@ -83,13 +84,14 @@ impl Topology {
         self.queue_for(name, Right::Consume).await
     }
 
-    /// Like [`queue`](Self::queue), for a request that needs this right, which a denial names.
+    /// Like [`queue`](Self::queue), but a denial names the `needed` right, which the caller's request
+    /// requires next.
     ///
     /// # Errors
     /// As [`queue`](Self::queue). To a producer, the private queue of another token is locked.
     pub async fn queue_for(&self, name: &DeploymentName, needed: Right) -> Result<QueueState> {
         let granted = any_right(&self.cx, name);
-        // Whoever may reply to it may learn whether it still exists.
+        // Any producer may reply to a private queue, so it may also learn whether the queue still exists.
         if granted.is_none()
             && PrivateName::parse(name.as_str()).is_some()
             && self.cx.principal().has(Right::Produce)
@@ -108,7 +110,7 @@ impl Topology {
     /// Creates a queue with its topic in one commit, or returns the existing one unchanged.
     ///
     /// # Errors
-    /// As [`queue`](Self::queue); deployment refused or bad request for invalid settings; quota exceeded.
+    /// As [`queue`](Self::queue); deployment rejected or bad request for invalid settings; quota exceeded.
     pub async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<QueueState> {
         let declaration = Box::new(declaration);
         match self.queue_for(&declaration.name, Right::Deploy).await {
@@ -158,8 +160,8 @@ impl Topology {
         self.topic_for(name, Some(Right::Consume)).await
     }
 
-    /// Like [`topic`](Self::topic), for a request that needs this right, which a denial names. None is a
-    /// declaration.
+    /// Like [`topic`](Self::topic), but a denial names the `needed` right, which the caller's request
+    /// requires next. Pass None for a declaration.
     ///
     /// # Errors
     /// As [`topic`](Self::topic).
@@ -217,8 +219,8 @@ impl Topology {
         Ok(TopicState { is_created, record: self.topic(name).await? })
     }
 
-    /// Deletes a topic with the bindings to and from it in one commit. It needs only `deploy`, so pass no
-    /// name that [`declare_topic`](Self::declare_topic) would not get.
+    /// Deletes a topic with the bindings to and from it in one commit. This needs only `deploy`, and not
+    /// `admin`, so pass only names that the protocol creates with [`declare_topic`](Self::declare_topic).
     ///
     /// # Errors
     /// Forbidden, unknown topic; topic in use if another kind of deployment uses it, or `if_unused` is set
@@ -230,14 +232,15 @@ impl Topology {
     /// Creates a binding, or leaves the existing one unchanged. Returns whether it is new.
     ///
     /// # Errors
-    /// Forbidden, unknown topic, queue locked, quota exceeded; deployment refused for invalid conditions, or
+    /// Forbidden, unknown topic, queue locked, quota exceeded; deployment rejected for invalid conditions, or
     /// if its topics are the same.
     pub async fn bind(&self, binding: Binding) -> Result<bool> {
         Box::pin(self.bind_implicit(binding, ImplicitTopics::new())).await
     }
 
-    /// Like [`bind`](Self::bind), but creates those of the binding's topics that are missing and `implicit`.
-    /// That needs no further right, so pass only topics that the protocol defines, with none of the client's settings.
+    /// Like [`bind`](Self::bind), but also creates the binding's topics if they are missing and listed in
+    /// `implicit`. That needs no further right, so list only topics that the protocol predefines, with no
+    /// settings from the client.
     ///
     /// # Errors
     /// As [`bind`](Self::bind).

@@ -86,7 +86,7 @@ impl Stored {
     }
 }
 
-/// Resolves when records whose order is fixed are durable.
+/// A future that resolves when submitted records are durable. Their order in the log is already fixed.
 pub type Storing = Pin<Box<dyn Future<Output = Result<Stored>> + Send>>;
 
 impl Caller {
@@ -265,8 +265,8 @@ impl TopicWriter {
     /// durable after the first step.
     ///
     /// # Errors
-    /// As [`store`](Self::store). **Only the first step refuses records**, so a caller can submit them again
-    /// before any later ones. The second fails only if their outcome is unknown.
+    /// As [`store`](Self::store). **Only the first step rejects records**, so a caller can resubmit them
+    /// before any later ones. The second step fails only if their outcome is unknown.
     pub async fn submit(&self, batches: Batches) -> Result<Storing> {
         if self.record().is_none()
             || self.shards_of(&batches.batches) != BTreeSet::from([self.cx.shard.id()])
@@ -407,8 +407,9 @@ impl TopicWriter {
         Ok((matches!(waited, Ok(Ok(()))), positions(&acks, &sizes)))
     }
 
-    /// The record that a duplicate was dropped for; None if it is no duplicate, or retention has removed the
-    /// original. The caller may lack the right to consume, so show a client only what identifies it.
+    /// The original record of a duplicate; None if `record` is not a duplicate, or retention has removed the
+    /// original. The caller may lack the right to consume, so reveal only the original's identifiers to a
+    /// client.
     ///
     /// # Errors
     /// Unknown topic, corrupt.

@@ -5,22 +5,23 @@ use std::collections::BTreeMap;
 use crate::error::{Code, Result};
 
 /// The unacknowledged deliveries of a channel.
-pub(crate) struct Ledger<T> {
+pub(crate) struct UnackedDeliveries<T> {
     last_tag: u64,
-    /// Each with whether it counts towards the prefetch.
-    unacked: BTreeMap<u64, (T, bool)>,
+    /// The deliveries by tag, each with whether it counts toward `prefetch`.
+    deliveries: BTreeMap<u64, (T, bool)>,
+    /// The number of deliveries that count toward `prefetch`.
     counted: usize,
     /// The limit for all consumers together; 0 for none.
     pub(crate) prefetch: u16,
 }
 
-impl<T> Ledger<T> {
+impl<T> UnackedDeliveries<T> {
     pub(crate) fn new() -> Self {
-        Self { last_tag: 0, unacked: BTreeMap::new(), counted: 0, prefetch: 0 }
+        Self { last_tag: 0, deliveries: BTreeMap::new(), counted: 0, prefetch: 0 }
     }
 
     /// Whether a consumer that acknowledges may get another delivery.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.prefetch == 0 || self.counted < usize::from(self.prefetch)
     }
 
@@ -34,14 +35,14 @@ impl<T> Ledger<T> {
     pub(crate) fn add(&mut self, delivery: T, is_counted: bool) -> u64 {
         let tag = self.next_tag();
         self.counted += usize::from(is_counted);
-        self.unacked.insert(tag, (delivery, is_counted));
+        self.deliveries.insert(tag, (delivery, is_counted));
         tag
     }
 
     /// Removes all deliveries, the oldest first.
     pub(crate) fn take_all(&mut self) -> Vec<T> {
         self.counted = 0;
-        std::mem::take(&mut self.unacked).into_values().map(|(delivery, _)| delivery).collect()
+        std::mem::take(&mut self.deliveries).into_values().map(|(delivery, _)| delivery).collect()
     }
 
     /// Passes the delivery with this tag to `settle`, and with `multiple` all earlier ones before it. Tag 0
@@ -53,7 +54,7 @@ impl<T> Ledger<T> {
         mut settle: impl FnMut(T),
     ) -> Result<()> {
         let is_all = multiple && tag == 0;
-        if !is_all && !self.unacked.contains_key(&tag) {
+        if !is_all && !self.deliveries.contains_key(&tag) {
             return Err(Code::PreconditionFailed.error(format!("unknown delivery tag {tag}")));
         }
         let range = if is_all {
@@ -63,7 +64,7 @@ impl<T> Ledger<T> {
         } else {
             tag..=tag
         };
-        for (_, (delivery, is_counted)) in self.unacked.extract_if(range, |_, _| true) {
+        for (_, (delivery, is_counted)) in self.deliveries.extract_if(range, |_, _| true) {
             self.counted -= usize::from(is_counted);
             settle(delivery);
         }
@@ -75,35 +76,35 @@ impl<T> Ledger<T> {
 mod tests {
     use super::*;
 
-    fn remove(ledger: &mut Ledger<char>, tag: u64, multiple: bool) -> Option<String> {
+    fn remove(unacked: &mut UnackedDeliveries<char>, tag: u64, multiple: bool) -> Option<String> {
         let mut removed = String::new();
-        ledger.remove(tag, multiple, |name| removed.push(name)).ok()?;
+        unacked.remove(tag, multiple, |name| removed.push(name)).ok()?;
         Some(removed)
     }
 
     #[test]
     fn a_tag_is_settled_once() {
-        let mut ledger = Ledger::new();
-        let tags: Vec<u64> = "abcde".chars().map(|name| ledger.add(name, true)).collect();
+        let mut unacked = UnackedDeliveries::new();
+        let tags: Vec<u64> = "abcde".chars().map(|name| unacked.add(name, true)).collect();
         assert_eq!(tags, [1, 2, 3, 4, 5]);
-        assert_eq!(remove(&mut ledger, 2, false).as_deref(), Some("b"));
+        assert_eq!(remove(&mut unacked, 2, false).as_deref(), Some("b"));
         for (tag, multiple) in [(2, false), (2, true), (0, false), (6, true)] {
-            assert_eq!(remove(&mut ledger, tag, multiple), None);
+            assert_eq!(remove(&mut unacked, tag, multiple), None);
         }
-        assert_eq!(remove(&mut ledger, 3, true).as_deref(), Some("ac"));
-        assert_eq!(remove(&mut ledger, 0, true).as_deref(), Some("de"));
-        assert_eq!(remove(&mut ledger, 0, true).as_deref(), Some(""));
+        assert_eq!(remove(&mut unacked, 3, true).as_deref(), Some("ac"));
+        assert_eq!(remove(&mut unacked, 0, true).as_deref(), Some("de"));
+        assert_eq!(remove(&mut unacked, 0, true).as_deref(), Some(""));
     }
 
     #[test]
     fn only_counted_deliveries_use_the_prefetch() {
-        let mut ledger = Ledger::new();
-        ledger.prefetch = 1;
-        ledger.add('a', false);
-        assert!(ledger.has_room());
-        let tag = ledger.add('b', true);
-        assert!(!ledger.has_room());
-        remove(&mut ledger, tag, false).unwrap();
-        assert!(ledger.has_room());
+        let mut unacked = UnackedDeliveries::new();
+        unacked.prefetch = 1;
+        unacked.add('a', false);
+        assert!(unacked.has_capacity());
+        let tag = unacked.add('b', true);
+        assert!(!unacked.has_capacity());
+        remove(&mut unacked, tag, false).unwrap();
+        assert!(unacked.has_capacity());
     }
 }

@@ -1,7 +1,8 @@
 //! The outgoing bytes of a connection.
 //!
-//! Adding frames never waits, so their order is that of the decisions. Whoever causes frames waits for
-//! room beforehand. All that accumulates during one write is sent in the next.
+//! Adding frames never blocks, so they are sent in the order in which they were added. For backpressure, a
+//! task waits for capacity before it does work that results in frames. The frames that accumulate during one
+//! write are sent together in the next.
 
 use std::io;
 use std::time::Duration;
@@ -16,21 +17,21 @@ use crate::{frame, limits};
 
 /// A handle on the unsent frames of one connection.
 #[derive(Clone, Default)]
-pub(crate) struct Outbox(watch::Sender<Unsent>);
+pub(crate) struct SendBuffer(watch::Sender<Unsent>);
 
 #[derive(Default)]
 struct Unsent {
     bytes: Vec<u8>,
-    /// The part of `bytes` that `permits` cover.
+    /// The number of `bytes` that belong to deliveries, which `permits` account for.
     delivery_bytes: usize,
     permits: Vec<MemoryPermit>,
-    /// The longest silence towards the client.
+    /// The idle time after which a heartbeat is sent.
     heartbeat: Option<Duration>,
     /// Whether no further frame will be sent.
     is_closed: bool,
 }
 
-impl Outbox {
+impl SendBuffer {
     pub(crate) fn method(&self, channel: u16, method: AMQPClass) {
         let mut frames = Vec::new();
         frame::put_method(&mut frames, channel, method);
@@ -58,12 +59,12 @@ impl Outbox {
         });
     }
 
-    /// From the next frame on, sends a heartbeat after each silence of this length.
-    pub(crate) fn set_heartbeat(&self, silence: Option<Duration>) {
-        self.0.send_modify(|unsent| unsent.heartbeat = silence);
+    /// Sets the idle time after which a heartbeat is sent. It takes effect after the next frame.
+    pub(crate) fn set_heartbeat(&self, idle_time: Option<Duration>) {
+        self.0.send_modify(|unsent| unsent.heartbeat = idle_time);
     }
 
-    /// Accepts no further frames. The stream ends after the present ones.
+    /// Discards frames that are added from now on. The stream is shut down once the buffered frames are sent.
     pub(crate) fn close(&self) {
         self.0.send_modify(|unsent| unsent.is_closed = true);
     }
@@ -72,26 +73,26 @@ impl Outbox {
         self.0.borrow().is_closed
     }
 
-    /// Waits until records may be leased. That is never the case once it is closed.
-    pub(crate) async fn room_for_deliveries(&self) {
+    /// Waits until consumers may lease more records. Never returns once the buffer is closed.
+    pub(crate) async fn wait_for_delivery_capacity(&self) {
         let max = limits::UNSENT_DELIVERY_BYTES_MAX;
         self.wait(|unsent| !unsent.is_closed && unsent.bytes.len() < max).await;
     }
 
-    /// Waits until requests may be read. Deliveries do not count: their client may be unable to read before
-    /// it has sent its acknowledgments.
-    pub(crate) async fn room_for_replies(&self) {
+    /// Waits until more requests may be read. Buffered deliveries do not count, because the client may be
+    /// unable to read them before it has sent its acknowledgments.
+    pub(crate) async fn wait_for_reply_capacity(&self) {
         let max = limits::UNSENT_REPLY_BYTES_MAX;
         self.wait(|unsent| unsent.is_closed || unsent.bytes.len() - unsent.delivery_bytes < max)
             .await;
     }
 
     async fn wait(&self, is_ready: impl FnMut(&Unsent) -> bool) {
-        // This handle keeps the channel open.
+        // This cannot fail, because `self` is a sender of the watch channel.
         let _ = self.0.subscribe().wait_for(is_ready).await;
     }
 
-    /// Sends frames and heartbeats until it is closed. An error closes it.
+    /// Writes frames and heartbeats until the buffer is closed. A write error closes the buffer.
     pub(crate) async fn write_to(
         &self,
         mut writer: impl AsyncWrite + Unpin,
@@ -105,7 +106,8 @@ impl Outbox {
             }
             let mut taken = Unsent::default();
             self.0.send_modify(|unsent| {
-                (taken.heartbeat, taken.is_closed) = (unsent.heartbeat, unsent.is_closed);
+                taken.heartbeat = unsent.heartbeat;
+                taken.is_closed = unsent.is_closed;
                 std::mem::swap(unsent, &mut taken);
             });
             tcp::send(&mut writer, &taken.bytes, memory).await.inspect_err(|_| self.close())?;
