@@ -8,6 +8,7 @@
 mod consuming;
 mod methods;
 mod publishing;
+mod settling;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -254,11 +255,11 @@ impl Connection {
                     return self.settle(number, ack.delivery_tag, ack.multiple, &Disposition::Ack);
                 }
                 AMQPClass::Basic(B::Nack(nack)) => {
-                    let disposition = consuming::nack_disposition(nack.requeue);
+                    let disposition = settling::nack_disposition(nack.requeue);
                     return self.settle(number, nack.delivery_tag, nack.multiple, &disposition);
                 }
                 AMQPClass::Basic(B::Reject(reject)) => {
-                    let disposition = consuming::nack_disposition(reject.requeue);
+                    let disposition = settling::nack_disposition(reject.requeue);
                     return self.settle(number, reject.delivery_tag, false, &disposition);
                 }
                 _ => {}

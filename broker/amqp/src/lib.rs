@@ -8,7 +8,7 @@
 //! | authentication and tuning | `handshake.rs` |
 //! | the state of a connection and its channels | `connection.rs`, `connection/` |
 //! | deliveries and their tags | `consumer.rs`, `unacked.rs` |
-//! | exchanges, queues and bindings | `topology.rs`, `arguments.rs` |
+//! | exchanges, queues and bindings | `topology.rs`, `topology/`, `arguments.rs` |
 //! | conversion between messages and records | `message.rs`, `deaths.rs` |
 
 #![forbid(unsafe_code)]

@@ -1,19 +1,15 @@
-//! Starts and cancels consumers, fetches single messages, and batches settlements.
+//! Starts and cancels consumers, and fetches single messages.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::ShortString;
-use logmill_model::DeploymentName;
 use logmill_service::{QueueSession, SessionRole};
-use logmill_wire::{Disposition, ErrorCode, LeaseId, QueuePoll};
-use tokio::sync::oneshot::error::TryRecvError;
-use tokio::sync::{oneshot, watch};
-use tokio::task::JoinError;
+use logmill_wire::ErrorCode;
+use tokio::sync::watch;
 
-use super::{Channel, Connection, open_channel, panicked};
-use crate::consumer::{self, ChannelSender, Consumer, Control, Lease};
+use super::{Channel, Connection, open_channel};
+use crate::consumer::{Consumer, Control};
 use crate::error::{Code, Result};
 use crate::frame::{check_name, short};
 use crate::message::DIRECT_REPLY_TO;
@@ -24,18 +20,6 @@ use crate::{arguments, limits};
 pub(super) struct Subscription {
     control: watch::Sender<Control>,
     session: Arc<QueueSession>,
-}
-
-/// A channel number, a session of that channel, and the settlements to submit to it.
-type SettleRequest = (u16, Arc<QueueSession>, Vec<(LeaseId, Disposition)>);
-
-/// The disposition for `basic.nack` and `basic.reject`.
-pub(super) fn nack_disposition(requeue: bool) -> Disposition {
-    if requeue {
-        Disposition::Retry { after_ms: Some(0), reason: "requeued".to_owned() }
-    } else {
-        Disposition::Reject { reason: "rejected".to_owned() }
-    }
 }
 
 impl Channel {
@@ -184,120 +168,4 @@ impl Connection {
         channel.sender.send_fetched(session, fetched, get.no_ack, is_quorum, remaining).await?;
         Ok(true)
     }
-
-    /// Buffers the settlement of one or several deliveries.
-    pub(super) fn settle(
-        &mut self,
-        number: u16,
-        tag: u64,
-        multiple: bool,
-        disposition: &Disposition,
-    ) -> Result<()> {
-        let channel = open_channel(&mut self.channels, number)?;
-        let mut result = Ok(());
-        channel.sender.unacked.send_if_modified(|unacked| {
-            let was_full = !unacked.has_capacity();
-            result = unacked.remove(tag, multiple, |lease| {
-                self.settlements.push((number, lease, disposition.clone()));
-            });
-            was_full
-        });
-        result
-    }
-
-    /// Requeues the unacknowledged messages of a closed channel, so that the client's next method finds them.
-    /// If that fails, they are requeued shortly afterward, when their sessions close.
-    pub(super) async fn requeue_all(&mut self, sender: &ChannelSender) {
-        let mut leases = Vec::new();
-        sender.unacked.send_modify(|unacked| leases = unacked.take_all());
-        if self.caller.home().is_stopping() {
-            return;
-        }
-        let requeued =
-            leases.into_iter().map(|lease| (sender.channel, lease, nack_disposition(true)));
-        for (_, session, dispositions) in by_session(requeued, |_| false) {
-            if let Err(error) = consumer::settle(&self.caller, &session, dispositions).await {
-                tracing::debug!(%error, "failed to requeue the messages of an AMQP channel");
-                return;
-            }
-        }
-    }
-
-    /// Submits the buffered settlements. The requests run concurrently, except that those with nacks run one
-    /// at a time for each queue.
-    pub(super) async fn submit_settlements(&mut self) {
-        self.pending_nacks.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
-        let settlements = std::mem::take(&mut self.settlements);
-        for (number, session, dispositions) in by_session(settlements, is_nack) {
-            if self.settling.len() >= limits::IN_FLIGHT_MAX
-                && let Some(joined) = self.settling.join_next().await
-            {
-                self.handle_settled(joined);
-            }
-            let caller = self.caller.clone();
-            let (done_sender, done) = oneshot::channel::<()>();
-            let has_nack = dispositions.iter().any(|(_, disposition)| is_nack(disposition));
-            let previous = if has_nack {
-                self.pending_nacks.insert(session.queue_name().clone(), done)
-            } else {
-                None
-            };
-            self.settling.spawn(async move {
-                if let Some(previous) = previous {
-                    // Nothing is sent: the previous request drops its sender when it completes.
-                    let _ = previous.await;
-                }
-                let settled = consumer::settle(&caller, &session, dispositions).await;
-                drop(done_sender);
-                (number, settled)
-            });
-        }
-    }
-
-    pub(super) fn handle_settled(&mut self, joined: Result<(u16, Result<()>), JoinError>) {
-        match joined {
-            Ok((_, Ok(()))) => {}
-            Ok((number, Err(error))) => self.fail(number, error),
-            Err(error) => self.fail(0, panicked(&error)),
-        }
-    }
-}
-
-/// Whether a disposition requeues or dead-letters the message. Clients can observe the order of those.
-fn is_nack(disposition: &Disposition) -> bool {
-    !matches!(disposition, Disposition::Ack)
-}
-
-/// Groups settlements into requests of one session each, ordered by their first settlement. The settlements
-/// for which `is_ordered` is true keep their order within each queue.
-fn by_session(
-    settlements: impl IntoIterator<Item = (u16, Lease, Disposition)>,
-    is_ordered: fn(&Disposition) -> bool,
-) -> Vec<SettleRequest> {
-    let mut requests: Vec<SettleRequest> = Vec::new();
-    // The index of the request that each session is filling.
-    let mut filling: BTreeMap<usize, usize> = BTreeMap::new();
-    // The index of the request with the last ordered settlement of each queue.
-    let mut last_ordered: BTreeMap<DeploymentName, usize> = BTreeMap::new();
-    for (number, Lease { session, id }, disposition) in settlements {
-        let key = Arc::as_ptr(&session).addr();
-        let queue = is_ordered(&disposition).then(|| session.queue_name().clone());
-        let earliest =
-            queue.as_ref().and_then(|queue| last_ordered.get(queue)).copied().unwrap_or(0);
-        let open = filling.get(&key).copied().filter(|at| *at >= earliest);
-        let at = open.unwrap_or_else(|| {
-            requests.push((number, session, Vec::new()));
-            requests.len() - 1
-        });
-        if let Some(queue) = queue {
-            last_ordered.insert(queue, at);
-        }
-        requests[at].2.push((id, disposition));
-        if requests[at].2.len() == QueuePoll::ANSWERS_MAX {
-            filling.remove(&key);
-        } else {
-            filling.insert(key, at);
-        }
-    }
-    requests
 }

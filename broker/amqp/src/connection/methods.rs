@@ -4,7 +4,7 @@ use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchang
 use amq_protocol::types::ShortString;
 use logmill_service::RemoveIf;
 
-use super::consuming::nack_disposition;
+use super::settling::nack_disposition;
 use super::{Channel, Connection, open_channel};
 use crate::error::{Code, Error, Result};
 use crate::frame::short;

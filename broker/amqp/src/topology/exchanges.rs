@@ -1,0 +1,277 @@
+//! Declares, finds and deletes exchanges.
+//!
+//! An exchange is a route-only topic whose labels record its declaration. In the virtual host `/`, a topic
+//! that has a plain name and no queue also acts as a topic exchange, unless an exchange of that name was
+//! declared before it. Clients can declare such a native exchange, but neither change nor delete it.
+
+use amq_protocol::protocol::exchange;
+use logmill_model::{ForeignName, Right, TopicLabels, TopicName, TopicPolicy};
+use logmill_service::{Binding, ErrorCode, ImplicitTopics};
+
+use super::{RESERVED_PREFIX, VirtualHost, reserved};
+use crate::arguments::{self, ExchangeType, NAME, PREFIX};
+use crate::error::{Code, Error, Result};
+use crate::frame::check_name;
+use crate::limits;
+
+const TYPE: &str = "amqp.type";
+const INTERNAL: &str = "amqp.internal";
+const ALTERNATE: &str = "amqp.alternate-exchange";
+const PREDECLARED: Flags = Flags { durable: true, auto_delete: false, internal: false };
+
+/// The flags with which an exchange is declared.
+#[derive(Clone, Copy)]
+struct Flags {
+    durable: bool,
+    auto_delete: bool,
+    internal: bool,
+}
+
+pub(super) struct Exchange {
+    pub(super) topic: TopicName,
+    pub(super) kind: ExchangeType,
+    pub(super) is_internal: bool,
+}
+
+fn require_named(exchange: &str) -> Result<()> {
+    if exchange.is_empty() {
+        return Err(Code::AccessRefused.error("operation not permitted on the default exchange"));
+    }
+    Ok(())
+}
+
+/// The labels of an exchange.
+fn labels(name: &str, kind: ExchangeType, flags: Flags) -> TopicLabels {
+    let Flags { durable, auto_delete, internal } = flags;
+    let mut labels = TopicLabels::default();
+    labels.0.insert(NAME.to_owned(), name.to_owned());
+    labels.0.insert(TYPE.to_owned(), kind.name().to_owned());
+    for (flag, is_set) in
+        [("durable", durable), ("auto_delete", auto_delete), ("internal", internal)]
+    {
+        labels.0.insert(format!("{PREFIX}{flag}"), is_set.to_string());
+    }
+    if auto_delete {
+        labels.0.insert(TopicLabels::AUTO_DELETE.to_owned(), "true".to_owned());
+    }
+    labels
+}
+
+fn entries(labels: &TopicLabels) -> Vec<(String, String)> {
+    labels.0.clone().into_iter().collect()
+}
+
+impl VirtualHost {
+    pub(super) fn no_exchange(&self, name: &str) -> Error {
+        Code::NotFound.error(format!("no {}", self.describe("exchange", name)))
+    }
+
+    /// Finds an exchange that is predeclared, or on which the caller has a right.
+    pub(super) fn visible_exchange(&self, name: &str) -> Option<Exchange> {
+        let declared = self.exchange_topic(name);
+        let predeclared = ExchangeType::from_predeclared_name(name);
+        if predeclared.is_none()
+            && let Some(topic) = self.plain_name(name)
+            && self.caller.acts_as_exchange(&topic, Some(&declared))
+        {
+            let is_visible = self.caller.principal().sees(&topic);
+            let exchange = Exchange { topic, kind: ExchangeType::Topic, is_internal: false };
+            return is_visible.then_some(exchange);
+        }
+        if self.caller.principal().sees(&declared)
+            && let Ok(labels) = self.caller.topic_labels(&declared)
+        {
+            let kind = labels.0.get(TYPE).and_then(|kind| ExchangeType::parse(kind));
+            let is_internal = labels.0.get(INTERNAL).is_some_and(|flag| flag == "true");
+            let kind = kind.unwrap_or(ExchangeType::Topic);
+            return Some(Exchange { topic: declared, kind, is_internal });
+        }
+        predeclared.map(|kind| Exchange { topic: declared, kind, is_internal: false })
+    }
+
+    /// The topic with the plain name `name`, if it acts as the exchange of that name.
+    pub(super) fn native_exchange(&self, name: &str) -> Option<TopicName> {
+        let topic = self.visible_exchange(name)?.topic;
+        (topic != self.exchange_topic(name)).then_some(topic)
+    }
+
+    /// The error for an operation that a native exchange does not support.
+    pub(super) fn native_error(&self, name: &str, reason: &str) -> Error {
+        let exchange = self.describe("exchange", name);
+        Code::PreconditionFailed.error(format!("{exchange} is a Logmill topic, {reason}"))
+    }
+
+    /// Rejects a new exchange with the name of a native exchange on which the caller has no right.
+    fn check_exchange_name_is_free(&self, name: &str) -> Result<()> {
+        if let Some(plain) = self.plain_name(name)
+            && self.topology.would_hide(&self.exchange_topic(name), &plain)
+        {
+            return Err(self.native_error(name, "on which the token has no right"));
+        }
+        Ok(())
+    }
+
+    /// Finds an exchange. A caller without any right on its name does not learn whether it exists: the denial
+    /// names the `needed` right.
+    pub(super) async fn exchange(&self, name: &str, needed: Option<Right>) -> Result<Exchange> {
+        require_named(name)?;
+        let found = self.visible_exchange(name);
+        let topic =
+            found.as_ref().map_or_else(|| self.exchange_topic(name), |found| found.topic.clone());
+        match Box::pin(self.topology.topic_for(&topic, needed)).await {
+            Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
+            _ => found.ok_or_else(|| self.no_exchange(name)),
+        }
+    }
+
+    pub(crate) async fn declare_exchange(&mut self, declare: &exchange::Declare) -> Result<()> {
+        let name = declare.exchange.as_str();
+        if declare.passive {
+            return self.exchange(name, None).await.map(drop);
+        }
+        require_named(name)?;
+        check_name("the name of an exchange", name)?;
+        let kind = ExchangeType::declared(declare.kind.as_str())?;
+        let alternate = arguments::alternate_exchange(&declare.arguments)?;
+        let exchange::Declare { durable, auto_delete, internal, .. } = *declare;
+        if self.native_exchange(name).is_some() {
+            if kind != ExchangeType::Topic || auto_delete || internal || alternate.is_some() {
+                let reason = "which can only be declared with type 'topic', and without auto-delete, internal or an alternate exchange";
+                return Err(self.native_error(name, reason));
+            }
+            self.remember_native_exchange(name);
+            return Ok(());
+        }
+        let mut received = labels(name, kind, Flags { durable, auto_delete, internal });
+        received.0.extend(alternate.map(|alternate| (ALTERNATE.to_owned(), alternate.to_owned())));
+        let topic = self.exchange_topic(name);
+        let mut is_new = false;
+        let current = match ExchangeType::from_predeclared_name(name) {
+            Some(kind) => labels(name, kind, PREDECLARED),
+            None if name.starts_with(RESERVED_PREFIX) => return Err(reserved("exchange", name)),
+            None => {
+                is_new = match Box::pin(self.topology.topic_for(&topic, None)).await {
+                    Err(fault) if fault.code == ErrorCode::UnknownTopic => true,
+                    found => found.map(|_| false)?,
+                };
+                if is_new {
+                    self.check_exchange_name_is_free(name)?;
+                }
+                // Checked first, so that a denial creates nothing.
+                if let Some(alternate) = alternate.filter(|_| is_new) {
+                    self.caller.writer(&self.exchange_topic(alternate))?;
+                }
+                self.declare_topic(&topic, received.clone()).await?
+            }
+        };
+        let exchange = self.describe("exchange", name);
+        arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))?;
+        if let Some(alternate) = alternate {
+            self.remember_alternate(name, alternate);
+            match Box::pin(self.link_alternate(topic, alternate)).await {
+                // Any right allows redeclaring an existing exchange.
+                Err(error) if error.code == Code::AccessRefused && !is_new => {}
+                linked => linked?,
+            }
+        }
+        if is_new {
+            Box::pin(self.link_as_alternate(name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Binds an exchange's topic to its alternate exchange, if that exists.
+    async fn link_alternate(&self, source: TopicName, alternate: &str) -> Result<()> {
+        let destination = match self.exchange(alternate, Some(Right::Deploy)).await {
+            Err(error) if error.code == Code::NotFound => return Ok(()),
+            found => found?.topic,
+        };
+        if source == destination {
+            return Ok(());
+        }
+        let ends = [source.as_str(), destination.as_str()].map(str::as_bytes);
+        let name = ForeignName::Binding(&ends).deployment(&self.namespace);
+        let binding = Binding::alternate(name, source, destination);
+        let implicit = self.predeclared_topics([alternate]);
+        match Box::pin(self.topology.bind_implicit(binding, implicit)).await {
+            Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
+            _ => Ok(()),
+        }
+    }
+
+    fn remember_native_exchange(&mut self, name: &str) {
+        let declared = &mut self.native_exchanges;
+        if declared.len() >= limits::NATIVE_EXCHANGES_MAX && !declared.contains(name) {
+            declared.pop_first();
+        }
+        declared.insert(name.to_owned());
+    }
+
+    fn remember_alternate(&mut self, name: &str, alternate: &str) {
+        let alternates = &mut self.alternates;
+        if alternates.len() >= limits::ALTERNATES_MAX && !alternates.contains_key(name) {
+            alternates.pop_first();
+        }
+        alternates.insert(name.to_owned(), alternate.to_owned());
+    }
+
+    /// Binds the new exchange `name` to the exchanges that this connection has declared with `name` as their
+    /// alternate. The label of an exchange is not enough to use the caller's rights, because another client
+    /// may have written it.
+    async fn link_as_alternate(&self, name: &str) -> Result<()> {
+        let sources: Vec<TopicName> = self
+            .alternates
+            .iter()
+            .filter(|(_, alternate)| *alternate == name)
+            .map(|(source, _)| self.exchange_topic(source))
+            .collect();
+        for topic in sources {
+            let record = match Box::pin(self.topology.topic(&topic)).await {
+                Err(fault) if fault.code == ErrorCode::UnknownTopic => continue,
+                found => found?,
+            };
+            // It may have been deleted, and declared differently.
+            if record.labels.0.get(ALTERNATE).is_some_and(|alternate| alternate == name)
+                && let Err(error) = self.link_alternate(topic, name).await
+                && error.code != Code::AccessRefused
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the labels of the new or existing topic.
+    async fn declare_topic(&self, topic: &TopicName, labels: TopicLabels) -> Result<TopicLabels> {
+        let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+        let state = Box::pin(self.topology.declare_topic(topic, policy, labels)).await?;
+        Ok(state.record.labels.clone())
+    }
+
+    pub(crate) async fn delete_exchange(&self, name: &str, if_unused: bool) -> Result<()> {
+        require_named(name)?;
+        if name.starts_with(RESERVED_PREFIX) {
+            return Err(reserved("exchange", name));
+        }
+        if self.native_exchange(name).is_some() {
+            return Err(self.native_error(name, "which only `logmill topic delete` deletes"));
+        }
+        match self.topology.remove_topic(self.exchange_topic(name), if_unused).await {
+            Err(fault) if fault.code == ErrorCode::UnknownTopic => Ok(()),
+            removed => Ok(removed?),
+        }
+    }
+
+    /// The topics of the predeclared exchanges among `exchanges`. These topics exist only while they have
+    /// bindings.
+    pub(super) fn predeclared_topics<'a>(
+        &self,
+        exchanges: impl IntoIterator<Item = &'a str>,
+    ) -> ImplicitTopics {
+        let topic = |name: &str| {
+            let kind = ExchangeType::from_predeclared_name(name)?;
+            Some((self.exchange_topic(name), labels(name, kind, PREDECLARED)))
+        };
+        exchanges.into_iter().filter_map(topic).collect()
+    }
+}

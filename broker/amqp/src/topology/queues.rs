@@ -1,0 +1,164 @@
+//! Declares, finds, purges and deletes queues.
+
+use amq_protocol::protocol::queue;
+use logmill_model::{DeadLetterRoute, ForeignName, PrivateKind, PrivateName, Right};
+use logmill_service::{ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole};
+
+use super::{RESERVED_PREFIX, VirtualHost, reserved};
+use crate::arguments::{self, ExchangeType};
+use crate::error::{Code, Error, Result};
+use crate::message::DIRECT_REPLY_TO;
+
+const DEAD_LETTER_EXCHANGE: &str = "amqp.x-dead-letter-exchange";
+
+/// Whether the redeliveries of a queue have the header `x-delivery-count`.
+pub(crate) fn is_quorum(queue: &QueueState) -> bool {
+    queue.settings.config_entry(arguments::QUORUM).is_some()
+}
+
+impl VirtualHost {
+    /// Converts a fault. The errors that clients parse get RabbitMQ's texts.
+    fn queue_error(&self, name: &str, fault: Fault) -> Error {
+        let error = Error::from(fault);
+        let queue = self.describe("queue", name);
+        match error.code {
+            Code::NotFound => Code::NotFound.error(format!("no {queue}")),
+            Code::ResourceLocked if self.is_foreign(name) => {
+                Code::ResourceLocked.error(format!("{queue} is private to another token"))
+            }
+            Code::ResourceLocked => self.locked(name),
+            _ => error,
+        }
+    }
+
+    /// Whether this names a private queue on which the caller has no right.
+    fn is_foreign(&self, name: &str) -> bool {
+        PrivateName::parse(name).is_some()
+            && !self.caller.principal().sees(&ForeignName::Queue(name).topic(&self.namespace))
+    }
+
+    fn locked(&self, name: &str) -> Error {
+        let queue = self.describe("queue", name);
+        Code::ResourceLocked.error(format!("cannot obtain exclusive access to locked {queue}"))
+    }
+
+    pub(crate) async fn queue(&self, name: &str) -> Result<QueueState> {
+        self.queue_for(name, Right::Consume).await
+    }
+
+    pub(super) async fn queue_for(&self, name: &str, needed: Right) -> Result<QueueState> {
+        let found = Box::pin(self.topology.queue_for(&self.queue_name(name), needed)).await;
+        found.map_err(|fault| self.queue_error(name, fault))
+    }
+
+    /// Declares or finds the queue `name`, and returns the number of its ready messages and of its consumers.
+    pub(crate) async fn declare_queue(
+        &self,
+        name: &str,
+        declare: &queue::Declare,
+    ) -> Result<(u64, u64)> {
+        // A responder declares the reply queue to check whether the requester is still connected.
+        if let Some(suffix) = name.strip_prefix(DIRECT_REPLY_TO).filter(|_| !declare.exclusive) {
+            if !suffix.is_empty()
+                && let Err(error) = self.queue(name).await
+                && error.code != Code::ResourceLocked
+            {
+                return Err(error);
+            }
+            return Ok((0, 1));
+        }
+        let state = if declare.passive {
+            self.queue(name).await?
+        } else if declare.queue.as_str().starts_with(RESERVED_PREFIX) {
+            return Err(reserved("queue", name));
+        } else {
+            self.create_queue(name, declare).await?
+        };
+        Ok((state.ready, state.consumers))
+    }
+
+    /// Rejects a new queue with the name of a native exchange that has bindings, or that this connection has
+    /// declared. The topic would stop acting as an exchange.
+    async fn check_queue_name_is_free(&self, name: &str) -> Result<()> {
+        let Some(topic) = self.native_exchange(name) else { return Ok(()) };
+        let is_declared = self.native_exchanges.contains(name);
+        if !is_declared && self.topology.bindings(Some(&topic)).await?.is_empty() {
+            return Ok(());
+        }
+        let reason = "which has bindings or was declared, and would stop being an exchange with a queue of its name; name the queue differently";
+        Err(self.native_error(name, reason))
+    }
+
+    /// If the dead-letter exchange in a queue's config can be a native exchange, makes the route resolve that
+    /// name for each dead letter. The route may lead to `NAME` or `exchange..NAME`, but only to those on
+    /// which the caller may deploy.
+    fn route_by_exchange_name(&self, config: &mut Vec<(String, String)>) {
+        let entry = config.iter().find(|(key, _)| key == DEAD_LETTER_EXCHANGE);
+        let Some((_, name)) = entry.cloned() else { return };
+        let can_be_native =
+            self.namespace.is_empty() && ExchangeType::from_predeclared_name(&name).is_none();
+        let Some(topics) = DeadLetterRoute::exchange_topics(&name).filter(|_| can_be_native) else {
+            return;
+        };
+        let mut allowed = Vec::from(topics);
+        allowed.retain(|topic| self.caller.principal().allows(Right::Deploy, topic));
+        // The deploy checks the first topic, so it fails if the current exchange cannot take dead letters.
+        let current = self.visible_exchange(&name).map(|exchange| exchange.topic);
+        let Some(first) = current.or_else(|| allowed.first().cloned()) else { return };
+        let second = allowed.iter().find(|topic| **topic != first);
+        config.retain(|(key, _)| key != DeadLetterRoute::TOPIC);
+        config.push((DeadLetterRoute::TOPIC.to_owned(), first.to_string()));
+        config.push((DeadLetterRoute::EXCHANGE.to_owned(), name));
+        config.extend(
+            second.map(|topic| (DeadLetterRoute::SECOND_TOPIC.to_owned(), topic.to_string())),
+        );
+    }
+
+    async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
+        let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
+        Box::pin(self.check_queue_name_is_free(name)).await?;
+        let config = declaration.patch.config.get_or_insert_default();
+        self.route_by_exchange_name(config);
+        let received = config.clone();
+        let state = Box::pin(self.topology.declare_queue(declaration)).await;
+        let state = state.map_err(|fault| self.queue_error(name, fault))?;
+        if state.settings.queue_lifetime().holder.is_some() != declare.exclusive {
+            return Err(self.locked(name));
+        }
+        let queue = self.describe("queue", name);
+        arguments::check_equivalent(&queue, &received, &state.settings.config)?;
+        Ok(state)
+    }
+
+    /// The name for a queue that is declared without one.
+    pub(crate) fn server_name(&self) -> Result<String> {
+        Ok(self.topology.private_name(PrivateKind::ServerNamed)?)
+    }
+
+    /// Creates a queue for the direct replies to one consumer, and returns its name.
+    pub(crate) async fn create_reply_queue(&self) -> Result<String> {
+        let name = self.topology.private_name(PrivateKind::Replies)?;
+        let declare = queue::Declare { exclusive: true, auto_delete: true, ..Default::default() };
+        self.create_queue(&name, &declare).await?;
+        Ok(name)
+    }
+
+    /// Returns the number of discarded messages.
+    pub(crate) async fn purge_queue(&self, name: &str) -> Result<u64> {
+        let purged = self.topology.purge_queue(self.queue_name(name)).await;
+        purged.map_err(|fault| self.queue_error(name, fault))
+    }
+
+    /// Returns the number of discarded messages. A missing queue had none.
+    pub(crate) async fn delete_queue(&self, name: &str, only: RemoveIf) -> Result<u64> {
+        match self.topology.remove_queue(self.queue_name(name), only).await {
+            Err(fault) if fault.code == ErrorCode::UnknownDeployment => Ok(0),
+            removed => removed.map_err(|fault| self.queue_error(name, fault)),
+        }
+    }
+
+    pub(crate) async fn open_session(&self, name: &str, role: SessionRole) -> Result<QueueSession> {
+        let opened = Box::pin(self.topology.open_session(self.queue_name(name), role)).await;
+        opened.map_err(|fault| self.queue_error(name, fault))
+    }
+}
