@@ -724,25 +724,31 @@ async fn a_queue_gets_only_the_messages_that_its_policy_allows() {
 }
 
 #[tokio::test]
-async fn the_arn_of_another_account_is_rejected() {
+async fn every_account_is_an_alias_of_the_brokers_account() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);
     let subscription = aws.subscribe_new_queue("q").await;
-    let foreign = |arn: &str| arn.replace("000000000000", "123456789012");
-    let (topic, queue) = (foreign(TOPIC), foreign(&queue_arn("other")));
-    let redrive = json!({"deadLetterTargetArn": queue}).to_string();
-    let set = vec![
-        ("SubscriptionArn", subscription.as_str()),
-        ("AttributeName", "RedrivePolicy"),
-        ("AttributeValue", redrive.as_str()),
-    ];
-    for (action, parameters) in [
-        ("DeleteTopic", vec![("TopicArn", topic.as_str())]),
-        ("Subscribe", vec![("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", queue.as_str())]),
-        ("SetSubscriptionAttributes", set),
-    ] {
-        let response = aws.try_sns(action, &parameters).await;
-        assert_eq!(response.status, 400, "{action}");
-        assert!(response.body.contains("123456789012"), "{action}: {}", response.body);
-    }
+    let alias = |arn: &str| arn.replace("000000000000", "123456789012");
+    let topic = alias(TOPIC);
+    let queue = alias(&queue_arn("q"));
+    let statement = json!({
+        "Effect": "Allow",
+        "Principal": {"Service": "sns.amazonaws.com"},
+        "Action": "sqs:SendMessage",
+        "Resource": queue,
+        "Condition": {
+            "ArnEquals": {"aws:SourceArn": topic},
+            "StringEquals": {"aws:SourceAccount": "123456789012"},
+        },
+    });
+    let policy = json!({"Statement": [statement]}).to_string();
+    aws.sqs("SetQueueAttributes", json!({"QueueUrl": "q", "Attributes": {"Policy": policy}})).await;
+
+    let subscribe =
+        [("TopicArn", topic.as_str()), ("Protocol", "sqs"), ("Endpoint", queue.as_str())];
+    let response = aws.try_sns("Subscribe", &subscribe).await;
+    assert!(response.body.contains(subscription.as_str()), "{}", response.body);
+    let response = aws.try_sns("Publish", &[("TopicArn", topic.as_str()), ("Message", "m")]).await;
+    assert_eq!(response.status, 200, "{}", response.body);
+    assert_eq!(text(&parse(&aws.receive("q").await), "Message"), "m");
 }

@@ -1,9 +1,9 @@
 //! The `Policy` of a topic.
 //!
-//! All tokens belong to the account that owns the topic, and their grants decide what they may do. So a
-//! statement that allows something to that account already holds, and no other can be honored.
+//! All tokens belong to the broker's only account, of which every account ID is an alias, and their grants
+//! control access. So a statement that allows actions to an account already holds, and no other can be honored.
 
-use logmill_sqs::{ACCOUNT, Statement};
+use logmill_sqs::{ACCOUNT, allows_only_accounts};
 use serde_json::{Value, json};
 
 use crate::Error;
@@ -36,22 +36,12 @@ pub(crate) fn default_policy(topic: &TopicArn) -> String {
         .to_string()
 }
 
-/// Rejects a policy that does more than allow something to the broker's account.
+/// Rejects a policy that does more than allow actions to accounts.
 pub(crate) fn check(policy: &str) -> Result<(), Error> {
-    let is_own = |statement: &Statement| {
-        let is_limited = ["aws:SourceOwner", "aws:SourceAccount"]
-            .into_iter()
-            .any(|key| statement.requires(key, |account| account == ACCOUNT));
-        statement.has_only_principals(|name| {
-            name == ACCOUNT || name == root(ACCOUNT) || (name == "*" && is_limited)
-        })
-    };
-    if Statement::parse_all(policy).is_some_and(|all| all.iter().all(is_own)) {
+    if allows_only_accounts(policy) {
         return Ok(());
     }
-    let reason = format!(
-        "it may only allow actions to account {ACCOUNT}; grant rights with `logmill token create`"
-    );
+    let reason = "it may only allow actions to accounts; grant rights with `logmill token create`";
     Err(Error::parameter("Policy", reason))
 }
 
@@ -121,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_own_account_gets_permissions() {
+    fn only_accounts_get_permissions() {
         let topic = TopicArn::new("r", "t").unwrap();
         let default = default_policy(&topic);
         let add = |policy: &str, account: &str| {
@@ -130,7 +120,10 @@ mod tests {
         let own = add(&default, ACCOUNT).unwrap();
         check(&own).unwrap();
         assert!(add(&own, ACCOUNT).is_err());
-        assert!(check(&add(&default, "123456789012").unwrap()).is_err());
+        check(&add(&default, "123456789012").unwrap()).unwrap();
+        check(&default.replace(ACCOUNT, "123456789012")).unwrap();
+        assert!(check(&add(&default, "*").unwrap()).is_err());
+        assert!(check(&own.replace(":root", ":role/a")).is_err());
         let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         assert_eq!(parse(&without_permission(&own, "a").unwrap()), parse(&default));
     }

@@ -1,12 +1,12 @@
 //! The ARNs of topics, subscriptions and queues.
 //!
-//! A broker has one account and no regions. An ARN is written with the caller's region, and a request must
-//! name no other account.
+//! A broker has one account and no regions. An ARN is written with the caller's region, and any account is
+//! read as the broker's.
 
 use std::fmt;
 
 use logmill_model::{DeploymentName, ForeignName, TopicName};
-use logmill_sqs::{ACCOUNT, is_own_account};
+use logmill_sqs::ACCOUNT;
 
 use crate::Error;
 use crate::form::excerpt;
@@ -51,7 +51,6 @@ impl TopicArn {
                 format!("must be arn:aws:sns:REGION:ACCOUNT:NAME, got {:?}", excerpt(text));
             Error::parameter(parameter, reason)
         })?;
-        require_account(parameter, text)?;
         Self::new(region, name)
     }
 
@@ -106,21 +105,7 @@ impl fmt::Display for SubscriptionArn {
     }
 }
 
-/// Rejects the ARN of another account, which the broker cannot reach.
-pub(crate) fn require_account(parameter: &str, arn: &str) -> Result<(), Error> {
-    match arn.split(':').nth(4) {
-        Some(account) if !is_own_account(account) => {
-            let reason = format!(
-                "it names account {:?}, but the broker has only {ACCOUNT}",
-                excerpt(account)
-            );
-            Err(Error::parameter(parameter, reason))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Parses the ARN of a queue in the parameter with this name. A stored one may have any account.
+/// Parses the ARN of a queue in the parameter with this name.
 pub(crate) fn parse_queue(parameter: &str, text: &str) -> Result<DeploymentName, Error> {
     split(text, "sqs").and_then(|(_, name)| name.parse().ok()).ok_or_else(|| {
         let reason = format!("must be arn:aws:sqs:REGION:ACCOUNT:QUEUE, got {:?}", excerpt(text));
@@ -146,10 +131,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_arn_names_a_topic_of_the_own_account() {
-        assert!(SubscriptionArn::parse("arn:aws:sns:eu-west-1:123456789012:a_b.fifo:1-2").is_err());
+    fn an_arn_names_a_topic_whatever_its_account() {
         let arn =
-            SubscriptionArn::parse("arn:aws:sns:eu-west-1:000000000000:a_b.fifo:1-2").unwrap();
+            SubscriptionArn::parse("arn:aws:sns:eu-west-1:123456789012:a_b.fifo:1-2").unwrap();
         assert_eq!(arn.to_string(), "arn:aws:sns:eu-west-1:000000000000:a_b.fifo:1-2");
         assert_eq!(arn.topic.topic().as_str(), "topic..a_5fb.fifo");
         assert!(arn.topic.is_fifo() && arn.topic.require_region("us-east-1").is_err());

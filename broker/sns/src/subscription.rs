@@ -17,7 +17,7 @@ use serde_json::Value;
 use subtle::ConstantTimeEq as _;
 
 use crate::Error;
-use crate::arn::{FIFO, SubscriptionArn, TopicArn, parse_queue, require_account};
+use crate::arn::{FIFO, SubscriptionArn, TopicArn, parse_queue};
 use crate::delivery_policy::{Delivery, TopicDelivery};
 use crate::endpoint::{authorization, masked, without_credentials};
 use crate::form::{excerpt, is_empty_object, parse_bool};
@@ -117,10 +117,7 @@ impl Attributes {
                         |_| Error::parameter(name, "must be MessageAttributes or MessageBody");
                     self.filter_scope = value.parse().map_err(invalid)?;
                 }
-                REDRIVE => {
-                    self.redrive_policy = policy.cloned();
-                    self.dead_letter_arn()?.map_or(Ok(()), |arn| require_account(REDRIVE, &arn))?;
-                }
+                REDRIVE => self.redrive_policy = policy.cloned(),
                 DELIVERY => self.delivery = policy.map(|text| Delivery::parse(text)).transpose()?,
                 "ReplayPolicy" | "SubscriptionRoleArn" if value.is_empty() => {}
                 _ => {
@@ -152,14 +149,10 @@ impl Attributes {
 
     /// The queue in its redrive policy.
     pub(crate) fn dead_letter_queue(&self) -> Result<Option<DeploymentName>, Error> {
-        self.dead_letter_arn()?.map(|arn| parse_queue(REDRIVE, &arn)).transpose()
-    }
-
-    fn dead_letter_arn(&self) -> Result<Option<String>, Error> {
         let Some(text) = &self.redrive_policy else { return Ok(None) };
         let policy: RedrivePolicy =
             serde_json::from_str(text).map_err(|error| Error::json(REDRIVE, &error))?;
-        Ok(Some(policy.dead_letter_target_arn))
+        parse_queue(REDRIVE, &policy.dead_letter_target_arn).map(Some)
     }
 
     /// Rejects attributes that do not fit an endpoint: this queue, or a URL for None.

@@ -33,6 +33,6 @@ pub use signature::Signature;
 // What the SNS API has in common with this one.
 pub use attributes::{AttributeJson, TRACE, parse_attribute};
 pub use messages::{check_message_id, is_xml_character};
-pub use policy::Statement;
+pub use policy::allows_only_accounts;
 pub use requests::batch::check as check_batch;
-pub use settings::{ACCOUNT, DEDUPE_WINDOW_MS, default_queue_storage, is_own_account};
+pub use settings::{ACCOUNT, DEDUPE_WINDOW_MS, default_queue_storage};

@@ -1,5 +1,9 @@
-//! Access policies. Tokens decide who may do what, so a policy is accepted only if it asks for nothing else,
-//! apart from which SNS topics may deliver to a queue.
+//! The access policies of queues and topics, in the
+//! [IAM policy language](https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html). Pure.
+//!
+//! Tokens control access, so only two kinds of statements are accepted. One allows actions to an account, and
+//! already holds, because every account ID is an alias of the broker's only account. The other allows SNS
+//! topics to send to a queue, and is enforced by topic name.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +11,16 @@ use logmill_model::matches_wildcards;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::settings::is_own_account;
+const SOURCE_ARN: &str = "aws:SourceArn";
+/// The condition keys for the account that a request comes from. Conditions on them always hold.
+const ACCOUNT_KEYS: [&str; 2] = ["aws:SourceAccount", "aws:SourceOwner"];
+const ACCOUNT_DIGITS: usize = 12;
+const SNS_PRINCIPAL: &str = "sns.amazonaws.com";
 
-/// The condition keys that name where a request comes from within AWS.
-const SOURCE_KEYS: [&str; 3] = ["aws:SourceArn", "aws:SourceAccount", "aws:SourceOwner"];
-const OPERATORS: [&str; 4] = ["ArnEquals", "ArnLike", "StringEquals", "StringLike"];
-
-/// A statement of a policy.
-#[derive(Debug, Deserialize)]
+/// A statement as it is written.
+#[derive(Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
-pub struct Statement {
+struct StatementJson {
     #[serde(rename = "Sid", default)]
     _label: Value,
     #[serde(default)]
@@ -28,86 +32,125 @@ pub struct Statement {
     condition: BTreeMap<String, BTreeMap<String, Value>>,
 }
 
+/// An `Allow` statement whose conditions are only on the source of a request.
+struct Statement {
+    /// Never empty.
+    principals: Vec<String>,
+    actions: Vec<String>,
+    /// None if the statement has no `Resource`.
+    resources: Option<Vec<String>>,
+    /// The values of its condition on `aws:SourceArn`, if it has one.
+    source_arns: Option<Vec<String>>,
+    has_account_condition: bool,
+}
+
 impl Statement {
-    /// Parses the statements of a policy. None if it is malformed, denies anything, or has a condition on
-    /// anything but the source of a request.
-    #[must_use]
-    pub fn parse_all(policy: &str) -> Option<Vec<Self>> {
-        let policy: Value = serde_json::from_str(policy).ok()?;
-        let statements = items(policy.get("Statement")?).iter();
-        let parsed = statements.map(|json| Self::deserialize(json).ok().filter(Self::only_allows));
-        parsed.collect()
-    }
-
-    fn only_allows(&self) -> bool {
-        let is_source =
-            |key: &String| SOURCE_KEYS.iter().any(|known| known.eq_ignore_ascii_case(key));
-        self.effect == "Allow"
-            && self.condition.iter().all(|(operator, keys)| {
-                OPERATORS.contains(&operator.as_str()) && keys.keys().all(is_source)
-            })
-    }
-
-    /// Whether it names principals, and `is_accepted` holds for each, whatever its kind.
-    pub fn has_only_principals(&self, is_accepted: impl Fn(&str) -> bool) -> bool {
-        let principals: Vec<&Value> = match &self.principal {
-            Value::Object(kinds) => kinds.values().flat_map(items).collect(),
-            all => vec![all],
+    /// Returns None if the statement is malformed or not supported.
+    fn parse(json: &Value) -> Option<Self> {
+        let json = StatementJson::deserialize(json).ok()?;
+        let principals = match &json.principal {
+            Value::Object(kinds) => {
+                kinds.values().map(strings).collect::<Option<Vec<_>>>()?.concat()
+            }
+            principal => strings(principal)?,
         };
-        !principals.is_empty()
-            && principals.iter().all(|principal| principal.as_str().is_some_and(&is_accepted))
+        if json.effect != "Allow" || principals.is_empty() {
+            return None;
+        }
+        let mut statement = Self {
+            principals,
+            actions: strings(&json.action)?,
+            resources: if json.resource.is_null() { None } else { Some(strings(&json.resource)?) },
+            source_arns: None,
+            has_account_condition: false,
+        };
+        for (operator, keys) in &json.condition {
+            for (key, values) in keys {
+                statement.add_condition(operator, key, strings(values)?)?;
+            }
+        }
+        Some(statement)
     }
 
-    /// Whether it has a condition on this key, and `is_accepted` holds for each of its values.
-    pub fn requires(&self, key: &str, is_accepted: impl Fn(&str) -> bool) -> bool {
-        self.condition.values().flatten().any(|(name, values)| {
-            name.eq_ignore_ascii_case(key)
-                && items(values).iter().all(|value| value.as_str().is_some_and(&is_accepted))
+    /// Returns None if the condition is not supported.
+    fn add_condition(&mut self, operator: &str, key: &str, values: Vec<String>) -> Option<()> {
+        // A message from SNS has exactly one value for each source key, so these qualifiers have no effect.
+        let operator =
+            operator.trim_start_matches("ForAnyValue:").trim_start_matches("ForAllValues:");
+        match operator.trim_end_matches("IfExists") {
+            "ArnEquals" | "ArnLike" | "StringLike" => {}
+            // For this operator, `*` is an ordinary character.
+            "StringEquals" if !values.iter().any(|value| value.contains('*')) => {}
+            _ => return None,
+        }
+        if key.eq_ignore_ascii_case(SOURCE_ARN) {
+            // Two conditions would both have to hold, which a list of patterns cannot express.
+            return self.source_arns.replace(values).is_none().then_some(());
+        }
+        self.has_account_condition = true;
+        let is_supported = ACCOUNT_KEYS.iter().any(|known| known.eq_ignore_ascii_case(key))
+            && !values.is_empty()
+            && values.iter().all(|value| is_account_pattern(value));
+        is_supported.then_some(())
+    }
+
+    /// Whether each of its principals is an account, or is limited to accounts by a condition.
+    fn allows_only_accounts(&self) -> bool {
+        self.principals.iter().all(|principal| {
+            is_account_principal(principal) || (principal == "*" && self.has_account_condition)
         })
     }
 
-    /// The name patterns of the SNS topics that it lets send to a queue. None if it asks for anything else.
+    /// Returns the name patterns of the SNS topics that it allows to send to a queue, or None if it is not
+    /// supported in the policy of that queue.
     fn sns_topics(&self, queue: &str) -> Option<Vec<&str>> {
-        let mut topics = None;
-        for (operator, keys) in &self.condition {
-            for (key, values) in keys {
-                let values: Vec<&str> =
-                    items(values).iter().map(Value::as_str).collect::<Option<_>>()?;
-                // There, `*` would be an ordinary character.
-                if operator == "StringEquals" && values.iter().any(|value| value.contains('*')) {
-                    return None;
-                }
-                if key.eq_ignore_ascii_case("aws:SourceArn") {
-                    let names = values.into_iter().map(|arn| name_pattern(arn, "sns"));
-                    // Two conditions would both have to hold.
-                    if topics.replace(names.collect::<Option<Vec<_>>>()?).is_some() {
-                        return None;
-                    }
-                } else if values.is_empty() || !values.into_iter().all(covers_account) {
-                    return None;
-                }
-            }
+        if !self.covers_queue(queue) {
+            return None;
         }
-        let is_sns = |name: &str| name == "sns.amazonaws.com" || (name == "*" && topics.is_some());
-        let sends = |action: &str| {
-            ["sqs:SendMessage", "sqs:*"].iter().any(|known| known.eq_ignore_ascii_case(action))
-        };
-        let is_queue = |arn: &str| {
-            arn == "*"
-                || name_pattern(arn, "sqs").is_some_and(|name| matches_wildcards(name, queue))
-        };
-        let is_honored = self.has_only_principals(is_sns)
-            && items(&self.action).iter().filter_map(Value::as_str).any(sends)
-            && (self.resource.is_null()
-                || items(&self.resource).iter().filter_map(Value::as_str).any(is_queue));
-        is_honored.then(|| topics.unwrap_or_else(|| vec!["*"]))
+        // SNS sends as a service, so a statement for an account allows no topic.
+        if self.principals.iter().all(|principal| is_account_principal(principal)) {
+            return self.source_arns.is_none().then(Vec::new);
+        }
+        let has_condition = self.source_arns.is_some() || self.has_account_condition;
+        let is_sns =
+            |principal: &String| principal == SNS_PRINCIPAL || (principal == "*" && has_condition);
+        let is_send =
+            |action: &String| matches_wildcards(&action.to_ascii_lowercase(), "sqs:sendmessage");
+        if !self.principals.iter().all(is_sns) || !self.actions.iter().any(is_send) {
+            return None;
+        }
+        match &self.source_arns {
+            Some(arns) => arns.iter().map(|arn| name_pattern(arn, "sns")).collect(),
+            None => Some(vec!["*"]),
+        }
+    }
+
+    fn covers_queue(&self, queue: &str) -> bool {
+        let Some(resources) = &self.resources else { return true };
+        resources.iter().any(|resource| {
+            // Some clients use the ID that AWS gives a queue's policy as the resource.
+            let arn = resource.trim_end_matches("/SQSDefaultPolicy");
+            name_pattern(arn, "sqs").is_some_and(|name| matches_wildcards(name, queue))
+        })
     }
 }
 
-/// The SNS topics that the policy of a queue lets send to it, as the value of
-/// [`QUEUE_SNS_TOPICS`](logmill_model::DeploymentSpec::QUEUE_SNS_TOPICS). None if it asks for anything else.
+/// Returns None if the policy is malformed, or has a statement that is not supported.
+fn parse_statements(policy: &str) -> Option<Vec<Statement>> {
+    let policy: Value = serde_json::from_str(policy).ok()?;
+    items(policy.get("Statement")?).iter().map(Statement::parse).collect()
+}
+
+/// Whether a JSON policy is well-formed, and does nothing but allow actions to accounts.
+#[must_use]
+pub fn allows_only_accounts(policy: &str) -> bool {
+    parse_statements(policy).is_some_and(|all| all.iter().all(Statement::allows_only_accounts))
+}
+
+/// Returns the SNS topics that the policy of a queue allows to send to it, as the value of
+/// [`QUEUE_SNS_TOPICS`](logmill_model::DeploymentSpec::QUEUE_SNS_TOPICS). None if the policy is not supported.
 pub(crate) fn sns_topics(policy: &str, queue: &str) -> Option<String> {
-    let statements = Statement::parse_all(policy)?;
+    let statements = parse_statements(policy)?;
     let mut topics = Vec::new();
     for statement in &statements {
         topics.extend(statement.sns_topics(queue)?);
@@ -115,24 +158,48 @@ pub(crate) fn sns_topics(policy: &str, queue: &str) -> Option<String> {
     Some(topics.join(" "))
 }
 
-/// The name in an ARN of this service and of the broker's account. It may contain `*`. All regions have the
-/// same topics and queues.
+/// Returns the resource name in an ARN pattern that covers this service. The name may contain `*`. All regions
+/// and accounts have the same topics and queues.
 fn name_pattern<'a>(arn: &'a str, service: &str) -> Option<&'a str> {
-    let ["arn", _, found, _, account, name] = arn.split(':').collect::<Vec<_>>()[..] else {
+    let mut parts: Vec<&str> = arn.split(':').collect();
+    // A final wildcard also matches the omitted parts, as in `arn:aws:sns:*`.
+    if parts.len() < 6 && arn.ends_with('*') {
+        parts.resize(6, "*");
+    }
+    let [prefix, _partition, service_pattern, _region, account, name] = parts[..] else {
         return None;
     };
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.*".contains(&byte);
-    (found == service && covers_account(account) && !name.is_empty() && name.bytes().all(is_plain))
-        .then_some(name)
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.*".contains(&byte);
+    let is_supported = matches_wildcards(prefix, "arn")
+        && matches_wildcards(service_pattern, service)
+        && is_account_pattern(account)
+        && !name.is_empty()
+        && name.bytes().all(is_name_byte);
+    is_supported.then_some(name)
 }
 
-fn covers_account(pattern: &str) -> bool {
-    pattern == "*" || is_own_account(pattern)
+/// Whether a text is an account ID, which may be shortened or contain `*`.
+fn is_account_pattern(text: &str) -> bool {
+    text.len() <= ACCOUNT_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'*')
+}
+
+/// Whether a principal is an account ID, or the ARN of an account's root user.
+fn is_account_principal(principal: &str) -> bool {
+    let account = match principal.split(':').collect::<Vec<_>>()[..] {
+        ["arn", _, "iam", "", account, "root"] => account,
+        _ => principal,
+    };
+    account.len() == ACCOUNT_DIGITS && account.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// A policy may have one value in place of a list.
 fn items(value: &Value) -> &[Value] {
     value.as_array().map_or_else(|| std::slice::from_ref(value), Vec::as_slice)
+}
+
+/// Returns None unless the value is a string or a list of strings.
+fn strings(value: &Value) -> Option<Vec<String>> {
+    items(value).iter().map(|item| item.as_str().map(str::to_owned)).collect()
 }
 
 #[cfg(test)]
@@ -143,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_queue_policy_may_only_let_sns_send() {
-        let topic = json!({"ArnEquals": {"aws:SourceArn": "arn:aws:sns:r:000000000000:t"}});
+        let topic = json!({"ArnEquals": {"aws:SourceArn": "arn:aws:sns:r:1:t"}});
         let service = json!({"Service": "sns.amazonaws.com"});
         for (effect, principal, condition, is_accepted) in [
             ("Allow", service.clone(), topic.clone(), true),
@@ -172,8 +239,15 @@ mod tests {
             (source("ArnLike", json!([arn("a"), "arn:aws:sns:*:*:b_*"])), "q", Some("a b_*")),
             (source("StringEquals", json!(arn("a"))), "q", Some("a")),
             (json!({}), "other", None),
-            (account("123456789012"), "q", None),
-            (source("ArnEquals", json!("arn:aws:sns:r:123456789012:a")), "q", None),
+            (account("123456789012"), "q", Some("*")),
+            (source("ArnEquals", json!("arn:aws:sns:r:123456789012:a")), "q", Some("a")),
+            (source("ForAnyValue:ArnEquals", json!([arn("a"), arn("b")])), "q", Some("a b")),
+            (source("ForAllValues:ArnLikeIfExists", json!(arn("a"))), "q", Some("a")),
+            (source("ArnLike", json!("arn:aws:*:*:123456789012:a")), "q", Some("a")),
+            (source("StringLike", json!("arn:aws:sns:*")), "q", Some("*")),
+            (account("mine"), "q", None),
+            (source("ArnLike", json!("arn:aws:sns:r:a*")), "q", None),
+            (source("ArnNotEquals", json!(arn("a"))), "q", None),
             (source("ArnEquals", json!("arn:aws:s3:::bucket")), "q", None),
             (source("ArnLike", json!(arn("a?"))), "q", None),
             (source("StringEquals", json!(arn("a*"))), "q", None),
@@ -188,6 +262,38 @@ mod tests {
             });
             let policy = json!({"Statement": statement}).to_string();
             assert_eq!(sns_topics(&policy, queue).as_deref(), expected, "{policy}");
+        }
+    }
+
+    #[test]
+    fn the_policies_of_common_clients_are_accepted() {
+        const QUEUE: &str = "arn:aws:sqs:eu-west-1:123456789012:q";
+        let topic = json!({"ArnLike": {"aws:SourceArn": "arn:aws:sns:eu-west-1:123456789012:t"}});
+        let owner = json!({"StringEquals": {"AWS:SourceOwner": "123456789012"}});
+        let service = json!({"Service": "sns.amazonaws.com"});
+        let root = json!({"AWS": "arn:aws:iam::123456789012:root"});
+        let policy_id = format!("{QUEUE}/SQSDefaultPolicy");
+        for (principal, action, resource, condition, expected) in [
+            // CDK, MassTransit and Terraform.
+            (service, json!("sqs:SendMessage"), json!(QUEUE), topic.clone(), "t"),
+            // The helpers of the SDKs for Java and .NET.
+            (json!({"AWS": ["*"]}), json!(["sqs:SendMessage"]), json!([QUEUE]), topic.clone(), "t"),
+            (json!("*"), json!("SQS:SendMessage"), json!(policy_id), topic, "t"),
+            (json!("*"), json!("sqs:Send*"), json!("*"), owner, "*"),
+            // The statement that the AWS console adds for the owner.
+            (root, json!("SQS:*"), json!(QUEUE), json!({}), ""),
+        ] {
+            let statement = json!({
+                "Sid": "",
+                "Effect": "Allow",
+                "Principal": principal,
+                "Action": action,
+                "Resource": resource,
+                "Condition": condition,
+            });
+            let policy =
+                json!({"Version": "2012-10-17", "Id": policy_id, "Statement": [statement]});
+            assert_eq!(sns_topics(&policy.to_string(), "q").as_deref(), Some(expected), "{policy}");
         }
     }
 }

@@ -124,12 +124,6 @@ pub fn default_queue_storage(queue: &DeploymentName) -> TopicPolicy {
     Attributes::default().policy(queue)
 }
 
-/// Whether the account in an ARN is the broker's, whose zeros may be omitted.
-#[must_use]
-pub fn is_own_account(account: &str) -> bool {
-    ACCOUNT.starts_with(account)
-}
-
 /// Returns the ARN of a queue.
 pub(crate) fn arn(region: &str, queue: &str) -> String {
     format!("arn:aws:sqs:{region}:{ACCOUNT}:{queue}")
@@ -256,7 +250,7 @@ impl Attributes {
                 POLICY if sns_topics(value, queue.as_str()).is_some() => {}
                 POLICY => {
                     return bad(
-                        "policies are not supported, except those that only let SNS topics of account 000000000000 send to this queue; grant rights with `logmill token create`",
+                        "policies are not supported, except those that only allow SNS topics to send to this queue, or allow actions to its account; grant rights with `logmill token create`",
                     );
                 }
                 "KmsMasterKeyId" | "SqsManagedSseEnabled" if value != "false" => {

@@ -11,7 +11,7 @@ use logmill_service::{ErrorCode, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, default_queue_storage};
 
 use super::{Context, Page, confirmations, new_id, unless_missing};
-use crate::arn::{SubscriptionArn, TopicArn, parse_queue, require_account};
+use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
 use crate::endpoint::{masked, without_credentials};
 use crate::form::{Form, excerpt, parse_bool};
 use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription, is_fifo};
@@ -112,7 +112,6 @@ fn check_endpoint(
     let bad = |reason: &str| Err(Error::parameter("Endpoint", reason));
     if protocol == SnsProtocol::Sqs {
         let queue = parse_queue("Endpoint", endpoint)?;
-        require_account("Endpoint", endpoint)?;
         if is_fifo(&queue) && !topic.arn.is_fifo() {
             return bad("a FIFO queue cannot subscribe to a standard SNS topic");
         }
