@@ -1,4 +1,6 @@
-//! The credentials in the URL of a subscription, for basic authentication (RFC 7617). Pure.
+//! The URL of a subscription: its credentials for basic authentication (RFC 7617), and its host. Pure.
+
+use std::net::{Ipv4Addr, SocketAddr};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -34,6 +36,17 @@ pub(crate) fn masked(endpoint: &str) -> String {
     masked.unwrap_or_else(|| endpoint.to_owned())
 }
 
+/// Whether a URL plainly names this machine, so that no DNS server decides its address.
+pub(crate) fn is_loopback(url: &str) -> bool {
+    let Some((_, rest)) = url.split_once("://") else { return false };
+    let authority = rest.split(['/', '?']).next().unwrap_or_default();
+    let is_port = |port: &str| port.parse::<u16>().is_ok();
+    matches!(authority, "localhost" | "[::1]")
+        || authority.strip_prefix("localhost:").is_some_and(is_port)
+        || authority.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+        || authority.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -48,6 +61,16 @@ mod tests {
             assert_eq!(without_credentials(plain), plain);
             assert_eq!(masked(plain), plain);
             assert_eq!(authorization(plain), None);
+        }
+    }
+
+    #[test]
+    fn only_a_plain_loopback_host_is_this_machine() {
+        for host in ["localhost", "localhost:80", "127.0.0.1", "127.0.0.1:9", "[::1]", "[::1]:9"] {
+            assert!(is_loopback(&format!("http://{host}/a")), "{host}");
+        }
+        for host in ["localhost.example.com", "localhost:80@10.0.0.1", "169.254.169.254", "app"] {
+            assert!(!is_loopback(&format!("http://{host}/localhost")), "{host}");
         }
     }
 }

@@ -134,6 +134,12 @@ fn decode_text(encoded: &[u8]) -> Result<String, Error> {
         .map_err(|_| Error::parameter("the request", "its parameters must be UTF-8"))
 }
 
+/// Whether a policy is the JSON object without members.
+pub(crate) fn is_empty_object(text: &str) -> bool {
+    serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text)
+        .is_ok_and(|members| members.is_empty())
+}
+
 #[cfg(test)]
 impl Form {
     pub(crate) fn from_text(text: &str) -> Self {
@@ -141,12 +147,6 @@ impl Form {
         form.decode(text.as_bytes()).unwrap();
         form
     }
-}
-
-/// Whether a policy is the JSON object without members.
-pub(crate) fn is_empty_object(text: &str) -> bool {
-    serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text)
-        .is_ok_and(|members| members.is_empty())
 }
 
 #[cfg(test)]

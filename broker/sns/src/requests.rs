@@ -2,6 +2,7 @@
 
 pub(crate) mod confirmations;
 pub(crate) mod publish;
+mod queues;
 pub(crate) mod subscriptions;
 pub(crate) mod topics;
 

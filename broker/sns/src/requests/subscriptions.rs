@@ -4,20 +4,20 @@
 //! last. So a client can always find it, and complete an interrupted request by repeating it.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
 
 use logmill_model::{DeploymentName, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy};
-use logmill_service::{ErrorCode, Permission, ops, random_token};
-use logmill_sqs::{ACCOUNT, default_queue_storage};
+use logmill_service::{Permission, ops, random_token};
+use logmill_sqs::ACCOUNT;
 
+use super::queues::{dead_letter_topic, queue_topic};
 use super::{Context, Page, confirmations, new_id, unless_missing};
-use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
-use crate::endpoint::{masked, without_credentials};
+use crate::Error;
+use crate::arn::{SubscriptionArn, parse_queue};
+use crate::endpoint::{is_loopback, masked, without_credentials};
 use crate::form::{Form, excerpt, parse_bool};
 use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription, is_fifo};
 use crate::topic::Topic;
 use crate::xml::Xml;
-use crate::{Error, Kind};
 
 /// How long the dead letters of a URL without a redrive policy are kept: 14 days, the maximum of SQS.
 const DEAD_LETTERS_KEPT_MS: u64 = 14 * 24 * 3_600_000;
@@ -195,17 +195,6 @@ fn permission(topic: &TopicName, is_queue: bool) -> Permission<'_> {
     if is_queue { Permission::Bind(topic) } else { Permission::Topic(Right::Deploy, topic) }
 }
 
-/// Whether a URL plainly names this machine, so that no DNS server decides its address.
-fn is_loopback(url: &str) -> bool {
-    let Some((_, rest)) = url.split_once("://") else { return false };
-    let authority = rest.split(['/', '?']).next().unwrap_or_default();
-    let is_port = |port: &str| port.parse::<u16>().is_ok();
-    matches!(authority, "localhost" | "[::1]")
-        || authority.strip_prefix("localhost:").is_some_and(is_port)
-        || authority.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
-        || authority.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
-}
-
 async fn create_for_url(
     cx: &Context<'_>,
     topic: &Topic,
@@ -241,65 +230,6 @@ pub(super) async fn deploy_webhook(
         fault
     })?;
     Ok(())
-}
-
-async fn dead_letter_topic(
-    cx: &Context<'_>,
-    source: &TopicArn,
-    attributes: &Attributes,
-) -> Result<Option<TopicName>, Error> {
-    match attributes.dead_letter_queue()? {
-        Some(queue) => queue_topic(cx, source, &queue).await.map(Some),
-        None => Ok(None),
-    }
-}
-
-/// The topic of a queue in any shard. As in AWS, the queue need not exist yet: it will then adopt the topic
-/// of its name, which this creates.
-async fn queue_topic(
-    cx: &Context<'_>,
-    source: &TopicArn,
-    queue: &DeploymentName,
-) -> Result<TopicName, Error> {
-    let caller = &cx.client.caller;
-    let settings = match caller.queue_for(queue.clone(), Right::Deploy) {
-        Err(fault) if matches!(fault.code, ErrorCode::OtherShard | ErrorCode::NotOwner) => {
-            caller.queues().await?.remove(queue)
-        }
-        opened => unless_missing(opened)?.map(|handle| handle.settings),
-    };
-    // A policy applies to each publish, but only that of a queue in the topic's shard.
-    if settings.as_ref().is_some_and(|settings| !settings.accepts_sns_topic(&source.name)) {
-        match cx.topology.queue(queue).await {
-            Ok(_) => {}
-            Err(fault)
-                if matches!(fault.code, ErrorCode::BadRequest | ErrorCode::UnknownDeployment) =>
-            {
-                let text =
-                    format!("the Policy of queue {queue} does not allow topic {}", source.name);
-                return Err(Error::new(Kind::Denied, text));
-            }
-            Err(fault) => return Err(fault.into()),
-        }
-    }
-    if let Some(topic) = settings.and_then(|settings| settings.on.into_iter().next()) {
-        return Ok(topic);
-    }
-    let topic =
-        queue.as_str().parse::<TopicName>().map_err(|error| Error::parameter("Endpoint", error))?;
-    if unless_missing(caller.topic(&topic))?.is_none() {
-        let mut labels = TopicLabels::default();
-        labels.set_for_queue();
-        let declared =
-            cx.topology.declare_topic(&topic, default_queue_storage(queue), labels).await;
-        // Another shard may just have created it.
-        if let Err(fault) = declared
-            && (fault.code != ErrorCode::BadRequest || caller.await_topic(&topic).await.is_err())
-        {
-            return Err(fault.into());
-        }
-    }
-    Ok(topic)
 }
 
 /// Deletes a subscription, if it exists.
@@ -383,19 +313,4 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     // First, because it may be rejected.
     deploy_webhook(cx, &topic, &subscription).await?;
     Ok(cx.topology.replace_binding(subscription.to_binding()).await?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_plain_loopback_host_is_this_machine() {
-        for host in ["localhost", "localhost:80", "127.0.0.1", "127.0.0.1:9", "[::1]", "[::1]:9"] {
-            assert!(is_loopback(&format!("http://{host}/a")), "{host}");
-        }
-        for host in ["localhost.example.com", "localhost:80@10.0.0.1", "169.254.169.254", "app"] {
-            assert!(!is_loopback(&format!("http://{host}/localhost")), "{host}");
-        }
-    }
 }
