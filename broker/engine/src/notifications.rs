@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use logmill_model::{Header, Record, SnsSubscriber, as_uuid, sns_header};
+use logmill_model::{Header, Record, SnsMessageType, SnsSubscriber, as_uuid, sns_header};
 use logmill_state::secrets_key::Secrets;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
@@ -18,9 +18,6 @@ use sha2::{Digest as _, Sha256};
 use crate::Error;
 pub use signer::SigningCertificate;
 use signer::{KeyError, Signer};
-
-const NOTIFICATION: &str = "Notification";
-const CONFIRMATIONS: [&str; 2] = ["SubscriptionConfirmation", "UnsubscribeConfirmation"];
 
 /// Renders and signs SNS messages. Without a secrets key, they have no signature. Clones share the key.
 #[derive(Clone)]
@@ -35,8 +32,8 @@ type DerivedSigner = Result<Option<Signer>, Arc<KeyError>>;
 /// A message as its subscriber gets it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notification {
-    /// `Notification`, `SubscriptionConfirmation` or `UnsubscribeConfirmation`.
-    pub kind: &'static str,
+    /// Whether it is a published message or a confirmation.
+    pub kind: SnsMessageType,
     /// The message ID, a UUID.
     pub id: String,
     /// Whether the body is the message itself, and not a JSON envelope.
@@ -45,18 +42,11 @@ pub struct Notification {
     pub body: Bytes,
 }
 
-impl Notification {
-    /// Whether it is about the subscription, and not a published message.
-    pub(crate) fn is_confirmation(&self) -> bool {
-        self.kind != NOTIFICATION
-    }
-}
-
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Envelope {
     #[serde(rename = "Type")]
-    kind: &'static str,
+    kind: SnsMessageType,
     message_id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     sequence_number: Option<String>,
@@ -121,9 +111,9 @@ impl Notifications {
         url: &str,
         identity: &str,
     ) -> Result<Notification, Error> {
-        let kind = kind(record);
+        let kind = message_type(record);
         let id = message_id(record, identity);
-        if subscriber.is_raw && kind == NOTIFICATION {
+        if subscriber.is_raw && kind == SnsMessageType::Notification {
             return Ok(Notification { kind, id, is_raw: true, body: message(subscriber, record) });
         }
         let mut envelope = Envelope::new(subscriber, record, url, id.clone());
@@ -170,9 +160,10 @@ impl Notifications {
 
 impl Envelope {
     fn new(subscriber: &SnsSubscriber, record: &Record, url: &str, message_id: String) -> Self {
-        let kind = kind(record);
+        let kind = message_type(record);
         let topic_arn = subscriber.topic_arn.clone();
-        let token = text(record, sns_header::TOKEN).filter(|_| kind != NOTIFICATION);
+        let token =
+            text(record, sns_header::TOKEN).filter(|_| kind != SnsMessageType::Notification);
         let attributes = record.message_attributes().into_iter().map(|(name, attribute)| {
             let value = match attribute.is_binary() {
                 true => BASE64_STANDARD.encode(&attribute.value),
@@ -194,7 +185,7 @@ impl Envelope {
             // Receivers parse a fixed format.
             timestamp: if time.contains('.') { time } else { time.replace('Z', ".000Z") },
             signature: None,
-            unsubscribe_url: (kind == NOTIFICATION)
+            unsubscribe_url: (kind == SnsMessageType::Notification)
                 .then(|| format!("{url}/?Action=Unsubscribe&SubscriptionArn={}", subscriber.arn())),
             message_attributes: attributes.collect(),
             token,
@@ -212,7 +203,7 @@ impl Envelope {
             ("Timestamp", Some(self.timestamp.as_str())),
             ("Token", self.token.as_deref()),
             ("TopicArn", Some(self.topic_arn.as_str())),
-            ("Type", Some(self.kind)),
+            ("Type", Some(self.kind.as_str())),
         ];
         fields
             .into_iter()
@@ -225,10 +216,10 @@ fn text(record: &Record, header: &str) -> Option<String> {
     record.control(header).map(|value| String::from_utf8_lossy(value).into_owned())
 }
 
-/// A copy of a published record is never a confirmation.
-fn kind(record: &Record) -> &'static str {
-    let named = text(record, sns_header::TYPE).filter(|_| record.control(Header::MARK).is_none());
-    CONFIRMATIONS.into_iter().find(|kind| named.as_deref() == Some(*kind)).unwrap_or(NOTIFICATION)
+/// A copy of a published record has a mark, and is never a confirmation, whatever headers its producer has set.
+fn message_type(record: &Record) -> SnsMessageType {
+    let name = text(record, sns_header::TYPE).filter(|_| record.control(Header::MARK).is_none());
+    name.and_then(|name| name.parse().ok()).unwrap_or(SnsMessageType::Notification)
 }
 
 fn message_id(record: &Record, identity: &str) -> String {
@@ -284,9 +275,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_published_record_cannot_pose_as_a_confirmation() {
-        let mut headers = vec![Header::new(sns_header::TYPE, CONFIRMATIONS[0])];
+        let mut headers = vec![Header::new(sns_header::TYPE, "SubscriptionConfirmation")];
         let confirmation = render("raw", headers.clone()).await;
-        assert!(confirmation.is_confirmation() && !confirmation.is_raw);
+        assert_eq!(confirmation.kind, SnsMessageType::SubscriptionConfirmation);
+        assert!(!confirmation.is_raw);
         headers.push(Header::new(Header::MARK, "topic..t"));
         assert_eq!(render("raw", headers).await.body, "text");
     }

@@ -112,7 +112,7 @@ pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};
 pub use secret::{SealedSecret, Secret};
-pub use sns::{SnsProtocol, SnsSubscriber, sns_header};
+pub use sns::{SnsMessageType, SnsProtocol, SnsSubscriber, sns_header};
 pub use source_position::{is_source_position, split_source_position, without_source_positions};
 pub use stream::{
     Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,

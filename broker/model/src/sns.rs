@@ -18,9 +18,9 @@ pub mod sns_header {
     pub const SEQUENCE: &str = "sqs-sns-sequence";
     /// `2` for SHA-256; otherwise the signature uses SHA-1.
     pub const SIGNATURE_VERSION: &str = "sqs-sns-signature-version";
-    /// `SubscriptionConfirmation` or `UnsubscribeConfirmation`, in a record for one HTTP subscriber.
+    /// The [type](super::SnsMessageType) of a confirmation, which is a record for one HTTP subscriber.
     pub const TYPE: &str = "sqs-sns-type";
-    /// The token of such a record.
+    /// The token of a confirmation.
     pub const TOKEN: &str = "sqs-sns-token";
 }
 
@@ -40,6 +40,18 @@ impl SnsProtocol {
     /// The header whose value replaces that of the record for subscribers with this protocol.
     pub fn message_header(self) -> String {
         format!("sqs-sns-message-for-{self}")
+    }
+}
+
+named_enum! {
+    /// The `Type` of an SNS message.
+    SnsMessageType as "message type" {
+        /// A published message.
+        Notification = "Notification",
+        /// A request to an HTTP endpoint to confirm its subscription.
+        SubscriptionConfirmation = "SubscriptionConfirmation",
+        /// A notice to an HTTP endpoint that its subscription was deactivated.
+        UnsubscribeConfirmation = "UnsubscribeConfirmation",
     }
 }
 

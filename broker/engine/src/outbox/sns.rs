@@ -2,7 +2,7 @@
 
 use http::header::{CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderValue};
-use logmill_model::{DeploymentName, DeploymentSpec, Record, SnsSubscriber};
+use logmill_model::{DeploymentName, DeploymentSpec, Record, SnsMessageType, SnsSubscriber};
 
 use super::SetupError;
 use crate::Error;
@@ -49,17 +49,17 @@ impl SnsFormat {
     /// Adds the headers of a message to the configured ones.
     pub(super) fn add_headers(&self, message: &Notification, headers: &mut HeaderMap) {
         headers.entry(USER_AGENT).or_insert(AGENT);
-        if message.is_confirmation() || !headers.contains_key(CONTENT_TYPE) {
+        if message.kind != SnsMessageType::Notification || !headers.contains_key(CONTENT_TYPE) {
             headers.insert(CONTENT_TYPE, TEXT);
         }
         let arn = self.subscriber.arn();
         let named = [
-            ("x-amz-sns-message-type", Some(message.kind)),
+            ("x-amz-sns-message-type", Some(message.kind.as_str())),
             ("x-amz-sns-message-id", Some(message.id.as_str())),
             ("x-amz-sns-topic-arn", Some(self.subscriber.topic_arn.as_str())),
             (
                 "x-amz-sns-subscription-arn",
-                (message.kind != "SubscriptionConfirmation").then_some(arn.as_str()),
+                (message.kind != SnsMessageType::SubscriptionConfirmation).then_some(arn.as_str()),
             ),
             ("x-amz-sns-rawdelivery", message.is_raw.then_some("true")),
         ];

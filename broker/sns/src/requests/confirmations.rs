@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{Header, Record, sns_header};
+use logmill_model::{Header, Record, SnsMessageType, sns_header};
 use logmill_service::{Batches, Binding, ErrorCode, Peer, Shard, random_token};
 use logmill_sqs::Client;
 
@@ -26,19 +26,19 @@ pub(super) async fn request(
         "You have chosen to subscribe to the topic {}.\nTo confirm the subscription, visit the SubscribeURL included in this message.",
         topic.arn
     );
-    send(cx, topic, subscription, "SubscriptionConfirmation", text).await
+    send(cx, topic, subscription, SnsMessageType::SubscriptionConfirmation, text).await
 }
 
 async fn send(
     cx: &Context<'_>,
     topic: &Topic,
     subscription: &Subscription,
-    kind: &'static str,
+    kind: SnsMessageType,
     text: String,
 ) -> Result<(), Error> {
     let caller = &cx.client.caller;
     let mut headers = identify(topic, &new_id()?);
-    headers.push(Header::new(sns_header::TYPE, kind));
+    headers.push(Header::new(sns_header::TYPE, kind.as_str()));
     headers.push(Header::new(sns_header::TOKEN, subscription.token()));
     let record = Record {
         key: None,
@@ -82,7 +82,7 @@ pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), E
     let text = format!(
         "You have chosen to deactivate subscription {arn}.\nTo cancel this operation and restore the subscription, visit the SubscribeURL included in this message."
     );
-    send(cx, &topic, &subscription, "UnsubscribeConfirmation", text).await
+    send(cx, &topic, &subscription, SnsMessageType::UnsubscribeConfirmation, text).await
 }
 
 /// The sender of a request without credentials.
