@@ -6,12 +6,11 @@
 use std::fmt;
 
 use logmill_model::{DeploymentName, ForeignName, TopicName};
-use logmill_sqs::ACCOUNT;
+use logmill_sqs::{ACCOUNT, FIFO};
 
 use crate::Error;
 use crate::form::excerpt;
 
-pub(crate) const FIFO: &str = ".fifo";
 const NAME_BYTES_MAX: usize = 256;
 const REGION_BYTES_MAX: usize = 64;
 

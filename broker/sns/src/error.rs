@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use logmill_service::Fault;
 
+use crate::form::excerpt;
 use crate::xml::{NAMESPACE, Xml};
 
 /// The kind of an error. SDKs map most kinds to an exception.
@@ -95,6 +96,12 @@ impl Error {
     /// Starts with the words of AWS, which some clients match.
     pub(crate) fn parameter(name: &str, reason: impl Display) -> Self {
         Self::new(Kind::BadParameter, format!("Invalid parameter: {name}: {reason}"))
+    }
+
+    /// The error for an attribute that is unknown or read-only.
+    pub(crate) fn unknown_attribute(name: &str) -> Self {
+        let reason = format!("{:?} is not an attribute that can be set", excerpt(name));
+        Self::parameter("AttributeName", reason)
     }
 
     /// The error for a parameter that is not the expected JSON.

@@ -10,17 +10,17 @@ use logmill_model::{
     SnsProtocol, SnsSubscriber, Timestamp, TopicName, WebhookSettings,
 };
 use logmill_service::{Binding, check_filter_policy};
-use logmill_sqs::ACCOUNT;
+use logmill_sqs::{ACCOUNT, is_fifo};
 use logmill_wire::DeployRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use subtle::ConstantTimeEq as _;
 
 use crate::Error;
-use crate::arn::{FIFO, SubscriptionArn, TopicArn, parse_queue};
+use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
 use crate::delivery_policy::{Delivery, TopicDelivery};
 use crate::endpoint::{authorization, masked, without_credentials};
-use crate::form::{excerpt, is_empty_object, parse_bool};
+use crate::form::{is_empty_object, parse_bool};
 
 /// The entry of a binding's configuration with its [`Stored`] settings, as JSON.
 const STORED: &str = "sns.subscription";
@@ -120,10 +120,7 @@ impl Attributes {
                 REDRIVE => self.redrive_policy = policy.cloned(),
                 DELIVERY => self.delivery = policy.map(|text| Delivery::parse(text)).transpose()?,
                 "ReplayPolicy" | "SubscriptionRoleArn" if value.is_empty() => {}
-                _ => {
-                    let reason = format!("{:?} is not an attribute that can be set", excerpt(name));
-                    return Err(Error::parameter("AttributeName", reason));
-                }
+                _ => return Err(Error::unknown_attribute(name)),
             }
         }
         if let Some(policy) = &self.filter_policy {
@@ -174,10 +171,6 @@ impl Attributes {
         }
         Ok(())
     }
-}
-
-pub(crate) fn is_fifo(queue: &DeploymentName) -> bool {
-    queue.as_str().ends_with(FIFO)
 }
 
 impl Subscription {

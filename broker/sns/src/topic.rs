@@ -105,10 +105,7 @@ impl Topic {
                 let reason = "encryption, archives and delivery status logging are not supported";
                 return Err(Error::parameter(excerpt(name), reason));
             }
-            _ => {
-                let reason = format!("{:?} is not an attribute that can be set", excerpt(name));
-                return Err(Error::parameter("AttributeName", reason));
-            }
+            _ => return Err(Error::unknown_attribute(name)),
         };
         let label = format!("{ATTRIBUTE}{name}");
         match stored {
@@ -130,14 +127,13 @@ impl Topic {
         if self.arn.is_fifo() {
             all.extend([("FifoTopic", "true".to_owned()), (CONTENT_BASED, "false".to_owned())]);
         }
-        let mut shown = BTreeMap::new();
+        // The stored attributes come last, and so replace their defaults.
+        all.extend(self.labels_with(ATTRIBUTE).map(|(name, value)| (name, value.to_owned())));
+        let mut attributes = BTreeMap::new();
         for (name, value) in all {
-            shown.insert(name.to_owned(), value);
+            attributes.insert(name.to_owned(), value);
         }
-        shown.extend(
-            self.labels_with(ATTRIBUTE).map(|(name, value)| (name.to_owned(), value.to_owned())),
-        );
-        Ok(shown)
+        Ok(attributes)
     }
 
     pub(crate) fn policy(&self) -> String {

@@ -35,4 +35,4 @@ pub use attributes::{AttributeJson, TRACE, parse_attribute};
 pub use messages::{check_message_id, is_xml_character};
 pub use policy::allows_only_accounts;
 pub use requests::batch::check as check_batch;
-pub use settings::{ACCOUNT, DEDUPE_WINDOW_MS, default_queue_storage};
+pub use settings::{ACCOUNT, DEDUPE_WINDOW_MS, FIFO, default_queue_storage, is_fifo};

@@ -17,8 +17,8 @@ use crate::{Error, Kind};
 
 /// The AWS account ID. A broker has a single account.
 pub const ACCOUNT: &str = "000000000000";
-/// The name suffix of FIFO queues.
-const FIFO: &str = ".fifo";
+/// The name suffix of FIFO queues and topics.
+pub const FIFO: &str = ".fifo";
 /// How long a FIFO queue or topic remembers deduplication ids, in milliseconds.
 pub const DEDUPE_WINDOW_MS: u64 = 5 * 60 * 1000;
 /// Maximum receives before dead-lettering without a redrive policy. This is the engine's limit.
@@ -114,7 +114,9 @@ impl Queue {
     }
 }
 
-pub(crate) fn is_fifo(name: &DeploymentName) -> bool {
+/// Whether the queue of this name is a FIFO queue.
+#[must_use]
+pub fn is_fifo(name: &DeploymentName) -> bool {
     name.as_str().ends_with(FIFO)
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use logmill_model::{DeploymentName, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy};
 use logmill_service::{Permission, ops, random_token};
-use logmill_sqs::ACCOUNT;
+use logmill_sqs::{ACCOUNT, is_fifo};
 
 use super::queues::{dead_letter_topic, queue_topic};
 use super::{Context, Page, confirmations, new_id, unless_missing};
@@ -15,7 +15,7 @@ use crate::Error;
 use crate::arn::{SubscriptionArn, parse_queue};
 use crate::endpoint::{is_loopback, masked, without_credentials};
 use crate::form::{Form, excerpt, parse_bool};
-use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription, is_fifo};
+use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription};
 use crate::topic::Topic;
 use crate::xml::Xml;
 
@@ -52,9 +52,8 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             "it applies only to HTTP and HTTPS subscriptions",
         ));
     }
-    Box::pin(remove_expired(cx, &arn.topic())).await?;
     let existing =
-        cx.subscriptions(Some(&arn.topic())).await?.into_iter().find(|other| match &queue {
+        Box::pin(remove_expired(cx, &arn.topic())).await?.into_iter().find(|other| match &queue {
             Some(_) => other.queue().is_ok_and(|name| name == queue),
             None => other.stored.endpoint == endpoint,
         });
@@ -77,7 +76,7 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             return Err(Error::parameter("Attributes", reason));
         }
         None => {
-            Box::pin(create(cx, &topic, (protocol, endpoint), queue, attributes, private)).await?
+            Box::pin(create(cx, &topic, protocol, endpoint, queue, attributes, private)).await?
         }
     };
     let is_confirmed = subscription.stored.state == State::Confirmed;
@@ -91,16 +90,17 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
     Ok(Xml::default().text("SubscriptionArn", &shown))
 }
 
-/// Deletes what is left of the expired subscriptions of a topic, so that they do not accumulate.
-async fn remove_expired(cx: &Context<'_>, topic: &TopicName) -> Result<(), Error> {
+/// Deletes the expired subscriptions of a topic, so that they do not accumulate, and returns the others.
+async fn remove_expired(cx: &Context<'_>, topic: &TopicName) -> Result<Vec<Subscription>, Error> {
+    let mut remaining = Vec::new();
     for subscription in cx.stored_subscriptions(Some(topic)).await? {
-        if subscription.is_expired(cx.now())
-            && let Err(error) = remove(cx, &subscription).await
-        {
+        if !subscription.is_expired(cx.now()) {
+            remaining.push(subscription);
+        } else if let Err(error) = remove(cx, &subscription).await {
             tracing::warn!(topic = %subscription.destination, error = error.text, "failed to remove an expired SNS subscription");
         }
     }
-    Ok(())
+    Ok(remaining)
 }
 
 /// Returns the queue of an endpoint; None for a URL.
@@ -129,7 +129,8 @@ fn check_endpoint(
 async fn create(
     cx: &Context<'_>,
     topic: &Topic,
-    (protocol, endpoint): (SnsProtocol, String),
+    protocol: SnsProtocol,
+    endpoint: String,
     queue: Option<DeploymentName>,
     attributes: Attributes,
     allow_private: Option<bool>,
