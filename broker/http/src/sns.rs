@@ -30,7 +30,7 @@ pub(super) fn routes(sqs: Router) -> Router {
     let api = Arc::new(Api::default());
     let sqs = sqs.route_layer(from_fn_with_state(Arc::clone(&api), divert));
     let own = Router::new()
-        .route("/sns", post(serve))
+        .route(PATH, post(serve))
         .route("/sns/", post(serve).get(serve))
         .route("/sns/{certificate}", get(certificate));
     own.with_state(api).merge(sqs)
@@ -38,11 +38,11 @@ pub(super) fn routes(sqs: Router) -> Router {
 
 /// Whether the sender of a request expects errors in the format of SNS.
 pub(super) fn is_addressed(request: &Request) -> bool {
-    let rest = request.uri().path().strip_prefix(PATH);
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    sqs::is_under(request.uri().path(), PATH)
         || Signature::service(request.headers()) == Some("sns")
 }
 
+/// Handles an SNS request that was sent to a path of SQS, and passes on all other requests.
 async fn divert(
     state: State<Arc<Api>>,
     visitor: Extension<Visitor>,
@@ -70,12 +70,12 @@ async fn handle(api: &Api, visitor: &Visitor, request: Request) -> Result<Respon
     let (head, body) = request.into_parts();
     let url = format!("{}{PATH}", sqs::origin(visitor, &head.headers));
     let query = head.uri.query().unwrap_or_default();
-    // Any web page can cause a GET, so that never has the rights of anonymous clients.
+    // Any web page can cause a GET request, so an unsigned one never gets the rights of anonymous clients.
     let response = if head.method != Method::POST && !head.headers.contains_key(AUTHORIZATION) {
         let request = logmill_sns::Request::decode(query, b"")?;
         api.follow_link(&visitor.peer, &shard, &url, request).await?
     } else {
-        let (caller, region, (body, _memory)) =
+        let sqs::Authenticated { caller, region, body, memory: _memory } =
             sqs::authenticate(visitor, &shard, &head, body).await?;
         let mut request = logmill_sns::Request::decode(query, &body)?;
         request.trace =

@@ -61,8 +61,12 @@ async fn serve(
 /// Whether the sender of a request expects errors in the format of SQS.
 pub(super) fn is_addressed(request: &Request) -> bool {
     let path = request.uri().path();
-    path.strip_prefix(PATH).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        || (path == "/" && request.headers().contains_key(TARGET))
+    is_under(path, PATH) || (path == "/" && request.headers().contains_key(TARGET))
+}
+
+/// Whether a path is `root` or one below it.
+pub(super) fn is_under(path: &str, root: &str) -> bool {
+    path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 fn reject_method() -> Response {
@@ -114,7 +118,8 @@ async fn handle(
         Route::Remote(tunnel) => return Handled::forward(visitor, tunnel, request).await,
     };
     let (head, body) = request.into_parts();
-    let (caller, region, (body, _memory)) = authenticate(visitor, &shard, &head, body).await?;
+    let Authenticated { caller, region, body, memory: _memory } =
+        authenticate(visitor, &shard, &head, body).await?;
     if visitor.peer.service.is_clustered()
         && let Some(resource) = Api::resource(operation, &body)
         && let Route::Remote(tunnel) = visitor.locate(&resource).await?
@@ -130,18 +135,27 @@ async fn handle(
     Ok(Handled::Here(charged(json, memory)))
 }
 
-/// Authenticates a request by its signature, or else by its bearer token. Returns the caller, its region and
-/// the body.
+/// An authenticated request to the SQS or SNS API.
+pub(super) struct Authenticated {
+    pub(super) caller: Caller,
+    /// The region that the request is signed for.
+    pub(super) region: String,
+    pub(super) body: Bytes,
+    /// Accounts for the memory of the body until it is dropped.
+    pub(super) memory: MemoryPermit,
+}
+
+/// Reads the body of a request, and authenticates it by its signature, or else by its bearer token.
 pub(super) async fn authenticate(
     visitor: &Visitor,
     shard: &Arc<Shard>,
     head: &Parts,
     body: Body,
-) -> Result<(Caller, String, (Bytes, MemoryPermit)), Error> {
+) -> Result<Authenticated, Error> {
     let signature = Signature::read(&head.headers, shard.now())
         .inspect_err(|_| visitor.peer.authentication_failed(shard))?;
     let max = limits::SQS_REQUEST_BYTES_MAX;
-    let (caller, body) = match &signature {
+    let (caller, (body, memory)) = match &signature {
         Some(signature) => {
             // Before the body, so that only clients with a key can send a large one.
             let key = visitor.peer.access_key(shard, &signature.access_key)?;
@@ -154,7 +168,7 @@ pub(super) async fn authenticate(
         ),
     };
     let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
-    Ok((caller, region, body))
+    Ok(Authenticated { caller, region, body, memory })
 }
 
 /// Returns the scheme, host and port at which the client reaches this broker.
