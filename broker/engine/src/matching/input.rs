@@ -50,8 +50,17 @@ impl Original for MatchInput<'_> {
 
 impl<'r> MatchInput<'r> {
     pub(crate) fn new(record: RecordRef<'r>) -> Self {
-        let (key, value, headers, fields, attributes, repaired, messages) = Default::default();
-        Self { record, key, value, headers, fields, attributes, repaired, messages, original: None }
+        Self {
+            record,
+            key: OnceLock::new(),
+            value: OnceLock::new(),
+            headers: OnceLock::new(),
+            fields: OnceLock::new(),
+            attributes: OnceLock::new(),
+            repaired: OnceLock::new(),
+            messages: Default::default(),
+            original: None,
+        }
     }
 
     /// A copy of `original` with the headers that bindings have set.
@@ -126,7 +135,8 @@ impl<'r> MatchInput<'r> {
     }
 }
 
-fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
+/// The data types of the headers that have one, by header name. The first of each name wins.
+fn data_types<'r>(record: RecordRef<'r>) -> HashMap<&'r str, &'r [u8]> {
     let mut types: HashMap<&'r str, &'r [u8]> = HashMap::new();
     for (role, name, value) in record.headers_with_roles() {
         if let (HeaderRole::Native, Some(name)) = (role, name.strip_prefix(Header::SQS_TYPE_PREFIX))
@@ -134,6 +144,11 @@ fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
             types.entry(name).or_insert(value);
         }
     }
+    types
+}
+
+fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
+    let types = data_types(record);
     let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
     let mut add = |name: &'r str, value: Box<dyn Val + 'r>| {
         map.entry(CelMapKey::String(CelString::from(name))).or_insert(value);
@@ -178,18 +193,15 @@ fn message_for<'r>(record: RecordRef<'r>, protocol: SnsProtocol) -> Option<Box<d
 
 fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     let mut values: HashMap<&'r str, &'r [u8]> = HashMap::new();
-    let mut types: HashMap<&'r str, &'r [u8]> = HashMap::new();
     for (role, name, value) in record.headers_with_roles() {
-        if let (HeaderRole::Native, Some(name)) = (role, name.strip_prefix(Header::SQS_TYPE_PREFIX))
-        {
-            types.entry(name).or_insert(value);
-        } else if !role.is_metadata(name) && !value.is_empty() {
+        if !role.is_metadata(name) && !value.is_empty() {
             values.entry(name).or_insert(value);
         }
     }
     if values.is_empty() {
         return Box::new(CelNull);
     }
+    let types = data_types(record);
     let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
     for (name, value) in values {
         if let Some(value) = attribute(types.get(name).copied().unwrap_or_default(), value) {
