@@ -303,7 +303,7 @@ async fn a_subscribed_queue_is_recreated_empty_and_with_its_own_retention() {
 }
 
 #[tokio::test]
-async fn the_commit_that_deletes_a_subscribed_queue_ends_its_messages() {
+async fn the_commit_that_deletes_a_subscribed_queue_deletes_its_messages() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);
     aws.subscribe_new_queue("q").await;
@@ -426,7 +426,7 @@ async fn a_filter_policy_sees_the_message_for_its_protocol() {
 }
 
 #[tokio::test]
-async fn a_hostile_client_cannot_speak_for_a_topic_or_reach_private_addresses() {
+async fn a_hostile_client_cannot_forge_messages_or_reach_private_addresses() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);
     let subscription = aws.subscribe_new_queue("jobs").await;
@@ -562,7 +562,7 @@ async fn a_duplicate_gets_the_id_and_sequence_number_of_its_original() {
 }
 
 #[tokio::test]
-async fn a_private_address_needs_an_administrator_who_asks_for_it() {
+async fn a_private_address_needs_an_explicit_request_from_an_administrator() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);
     aws.sns("CreateTopic", &[("Name", "orders")]).await;
@@ -572,15 +572,15 @@ async fn a_private_address_needs_an_administrator_who_asks_for_it() {
     assert_eq!(metadata.element("Code"), "InvalidParameter");
 
     // Private, but not loopback.
-    let mut asked = subscribe("http://0.0.0.0:9/");
-    assert_eq!(aws.try_sns("Subscribe", &asked).await.status, 400);
-    asked.extend([
+    let mut parameters = subscribe("http://0.0.0.0:9/");
+    assert_eq!(aws.try_sns("Subscribe", &parameters).await.status, 400);
+    parameters.extend([
         ("Attributes.entry.1.key", "AllowPrivateEndpoint"),
         ("Attributes.entry.1.value", "true"),
     ]);
     let tenant = Aws::new(&broker.with_token("tenant", "--allow deploy").await);
-    assert_eq!(tenant.try_sns("Subscribe", &asked).await.status, 403);
-    aws.sns("Subscribe", &asked).await;
+    assert_eq!(tenant.try_sns("Subscribe", &parameters).await.status, 403);
+    aws.sns("Subscribe", &parameters).await;
 }
 
 #[tokio::test]
@@ -656,7 +656,7 @@ async fn a_tenant_cannot_redefine_the_binding_of_its_subscription() {
 }
 
 #[tokio::test]
-async fn a_publisher_can_neither_see_nor_feed_nor_end_the_subscription_of_a_url() {
+async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription() {
     let broker = Broker::start(PROGRAM).await;
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let arn = Aws::new(&broker).subscribe("http", &receiver.url("/")).await;

@@ -72,7 +72,7 @@ pub(crate) struct Matcher {
     any: bool,
     expression: Option<Expression>,
     policy: Option<FilterPolicy>,
-    /// That of the SNS subscriber whose policy it is.
+    /// The protocol of the SNS subscriber, which selects the message body that the policy applies to.
     protocol: Option<SnsProtocol>,
 }
 

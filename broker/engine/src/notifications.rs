@@ -226,8 +226,8 @@ fn message_id(record: &Record, identity: &str) -> String {
     let is_uuid = |id: &String| {
         id.len() == 36 && id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
     };
-    let minted = text(record, sns_header::MESSAGE_ID).filter(is_uuid);
-    minted.unwrap_or_else(|| as_uuid(&Sha256::digest(identity)))
+    let published = text(record, sns_header::MESSAGE_ID).filter(is_uuid);
+    published.unwrap_or_else(|| as_uuid(&Sha256::digest(identity)))
 }
 
 fn message(subscriber: &SnsSubscriber, record: &Record) -> Bytes {

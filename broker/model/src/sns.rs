@@ -89,7 +89,7 @@ impl SnsSubscriber {
     }
 
     /// The subscriber that a record was copied for. None unless the copy is from the topic that its mark
-    /// names, so that a client without rights on a topic cannot speak for it.
+    /// names, so that a client without rights on a topic cannot forge its messages.
     pub fn from_record(record: &Record) -> Option<Self> {
         let mark = std::str::from_utf8(record.control(Header::MARK)?).ok()?;
         let (source, text) = mark.split_once(' ')?;

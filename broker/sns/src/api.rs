@@ -8,7 +8,7 @@ use logmill_sqs::Client;
 use tokio::sync::Mutex;
 
 use crate::form::{Form, excerpt};
-use crate::requests::confirmations::{self, Visit};
+use crate::requests::confirmations::{self, LinkRequest};
 use crate::requests::publish::{Publisher, Sequencer};
 use crate::requests::{Context, subscriptions, topics};
 use crate::xml::{NAMESPACE, Xml};
@@ -16,14 +16,14 @@ use crate::{Error, Kind};
 
 const VERSION: &str = "2010-03-31";
 
-/// The work of an operation, and its result unless it has none.
+/// The future of an operation. Its output is None if the response has no result element.
 type Work<'a> = Pin<Box<dyn Future<Output = Result<Option<Xml>, Error>> + Send + 'a>>;
 
 /// Handles SNS requests on the owner of shard 0. All durable state is in the engine.
 #[derive(Default)]
 pub struct Api {
     sequencer: Sequencer,
-    /// Locked while a topic or subscription is changed, since that reads it first.
+    /// Locked while a topic or subscription is changed, since each change is a read followed by a write.
     changes: Mutex<()>,
 }
 
@@ -110,14 +110,14 @@ impl Api {
         url: &str,
         request: Request,
     ) -> Result<Response, Error> {
-        let visit = Visit { peer, shard, url };
+        let link = LinkRequest { peer, shard, url };
         match request.action.as_str() {
             "ConfirmSubscription" => {
-                let client = visit.authenticate_confirmation(&request.form)?;
+                let client = link.authenticate_confirmation(&request.form)?;
                 self.handle(&client, request).await
             }
             "Unsubscribe" => {
-                let client = visit.authenticate_unsubscribe(&request.form)?;
+                let client = link.authenticate_unsubscribe(&request.form)?;
                 let cx = Context::new(&client)?;
                 let work = without_result(confirmations::deactivate(&cx, request.form));
                 let result = self.serialized(work).await?;
@@ -157,7 +157,7 @@ fn change<'a>(cx: &'a Context<'a>, action: &str, form: Form) -> Result<Work<'a>,
         "Unsubscribe" => without_result(subscriptions::unsubscribe(cx, form)),
         _ => {
             let text = format!(
-                "the SNS operation {:?} does not exist or is not supported, like all for SMS, mobile push and data protection",
+                "the SNS operation {:?} does not exist or is not supported; SMS, mobile push and data protection are unavailable",
                 excerpt(action)
             );
             return Err(Error::new(Kind::NoOperation, text));

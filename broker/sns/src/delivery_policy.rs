@@ -55,12 +55,12 @@ struct Retry {
     num_max_delay_retries: Option<u32>,
     num_no_delay_retries: Option<u32>,
     num_min_delay_retries: Option<u32>,
-    backoff_function: Option<Curve>,
+    backoff_function: Option<BackoffFunction>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Curve {
+enum BackoffFunction {
     Linear,
     Arithmetic,
     Geometric,
@@ -142,11 +142,11 @@ impl Delivery {
         self.retries().map(drop)
     }
 
-    /// The number of attempts, and the waits between them.
+    /// The number of attempts, and the delays between them.
     pub(crate) fn retries(&self) -> Result<(u32, Backoff), Error> {
-        let waits = self.healthy_retry_policy.unwrap_or_default().waits_ms()?;
-        let attempts = u32::try_from(waits.len() + 1).unwrap_or(1);
-        Ok((attempts, if waits.is_empty() { Backoff::default() } else { Backoff::List(waits) }))
+        let delays = self.healthy_retry_policy.unwrap_or_default().delays_ms()?;
+        let attempts = u32::try_from(delays.len() + 1).unwrap_or(1);
+        Ok((attempts, if delays.is_empty() { Backoff::default() } else { Backoff::List(delays) }))
     }
 
     pub(crate) fn requests_per_second(&self) -> Option<NonZeroU32> {
@@ -169,14 +169,14 @@ impl Retry {
             num_max_delay_retries: self.num_max_delay_retries.or(Some(0)),
             num_no_delay_retries: self.num_no_delay_retries.or(Some(0)),
             num_min_delay_retries: self.num_min_delay_retries.or(Some(0)),
-            backoff_function: self.backoff_function.or(Some(Curve::Linear)),
+            backoff_function: self.backoff_function.or(Some(BackoffFunction::Linear)),
         }
     }
 
-    /// The wait before each retry: none, the minimum, a rising one, and then the maximum.
-    fn waits_ms(self) -> Result<Vec<u64>, Error> {
+    /// The delay before each retry, in the four phases of AWS: immediate, pre-backoff, backoff and post-backoff.
+    fn delays_ms(self) -> Result<Vec<u64>, Error> {
         let all = self.with_defaults();
-        let [min, max, total, at_once, at_min, at_max] = [
+        let [min, max, total, immediate, at_min, at_max] = [
             all.min_delay_target,
             all.max_delay_target,
             all.num_retries,
@@ -191,22 +191,23 @@ impl Retry {
             );
             return Err(Error::parameter(NAME, reason));
         }
-        let rising = total.checked_sub(at_once.saturating_add(at_min).saturating_add(at_max));
+        let rising = total.checked_sub(immediate.saturating_add(at_min).saturating_add(at_max));
         let rising = rising.filter(|_| total <= RETRIES_MAX).ok_or_else(|| {
             let reason =
                 format!("numRetries must be at least the sum of its phases and at most {RETRIES_MAX}, got {total}");
             Error::parameter(NAME, reason)
         })?;
-        let curve = all.backoff_function.unwrap_or(Curve::Linear);
+        let function = all.backoff_function.unwrap_or(BackoffFunction::Linear);
         let phase = |count: u32, seconds: u32| (0..count).map(move |_| f64::from(seconds));
-        let rising = (0..rising).map(|step| curve.at(step, rising, f64::from(min), f64::from(max)));
+        let rising =
+            (0..rising).map(|step| function.at(step, rising, f64::from(min), f64::from(max)));
         let seconds =
-            phase(at_once, 0).chain(phase(at_min, min)).chain(rising).chain(phase(at_max, max));
+            phase(immediate, 0).chain(phase(at_min, min)).chain(rising).chain(phase(at_max, max));
         Ok(seconds.map(|seconds| (seconds * 1000.0).round() as u64).collect())
     }
 }
 
-impl Curve {
+impl BackoffFunction {
     /// One of `steps` values from `min` to `max`. AWS documents only the shapes.
     fn at(self, step: u32, steps: u32, min: f64, max: f64) -> f64 {
         let step = f64::from(step);
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_honored_is_rejected() {
+    fn an_invalid_or_unsupported_policy_is_rejected() {
         for bad in [
             r#"{"guaranteed": true}"#,
             r#"{"other": 1}"#,

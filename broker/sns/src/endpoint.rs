@@ -36,7 +36,7 @@ pub(crate) fn masked(endpoint: &str) -> String {
     masked.unwrap_or_else(|| endpoint.to_owned())
 }
 
-/// Whether a URL plainly names this machine, so that no DNS server decides its address.
+/// Whether the host of a URL is `localhost` or a loopback address. Other names are not resolved.
 pub(crate) fn is_loopback(url: &str) -> bool {
     let Some((_, rest)) = url.split_once("://") else { return false };
     let authority = rest.split(['/', '?']).next().unwrap_or_default();

@@ -122,7 +122,7 @@ pub(crate) fn parse_bool(name: &str, text: &str) -> Result<bool, Error> {
     text.to_ascii_lowercase().parse().map_err(invalid)
 }
 
-/// As much of a client's text as an error quotes.
+/// Truncates a client's text to the length that an error message quotes.
 pub(crate) fn excerpt(text: &str) -> &str {
     &text[..text.floor_char_boundary(300)]
 }

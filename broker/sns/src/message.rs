@@ -92,7 +92,7 @@ impl Message {
             }
             headers.push(Header::new(sns_header::SUBJECT, subject));
         }
-        headers.extend(identify(topic, id));
+        headers.extend(identity_headers(topic, id));
         let value = Some(Bytes::from(default.unwrap_or(self.text)));
         Ok(Record { key: self.group.map(Bytes::from), value, headers, create_ts: now })
     }
@@ -125,8 +125,8 @@ impl Message {
     }
 }
 
-/// The headers with the ID of a topic's message, and with how it is signed.
-pub(crate) fn identify(topic: &Topic, id: &str) -> Vec<Header> {
+/// Returns the headers with the ID of a message and the signature version of its topic.
+pub(crate) fn identity_headers(topic: &Topic, id: &str) -> Vec<Header> {
     let mut headers = vec![Header::new(sns_header::MESSAGE_ID, id.to_owned())];
     if topic.signs_with_sha256() {
         headers.push(Header::new(sns_header::SIGNATURE_VERSION, "2"));
@@ -153,7 +153,7 @@ fn split_by_protocol(json: &str, headers: &mut Vec<Header>) -> Result<String, Er
     text("default").ok_or_else(|| Error::parameter(NAME, "the key default must have a string"))
 }
 
-/// SNS checks more than SQS does.
+/// Parses a message attribute. SNS validates it more strictly than SQS does.
 fn read_attribute(mut entry: Form) -> Result<(String, MessageAttribute), Error> {
     let name = entry.require("Name")?;
     let describe =

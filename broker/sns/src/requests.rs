@@ -47,7 +47,7 @@ impl<'a> Context<'a> {
         arn.topic.require_region(&self.client.region).map(|()| arn)
     }
 
-    /// Any right on the topic is enough to find it. A denial names the one that the request needs.
+    /// Any right on the topic is enough to find it. A denial names the right `needed`.
     async fn find_topic(&self, arn: &TopicArn, needed: Right) -> Result<Option<Topic>, Error> {
         let name = arn.topic();
         let record = unless_missing(self.topology.topic_for(&name, Some(needed)).await)?;
@@ -87,7 +87,7 @@ impl<'a> Context<'a> {
         self.find_subscription(arn).await?.ok_or_else(missing)
     }
 
-    /// The subscriptions that the client sees, by the names of their bindings: those of a topic, or all.
+    /// Returns the subscriptions of one or all topics that the client may see, ordered by binding name.
     async fn subscriptions(&self, topic: Option<&TopicName>) -> Result<Vec<Subscription>, Error> {
         let mut all = self.stored_subscriptions(topic).await?;
         let now = self.now();
@@ -109,7 +109,7 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Turns the error for a missing topic or deployment into None.
+/// Converts the error for a missing topic or deployment to None.
 fn unless_missing<T>(result: Result<T, Fault>) -> Result<Option<T>, Error> {
     match result {
         Ok(found) => Ok(Some(found)),

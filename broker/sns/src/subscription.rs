@@ -1,7 +1,7 @@
-//! SNS subscriptions. Each is a binding, whose configuration has the rest of its settings. Pure.
+//! SNS subscriptions. Each is stored as a binding, with its other settings in the binding's config. Pure.
 //!
-//! The binding of a queue leads to the queue's topic. That of a URL leads to a topic of its own, which a webhook
-//! reads; it copies nothing until the subscription is confirmed.
+//! The binding of a queue subscription copies to the queue's topic. The binding of an HTTP subscription copies to
+//! a dedicated topic, which a webhook reads. It copies nothing until the subscription is confirmed.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ const FILTER_SCOPE: &str = "FilterPolicyScope";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const DELIVERY: &str = "DeliveryPolicy";
 /// How long an endpoint has to confirm a subscription: two days, as in AWS.
-const CONFIRM_WITHIN_MS: u64 = 48 * 3_600_000;
+const CONFIRMATION_TIMEOUT_MS: u64 = 48 * 3_600_000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -45,7 +45,7 @@ pub(crate) enum State {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Subscription {
     pub(crate) arn: SubscriptionArn,
-    /// The region in its messages: that of the client that created it.
+    /// The region of the client that created the subscription. Its messages name this region.
     pub(crate) region: String,
     pub(crate) protocol: SnsProtocol,
     /// The topic that gets its copies.
@@ -66,7 +66,7 @@ pub(crate) struct Attributes {
     delivery: Option<Delivery>,
 }
 
-/// The settings that a binding has no other place for.
+/// The settings of a subscription that have no counterpart in a binding.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Stored {
@@ -76,10 +76,10 @@ pub(crate) struct Stored {
     pub(crate) state: State,
     /// The secret part of the token that confirms it.
     pub(crate) secret: String,
-    /// When its endpoint was last asked to confirm it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) asked_ts: Option<Timestamp>,
-    /// Whether only a signed request can end it.
+    /// When the last confirmation was sent to its endpoint.
+    #[serde(rename = "asked_ts", skip_serializing_if = "Option::is_none")]
+    pub(crate) confirmation_requested_ts: Option<Timestamp>,
+    /// Whether only a signed request can unsubscribe it.
     pub(crate) is_authenticated: bool,
     /// The URL of the SNS API, for the links in its messages.
     pub(crate) api_url: String,
@@ -131,7 +131,10 @@ impl Attributes {
     }
 
     /// Whether setting these would change nothing, however their JSON is formatted.
-    pub(crate) fn has(&self, requested: &BTreeMap<String, String>) -> Result<bool, Error> {
+    pub(crate) fn is_unchanged_by(
+        &self,
+        requested: &BTreeMap<String, String>,
+    ) -> Result<bool, Error> {
         let mut changed = self.clone();
         changed.set(requested)?;
         let normalize = |mut attributes: Self| {
@@ -152,7 +155,7 @@ impl Attributes {
         parse_queue(REDRIVE, &policy.dead_letter_target_arn).map(Some)
     }
 
-    /// Rejects attributes that do not fit an endpoint: this queue, or a URL for None.
+    /// Rejects attributes that do not apply to the endpoint, which is `queue`, or a URL if that is None.
     pub(crate) fn check_endpoint(&self, queue: Option<&DeploymentName>) -> Result<(), Error> {
         if queue.is_some() && self.delivery.is_some() {
             return Err(Error::parameter(
@@ -268,7 +271,7 @@ impl Subscription {
             dlq: Some(self.dead_letters.clone().unwrap_or_else(|| name.dead_letter_topic())),
             ..DeploymentPatch::default()
         };
-        // SNS has no confirmations, and earlier dead letters stay readable.
+        // The SNS API cannot prompt for the confirmation of a change, and earlier dead letters stay readable.
         Ok(DeployRequest {
             complete: true,
             confirmed: true,
@@ -307,10 +310,13 @@ impl Subscription {
     /// Whether its endpoint has failed to confirm it in time. It then counts as deleted.
     pub(crate) fn is_expired(&self, now: Timestamp) -> bool {
         self.stored.state != State::Confirmed
-            && self.stored.asked_ts.is_some_and(|asked| asked.plus_ms(CONFIRM_WITHIN_MS) <= now)
+            && self
+                .stored
+                .confirmation_requested_ts
+                .is_some_and(|requested| requested.plus_ms(CONFIRMATION_TIMEOUT_MS) <= now)
     }
 
-    /// Its ARN in lists.
+    /// The value of `SubscriptionArn` in list responses, which is a placeholder unless it is confirmed.
     pub(crate) fn listed_arn(&self) -> String {
         match self.stored.state {
             State::Confirmed => self.arn.to_string(),
@@ -319,7 +325,11 @@ impl Subscription {
         }
     }
 
-    pub(crate) fn shown(&self, defaults: &TopicDelivery) -> BTreeMap<String, String> {
+    /// The response to `GetSubscriptionAttributes`.
+    pub(crate) fn effective_attributes(
+        &self,
+        defaults: &TopicDelivery,
+    ) -> BTreeMap<String, String> {
         let Self { arn, attributes, stored, .. } = self;
         let effective = || defaults.apply_to(attributes.delivery.as_ref()).to_json().to_string();
         let all = [
@@ -348,8 +358,8 @@ impl Subscription {
     }
 }
 
-/// The subscription of a topic that a token claims to confirm.
-pub(crate) fn named_by_token(topic: TopicArn, token: &str) -> Result<SubscriptionArn, Error> {
+/// Returns the ARN of the subscription that a confirmation token names. The token is not verified.
+pub(crate) fn arn_from_token(topic: TopicArn, token: &str) -> Result<SubscriptionArn, Error> {
     let digits = token.get(..32).and_then(|digits| hex::decode(digits).ok());
     let id = logmill_model::as_uuid(&digits.ok_or_else(invalid_token)?);
     Ok(SubscriptionArn { topic, id })
@@ -407,7 +417,7 @@ mod tests {
         let subscription = pending();
         let token = subscription.token();
         assert_eq!(
-            named_by_token(subscription.arn.topic.clone(), &token).unwrap(),
+            arn_from_token(subscription.arn.topic.clone(), &token).unwrap(),
             subscription.arn
         );
         assert!(subscription.accepts(&token) && !subscription.accepts(&token[..32]));
@@ -416,14 +426,16 @@ mod tests {
     #[test]
     fn an_unconfirmed_subscription_expires_after_two_days() {
         let mut subscription = pending();
-        subscription.stored.asked_ts = Some(Timestamp(1));
+        subscription.stored.confirmation_requested_ts = Some(Timestamp(1));
         let binding = subscription.to_binding();
         assert!(binding.config[1].1.contains(r#""asked_ts":1"#));
         let mut subscription = Subscription::from_binding("r", &binding).unwrap();
-        let end = Timestamp(1 + CONFIRM_WITHIN_MS);
-        assert!(subscription.is_expired(end) && !subscription.is_expired(end.minus_ms(1)));
+        let deadline = Timestamp(1 + CONFIRMATION_TIMEOUT_MS);
+        assert!(
+            subscription.is_expired(deadline) && !subscription.is_expired(deadline.minus_ms(1))
+        );
         subscription.stored.state = State::Confirmed;
-        assert!(!subscription.is_expired(end));
+        assert!(!subscription.is_expired(deadline));
     }
 
     #[test]
@@ -438,9 +450,9 @@ mod tests {
     fn attributes_are_compared_by_their_meaning() {
         let mut attributes = Attributes::default();
         attributes.set(&changes(FILTER_POLICY, r#"{"a": [1]}"#)).unwrap();
-        assert!(attributes.has(&changes(FILTER_POLICY, r#"{"a":[1]}"#)).unwrap());
-        assert!(attributes.has(&changes(RAW, "False")).unwrap());
-        assert!(!attributes.has(&changes(FILTER_SCOPE, "MessageBody")).unwrap());
+        assert!(attributes.is_unchanged_by(&changes(FILTER_POLICY, r#"{"a":[1]}"#)).unwrap());
+        assert!(attributes.is_unchanged_by(&changes(RAW, "False")).unwrap());
+        assert!(!attributes.is_unchanged_by(&changes(FILTER_SCOPE, "MessageBody")).unwrap());
         for (name, value) in
             [(RAW, ""), (REDRIVE, "{}"), (FILTER_POLICY, "{"), ("ReplayPolicy", "{}")]
         {

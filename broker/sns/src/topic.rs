@@ -28,7 +28,7 @@ const THROUGHPUT_SCOPE: &str = "FifoThroughputScope";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Topic {
     pub(crate) arn: TopicArn,
-    /// May also have labels of others.
+    /// All labels of the topic, including those that were not set through SNS.
     pub(crate) labels: TopicLabels,
 }
 
@@ -116,7 +116,7 @@ impl Topic {
     }
 
     /// Its attributes with their defaults, except for the counts of subscriptions.
-    pub(crate) fn shown(&self) -> Result<BTreeMap<String, String>, Error> {
+    pub(crate) fn effective_attributes(&self) -> Result<BTreeMap<String, String>, Error> {
         let mut all = vec![
             ("TopicArn", self.arn.to_string()),
             ("Owner", ACCOUNT.to_owned()),
@@ -199,7 +199,7 @@ mod tests {
         topic.add_tags(&BTreeMap::from([("k".to_owned(), "v".to_owned())])).unwrap();
         let expected = serde_json::json!({"sns.name": "t.fifo", "sns.attribute.ContentBasedDeduplication": "true", "sns.tag.k": "v"});
         assert_eq!(serde_json::json!(topic.labels), expected);
-        assert_eq!(topic.shown().unwrap()[CONTENT_BASED], "true");
+        assert_eq!(topic.effective_attributes().unwrap()[CONTENT_BASED], "true");
         assert_eq!(Topic::from_labels("r", "topic..t.fifo", &topic.labels).as_ref(), Some(&topic));
         assert_eq!(Topic::from_labels("r", "topic..other", &topic.labels), None);
     }

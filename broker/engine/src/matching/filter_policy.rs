@@ -13,15 +13,15 @@ use serde_json::{Map, Value};
 use super::{MatchInput, OverBudget};
 use rule::{OPERATORS, Rule, Scalar};
 
-/// The size of a policy's text.
+/// The maximum size of a policy's text.
 const BYTES_MAX: usize = 256 << 10;
-/// Top-level keys that must match together.
+/// The maximum number of top-level keys that must match together.
 const KEYS_MAX: usize = 5;
-/// The product of each leaf's rules and depth, summed over the branches of an `$or`.
+/// The limit on the product of each leaf's rules and depth, summed over the branches of an `$or`.
 const COMBINATIONS_MAX: usize = 150;
-/// The size of a dotted path. AWS has no such limit, but each leaf stores its own.
+/// The maximum size of a dotted path. AWS has no such limit, but each leaf stores its own.
 const PATH_BYTES_MAX: usize = 1024;
-/// The work for one record. A step visits a value, or applies a rule to one.
+/// The maximum work for one record. A step visits a value, or applies a rule to one.
 pub(super) const STEPS_MAX: usize = 1 << 20;
 /// A text takes another step for this many bytes.
 const STEP_BYTES: usize = 64;
@@ -31,8 +31,8 @@ const STEP_BYTES: usize = 64;
 #[error("{0}")]
 pub struct InvalidFilterPolicy(String);
 
-fn invalid<T>(why: impl Into<String>) -> Result<T, InvalidFilterPolicy> {
-    Err(InvalidFilterPolicy(why.into()))
+fn invalid<T>(reason: impl Into<String>) -> Result<T, InvalidFilterPolicy> {
+    Err(InvalidFilterPolicy(reason.into()))
 }
 
 /// Checks the JSON text of a filter policy, as the deployment of a binding does.
@@ -176,7 +176,7 @@ impl Level<'_> {
                 let combinations = within_limit(items.len() * self.depth)?;
                 match Rule::merged(items) {
                     Ok(rules) => Ok((Node::Leaf { path, rules }, combinations)),
-                    Err(why) => invalid(format!("{path:?}: {why}")),
+                    Err(reason) => invalid(format!("{path:?}: {reason}")),
                 }
             }
             _ => invalid(format!("{path:?} must be an object or an array")),
@@ -206,7 +206,8 @@ impl Node {
             Self::Leaf { path, rules } => {
                 let mut values = Vec::new();
                 collect(document, Some(path.as_str()), &mut values, budget)?;
-                // Paying in advance makes the result independent of the order of a map's entries.
+                // The steps are charged before any rule runs, so the result does not depend on the order of a
+                // map's entries.
                 let steps: usize = values.iter().map(|value| steps_for(value.text_bytes())).sum();
                 budget.spend(steps * rules.len())?;
                 return Ok(rules.iter().any(|rule| rule.matches(&values)));

@@ -1,4 +1,5 @@
-//! Rewrites the parts of valid JSON that the parser has no value for, so that the rest can be read. Pure.
+//! Rewrites the parts of a valid JSON document that `serde_json` rejects, so that a filter policy can match the
+//! rest. Pure.
 
 use serde::de::IgnoredAny;
 

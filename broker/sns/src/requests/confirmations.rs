@@ -1,4 +1,4 @@
-//! The handshake by which a URL agrees to a subscription, and the links in its messages.
+//! The confirmation of HTTP subscriptions, and the `SubscribeURL` and `UnsubscribeURL` in their messages.
 
 use std::sync::Arc;
 
@@ -10,13 +10,13 @@ use logmill_sqs::Client;
 use super::{Context, new_id};
 use crate::arn::{SubscriptionArn, TopicArn};
 use crate::form::Form;
-use crate::message::identify;
-use crate::subscription::{State, Subscription, invalid_token, named_by_token};
+use crate::message::identity_headers;
+use crate::subscription::{State, Subscription, arn_from_token, invalid_token};
 use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
-/// Asks the URL of a subscription to confirm it.
+/// Sends a `SubscriptionConfirmation` to the endpoint of a subscription.
 pub(super) async fn request(
     cx: &Context<'_>,
     topic: &Topic,
@@ -37,7 +37,7 @@ async fn send(
     text: String,
 ) -> Result<(), Error> {
     let caller = &cx.client.caller;
-    let mut headers = identify(topic, &new_id()?);
+    let mut headers = identity_headers(topic, &new_id()?);
     headers.push(Header::new(sns_header::TYPE, kind.as_str()));
     headers.push(Header::new(sns_header::TOKEN, subscription.token()));
     let record = Record {
@@ -57,7 +57,7 @@ pub(crate) async fn confirm(cx: &Context<'_>, mut form: Form) -> Result<Xml, Err
     let token = form.require("Token")?;
     let authenticates = form.flag("AuthenticateOnUnsubscribe")?;
     form.finish()?;
-    let found = cx.find_subscription(&named_by_token(topic, &token)?).await?;
+    let found = cx.find_subscription(&arn_from_token(topic, &token)?).await?;
     let (_, mut subscription) =
         found.filter(|(_, found)| found.accepts(&token)).ok_or_else(invalid_token)?;
     subscription.stored.state = State::Confirmed;
@@ -66,8 +66,8 @@ pub(crate) async fn confirm(cx: &Context<'_>, mut form: Form) -> Result<Xml, Err
     Ok(Xml::default().text("SubscriptionArn", &subscription.arn.to_string()))
 }
 
-/// `Unsubscribe` through the link in a message. Anyone who has seen the message may have sent it, so the URL
-/// gets a link that undoes it.
+/// `Unsubscribe` through the link in a message. Any reader of the message may have sent the request, so the
+/// endpoint gets a link that restores the subscription.
 pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
@@ -76,7 +76,7 @@ pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), E
         return Ok(());
     }
     subscription.stored.state = State::Deleted;
-    subscription.stored.asked_ts = Some(cx.now());
+    subscription.stored.confirmation_requested_ts = Some(cx.now());
     subscription.stored.secret = random_token()?;
     cx.topology.replace_binding(subscription.to_binding()).await?;
     let text = format!(
@@ -85,15 +85,15 @@ pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), E
     send(cx, &topic, &subscription, SnsMessageType::UnsubscribeConfirmation, text).await
 }
 
-/// The sender of a request without credentials.
-pub(crate) struct Visit<'a> {
+/// A request without credentials for a `SubscribeURL` or an `UnsubscribeURL`.
+pub(crate) struct LinkRequest<'a> {
     pub(crate) peer: &'a Peer,
     pub(crate) shard: &'a Arc<Shard>,
     /// The URL of the API.
     pub(crate) url: &'a str,
 }
 
-impl Visit<'_> {
+impl LinkRequest<'_> {
     /// Authenticates a `SubscribeURL` by its token.
     pub(crate) fn authenticate_confirmation(&self, form: &Form) -> Result<Client, Error> {
         if form
@@ -107,7 +107,7 @@ impl Visit<'_> {
         }
         let topic = TopicArn::parse("TopicArn", form.get("TopicArn").unwrap_or_default())?;
         let token = form.get("Token").unwrap_or_default();
-        let arn = named_by_token(topic, token)?;
+        let arn = arn_from_token(topic, token)?;
         self.authenticate(&arn, |subscription| subscription.accepts(token))?
             .ok_or_else(invalid_token)
     }
@@ -116,7 +116,7 @@ impl Visit<'_> {
     pub(crate) fn authenticate_unsubscribe(&self, form: &Form) -> Result<Client, Error> {
         let arn = SubscriptionArn::parse(form.get("SubscriptionArn").unwrap_or_default())?;
         let is_open = |found: &Subscription| !found.is_queue() && !found.stored.is_authenticated;
-        let text = "the subscription does not exist, or only a signed request can end it";
+        let text = "the subscription does not exist, or only a signed request can unsubscribe it";
         self.authenticate(&arn, is_open)?.ok_or_else(|| Error::new(Kind::Denied, text))
     }
 

@@ -34,7 +34,8 @@ pub(super) async fn queue_topic(
         }
         opened => unless_missing(opened)?.map(|handle| handle.settings),
     };
-    // A policy applies to each publish, but only that of a queue in the topic's shard.
+    // The policy of a queue in shard 0 is checked for each message. A queue in another shard, for which the
+    // topology returns an error, can be checked only now.
     if settings.as_ref().is_some_and(|settings| !settings.accepts_sns_topic(&source.name)) {
         match cx.topology.queue(queue).await {
             Ok(_) => {}

@@ -1,7 +1,7 @@
 //! Creates, lists, changes and deletes subscriptions.
 //!
-//! That of a queue is one commit. That of a URL takes several, and its binding exists from the second to the
-//! last. So a client can always find it, and complete an interrupted request by repeating it.
+//! A queue subscription is created or deleted in one commit. An HTTP subscription takes several. Its binding is
+//! created before its webhook and deleted last, so a client can complete an interrupted request by repeating it.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,14 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 
 /// How long the dead letters of a URL without a redrive policy are kept: 14 days, the maximum of SQS.
-const DEAD_LETTERS_KEPT_MS: u64 = 14 * 24 * 3_600_000;
+const DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
 /// The attribute of `Subscribe` that corresponds to `--allow-private` of a webhook. AWS has none.
 const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
-/// Creates a subscription. Succeeds without changes if the endpoint has one with these attributes, but asks an
-/// unconfirmed one for its confirmation again, and points the links of a URL to the client's address of the API.
+/// Creates a subscription, or returns the existing one if the endpoint has one with these attributes.
+///
+/// For an existing HTTP subscription, this updates its links to the address at which the client has reached the
+/// API, and sends the confirmation request again if it is not confirmed.
 pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let protocol = form.require("Protocol")?;
@@ -59,14 +61,14 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         });
     let subscription = match existing {
         Some(mut existing)
-            if existing.attributes.has(&requested)?
+            if existing.attributes.is_unchanged_by(&requested)?
                 && private.is_none_or(|wanted| wanted == existing.stored.allow_private) =>
         {
             let has_moved = !existing.is_queue() && existing.stored.api_url != cx.client.url;
             if has_moved || existing.stored.state != State::Confirmed {
                 existing.stored.api_url.clone_from(&cx.client.url);
                 deploy_webhook(cx, &topic, &existing).await?;
-                existing.stored.asked_ts = Some(cx.now());
+                existing.stored.confirmation_requested_ts = Some(cx.now());
                 cx.topology.replace_binding(existing.to_binding()).await?;
             }
             existing
@@ -83,11 +85,11 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
     if !is_confirmed {
         confirmations::request(cx, &topic, &subscription).await?;
     }
-    let shown = match is_confirmed || returns_arn {
+    let returned_arn = match is_confirmed || returns_arn {
         true => subscription.arn.to_string(),
         false => "pending confirmation".to_owned(),
     };
-    Ok(Xml::default().text("SubscriptionArn", &shown))
+    Ok(Xml::default().text("SubscriptionArn", &returned_arn))
 }
 
 /// Deletes the expired subscriptions of a topic, so that they do not accumulate, and returns the others.
@@ -138,7 +140,7 @@ async fn create(
     let caller = &cx.client.caller;
     let source = topic.arn.topic();
     attributes.check_endpoint(queue.as_ref())?;
-    // Before any other topic is created.
+    // Authorize first, so that a denied request creates no topic.
     caller.authorize("binding.declare", &permission(&source, queue.is_some()))?;
     // Generates the signing key now, and not while a receiver holds leases.
     caller.home().signing_certificate().await?;
@@ -166,7 +168,7 @@ async fn create(
     caller
         .authorize("topic.declare", &Permission::Topic(Right::Deploy, &subscription.destination))?;
     subscription.stored.state = State::Pending;
-    subscription.stored.asked_ts = Some(cx.now());
+    subscription.stored.confirmation_requested_ts = Some(cx.now());
     subscription.stored.secret = random_token()?;
     subscription.stored.api_url.clone_from(&cx.client.url);
     subscription.stored.allow_private = allow_private.unwrap_or_else(|| {
@@ -191,7 +193,7 @@ async fn create(
     Ok(subscription)
 }
 
-/// What creating or changing a subscription needs on its topic.
+/// The permission on its topic that is required to create or change a subscription.
 fn permission(topic: &TopicName, is_queue: bool) -> Permission<'_> {
     if is_queue { Permission::Bind(topic) } else { Permission::Topic(Right::Deploy, topic) }
 }
@@ -207,7 +209,7 @@ async fn create_for_url(
     deploy_webhook(cx, topic, subscription).await
 }
 
-/// Creates or updates the webhook of a subscription, unless it is that of a queue.
+/// Creates or updates the webhook of an HTTP subscription. Does nothing for a queue subscription.
 pub(super) async fn deploy_webhook(
     cx: &Context<'_>,
     topic: &Topic,
@@ -218,8 +220,10 @@ pub(super) async fn deploy_webhook(
     }
     let request = subscription.to_webhook(&topic.delivery()?)?;
     if subscription.dead_letters.is_none() {
-        let policy =
-            TopicPolicy { retention_time_ms: Some(DEAD_LETTERS_KEPT_MS), ..TopicPolicy::default() };
+        let policy = TopicPolicy {
+            retention_time_ms: Some(DEAD_LETTER_RETENTION_MS),
+            ..TopicPolicy::default()
+        };
         cx.topology
             .declare_topic(&request.name.dead_letter_topic(), policy, TopicLabels::default())
             .await?;
@@ -240,7 +244,7 @@ pub(crate) async fn unsubscribe(cx: &Context<'_>, mut form: Form) -> Result<(), 
     if let Some((_, subscription)) = cx.find_subscription(&arn).await? {
         return remove(cx, &subscription).await;
     }
-    // It is missing, or hidden from the client, which is then denied.
+    // The subscription is missing or hidden from the client. If it is hidden, `unbind` denies the request.
     if cx.topology.binding(&arn.binding()).await?.is_none() {
         cx.topology.unbind(arn.binding()).await?;
     }
@@ -292,7 +296,7 @@ pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, 
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
     let (topic, subscription) = cx.subscription(&arn).await?;
-    Ok(Xml::default().map("Attributes", &subscription.shown(&topic.delivery()?)))
+    Ok(Xml::default().map("Attributes", &subscription.effective_attributes(&topic.delivery()?)))
 }
 
 pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
@@ -300,7 +304,8 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let change = (form.require("AttributeName")?, form.take("AttributeValue").unwrap_or_default());
     form.finish()?;
     let (topic, mut subscription) = cx.subscription(&arn).await?;
-    // Otherwise the stored name is not resolved again: it may lead elsewhere than when it was authorized.
+    // Only a new redrive policy is resolved. The queue of the stored one may now read another topic than the one
+    // that was authorized.
     let sets_redrive = change.0 == REDRIVE;
     subscription.attributes.set(&BTreeMap::from([change]))?;
     subscription.attributes.check_endpoint(subscription.queue()?.as_ref())?;
@@ -311,7 +316,7 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
         subscription.dead_letters =
             dead_letter_topic(cx, &topic.arn, &subscription.attributes).await?;
     }
-    // First, because it may be rejected.
+    // Deploy the webhook first, because that may be rejected.
     deploy_webhook(cx, &topic, &subscription).await?;
     Ok(cx.topology.replace_binding(subscription.to_binding()).await?)
 }

@@ -61,7 +61,7 @@ pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error
     }
     let name = arn.topic();
     cx.client.caller.authorize("topic.remove", &Permission::Topic(Right::Deploy, &name))?;
-    // The bindings of queues end in the same commit as the topic.
+    // The bindings of queue subscriptions are deleted in the same commit as the topic.
     for subscription in cx.stored_subscriptions(Some(&name)).await? {
         if !subscription.is_queue() {
             subscriptions::remove(cx, &subscription).await?;
@@ -85,7 +85,7 @@ pub(crate) async fn list(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error>
 pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     form.finish()?;
-    let mut attributes = cx.topic(&arn).await?.shown()?;
+    let mut attributes = cx.topic(&arn).await?.effective_attributes()?;
     let all = cx.subscriptions(Some(&arn.topic())).await?;
     for (name, state) in [
         ("SubscriptionsConfirmed", State::Confirmed),
@@ -106,7 +106,7 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let topic =
         change(cx, cx.topic_for(&arn, Right::Admin).await?, |topic| topic.set(&name, &value))
             .await?;
-    // Also if the policy is the same, so that a retry completes an interrupted request.
+    // Redeploy even if the policy is unchanged, so that a retry completes an interrupted request.
     if name == DELIVERY_POLICY {
         for subscription in cx.subscriptions(Some(&arn.topic())).await? {
             subscriptions::deploy_webhook(cx, &topic, &subscription).await?;
@@ -137,7 +137,7 @@ pub(crate) async fn remove_permission(cx: &Context<'_>, mut form: Form) -> Resul
 }
 
 pub(crate) async fn list_tags(cx: &Context<'_>, form: Form) -> Result<Xml, Error> {
-    let topic = tagged(cx, form, Right::Consume).await?;
+    let topic = resource_topic(cx, form, Right::Consume).await?;
     let members =
         topic.tags().map(|(key, value)| Xml::default().text("Key", key).text("Value", value));
     Ok(Xml::default().list("Tags", members))
@@ -145,7 +145,8 @@ pub(crate) async fn list_tags(cx: &Context<'_>, form: Form) -> Result<Xml, Error
 
 pub(crate) async fn add_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let tags = form.tags()?;
-    change(cx, tagged(cx, form, Right::Admin).await?, |topic| topic.add_tags(&tags)).await?;
+    change(cx, resource_topic(cx, form, Right::Admin).await?, |topic| topic.add_tags(&tags))
+        .await?;
     Ok(Xml::default())
 }
 
@@ -155,12 +156,12 @@ pub(crate) async fn remove_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml,
         keys.iter().for_each(|key| topic.remove_tag(key));
         Ok(())
     };
-    change(cx, tagged(cx, form, Right::Admin).await?, remove).await?;
+    change(cx, resource_topic(cx, form, Right::Admin).await?, remove).await?;
     Ok(Xml::default())
 }
 
-/// The topic that the last parameter of an operation on tags names.
-async fn tagged(cx: &Context<'_>, mut form: Form, needed: Right) -> Result<Topic, Error> {
+/// Returns the topic in `ResourceArn`, which must be the only remaining parameter.
+async fn resource_topic(cx: &Context<'_>, mut form: Form, needed: Right) -> Result<Topic, Error> {
     let arn = cx.topic_arn(&mut form, "ResourceArn")?;
     form.finish()?;
     cx.topic_for(&arn, needed).await.map_err(|error| match error.kind {

@@ -428,7 +428,7 @@ struct Target {
 /// Sends messages to another queue, as they were before they failed.
 async fn send(target: &Target, polled: &mut Polled, moved: &AtomicU64) -> Result<(), Error> {
     let Target { client, writer, is_fifo } = target;
-    // A client cannot produce the mark for which a message from SNS is rendered.
+    // The target gets SNS messages in their rendered form, because a client cannot produce their mark.
     render(client, *is_fifo, polled).await?;
     let original = |record| {
         let mut record = DeadLetter::original(record);

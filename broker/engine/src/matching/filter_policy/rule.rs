@@ -23,7 +23,7 @@ pub(super) const OPERATORS: [&str; 8] = [
     "suffix",
     "wildcard",
 ];
-/// Wildcards in one pattern.
+/// The maximum number of wildcards in one pattern.
 const WILDCARDS_MAX: usize = 3;
 
 /// A value of a record that is neither an object nor an array.
