@@ -89,6 +89,8 @@ pub enum Precondition {
         /// Its end.
         end: Offset,
     },
+    /// A deployment of this name exists. This keeps a message for a queue from following that queue's deletion.
+    Deployment(DeploymentName),
     /// A record of an internal topic has this revision. This keeps a later commit of its owner from
     /// overtaking an earlier one that was rejected.
     Revision {
@@ -133,6 +135,9 @@ pub enum Rejection {
     /// An append is to a partition that does not exist.
     #[error("partition {0} does not exist")]
     NoSuchPartition(PartitionId),
+    /// The deployment of a [precondition](Precondition::Deployment) does not exist.
+    #[error("deployment {0} does not exist")]
+    NoSuchDeployment(DeploymentName),
     /// The partition's topic is moving to another shard.
     #[error("the topic is moving to another shard; try again in a few seconds")]
     Moving(PartitionId),

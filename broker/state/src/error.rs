@@ -727,6 +727,7 @@ impl From<Error> for Fault {
 fn rejection_code(rejection: &Rejection) -> ErrorCode {
     match rejection {
         Rejection::NoSuchPartition(_) => ErrorCode::UnknownPartition,
+        Rejection::NoSuchDeployment(_) => ErrorCode::UnknownDeployment,
         Rejection::Moving(_) => ErrorCode::NotOwner,
         Rejection::Full { .. } => ErrorCode::TopicFull,
         Rejection::EndMoved { partition, .. } if !partition.topic.is_internal() => {

@@ -166,7 +166,9 @@ fn choose_recovery(fault: &Fault, messages: usize, can_nack: bool, is_overdue: b
         _ if !fault.no_side_effects || Code::from_fault(fault) == Code::ConnectionForced => {
             Recovery::Reject
         }
-        ErrorCode::UnknownTopic | ErrorCode::TopicReplaced => Recovery::Unroutable,
+        ErrorCode::UnknownTopic | ErrorCode::UnknownDeployment | ErrorCode::TopicReplaced => {
+            Recovery::Unroutable
+        }
         ErrorCode::DiskFull => Recovery::Block,
         ErrorCode::TopicFull if !can_nack => Recovery::Block,
         ErrorCode::TopicFull if messages > 1 => Recovery::Split,
@@ -459,6 +461,7 @@ mod tests {
             (ErrorCode::RouterRejected, 2, true, false, Recovery::Split),
             (ErrorCode::RouterRejected, 1, true, false, Recovery::Reject),
             (ErrorCode::UnknownTopic, 2, true, false, Recovery::Unroutable),
+            (ErrorCode::UnknownDeployment, 2, true, false, Recovery::Unroutable),
             (ErrorCode::ShuttingDown, 2, true, false, Recovery::Reject),
             // Another attempt could store the messages twice.
             (ErrorCode::Unknown, 2, true, false, Recovery::Reject),

@@ -47,7 +47,9 @@ impl VirtualHost {
             let partitions = writer.record().map(|record| record.partitions);
             return Ok(partitions.map(|partitions| Destination { writer, partitions }));
         }
-        let topic = match self.caller.queue(self.queue_name(name), Some(Right::Produce)) {
+        let found = self.caller.queue(self.queue_name(name), Some(Right::Produce));
+        let queue = found.as_ref().ok().map(|queue| queue.name.clone());
+        let topic = match found {
             Ok(queue) => queue.settings.on.first().cloned(),
             // A topic that exists only for a missing queue is no destination.
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
@@ -58,6 +60,10 @@ impl VirtualHost {
         };
         let Some(topic) = topic else { return Ok(None) };
         let writer = if topic == named { writer } else { self.caller.writer(&topic)? };
+        let writer = match queue {
+            Some(queue) => writer.for_queue(queue),
+            None => writer,
+        };
         Ok(self.existing_destination(&topic, writer))
     }
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use logmill_model::{
-    BatchKeys, Compression, Csn, DuplicateRecord, Epoch, Offset, ProducerIdentity, ProducerName,
-    ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId, TopicName,
-    TransactionRole, TransactionalId,
+    BatchKeys, Compression, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, ProducerIdentity,
+    ProducerName, ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId,
+    TopicName, TransactionRole, TransactionalId,
 };
 use logmill_state::commit::{CommitHandle, Registrant, fingerprints};
 use logmill_state::views::Views;
@@ -39,6 +39,10 @@ pub struct Produce {
     pub producer: Option<ProducerStamp>,
     /// The end offset that the partition must have, or else the batch is rejected.
     pub expected_end: Option<Offset>,
+    /// The queue that the batch is addressed to. It must exist when the batch is sequenced, or else the batch is
+    /// rejected, also if the topic has outlived the queue. Not checked for a topic that is spread over shards,
+    /// whose replicas of the queue may lag.
+    pub queue: Option<DeploymentName>,
     /// The transactional ID of the producer, if the batch is part of its open transaction. The same for
     /// all batches of a commit.
     pub transaction: Option<TransactionalId>,
@@ -48,7 +52,14 @@ impl Produce {
     /// A batch without a registered producer, for any end of the partition.
     #[must_use]
     pub fn new(partition: u32, batch: RecordBatch) -> Self {
-        Self { partition, batch, producer: None, expected_end: None, transaction: None }
+        Self {
+            partition,
+            batch,
+            producer: None,
+            expected_end: None,
+            queue: None,
+            transaction: None,
+        }
     }
 }
 
@@ -107,6 +118,9 @@ impl Future for Producing {
                 if Some(missing.topic) == *id =>
             {
                 Err(Error::UnknownTopic(name.clone()))
+            }
+            Outcome::Rejected(Rejection::NoSuchDeployment(queue)) => {
+                Err(Error::UnknownDeployment(queue))
             }
             outcome => outcome_to_acks(outcome, self.count, &self.views, self.epoch),
         };
@@ -167,8 +181,8 @@ impl Topics {
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::RouterNotReady`],
     /// [`Error::RouterRejected`], [`Error::Invalid`] for an empty idempotency key if the topic has a dedupe
-    /// window; from the future [`Error::Rejected`], [`Error::Unknown`], and [`Error::UnknownTopic`] if the topic
-    /// was deleted or moved meanwhile.
+    /// window; from the future [`Error::Rejected`], [`Error::Unknown`], [`Error::UnknownTopic`] if the topic
+    /// was deleted or moved meanwhile, and [`Error::UnknownDeployment`] if the [queue](Produce::queue) was.
     pub async fn produce_all(
         &self,
         topic: &TopicName,
@@ -224,7 +238,7 @@ impl Topics {
         for produce in &batches {
             transaction = self.transaction_of(produce)?;
         }
-        for Produce { partition, batch, producer, expected_end, .. } in &batches {
+        for Produce { partition, batch, producer, expected_end, queue, .. } in &batches {
             let partition = db.partition_or_queue(topic, *partition)?;
             let keys = if table.catalog.dedupe_window_ms(partition.topic).is_some() {
                 // These records stay in memory as well.
@@ -238,6 +252,11 @@ impl Topics {
             commit.appends.push(Append { producer: *producer, keys, transaction, ..append });
             let condition = expected_end.map(|end| Precondition::EndOffset { partition, end });
             commit.preconditions.extend(condition);
+            if let Some(queue) = queue
+                && table.catalog.topic(topic).is_some_and(|record| record.layout.is_none())
+            {
+                commit.preconditions.push(Precondition::Deployment(queue.clone()));
+            }
         }
         // Check early, before waiting for other commits and before running routers. Batches of registered
         // producers skip this: they may be duplicates, which succeed on a full disk, and only the sequencer
@@ -274,7 +293,8 @@ impl Topics {
         let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
         let id = commit.appends[..count].first().map(|append| append.partition.topic);
         let handle = db.sequencer.propose_in(permit, commit)?;
-        let (views, epoch) = (Arc::clone(&db.views), db.epoch());
+        let views = Arc::clone(&db.views);
+        let epoch = db.epoch();
         Ok(Producing { handle, count, topic: (topic.clone(), id), unrouted, traced, views, epoch })
     }
 

@@ -1,7 +1,7 @@
 //! Queues, topics and bindings that clients declare and remove.
 
 use logmill_engine::{
-    Binding, Credit, Error, Principal, QueueDeclaration, QueueState, RemoveIf, Session,
+    Binding, Credit, Error, Principal, Produce, QueueDeclaration, QueueState, RemoveIf, Session,
     SessionRole, WaitReason,
 };
 use logmill_model::{
@@ -77,6 +77,13 @@ async fn produce(bench: &Bench, to: &str, count: usize) {
     bench.engine.topics().produce(&topic(to), 0, batch).await.unwrap().await.unwrap();
 }
 
+/// Produces a record that is addressed to the queue `jobs`.
+async fn send_to_queue(bench: &Bench) -> Result<(), Error> {
+    let batch = RecordBatch::from_records(&[Record::default()]).unwrap();
+    let message = Produce { queue: Some(jobs()), ..Produce::new(0, batch) };
+    bench.engine.topics().produce_all(&topic("jobs"), vec![message]).await?.await.map(drop)
+}
+
 fn has_topic(bench: &Bench, name: &str) -> bool {
     bench.engine.topics().record(&topic(name)).is_ok()
 }
@@ -109,6 +116,27 @@ async fn a_queue_is_removed_with_its_topic_and_bindings_if_its_conditions_hold()
     assert!(matches!(bind(&bench, "x", "jobs").await, Err(Error::UnknownTopic(_))));
     assert_eq!(declare(&bench, declaration()).await.ready, 0);
     assert_eq!(remove(&bench, RemoveIf { unused: true, empty: true }).await.unwrap(), 0);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_for_a_deleted_queue_is_rejected_although_its_topic_remains() {
+    let bench = Bench::new(settings()).await;
+    let mut other_reader = settings();
+    other_reader.name = "other".parse().unwrap();
+    other_reader.patch.on = Some(vec![topic("jobs")]);
+    declare(&bench, declaration()).await;
+    bench.engine.deployments().deploy(&Principal::Operator, other_reader).await.unwrap();
+    send_to_queue(&bench).await.unwrap();
+    assert_eq!(remove(&bench, RemoveIf::default()).await.unwrap(), 1);
+    assert!(has_topic(&bench, "jobs"));
+
+    assert!(matches!(send_to_queue(&bench).await, Err(Error::UnknownDeployment(_))));
+    assert_eq!(declare(&bench, declaration()).await.ready, 0);
+    send_to_queue(&bench).await.unwrap();
+    assert_eq!(counts(&bench), (1, 0));
+    let other = bench.engine.deployments().queue_state(&"other".parse().unwrap(), None).unwrap();
+    assert_eq!(other.ready, 2, "it has each acknowledged record");
     bench.engine.shutdown().await.unwrap();
 }
 

@@ -15,8 +15,8 @@ use logmill_engine::{Ack, Error, Isolation, Produce, TransactionError};
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, Offset, PrivateName, Record, RecordBatch, Right, ShardId, Timestamp, TopicName,
-    partition_of_key,
+    BatchBuilder, DeploymentName, Offset, PrivateName, Record, RecordBatch, Right, ShardId,
+    Timestamp, TopicName, partition_of_key,
 };
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,8 @@ pub(crate) type SentBatches = Vec<(u32, Bytes, u32)>;
 pub struct TopicWriter {
     cx: Context,
     topic: TopicName,
+    /// The queue that the records are addressed to, if any.
+    queue: Option<DeploymentName>,
 }
 
 /// Validated records, in one batch per partition.
@@ -104,7 +106,7 @@ impl Caller {
         } else {
             Permission::Topic(Right::Produce, topic)
         };
-        Ok(TopicWriter { cx: cx.open("produce", &permission)?, topic: topic.clone() })
+        Ok(TopicWriter { cx: cx.open("produce", &permission)?, topic: topic.clone(), queue: None })
     }
 
     pub(crate) fn record_received(&self, records: u32, bytes: usize) {
@@ -141,6 +143,20 @@ impl Context {
 }
 
 impl TopicWriter {
+    /// Addresses the records to a queue that reads the topic. Once that queue is deleted, they are rejected with
+    /// unknown deployment, so that they cannot reach a later queue of its name.
+    #[must_use]
+    pub fn for_queue(self, queue: DeploymentName) -> Self {
+        Self { queue: Some(queue), ..self }
+    }
+
+    fn address(&self, mut batches: Vec<Produce>) -> Vec<Produce> {
+        for produce in &mut batches {
+            produce.queue.clone_from(&self.queue);
+        }
+        batches
+    }
+
     /// The topic's partition count. Creates the topic if the broker does that on demand.
     ///
     /// # Errors
@@ -208,7 +224,7 @@ impl TopicWriter {
         let durable = cx
             .engine()
             .topics()
-            .produce_all(&topic, batches)
+            .produce_all(&topic, self.address(batches))
             .await
             .map_err(|error| cx.fault(error))?;
         let is_sequenced = durable.is_sequenced();
@@ -371,9 +387,9 @@ impl TopicWriter {
     }
 
     async fn commit_here(&self, batches: Vec<Produce>) -> Result<Vec<Published>> {
-        let Self { cx, topic } = self;
+        let Self { cx, topic, .. } = self;
         let sizes = sizes_of(&batches);
-        let durable = cx.engine().topics().produce_all(topic, batches).await;
+        let durable = cx.engine().topics().produce_all(topic, self.address(batches)).await;
         let acks = durable.map_err(|error| cx.fault(error))?.await;
         let acks = acks.map_err(|error| cx.fault(error))?;
         Ok(positions(&acks, &sizes))
@@ -381,7 +397,7 @@ impl TopicWriter {
 
     /// Fails while one of these shards accepts no records of the topic, which would only pile up here.
     fn check_forwarding(&self, shards: &BTreeSet<ShardId>) -> Result<()> {
-        let Self { cx, topic } = self;
+        let Self { cx, topic, .. } = self;
         let failed = cx.engine().shards().forwarding_failure(topic, shards);
         let Some((shard, code, reason)) = failed else { return Ok(()) };
         Err(forwarding_fault(topic, shard, code, &reason, cx.principal().is_administrator()))
@@ -390,7 +406,7 @@ impl TopicWriter {
     /// Commits batches through the forwarding queues. Returns whether their shards have received them in time,
     /// and the positions of the records in this shard.
     async fn commit_across(&self, batches: Vec<Produce>) -> Result<(bool, Vec<Published>)> {
-        let Self { cx, topic } = self;
+        let Self { cx, topic, .. } = self;
         let sizes = sizes_of(&batches);
         let durable = cx.engine().topics().produce_across(topic, batches).await;
         let acks = durable.map_err(|error| cx.fault(error))?.await;

@@ -116,7 +116,7 @@ pub(crate) async fn start(
     let target = match &request.destination_arn {
         Some(arn) => {
             let target = client.find_other(arn, Some(Right::Produce))?;
-            let writer = client.caller.writer(target.topic()?)?;
+            let writer = client.caller.writer(target.topic()?)?.for_queue(target.name.clone());
             Some(Target { client: client.clone(), writer, is_fifo: target.is_fifo() })
         }
         None => {

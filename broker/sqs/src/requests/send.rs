@@ -96,7 +96,7 @@ async fn produce(
     messages: Vec<(Record, Sent)>,
 ) -> Result<Vec<Result<Sent, Error>>, Error> {
     let topic = queue.topic()?;
-    let writer = client.caller.writer(topic)?;
+    let writer = client.caller.writer(topic)?.for_queue(handle.name.clone());
     let (records, mut responses): (Vec<_>, Vec<Result<Sent, Error>>) =
         messages.into_iter().map(|(record, sent)| (record, Ok(sent))).unzip();
     let batches = Batches::new(&records, None, writer.partitions(None).await?)?;

@@ -231,6 +231,10 @@ impl CommitValidator {
                     Err(Rejection::EndMoved { partition: *partition, end: actual })
                 }
             }
+            Precondition::Deployment(name) => match self.catalog.deployment(name) {
+                Some(_) => Ok(()),
+                None => Err(Rejection::NoSuchDeployment(name.clone())),
+            },
             Precondition::Revision { key, revision } => {
                 let actual = self.revisions.get(key).copied().unwrap_or_default();
                 if actual == *revision {
