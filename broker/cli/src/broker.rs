@@ -29,13 +29,13 @@ pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
     None
 };
 
-/// Policy for requests that name a nonexistent topic.
+/// What a broker is run for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MissingTopics {
-    /// Reject the request, so that a typo does not create a topic.
-    Reject,
-    /// Create the topic.
-    Create,
+pub(crate) enum Mode {
+    /// Rejects requests that name a nonexistent topic, so that a typo does not create one.
+    Production,
+    /// Creates such topics, and gives clients without a token all rights.
+    Development,
 }
 
 /// Creates a temporary directory in `dir`.
@@ -50,11 +50,7 @@ pub(crate) fn connect_options(server: &Server) -> Result<ConnectOptions> {
 }
 
 /// Starts a broker. When this returns, clients can connect.
-pub(crate) async fn start(
-    settings: Settings,
-    missing_topics: MissingTopics,
-    hooks: &Hooks,
-) -> Result<Server> {
+pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Result<Server> {
     let data_dir = settings.data.clone();
     logmill_server::create_data_directory(&data_dir)?;
     if let Some(store) = &settings.store {
@@ -69,7 +65,7 @@ pub(crate) async fn start(
             settings.shards,
         ))
         .await?;
-        let options = options(&settings, cluster.store(ShardId::FIRST), missing_topics, hooks);
+        let options = options(&settings, cluster.store(ShardId::FIRST), mode, hooks);
         return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }
     if data_dir.join(CLUSTER_FILE).exists() {
@@ -105,22 +101,18 @@ pub(crate) async fn start(
         None => storage,
     };
     let log = Arc::new(JournalStore::new(storage, log));
-    let options = options(&settings, log, missing_topics, hooks);
+    let options = options(&settings, log, mode, hooks);
     Ok(logmill_server::serve(settings, options).await?)
 }
 
-fn options(
-    settings: &Settings,
-    log: Arc<dyn LogStore>,
-    missing_topics: MissingTopics,
-    hooks: &Hooks,
-) -> Options {
+fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hooks) -> Options {
     Options {
         log,
         data_dir: settings.data.clone(),
         create_topics: settings.create_topics,
         default_partitions: settings.default_partitions,
-        topics_on_demand: missing_topics == MissingTopics::Create,
+        topics_on_demand: mode == Mode::Development,
+        allow_anonymous: mode == Mode::Development,
         compile_in_subprocess: true,
         shared_code_cache: hooks.shared_code_cache.clone(),
         clock: hooks.clock.clone().unwrap_or_else(Clock::machine),

@@ -151,7 +151,7 @@ impl Engine {
                 db: Arc::clone(&db),
                 secrets: topics.secrets.clone(),
                 deployments: deployments.clone(),
-                allows_anonymous: false.into(),
+                allow_anonymous: options.allow_anonymous,
             },
             traces: Traces::new(&supervisor),
             audit: AuditLog { db: Arc::clone(&db) },
@@ -227,8 +227,9 @@ impl Engine {
             deployments::modules::run(owner.clone(), stop)
         });
         let owner = self.deployments().clone();
+        let allow_anonymous = self.0.options.allow_anonymous;
         self.supervise_cancelable("queue lifetimes", move || {
-            deployments::lifetimes::run(owner.clone(), interval)
+            deployments::lifetimes::run(owner.clone(), interval, allow_anonymous)
         });
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));

@@ -22,6 +22,9 @@ pub struct Options {
     pub create_topics: bool,
     /// Whether producing to or reading from a missing topic creates it.
     pub topics_on_demand: bool,
+    /// Whether clients without a token have all rights, unless a token `anonymous` is stored. For single-user
+    /// brokers.
+    pub allow_anonymous: bool,
     /// The partition count of a topic that a client creates by using it.
     pub default_partitions: u32,
     /// Whether modules are compiled in separate processes. The program must then begin with
@@ -61,6 +64,7 @@ impl Options {
             data_dir,
             create_topics: true,
             topics_on_demand: false,
+            allow_anonymous: false,
             default_partitions: 1,
             compile_in_subprocess: false,
             shared_code_cache: None,

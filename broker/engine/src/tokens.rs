@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_model::internal::ScramVerifiers;
 use logmill_model::{
@@ -64,15 +63,10 @@ pub struct Tokens {
     pub(crate) secrets: Secrets,
     pub(crate) deployments: Deployments,
     /// Whether clients without a token have all rights.
-    pub(crate) allows_anonymous: AtomicBool,
+    pub(crate) allow_anonymous: bool,
 }
 
 impl Tokens {
-    /// Gives clients without a token all rights, until the engine is closed. For single-user brokers.
-    pub fn allow_anonymous(&self) {
-        self.allows_anonymous.store(true, Ordering::Relaxed);
-    }
-
     /// Creates a token, or replaces that of the same name.
     ///
     /// # Errors
@@ -240,7 +234,7 @@ impl Tokens {
         }
         let tokens = self.db.views.tokens();
         let Some((name, token)) = tokens.find(hash) else {
-            let is_allowed = hash.is_none() && self.allows_anonymous.load(Ordering::Relaxed);
+            let is_allowed = hash.is_none() && self.allow_anonymous;
             return is_allowed.then(|| Token::transient(TokenName::anonymous(), Rights::all()));
         };
         let is_valid = token.is_valid_at(self.db.clock.now());

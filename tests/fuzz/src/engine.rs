@@ -29,9 +29,9 @@ impl Fixture {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let data = tempfile::tempdir().unwrap();
         let options = Options::new(Arc::new(MemoryStore::default()), data.path().to_owned());
+        let options = Options { allow_anonymous: true, ..options };
         let engine = runtime.block_on(async {
             let engine = Engine::open(options).await.unwrap();
-            engine.tokens().allow_anonymous();
             engine.topics().create(&"t".parse().unwrap(), 2, TopicPolicy::default()).await.unwrap();
             engine
         });

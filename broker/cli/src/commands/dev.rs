@@ -12,7 +12,7 @@ use bytesize::ByteSize;
 use logmill_client::{Client, ConnectOptions, ConnectionFile};
 use logmill_server::{Config, ListenAddress, Server, Settings};
 
-use crate::broker::{self, MissingTopics, Stop};
+use crate::broker::{self, Mode, Stop};
 use crate::connection_file::ConnectionFileGuard;
 use crate::project::EnvironmentFlag;
 use crate::{Hooks, Result, Session, code_cache, usage};
@@ -96,8 +96,7 @@ impl Args {
         config.journal_file_bytes = JOURNAL_FILE_BYTES;
         let settings = Settings::check(config)?;
         let hooks = Hooks { shared_code_cache: code_cache::dir(), ..session.hooks.clone() };
-        let server = broker::start(settings, MissingTopics::Create, &hooks).await?;
-        server.engine().tokens().allow_anonymous();
+        let server = broker::start(settings, Mode::Development, &hooks).await?;
         let connection_file = ConnectionFileGuard::in_project(&here, server.connection())?;
         let result = tokio::select! {
             result = work(session, &server, &data, project) => result,

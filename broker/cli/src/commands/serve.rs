@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use logmill_server::{Reloader, Server, Settings};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::broker::{self, MissingTopics, Stop};
+use crate::broker::{self, Mode, Stop};
 use crate::connection_file::ConnectionFileGuard;
 use crate::{Result, Session, usage};
 
@@ -60,7 +60,7 @@ impl Args {
         let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
         let data = settings.data.clone();
         let listen = settings.listen;
-        let starting = Box::pin(broker::start(settings, MissingTopics::Reject, &session.hooks));
+        let starting = Box::pin(broker::start(settings, Mode::Production, &session.hooks));
         let Some(server) = stop.unless_requested(starting).await.transpose()? else {
             return Ok(());
         };

@@ -48,7 +48,7 @@ impl Conditions {
 
 /// Deletes the queues that have ended, and what tokens may no longer have, at least once per `interval`.
 /// Never returns.
-pub(crate) async fn run(deployments: Deployments, interval: Duration) {
+pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anonymous: bool) {
     let mut creators = KnownCreators::new();
     loop {
         // Exposes the counter before the first deletion.
@@ -64,7 +64,7 @@ pub(crate) async fn run(deployments: Deployments, interval: Duration) {
                 tracing::warn!(queue = %name, %error, "failed to delete a queue whose lifetime has ended; retrying");
             }
         }
-        Box::pin(deployments.end_all_private(&mut creators)).await;
+        Box::pin(deployments.end_all_private(&mut creators, allow_anonymous)).await;
         let released = deployments.supervisor.holders.released.notified();
         let _ = timeout(interval.min(QUEUE_LIFETIME_CHECK), released).await;
     }

@@ -106,8 +106,8 @@ impl Deployments {
         self.delete_ended(end, ended).await
     }
 
-    /// Deletes what any token may no longer have.
-    pub(super) async fn end_all_private(&self, known: &mut KnownCreators) {
+    /// Deletes what any token may no longer have. See [`Options::allow_anonymous`](crate::Options::allow_anonymous).
+    pub(super) async fn end_all_private(&self, known: &mut KnownCreators, allow_anonymous: bool) {
         // The tokens of another shard may lag behind, and lost ones may still be valid.
         if self.db.directory.shard != ShardId::FIRST || self.db.quarantine.tokens().is_some() {
             return;
@@ -125,7 +125,7 @@ impl Deployments {
             } else if let Some(token) = stored() {
                 known.insert(name.to_owned(), token.clone());
                 Creator::of_token(tokens, token, now)
-            } else if private.belongs_to(&anonymous) {
+            } else if allow_anonymous && private.belongs_to(&anonymous) {
                 // A single-user broker stores no token for its clients.
                 Creator::Exempt
             } else {

@@ -1,9 +1,11 @@
 //! Private queues end with their tokens.
 
-use logmill_engine::{NewToken, Principal, QueueDeclaration};
+use logmill_engine::clock::Clock;
+use logmill_engine::{Engine, NewToken, Options, Principal, QueueDeclaration};
 use logmill_model::{DeploymentName, PrivateKind, Right, Rights, TokenName, TopicPattern};
 
 use super::{Bench, settings};
+use crate::harness::options;
 
 async fn create_token(bench: &Bench, name: &str, hash: u8, ttl_ms: Option<u64>) {
     let new = NewToken {
@@ -31,6 +33,18 @@ async fn declare(bench: &Bench, token: Option<&str>) -> DeploymentName {
     name
 }
 
+/// Declares a private queue of a token that is not stored, as a crash after a revocation leaves it.
+async fn declare_orphan(bench: &Bench, token: &str) -> DeploymentName {
+    let token: TokenName = token.parse().unwrap();
+    let name: DeploymentName = PrivateKind::ServerNamed.name("seed", Some(&token)).parse().unwrap();
+    let declaration = QueueDeclaration::new(name.clone());
+    let declared =
+        bench.engine.deployments().declare_queue(&Principal::Operator, declaration, None);
+    // The maintenance may delete the queue before the declaration returns.
+    drop(Box::pin(declared).await);
+    name
+}
+
 fn has_topic(bench: &Bench, queue: &DeploymentName) -> bool {
     bench.engine.topics().describe(&queue.as_str().parse().unwrap()).is_ok()
 }
@@ -53,11 +67,9 @@ async fn a_private_queue_ends_when_its_token_expires_or_is_missing() {
     bench.engine.tokens().revoke(&"revoked".parse().unwrap(), None).await.unwrap();
     assert!(!has_topic(&bench, &revoked));
 
-    // A declaration that was authorized before the revocation. The maintenance may delete it before it returns.
-    let declaration = QueueDeclaration::new(revoked.clone());
-    let late = bench.engine.deployments().declare_queue(&Principal::Operator, declaration, None);
-    drop(Box::pin(late).await);
-    wait_for_deletion(&bench, &revoked).await;
+    // A declaration that was authorized before the revocation.
+    let late = declare_orphan(&bench, "revoked").await;
+    wait_for_deletion(&bench, &late).await;
 
     bench.mock_clock.advance(20_000);
     wait_for_deletion(&bench, &expiring).await;
@@ -73,5 +85,26 @@ async fn a_new_token_inherits_no_queue_from_an_expired_one() {
     bench.mock_clock.advance(20_000);
     create_token(&bench, "app", 2, None).await;
     assert!(!has_topic(&bench, &queue));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_queues_of_anonymous_clients_are_kept_only_while_those_have_access() {
+    let mut bench = Bench::new(settings()).await;
+    bench.engine.shutdown().await.unwrap();
+    let clock = Clock::new(Box::new(bench.mock_clock.clone()));
+    let defaults = options(&bench.storage, bench.modules.path());
+    let single_user = Options { clock, create_topics: true, allow_anonymous: true, ..defaults };
+    bench.engine = Engine::open(single_user).await.unwrap();
+    let queue = declare(&bench, Some("anonymous")).await;
+    // The second deletion proves that the check of the first one is complete.
+    for token in ["first", "second"] {
+        let orphan = declare_orphan(&bench, token).await;
+        wait_for_deletion(&bench, &orphan).await;
+    }
+    assert!(has_topic(&bench, &queue));
+
+    bench.restart().await;
+    wait_for_deletion(&bench, &queue).await;
     bench.engine.shutdown().await.unwrap();
 }

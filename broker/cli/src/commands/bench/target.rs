@@ -9,7 +9,7 @@ use logmill_server::{Config, Server, Settings};
 use tempfile::TempDir;
 
 use super::machine::{file_system_of, is_memory};
-use crate::broker::{self, MissingTopics};
+use crate::broker::{self, Mode};
 use crate::{Hooks, Result, Session, usage};
 
 const CLIENT: &str = "logmill bench";
@@ -54,7 +54,7 @@ impl Target {
             None => temporary_dir().map(|dir| (dir.path().to_owned(), Some(dir)))?,
         };
         let settings = Settings::check(Config::with_free_ports(data.clone()))?;
-        let server = broker::start(settings, MissingTopics::Reject, hooks).await?;
+        let server = broker::start(settings, Mode::Production, hooks).await?;
         let options = broker::connect_options(&server)?.client_name(CLIENT);
         Ok(Self { options, data: Some(data), own: Some((server, temporary)) })
     }
