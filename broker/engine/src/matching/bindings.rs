@@ -86,13 +86,11 @@ pub(crate) type NamedBinding = (DeploymentName, Arc<Binding>);
 pub(crate) struct Bindings {
     by_source: HashMap<TopicName, Vec<NamedBinding>>,
     route_only: HashSet<TopicName>,
-    /// The destinations that get no copies from each binding that needs a queue. None if that is not known,
-    /// so that any destination may have a copy.
-    without_queue: Option<HashMap<DeploymentName, Vec<TopicName>>>,
-    /// The destinations of the bindings that need a queue.
-    subscribed: HashSet<TopicName>,
+    /// For each binding that needs a queue, the destinations that lack one and so get no copies. None if the
+    /// queues were not checked, as in a trace, so that any destination may have a copy.
+    missing_queues: Option<HashMap<DeploymentName, Vec<TopicName>>>,
     /// The number of marked bindings that lead to each topic.
-    marked: HashMap<TopicName, usize>,
+    marked_counts: HashMap<TopicName, usize>,
     /// When the last queue of each topic was deleted.
     queue_deleted: HashMap<TopicName, Timestamp>,
     /// The topics of the queues that deduplicate within each message group.
@@ -131,12 +129,18 @@ pub(crate) struct Destination<'a> {
 pub(crate) struct Destinations<'a> {
     /// Ascending by depth. The first is the record's own topic.
     pub(crate) found: Vec<Destination<'a>>,
-    /// The first copy that could not be made. The other bindings were evaluated nevertheless.
-    pub(crate) failure: Option<NoRoute>,
-    /// The first binding that refuses the record because it matches none of its topic. No copy is missing.
-    pub(crate) refusal: Option<NoRoute>,
-    /// The first failure of a marked binding, which concerns only its subscriber.
-    pub(crate) skipped: Option<NoRoute>,
+    pub(crate) failures: RouteFailures,
+}
+
+/// The first failure of each kind for one record. The other bindings are evaluated nevertheless.
+#[derive(Debug, Default)]
+pub(crate) struct RouteFailures {
+    /// A copy could not be made.
+    pub(crate) missing_copy: Option<NoRoute>,
+    /// No binding of a topic matches the record, and the unrouted policy rejects it. No copy is missing.
+    pub(crate) rejection: Option<NoRoute>,
+    /// A marked binding has failed, which concerns only its subscriber.
+    pub(crate) subscriber: Option<NoRoute>,
 }
 
 impl Destinations<'_> {
@@ -158,25 +162,17 @@ impl Destinations<'_> {
 
 impl Bindings {
     /// Adds a binding of a topic, after its others.
-    pub(crate) fn push(&mut self, topic: &TopicName, binding: NamedBinding) {
-        if binding.1.is_marked {
-            for to in &binding.1.to {
-                *self.marked.entry(to.clone()).or_default() += 1;
+    pub(crate) fn push(&mut self, topic: &TopicName, (name, binding): NamedBinding) {
+        if binding.is_marked {
+            for to in &binding.to {
+                *self.marked_counts.entry(to.clone()).or_default() += 1;
             }
         }
-        if binding.1.needs_queue {
-            self.subscribed.extend(binding.1.to.iter().cloned());
-        }
-        self.by_source.entry(topic.clone()).or_default().push(binding);
-    }
-
-    /// Whether a binding that needs a queue leads to a topic.
-    pub(crate) fn is_subscribed(&self, topic: &TopicName) -> bool {
-        self.subscribed.contains(topic)
+        self.by_source.entry(topic.clone()).or_default().push((name, binding));
     }
 
     /// The topics that the bindings of a topic copy to, whether they have a queue or not.
-    pub(crate) fn outputs_without_queue(&self, topic: &TopicName) -> Vec<&TopicName> {
+    pub(crate) fn unconditional_outputs(&self, topic: &TopicName) -> Vec<&TopicName> {
         let bindings = self.by_source.get(topic).into_iter().flatten();
         let mut outputs = Vec::new();
         for (_, binding) in bindings {
@@ -190,7 +186,7 @@ impl Bindings {
 
     /// An upper bound for the copies of one record in a topic.
     pub(crate) fn copies_max(&self, topic: &TopicName) -> usize {
-        1 + self.marked.get(topic).copied().unwrap_or_default()
+        1 + self.marked_counts.get(topic).copied().unwrap_or_default()
     }
 
     /// The most bytes that the headers and the mark of one binding of a topic add to a copy.
@@ -261,7 +257,7 @@ impl Bindings {
                 without.insert(name.clone(), topics);
             }
         }
-        self.without_queue = Some(without);
+        self.missing_queues = Some(without);
     }
 
     /// The topics that get a copy of a record that matches a binding.
@@ -275,7 +271,7 @@ impl Bindings {
         name: &DeploymentName,
         topics: &'a [TopicName],
     ) -> &'a [TopicName] {
-        let Some(without) = &self.without_queue else { return topics };
+        let Some(without) = &self.missing_queues else { return topics };
         let without = without.get(name).map_or(&[][..], Vec::as_slice);
         topics
             .iter()
@@ -307,9 +303,7 @@ impl Bindings {
             from: Vec::new(),
         };
         let mut found = vec![own];
-        let mut failure = None;
-        let mut refusal = None;
-        let mut skipped = None;
+        let mut failures = RouteFailures::default();
         let mut next = 0_usize;
         while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
             let before = &found[next].headers;
@@ -318,9 +312,9 @@ impl Bindings {
             let routes = match copy.as_ref().and_then(|batch| batch.iter().next()) {
                 Some(copy) => {
                     let input = MatchInput::from_copy(copy, input);
-                    self.next_topics(topic, &input, &mut failure, &mut refusal, &mut skipped)
+                    self.next_topics(topic, &input, &mut failures)
                 }
-                None => self.next_topics(topic, input, &mut failure, &mut refusal, &mut skipped),
+                None => self.next_topics(topic, input, &mut failures),
             };
             for (name, to, matched) in routes {
                 let is_own = to != source && matched.is_some_and(|binding| binding.is_marked);
@@ -335,15 +329,17 @@ impl Bindings {
                     let detail = format!(
                         "with the headers that are set, its copy for {to} exceeds the limits of a record"
                     );
-                    failure.get_or_insert_with(|| no_route(name, "output-limit", detail));
+                    failures
+                        .missing_copy
+                        .get_or_insert_with(|| no_route(name, "output-limit", detail));
                 } else if hops > HOPS_MAX {
                     let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
-                    failure.get_or_insert_with(|| no_route(name, "hops", detail));
+                    failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
                 } else if depth == ROUTE_DEPTH_MAX {
                     let detail = format!(
                         "routing to {to} exceeds the limit of {ROUTE_DEPTH_MAX} bindings in a row"
                     );
-                    failure.get_or_insert_with(|| no_route(name, "hops", detail));
+                    failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
                 } else {
                     known.insert(identity, found.len());
                     let binding = Some(name);
@@ -359,18 +355,15 @@ impl Bindings {
             }
             next += 1;
         }
-        Destinations { found, failure, refusal, skipped }
+        Destinations { found, failures }
     }
 
-    /// The topics that the bindings of one topic send a record to. Sets `failure`, `refusal` or `skipped`
-    /// if it is the first.
+    /// The topics that the bindings of one topic send a record to.
     fn next_topics<'a>(
         &'a self,
         topic: &TopicName,
         input: &MatchInput<'_>,
-        failure: &mut Option<NoRoute>,
-        refusal: &mut Option<NoRoute>,
-        skipped: &mut Option<NoRoute>,
+        failures: &mut RouteFailures,
     ) -> Vec<Step<'a>> {
         let mut next: Vec<Step<'a>> = Vec::new();
         let bindings = self.by_source.get(topic).map_or(&[][..], Vec::as_slice);
@@ -384,7 +377,11 @@ impl Bindings {
                 Ok(true) => targets,
                 Ok(false) => continue,
                 Err(why) => {
-                    let first = if binding.is_marked { &mut *skipped } else { &mut *failure };
+                    let first = if binding.is_marked {
+                        &mut failures.subscriber
+                    } else {
+                        &mut failures.missing_copy
+                    };
                     first.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
                     if !(binding.is_marked && binding.needs_queue) {
                         continue;
@@ -404,7 +401,7 @@ impl Bindings {
                 Unrouted::Alternate(to) => next.push((name, to, None)),
                 Unrouted::Refuse => {
                     let detail = format!("no binding of topic {topic} matches it");
-                    refusal.get_or_insert_with(|| no_route(name, "unrouted", detail));
+                    failures.rejection.get_or_insert_with(|| no_route(name, "unrouted", detail));
                 }
             }
         }
@@ -461,7 +458,8 @@ mod tests {
         let source = topic("t");
         let input = MatchInput::new(batch.iter().next().unwrap());
         let destinations = bindings.destinations(&source, &input);
-        if let Some(error) = destinations.failure.as_ref().or(destinations.refusal.as_ref()) {
+        let RouteFailures { missing_copy, rejection, .. } = &destinations.failures;
+        if let Some(error) = missing_copy.as_ref().or(rejection.as_ref()) {
             return Err(format!("{} {}", error.binding, error.reason));
         }
         let copies = destinations.found[1..].iter();
@@ -492,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_does_not_hide_a_later_failure() {
+    fn a_rejection_does_not_hide_a_later_failure() {
         let mut bindings = chain(17);
         for (on, line) in [("t", "t # strict keep"), ("strict", "strict other u refuse")] {
             let binding = self::bindings(&[line]).first_of(&topic(on)).unwrap().clone();

@@ -18,7 +18,7 @@ use crate::limits::{
     HOPS_MAX, LONE_RECORD_BYTES_MAX, RECORD_COPIES_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX,
 };
 use crate::matching::MatchInput;
-use crate::matching::bindings::{Destinations, NoRoute};
+use crate::matching::bindings::{Destinations, NoRoute, RouteFailures};
 use crate::modules::outputs::{BatchAccumulator, TopicMissing};
 use crate::modules::pool::yield_if_preempted;
 
@@ -119,7 +119,7 @@ impl<'a> Copier<'a> {
         }
         let table = self.table;
         let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
-        if let Some(skipped) = &destinations.skipped {
+        if let Some(skipped) = &destinations.failures.subscriber {
             self.report_skipped(source.topic, skipped);
         }
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
@@ -137,7 +137,8 @@ impl<'a> Copier<'a> {
                 self.report_skipped(source.topic, &failure);
                 return Ok(());
             }
-            for failure in destinations.failure.iter().chain(&destinations.refusal) {
+            let RouteFailures { missing_copy, rejection, .. } = &destinations.failures;
+            for failure in missing_copy.iter().chain(rejection) {
                 self.report_skipped(source.topic, failure);
             }
         } else {
@@ -146,7 +147,8 @@ impl<'a> Copier<'a> {
                 let seconds = ROUTE_TIME_MAX.as_secs();
                 failure("deadline", format!("more than {seconds} s for one batch"))
             };
-            let failure = destinations.failure.take().or_else(|| destinations.refusal.take());
+            let RouteFailures { missing_copy, rejection, .. } = &mut destinations.failures;
+            let failure = missing_copy.take().or_else(|| rejection.take());
             let failure = failure.or(too_many).or_else(|| (self.bytes > bytes_max).then(too_large));
             let failure =
                 failure.or_else(|| (self.started.elapsed() > ROUTE_TIME_MAX).then(too_slow));
@@ -275,7 +277,7 @@ pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Erro
     let Some(record) = records.iter().next() else { return Ok(Fit::Shared) };
     let input = MatchInput::new(record);
     let mut destinations = table.bindings.destinations(&write.topic, &input);
-    if let Some(NoRoute { binding, detail, .. }) = destinations.failure.take() {
+    if let Some(NoRoute { binding, detail, .. }) = destinations.failures.missing_copy.take() {
         return Ok(Fit::Incomplete { binding, detail });
     }
     let deaths = DeathHistory::from_record(&write.record);

@@ -1,6 +1,6 @@
 //! An upper bound for the size of records with the copies that bindings make of them. Pure.
 //!
-//! A writer that collects records uses it to end a commit while the copies still fit. The exact size is known
+//! A writer that collects records uses it to close a commit while the copies still fit. The exact size is known
 //! only when the bindings have run, and [`copies`](super::copies) enforces its limits for every writer.
 
 use logmill_model::TopicName;
@@ -19,11 +19,11 @@ pub(crate) struct FanOut {
 }
 
 impl FanOut {
-    /// That of a topic without bindings.
+    /// The fan-out of a topic without bindings.
     pub(crate) const NONE: Self = Self { records: 1, header_bytes: 0 };
 
-    /// That of the first of these topics, which leads to the others.
-    pub(super) fn of(bindings: &Bindings, reachable: &[TopicName]) -> Self {
+    /// The fan-out of the first topic in `reachable`, whose bindings lead to the others.
+    pub(super) fn from_bindings(bindings: &Bindings, reachable: &[TopicName]) -> Self {
         Self {
             records: reachable.iter().map(|to| bindings.copies_max(to)).sum(),
             header_bytes: reachable.iter().map(|on| bindings.header_bytes_max(on)).sum(),

@@ -40,8 +40,8 @@ pub(crate) struct RoutingTable {
     blocked: HashMap<TopicName, (DeploymentName, String)>,
     /// The routers of each topic, in name order.
     routers: HashMap<TopicName, Vec<DeploymentName>>,
-    /// The number of queues that read each topic that has any.
-    queue_counts: HashMap<TopicName, usize>,
+    /// The topics that exactly one queue reads, and that a binding which needs a queue leads to.
+    subscribed_queues: HashSet<TopicName>,
 }
 
 /// A version of a binding. Later tables reuse it.
@@ -53,7 +53,7 @@ struct Compiled {
     failures: Arc<FailureCounter>,
 }
 
-/// The topics that end with a temporary queue.
+/// The topics that are deleted with a temporary queue.
 fn temporary_topics(catalog: &CatalogCopy) -> HashSet<&TopicName> {
     let queues = catalog.deployments().filter(|(name, record)| {
         !record.own_topics.is_empty()
@@ -79,23 +79,23 @@ impl RoutingTable {
             queue_fan_out: OnceLock::new(),
             blocked,
             routers,
-            queue_counts: HashMap::new(),
+            subscribed_queues: HashSet::new(),
         };
-        for (name, _) in catalog.topics().filter(|(_, topic)| topic.policy.route_only) {
-            table.bindings.mark_route_only(name);
-        }
         for (name, topic) in catalog.topics() {
+            if topic.policy.route_only {
+                table.bindings.mark_route_only(name);
+            }
             if let (Some(time), Some(_)) = (topic.queue_deleted_ts, topic.policy.dedupe_window_ms) {
                 table.bindings.mark_queue_deleted(name, time);
             }
         }
         let temporary = temporary_topics(&catalog);
         let mut queues: HashMap<&TopicName, Vec<&DeploymentSpec>> = HashMap::new();
+        let mut subscribed: HashSet<&TopicName> = HashSet::new();
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
             if let DeploymentKind::Queue { .. } = version.settings.kind {
                 for topic in &version.settings.on {
-                    *table.queue_counts.entry(topic.clone()).or_default() += 1;
                     if version.settings.deduplicates_per_group() {
                         table.bindings.mark_per_group(topic);
                     }
@@ -110,6 +110,9 @@ impl RoutingTable {
             let DeploymentKind::Binding { conditions, .. } = &version.settings.kind else {
                 continue;
             };
+            if version.settings.needs_queue() {
+                subscribed.extend(version.settings.outputs());
+            }
             let known = previous.and_then(|previous| previous.compiled.get(name));
             let known = known.filter(|known| Arc::ptr_eq(&known.version, version));
             let compiled = known.cloned().unwrap_or_else(|| {
@@ -150,6 +153,8 @@ impl RoutingTable {
             // The queues of other shards are not known here.
             None => catalog.topic(topic).is_none(),
         });
+        subscribed.retain(|topic| queues.get(*topic).is_some_and(|all| all.len() == 1));
+        table.subscribed_queues = subscribed.into_iter().cloned().collect();
         table.reachable = match previous.filter(|previous| previous.edges == table.edges) {
             Some(previous) => Arc::clone(&previous.reachable),
             None => Arc::new(closure(&table.edges)),
@@ -159,19 +164,19 @@ impl RoutingTable {
     }
 
     /// Sets [`Append::ends_with_queue`] in those copies of `sources` that exist only because of one queue. The
-    /// sequencer may already have deleted that, and its successor must not get them.
+    /// sequencer may already have deleted that queue, and a later queue of its name must not get them.
     pub(super) fn tie_to_queues(&self, sources: &[Append], copies: &mut [Append]) {
         let name_of = |append: &Append| self.catalog.topic_name(append.partition.topic);
         let mut unconditional: Option<HashSet<&TopicName>> = None;
         for copy in copies {
             let Some(topic) = name_of(copy) else { continue };
-            if !self.bindings.is_subscribed(topic) || self.queue_counts.get(topic) != Some(&1) {
+            if !self.subscribed_queues.contains(topic) {
                 continue;
             }
             let unconditional = unconditional.get_or_insert_with(|| {
                 let sources: HashSet<&TopicName> = sources.iter().filter_map(name_of).collect();
                 let passed = sources.into_iter().flat_map(|source| self.reachable(source));
-                passed.flat_map(|from| self.bindings.outputs_without_queue(from)).collect()
+                passed.flat_map(|from| self.bindings.unconditional_outputs(from)).collect()
             });
             if !unconditional.contains(topic) {
                 let record = self.catalog.topic(topic);
@@ -222,7 +227,7 @@ impl RoutingTable {
     /// The most that one record of a topic can become.
     pub(crate) fn topic_fan_out(&self, topic: &TopicName) -> FanOut {
         self.fan_outs.get(topic).map_or(FanOut::NONE, |known| {
-            *known.get_or_init(|| FanOut::of(&self.bindings, self.reachable(topic)))
+            *known.get_or_init(|| FanOut::from_bindings(&self.bindings, self.reachable(topic)))
         })
     }
 
