@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use logmill_engine::{Binding, Engine, Principal, QueueDeclaration, RemoveIf};
+use logmill_engine::{Binding, Engine, ImplicitTopics, Principal, QueueDeclaration, RemoveIf};
 use logmill_model::{
     DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions, ShardId, TopicPolicy,
 };
@@ -59,7 +59,14 @@ async fn bind(engine: &Engine, name: &str) -> Checked {
         takes_unrouted: false,
         config: Vec::new(),
     };
-    Box::pin(engine.deployments().bind(&Principal::Operator, binding, false, None)).await?;
+    Box::pin(engine.deployments().bind(
+        &Principal::Operator,
+        binding,
+        ImplicitTopics::new(),
+        false,
+        None,
+    ))
+    .await?;
     Ok(())
 }
 

@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant};
 
 use logmill_engine::{
-    Binding, Credit, Engine, Principal, QueueDeclaration, QueueHolder, Session, WaitReason,
+    Binding, Credit, Engine, ImplicitTopics, Principal, QueueDeclaration, QueueHolder, Session,
+    WaitReason,
 };
 use logmill_model::{
     DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions, ShardId, TopicPolicy,
@@ -81,7 +82,8 @@ async fn declare(
         takes_unrouted: false,
         config: Vec::new(),
     };
-    let binding = engine.deployments().bind(&operator, binding, false, Some(holder));
+    let binding =
+        engine.deployments().bind(&operator, binding, ImplicitTopics::new(), false, Some(holder));
     let is_created = driver.response(Box::pin(binding)).await??;
     ensure!(is_created == is_new, "a binding lasts as long as its queue", "{name}");
     Ok(session)

@@ -507,29 +507,14 @@ impl Deployments {
     }
 
     /// Creates a binding unless it exists, and returns whether it has. With `replace`, changes an existing
-    /// one instead, and creates none. It never creates a topic. For a binding that only subscribes,
+    /// one instead, and creates none. It creates those of the binding's topics that are missing and `implicit`,
+    /// which needs no further right. For a binding that only subscribes,
     /// [less than `deploy`](Principal::may_bind_from) on its source may be enough.
     ///
     /// # Errors
     /// Those of a [deploy](Self::deploy) and of [`is_bound`](Self::is_bound); [`Error::UnknownTopic`];
-    /// [`Error::UnknownDeployment`] if there is none to replace.
+    /// [`Error::UnknownDeployment`] if there is none to replace; [`Error::Invalid`] for the labels.
     pub async fn bind(
-        &self,
-        principal: &Principal,
-        binding: Binding,
-        replace: bool,
-        holder: Option<&QueueHolder>,
-    ) -> Result<bool, Error> {
-        Box::pin(self.bind_implicit(principal, binding, ImplicitTopics::new(), replace, holder))
-            .await
-    }
-
-    /// Like [`bind`](Self::bind), but creates those of the binding's topics that are missing and `implicit`.
-    /// That needs no further right.
-    ///
-    /// # Errors
-    /// As [`bind`](Self::bind); [`Error::Invalid`] for the labels.
-    pub async fn bind_implicit(
         &self,
         principal: &Principal,
         binding: Binding,

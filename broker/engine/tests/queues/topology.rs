@@ -1,8 +1,8 @@
 //! Queues, topics and bindings that clients declare and remove.
 
 use logmill_engine::{
-    Binding, Credit, Error, Principal, Produce, QueueDeclaration, QueueState, RemoveIf, Session,
-    SessionRole, WaitReason,
+    Binding, Credit, Error, ImplicitTopics, Principal, Produce, QueueDeclaration, QueueState,
+    RemoveIf, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
     DeploymentName, DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions,
@@ -64,7 +64,14 @@ async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Er
         takes_unrouted: false,
         config: Vec::new(),
     };
-    Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, false, None)).await
+    Box::pin(bench.engine.deployments().bind(
+        &Principal::Operator,
+        binding,
+        ImplicitTopics::new(),
+        false,
+        None,
+    ))
+    .await
 }
 
 async fn unbind(bench: &Bench, name: &str) -> bool {

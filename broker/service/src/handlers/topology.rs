@@ -183,14 +183,7 @@ impl Handler for BindingDeclare {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { binding, implicit, replace, holder } = self;
         let deployments = cx.engine().deployments();
-        Box::pin(deployments.bind_implicit(
-            cx.principal(),
-            *binding,
-            implicit,
-            replace,
-            holder.get(),
-        ))
-        .await
+        Box::pin(deployments.bind(cx.principal(), *binding, implicit, replace, holder.get())).await
     }
 }
 
