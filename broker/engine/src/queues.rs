@@ -6,6 +6,7 @@
 //! durable**, so a restart cannot give it to a second worker.
 
 mod commits;
+mod dispatch;
 mod expired;
 mod key_runs;
 pub(crate) mod lane;
@@ -17,7 +18,6 @@ pub(crate) mod selection;
 pub(crate) mod sessions;
 mod settle;
 mod sweep;
-mod turns;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

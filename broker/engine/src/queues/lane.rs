@@ -17,13 +17,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::commits::Replies;
+use super::dispatch::Turns;
 use super::expired::ExpiryIndex;
 use super::last_failures::LastFailures;
 use super::records::DecodedBatch;
 use super::selected::Selector;
 use super::selection::Selection;
 use super::sessions::SessionsState;
-use super::turns::Turns;
 use super::{
     LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord,
     takes_default_delay,
