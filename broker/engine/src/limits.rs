@@ -47,8 +47,8 @@ pub(crate) const QUEUE_SWEEP_BYTES: usize = 4 << 20;
 pub(crate) const QUEUE_HANDOVER_MS: u64 = 1000;
 /// Maximum records that a session receives at once. It gets no more until their lease is durable.
 pub(crate) const QUEUE_SESSION_RECORDS_MAX: u32 = 256;
-/// How long the sessions of a queue wait for one that has got records, and has credit for more.
-pub(crate) const QUEUE_TURN_WAIT: Duration = Duration::from_millis(50);
+/// How long dispatch waits for the next request of a session that has received records and has credit left.
+pub(crate) const QUEUE_DISPATCH_WAIT: Duration = Duration::from_millis(50);
 /// How long the status reports that retention has removed records of a queue, in milliseconds.
 pub(crate) const QUEUE_REMOVAL_REPORTED_MS: u64 = 24 * 60 * 60 * 1000;
 /// Requests that wait for a queue's lane.

@@ -50,7 +50,7 @@ pub(crate) struct Queue {
 /// A request to a lane. The reply fails if the lane stops first.
 pub(crate) enum QueueRequest {
     Receive(Receive),
-    /// A receive of the session with this ID, which waits for records and for its turn.
+    /// A receive of the session with this ID, which waits until records are dispatched to it.
     Wait {
         session: u64,
         wanted: Receive,

@@ -1,7 +1,7 @@
-//! Deals records to the sessions that wait for them, one at a time and in turns.
+//! Dispatches records round-robin to the sessions that wait for them.
 //!
-//! A session cannot wait while its last lease is being committed. If it had credit left, the others
-//! therefore wait briefly for its return; otherwise one of them would get the whole rest of a burst.
+//! A session cannot request more records while its last lease is being committed. If it has credit left,
+//! dispatch pauses briefly for its next request. Otherwise another session would get the rest of a burst.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -12,87 +12,96 @@ use tokio::time::Instant;
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord, Receive};
-use crate::limits::QUEUE_TURN_WAIT;
+use crate::limits::QUEUE_DISPATCH_WAIT;
 
 /// The open sessions that have waited at a lane, by ID.
 #[derive(Default)]
-pub(super) struct Turns {
-    seats: BTreeMap<u64, Seat>,
-    last_turn: u64,
+pub(super) struct Dispatcher {
+    waiters: BTreeMap<u64, Waiter>,
+    last_position: u64,
 }
 
-struct Seat {
-    /// The waiting session with the lowest number is next.
-    turn: u64,
+struct Waiter {
+    /// Its position in the rotation. The waiting session with the lowest one gets the next record.
+    position: u64,
     wanted: Option<Receive>,
-    /// Until when it waits, or without a request, until when it is expected back.
+    /// When its request times out. Without a request, until when dispatch waits for the next one.
     until: Instant,
 }
 
-/// A session's part of one deal.
-struct Hand {
+/// The records that one round of dispatch assigns to a session.
+struct Assignment {
     session: u64,
-    turn: u64,
+    position: u64,
     wanted: Receive,
     leased: Leased,
     bytes: usize,
     is_full: bool,
 }
 
-impl Turns {
-    /// Lets a session wait. Its earlier request, if any, was canceled.
-    pub(super) fn join(&mut self, session: u64, wanted: Receive, until: Instant) {
-        let turn = match self.seats.get(&session) {
-            Some(seat) => seat.turn,
-            None => self.next_turn(),
+impl Dispatcher {
+    /// Registers the request of a session. Its earlier request, if any, was canceled.
+    pub(super) fn register(&mut self, session: u64, wanted: Receive, until: Instant) {
+        let position = match self.waiters.get(&session) {
+            Some(waiter) => waiter.position,
+            None => self.next_position(),
         };
-        self.seats.insert(session, Seat { turn, wanted: Some(wanted), until });
+        self.waiters.insert(session, Waiter { position, wanted: Some(wanted), until });
     }
 
     pub(super) fn retain(&mut self, is_open: impl Fn(u64) -> bool) {
-        self.seats.retain(|session, _| is_open(*session));
+        self.waiters.retain(|session, _| is_open(*session));
     }
 
-    /// Whether a session waits, and need not or cannot wait for the return of another.
+    /// Whether to dispatch now: a request is waiting, and it has timed out or no other request is expected.
     pub(super) fn is_ready(&self, now: Instant) -> bool {
-        let is_expected = |seat: &Seat| seat.wanted.is_none() && seat.until > now;
-        let waiting = self.seats.values().filter(|seat| seat.wanted.is_some());
-        let first_end = waiting.map(|seat| seat.until).min();
-        first_end.is_some_and(|end| end <= now || !self.seats.values().any(is_expected))
+        let is_expected = |waiter: &Waiter| waiter.wanted.is_none() && waiter.until > now;
+        let waiting = self.waiters.values().filter(|waiter| waiter.wanted.is_some());
+        let first_deadline = waiting.map(|waiter| waiter.until).min();
+        first_deadline
+            .is_some_and(|deadline| deadline <= now || !self.waiters.values().any(is_expected))
     }
 
-    /// When the next wait ends, of a session or for one.
-    pub(super) fn next_end(&self, now: Instant) -> Option<Instant> {
-        let seats = self.seats.values().filter(|seat| seat.wanted.is_some() || seat.until > now);
-        seats.map(|seat| seat.until).min()
+    /// When the next request times out, or dispatch stops waiting for an expected one.
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        let waiters =
+            self.waiters.values().filter(|waiter| waiter.wanted.is_some() || waiter.until > now);
+        waiters.map(|waiter| waiter.until).min()
     }
 
-    fn next_turn(&mut self) -> u64 {
-        self.last_turn += 1;
-        self.last_turn
+    fn next_position(&mut self) -> u64 {
+        self.last_position += 1;
+        self.last_position
     }
 
-    /// Takes the requests that are not canceled, in turn.
-    fn take_hands(&mut self, now: Instant) -> Vec<Hand> {
-        let mut hands = Vec::new();
-        for (&session, seat) in &mut self.seats {
-            let Some(wanted) = seat.wanted.take() else { continue };
+    /// Takes the requests that are not canceled, in the order of the rotation.
+    fn take_requests(&mut self, now: Instant) -> Vec<Assignment> {
+        let mut assignments = Vec::new();
+        for (&session, waiter) in &mut self.waiters {
+            let Some(wanted) = waiter.wanted.take() else { continue };
             if wanted.reply.is_closed() {
-                seat.until = now;
+                waiter.until = now;
                 continue;
             }
             let leased = Leased { until: Lessee::NO_DEADLINE, ..Leased::default() };
-            hands.push(Hand { session, turn: seat.turn, wanted, leased, bytes: 0, is_full: false });
+            assignments.push(Assignment {
+                session,
+                position: waiter.position,
+                wanted,
+                leased,
+                bytes: 0,
+                is_full: false,
+            });
         }
-        hands.sort_unstable_by_key(|hand| hand.turn);
-        hands
+        assignments.sort_unstable_by_key(|assignment| assignment.position);
+        assignments
     }
 
-    /// Replies to the sessions whose wait has ended.
-    fn end_waits(&mut self, now: Instant) {
-        for seat in self.seats.values_mut().filter(|seat| seat.until <= now) {
-            if let Some(wanted) = seat.wanted.take() {
-                // If it was canceled, nobody needs the reply.
+    /// Sends an empty response to each request that has timed out.
+    fn time_out_requests(&mut self, now: Instant) {
+        for waiter in self.waiters.values_mut().filter(|waiter| waiter.until <= now) {
+            if let Some(wanted) = waiter.wanted.take() {
+                // This fails only if the request was canceled.
                 let _ = wanted.reply.send(Leased::default());
             }
         }
@@ -100,59 +109,64 @@ impl Turns {
 }
 
 impl QueueLane {
-    /// Leases up to `max` records to the waiting sessions, and ends the waits that are over.
+    /// Leases up to `max` records to the waiting sessions, and times out the requests that are overdue.
     pub(super) async fn serve_sessions(&mut self, max: usize) {
         let now = Instant::now();
-        if self.can_deal(now) && self.has_available() && self.prepare_lease() {
-            let mut hands = self.turns.take_hands(now);
-            self.deal(&mut hands, max).await;
+        if self.can_dispatch(now) && self.has_available() && self.prepare_lease() {
+            let mut assignments = self.dispatcher.take_requests(now);
+            self.dispatch(&mut assignments, max).await;
             self.note_leased();
-            for hand in hands {
-                self.hand_over(hand).await;
+            for assignment in assignments {
+                self.complete_assignment(assignment).await;
             }
             // Records that cannot be leased yet must not keep the thread busy.
             tokio::task::coop::consume_budget().await;
         }
-        self.turns.end_waits(now);
+        self.dispatcher.time_out_requests(now);
     }
 
-    async fn deal(&mut self, hands: &mut [Hand], max: usize) {
+    async fn dispatch(&mut self, assignments: &mut [Assignment], max: usize) {
         let now = self.driver.db.clock.now();
-        let credit: usize = hands.iter().map(|hand| hand.wanted.records_max).sum();
+        let credit: usize =
+            assignments.iter().map(|assignment| assignment.wanted.records_max).sum();
         let mut due = self.driver.delivery.oldest_due_records(now, credit.min(max));
-        let mut line: VecDeque<usize> = (0..hands.len()).collect();
+        let mut rotation: VecDeque<usize> = (0..assignments.len()).collect();
         for _ in 0..max {
-            let Some(&at) = line.front() else { break };
-            let Continue(next) = self.next_to_deal(&mut due, now).await else { break };
+            let Some(&at) = rotation.front() else { break };
+            let Continue(next) = self.next_to_dispatch(&mut due, now).await else { break };
             let Some(record) = next else { continue };
-            let hand = &mut hands[at];
-            if hand.leased.records.is_empty() {
+            let assignment = &mut assignments[at];
+            if assignment.leased.records.is_empty() {
                 let Some(id) = self.driver.delivery.new_lease(now) else {
                     self.must_commit = true;
                     break;
                 };
-                hand.leased.id = id;
+                assignment.leased.id = id;
             }
             let offset = record.offset;
-            let fits = self.add(&hand.wanted, &mut hand.leased, &mut hand.bytes, record);
+            let fits =
+                self.add(&assignment.wanted, &mut assignment.leased, &mut assignment.bytes, record);
             if fits {
                 due.remove(&offset);
-                hand.turn = self.turns.next_turn();
+                assignment.position = self.dispatcher.next_position();
             }
-            hand.is_full = !fits || hand.leased.records.len() >= hand.wanted.records_max;
-            line.pop_front();
-            if !hand.is_full {
-                line.push_back(at);
+            assignment.is_full =
+                !fits || assignment.leased.records.len() >= assignment.wanted.records_max;
+            rotation.pop_front();
+            if !assignment.is_full {
+                rotation.push_back(at);
             }
         }
-        for hand in hands.iter().filter(|hand| !hand.leased.records.is_empty()) {
-            self.name_lessee(hand.leased.id, &hand.wanted, now);
+        for assignment in
+            assignments.iter().filter(|assignment| !assignment.leased.records.is_empty())
+        {
+            self.name_lessee(assignment.leased.id, &assignment.wanted, now);
         }
     }
 
     /// The first `due` record, or else a new one. `None` if the caller should try again. Breaks if there
     /// is none.
-    async fn next_to_deal(
+    async fn next_to_dispatch(
         &mut self,
         due: &mut BTreeSet<Offset>,
         now: Timestamp,
@@ -172,21 +186,23 @@ impl QueueLane {
         Continue(None)
     }
 
-    /// Replies to a session with the next commit, or lets it wait on if it has no records.
-    async fn hand_over(&mut self, hand: Hand) {
-        let Hand { session, turn, wanted, mut leased, is_full, .. } = hand;
+    /// Responds to a session after the next commit. If it got no records, its request keeps waiting.
+    async fn complete_assignment(&mut self, assignment: Assignment) {
+        let Assignment { session, position, wanted, mut leased, is_full, .. } = assignment;
         if !leased.records.is_empty() {
             leased = self.without_expired(leased).await;
             leased = self.without_unselected(leased).await;
         }
-        let Some(seat) = self.turns.seats.get_mut(&session) else { return self.release(leased) };
+        let Some(waiter) = self.dispatcher.waiters.get_mut(&session) else {
+            return self.release(leased);
+        };
         if leased.records.is_empty() {
-            seat.wanted = Some(wanted);
+            waiter.wanted = Some(wanted);
             return;
         }
         let now = Instant::now();
-        seat.turn = turn;
-        seat.until = if is_full { now } else { now + QUEUE_TURN_WAIT };
+        waiter.position = position;
+        waiter.until = if is_full { now } else { now + QUEUE_DISPATCH_WAIT };
         self.next_commit.leased.push((wanted.reply, leased));
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::commits::Replies;
-use super::dispatch::Turns;
+use super::dispatch::Dispatcher;
 use super::expired::ExpiryIndex;
 use super::last_failures::LastFailures;
 use super::records::DecodedBatch;
@@ -78,7 +78,7 @@ pub(crate) struct QueueLane {
     is_corrupt: bool,
     requests: mpsc::Receiver<QueueRequest>,
     pub(super) sessions: watch::Receiver<SessionsState>,
-    pub(super) turns: Turns,
+    pub(super) dispatcher: Dispatcher,
     /// No new record is leased before this time, because of the queue's delay.
     delayed_until: Option<Timestamp>,
     /// Whether a worker polled and got no record.
@@ -123,7 +123,7 @@ impl QueueLane {
             is_corrupt: false,
             requests,
             sessions,
-            turns: Turns::default(),
+            dispatcher: Dispatcher::default(),
             delayed_until: None,
             is_awaited: true,
             start: Offset::ZERO,
@@ -147,7 +147,7 @@ impl QueueLane {
     fn expire_sessions(&mut self) {
         let sessions = self.sessions.borrow_and_update();
         self.driver.delivery.expire_sessions(|id| sessions.is_open(id));
-        self.turns.retain(|id| sessions.is_open(id));
+        self.dispatcher.retain(|id| sessions.is_open(id));
     }
 
     /// Runs until the lane is stopped. Earlier requests are committed first.
@@ -223,9 +223,9 @@ impl QueueLane {
                 }
                 QueueRequest::Wait { session, wanted, until } => {
                     done += 1;
-                    // The seat of a session that has ended meanwhile would stay.
+                    // A session that has closed meanwhile would never be removed from the dispatcher.
                     if self.sessions.borrow().is_open(session) {
-                        self.turns.join(session, wanted, until);
+                        self.dispatcher.register(session, wanted, until);
                     }
                 }
                 QueueRequest::Release(unsent) => {
@@ -328,7 +328,7 @@ impl QueueLane {
         }
     }
 
-    /// Ends a report of corruption, unless a read has just failed again.
+    /// Clears a report of corruption, unless a read has just failed again.
     pub(super) fn note_leased(&mut self) {
         if self.paused_until.is_none() && std::mem::take(&mut self.is_corrupt) {
             self.driver.status.report(None);
@@ -500,14 +500,15 @@ impl QueueLane {
     }
 
     async fn next_event(&mut self) -> Event<Option<QueueRequest>> {
-        // Read first, so that a wait which ends during the checks below still sets the timer.
+        // Read first, so that a deadline that passes during the checks below still sets the timer.
         let now = Instant::now();
-        let turn = self.turns.next_end(now).map(|end| end.saturating_duration_since(now));
+        let dispatch =
+            self.dispatcher.next_deadline(now).map(|at| at.saturating_duration_since(now));
         let due = self.next_due();
         let delay = self.remaining_delay().filter(|_| self.can_deliver());
         let has_backlog = self.has_backlog();
         let sweep = self.next_sweep().filter(|_| has_backlog);
-        let timer = [due, delay, sweep, turn].into_iter().flatten().min();
+        let timer = [due, delay, sweep, dispatch].into_iter().flatten().min();
         // The first record of a backlog starts the sweeps.
         let wants_records =
             !has_backlog || (self.can_deliver() && delay.is_none()) || self.can_drop();
@@ -559,14 +560,14 @@ impl QueueLane {
 
     /// Whether a worker is waiting and the lane may lease to it.
     fn can_deliver(&self) -> bool {
-        (self.is_awaited || self.can_deal(Instant::now()))
+        (self.is_awaited || self.can_dispatch(Instant::now()))
             && !self.leasing.is_paused
             && self.paused_until.is_none()
     }
 
-    /// Whether it is the turn of a waiting session, and another commit may follow.
-    pub(super) fn can_deal(&self, now: Instant) -> bool {
-        self.commits.has_room() && self.turns.is_ready(now)
+    /// Whether records can be dispatched to a waiting session, and there is room for another commit.
+    pub(super) fn can_dispatch(&self, now: Instant) -> bool {
+        self.commits.has_room() && self.dispatcher.is_ready(now)
     }
 
     /// Finishes the commits in flight and rejects all other requests, before the lane halts.
@@ -575,7 +576,7 @@ impl QueueLane {
         // Nothing else would reply to these workers.
         let why = WaitReason::from("the queue is halted; its topic was deleted".to_owned());
         std::mem::take(&mut self.next_commit).fail(&why);
-        self.turns = Turns::default();
+        self.dispatcher = Dispatcher::default();
         self.requests.close();
         while self.requests.try_recv().is_ok() {}
         Continue(())

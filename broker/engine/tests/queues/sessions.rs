@@ -143,7 +143,7 @@ async fn a_session_gets_retries_in_the_order_of_their_offsets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiting_sessions_take_turns_within_their_credit() {
+async fn waiting_sessions_get_records_round_robin_within_their_credit() {
     let bench = Bench::new(settings()).await;
     let first = open(&bench, false).await.unwrap();
     let second = open(&bench, false).await.unwrap();

@@ -167,7 +167,7 @@ impl Session {
     /// most 30 s, for credit and for a record, and returns no records after that. It may be canceled: the
     /// records of such a call return to the queue.
     ///
-    /// Retries come first, by offset. On a queue with one partition, the sessions that wait get records in turns.
+    /// Retries come first, by offset. On a queue with one partition, the sessions that wait get records round-robin.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`] once its queue is deleted; [`Error::QueueRejected`],
