@@ -200,12 +200,14 @@ impl Tokens {
                 class: CommitClass::Housekeeping,
             };
             if is_new {
-                Box::pin(self.deployments.end_private_of(name, now)).await?;
+                Box::pin(self.deployments.delete_private_orphans_of(name, now)).await?;
             }
             match self.db.commit(commit).await {
                 Ok(_) => {
                     let now = self.db.clock.confirmed_now();
-                    if let Err(error) = Box::pin(self.deployments.end_private_of(name, now)).await {
+                    if let Err(error) =
+                        Box::pin(self.deployments.delete_private_orphans_of(name, now)).await
+                    {
                         tracing::warn!(token = %name, %error, "failed to delete the private queues of a token; retrying");
                     }
                     return Ok(());

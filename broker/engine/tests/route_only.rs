@@ -298,7 +298,8 @@ async fn a_trace_links_records_across_a_route_only_topic() {
 async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
     let modules = tempfile::tempdir().unwrap();
     let engine = open(options(&FaultyStorage::new(), modules.path())).await;
-    let (first, unique) = (name("first"), name("unique"));
+    let first = name("first");
+    let unique = name("unique");
     let policy = TopicPolicy { dedupe_window_ms: Some(3_600_000), ..TopicPolicy::default() };
     engine.topics().create(&first, 1, TopicPolicy::default()).await.unwrap();
     create_queue_topic(&engine, "unique", policy).await;
@@ -364,7 +365,8 @@ async fn a_batch_is_stored_without_its_copy_for_a_topic_that_is_being_deleted() 
     let modules = tempfile::tempdir().unwrap();
     let storage = FaultyStorage::new();
     let engine = open(options(&storage, modules.path())).await;
-    let (source, gone) = (topic(), name("gone"));
+    let source = topic();
+    let gone = name("gone");
     let policy = TopicPolicy { dedupe_window_ms: Some(3_600_000), ..TopicPolicy::default() };
     engine.topics().create(&gone, 1, policy).await.unwrap();
     bind(&engine, "t", "#", "gone", None).await;

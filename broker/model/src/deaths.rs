@@ -206,7 +206,8 @@ mod tests {
 
     fn die(record: &Record, queue: &str, reason: DeathReason, to: &str) -> Option<Record> {
         let route = DeadLetterRoute::for_exchange("", queue, "", Some(to));
-        let (queue, topic) = (&queue.parse().unwrap(), &queue.parse().unwrap());
+        let topic = &queue.parse().unwrap();
+        let queue = &queue.parse().unwrap();
         let dead = DeadRecord { record, queue, topic, reason, time: Timestamp(7) };
         dead.route(&route, &route.topic(None)?)
     }

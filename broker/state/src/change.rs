@@ -44,8 +44,8 @@ pub struct Append {
     /// Whether the commit goes on without it if its topic was deleted since the proposer looked it up. The
     /// result is the same as if the commit had preceded the deletion. Its base offset is then 0.
     pub ends_with_topic: bool,
-    /// Set if the commit also goes on without it if the queue of its topic was deleted in the meantime. It is
-    /// the time of the last such deletion that the proposer knows, or zero.
+    /// If set, the append is also omitted if the queue of its topic was deleted in the meantime. The value is the
+    /// topic's `queue_deleted_ts` as the proposer has seen it, or zero if it had none.
     pub ends_with_queue: Option<Timestamp>,
     /// The batch's offset in another shard, if it was copied from there.
     pub copied_from: Option<Offset>,

@@ -85,7 +85,7 @@ impl Args {
     }
 }
 
-/// Removes the temporary queues and topics, with what ends with them, and returns whether there were any.
+/// Removes the temporary queues and topics, with the resources that depend on them, and returns whether there were any.
 fn remove_temporary(live: &mut Live) -> bool {
     let count = |live: &Live| live.deployments.len() + live.topics.len();
     let before = count(live);

@@ -46,8 +46,8 @@ impl Conditions {
     }
 }
 
-/// Deletes the queues that have ended, and what tokens may no longer have, at least once per `interval`.
-/// Never returns.
+/// Deletes the queues whose lifetime has ended, and the private queues that their tokens may no longer have,
+/// at least once per `interval`. Never returns.
 pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anonymous: bool) {
     let mut creators = KnownCreators::new();
     loop {
@@ -64,7 +64,7 @@ pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anon
                 tracing::warn!(queue = %name, %error, "failed to delete a queue whose lifetime has ended; retrying");
             }
         }
-        Box::pin(deployments.end_all_private(&mut creators, allow_anonymous)).await;
+        Box::pin(deployments.delete_private_orphans(&mut creators, allow_anonymous)).await;
         let released = deployments.supervisor.holders.released.notified();
         let _ = timeout(interval.min(QUEUE_LIFETIME_CHECK), released).await;
     }
@@ -106,7 +106,7 @@ pub(super) fn belongs_to_client(catalog: &Catalog, name: &DeploymentName) -> boo
         && catalog.active_version(name).is_some_and(|version| version.settings.is_declared_queue())
 }
 
-/// The source of a queue that has its name, and keeps only unprocessed records or exists only for it.
+/// The source topic with the name of a queue, if it removes processed records or exists only for that queue.
 fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> {
     let sources = &catalog.active_version(name)?.settings.on;
     let source = sources.iter().find(|source| source.as_str() == name.as_str())?;
@@ -114,14 +114,16 @@ fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> 
     (topic.policy.remove_processed || topic.labels.is_for_queue()).then(|| source.clone())
 }
 
-/// Records the deletion of a queue in the topic of its name, if that exists for it and outlives it, so that
-/// a later queue starts empty. That includes a topic that keeps only unprocessed records, if a client has
-/// declared the queue or `ends_backlog` is set. The next queue owns a topic that a subscription keeps.
+/// Records the deletion of a queue in the topic of the same name, so that a later queue of that name starts
+/// empty. `None` unless the topic outlives the queue, and either was created for it or is its backlog.
+///
+/// A topic is the backlog if it removes processed records, and a client has declared the queue or
+/// `discards_backlog` is set. A topic that a subscription keeps is labeled, so that the next queue owns it.
 pub(super) fn mark_deleted(
     catalog: &Catalog,
     name: &DeploymentName,
     removal: &Removal,
-    ends_backlog: bool,
+    discards_backlog: bool,
 ) -> Option<CatalogRecord> {
     let settings = &catalog.active_version(name)?.settings;
     if !matches!(settings.kind, DeploymentKind::Queue { .. }) {
@@ -137,7 +139,7 @@ pub(super) fn mark_deleted(
         || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
             && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts));
     let is_backlog =
-        (ends_backlog || settings.is_declared_queue()) && topic.policy.remove_processed;
+        (discards_backlog || settings.is_declared_queue()) && topic.policy.remove_processed;
     let is_source = settings.on.contains(&named);
     (is_own || (is_source && (is_backlog || exists_for_queue(topic)))).then(|| {
         let queue_deleted_ts = Some(TopicRecord::QUEUE_DELETED_NOW);
@@ -158,7 +160,7 @@ fn is_subscribed(catalog: &Catalog, topic: &TopicName) -> bool {
 }
 
 /// The topics that are deleted with a queue, unless something else uses them.
-fn ending_topics(
+fn topics_to_delete(
     catalog: &Catalog,
     name: &DeploymentName,
     requested: Option<RemoveIf>,
@@ -169,27 +171,33 @@ fn ending_topics(
     own.into_iter().flatten().chain(backlog).collect()
 }
 
-/// The records that pass the own topics that outlive a queue to other queues that have a lifetime.
-fn pass_on_topics(catalog: &Catalog, own: &[TopicId], removal: &Removal) -> Vec<CatalogRecord> {
-    let mut heirs = BTreeMap::new();
+/// The catalog records that transfer each own topic that outlives its queue to another queue that uses it and
+/// has a lifetime.
+fn transfer_own_topics(
+    catalog: &Catalog,
+    own: &[TopicId],
+    removal: &Removal,
+) -> Vec<CatalogRecord> {
+    let mut new_owners = BTreeMap::new();
     for id in own {
         let Some(topic) = catalog.topic_name(*id).filter(|topic| !removal.topics.contains(*topic))
         else {
             continue;
         };
         let mut users = removal.remaining_users(catalog, topic).into_iter();
-        if let Some((heir, _)) = users.find(|(_, settings)| settings.queue_lifetime().is_limited())
-            && let Some(record) = catalog.deployment(heir)
+        if let Some((new_owner, _)) =
+            users.find(|(_, settings)| settings.queue_lifetime().is_limited())
+            && let Some(record) = catalog.deployment(new_owner)
         {
-            heirs
-                .entry(heir)
+            new_owners
+                .entry(new_owner)
                 .or_insert_with(|| DeploymentRecord::clone(record))
                 .own_topics
                 .push(*id);
         }
     }
-    let heirs = heirs.into_iter();
-    heirs.map(|(name, record)| CatalogRecord::Deployment(name.clone(), Some(record))).collect()
+    let new_owners = new_owners.into_iter();
+    new_owners.map(|(name, record)| CatalogRecord::Deployment(name.clone(), Some(record))).collect()
 }
 
 impl Deployments {
@@ -291,7 +299,7 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let record = catalog.existing(name)?;
         let mut topics = Vec::new();
-        for topic in ending_topics(&catalog, name, requested) {
+        for topic in topics_to_delete(&catalog, name, requested) {
             if !self.db.is_used_remotely(&topic).await? && !self.may_have_groups(&topic) {
                 topics.push(topic);
             }
@@ -330,13 +338,13 @@ impl Deployments {
         let record = catalog.existing(name)?;
         let mut removal = Removal::default();
         removal.deployments.insert(name.clone());
-        for topic in ending_topics(catalog, name, requested) {
+        for topic in topics_to_delete(catalog, name, requested) {
             if topics.contains(&topic) && self.is_removable(catalog, &topic) {
                 removal.add_queue_topic(catalog, &topic);
             }
         }
         let mut change = self.plan_removal(catalog, &mut removal)?;
-        change.catalog.extend(pass_on_topics(catalog, &record.own_topics, &removal));
+        change.catalog.extend(transfer_own_topics(catalog, &record.own_topics, &removal));
         change.catalog.extend(mark_deleted(catalog, name, &removal, true));
         let if_empty = requested.is_some_and(|only| only.empty);
         if if_empty {

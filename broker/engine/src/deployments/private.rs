@@ -1,7 +1,7 @@
 //! Deletes the private queues, and the bindings to them, that their tokens may no longer have.
 //!
 //! **Each exists only while its token is valid and could declare it.** That depends only on the current tokens
-//! and catalog, so the maintenance completes whatever a crash or a concurrent declaration has left.
+//! and catalog, so the maintenance also deletes those that a crash or a concurrent declaration has left.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,15 +21,15 @@ pub(super) type KnownCreators = HashMap<String, TokenName>;
 
 /// The creator of a private name.
 enum Creator {
-    /// What it has is not checked.
+    /// Its queues, bindings and topics are not checked.
     Exempt,
-    /// It was revoked, or has expired.
+    /// Its token was revoked, or has expired.
     Gone,
     Valid(Principal),
 }
 
 impl Creator {
-    fn of_token(tokens: &Tokens, name: &TokenName, now: Timestamp) -> Self {
+    fn from_token(tokens: &Tokens, name: &TokenName, now: Timestamp) -> Self {
         let valid = tokens.by_name.get(name).filter(|token| token.is_valid_at(now));
         valid.map_or(Self::Gone, |token| {
             Self::Valid(Principal::Token(Token { name: name.clone(), token: Arc::clone(token) }))
@@ -37,27 +37,27 @@ impl Creator {
     }
 }
 
-/// Something that has to be deleted.
-enum Ended {
+/// A resource that its creator may no longer have, and that must be deleted.
+enum Orphan {
     Deployment(DeploymentName),
     Queue(DeploymentName),
     Topic(TopicName),
 }
 
-/// What the creators of private names may no longer have. The bindings come first, so that nothing more
-/// arrives even if a topic has to stay.
-fn find_ended(
+/// Finds the resources that the creators of private names may no longer have. The bindings come first, so that
+/// no more records arrive even if a topic cannot be deleted.
+fn find_orphans(
     catalog: &Catalog,
-    mut creator_of: impl FnMut(&str, PrivateName<'_>) -> Creator,
-) -> Vec<Ended> {
-    let mut has_ended = |name: &str, is_allowed: &dyn Fn(&Principal) -> bool| {
-        PrivateName::parse(name).is_some_and(|private| match creator_of(name, private) {
+    mut find_creator: impl FnMut(&str, PrivateName<'_>) -> Creator,
+) -> Vec<Orphan> {
+    let mut is_orphan = |name: &str, is_allowed: &dyn Fn(&Principal) -> bool| {
+        PrivateName::parse(name).is_some_and(|private| match find_creator(name, private) {
             Creator::Exempt => false,
             Creator::Gone => true,
             Creator::Valid(principal) => !(principal.owns(name) && is_allowed(&principal)),
         })
     };
-    let mut ended = Vec::new();
+    let mut orphans = Vec::new();
     let mut named = Vec::new();
     for (name, record) in catalog.deployments() {
         let Some(version) = catalog.active_version(name) else { continue };
@@ -68,46 +68,51 @@ fn find_ended(
         };
         if record.world == World::Binding
             && !settings.out.is_empty()
-            && settings.outputs().all(|output| has_ended(output.as_str(), &may_declare))
+            && settings.outputs().all(|output| is_orphan(output.as_str(), &may_declare))
         {
-            ended.push(Ended::Deployment(name.clone()));
-        } else if has_ended(name.as_str(), &may_declare) {
+            orphans.push(Orphan::Deployment(name.clone()));
+        } else if is_orphan(name.as_str(), &may_declare) {
             let is_queue = record.world == World::Queue;
             named.push(if is_queue {
-                Ended::Queue(name.clone())
+                Orphan::Queue(name.clone())
             } else {
-                Ended::Deployment(name.clone())
+                Orphan::Deployment(name.clone())
             });
         }
     }
-    ended.extend(named);
+    orphans.extend(named);
     for (name, _) in catalog.topics() {
-        if has_ended(name.as_str(), &|_: &Principal| true) {
-            ended.push(Ended::Topic(name.clone()));
+        if is_orphan(name.as_str(), &|_: &Principal| true) {
+            orphans.push(Orphan::Topic(name.clone()));
         }
     }
-    ended
+    orphans
 }
 
 impl Deployments {
-    /// Deletes what one token may no longer have at this time.
-    pub(crate) async fn end_private_of(
+    /// Deletes the private resources that one token may no longer have at this time.
+    pub(crate) async fn delete_private_orphans_of(
         &self,
         token: &TokenName,
         now: Timestamp,
     ) -> Result<(), Error> {
-        let (end, ended) = self.check_private(|tokens, _, private| {
+        let (tokens_end, orphans) = self.find_private_orphans(|tokens, _, private| {
             if private.belongs_to(token) {
-                Creator::of_token(tokens, token, now)
+                Creator::from_token(tokens, token, now)
             } else {
                 Creator::Exempt
             }
         });
-        self.delete_ended(end, ended).await
+        self.delete_orphans(tokens_end, orphans).await
     }
 
-    /// Deletes what any token may no longer have. See [`Options::allow_anonymous`](crate::Options::allow_anonymous).
-    pub(super) async fn end_all_private(&self, known: &mut KnownCreators, allow_anonymous: bool) {
+    /// Deletes the private resources that their tokens may no longer have. With `allow_anonymous`, those of
+    /// anonymous clients need no stored token.
+    pub(super) async fn delete_private_orphans(
+        &self,
+        known: &mut KnownCreators,
+        allow_anonymous: bool,
+    ) {
         // The tokens of another shard may lag behind, and lost ones may still be valid.
         if self.db.directory.shard != ShardId::FIRST || self.db.quarantine.tokens().is_some() {
             return;
@@ -115,16 +120,16 @@ impl Deployments {
         let now = self.db.clock.confirmed_now();
         let anonymous = TokenName::anonymous();
         let previous = std::mem::take(known);
-        let (end, ended) = self.check_private(|tokens, name, private| {
+        let (tokens_end, orphans) = self.find_private_orphans(|tokens, name, private| {
             let stored = || tokens.by_name.keys().find(|token| private.belongs_to(token));
             if let Some(token) = previous.get(name) {
                 known.insert(name.to_owned(), token.clone());
-                Creator::of_token(tokens, token, now)
+                Creator::from_token(tokens, token, now)
             } else if private.belongs_to_operator() {
                 Creator::Exempt
             } else if let Some(token) = stored() {
                 known.insert(name.to_owned(), token.clone());
-                Creator::of_token(tokens, token, now)
+                Creator::from_token(tokens, token, now)
             } else if allow_anonymous && private.belongs_to(&anonymous) {
                 // A single-user broker stores no token for its clients.
                 Creator::Exempt
@@ -132,9 +137,9 @@ impl Deployments {
                 Creator::Gone
             }
         });
-        match self.delete_ended(end, ended).await {
+        match self.delete_orphans(tokens_end, orphans).await {
             Ok(()) => {}
-            // It stays for as long as another deployment uses it.
+            // The topic remains for as long as another deployment uses it.
             Err(error @ (Error::TopicInUse { .. } | Error::TopicInUseRemotely(_))) => {
                 tracing::debug!(%error, "kept the topic of a private queue");
             }
@@ -142,29 +147,29 @@ impl Deployments {
         }
     }
 
-    /// The end of `_tokens`, and what has ended according to those tokens.
-    fn check_private(
+    /// The end offset of `_tokens`, and the orphans according to the tokens up to that offset.
+    fn find_private_orphans(
         &self,
-        mut creator_of: impl FnMut(&Tokens, &str, PrivateName<'_>) -> Creator,
-    ) -> (Offset, Vec<Ended>) {
+        mut find_creator: impl FnMut(&Tokens, &str, PrivateName<'_>) -> Creator,
+    ) -> (Offset, Vec<Orphan>) {
         // In this order, so that no queue is newer than the tokens.
         let catalog = self.db.views.catalog();
         let copy = self.db.views.tokens();
         let tokens: &Tokens = &copy;
-        (copy.end(), find_ended(&catalog, |name, private| creator_of(tokens, name, private)))
+        (copy.end(), find_orphans(&catalog, |name, private| find_creator(tokens, name, private)))
     }
 
-    /// Continues after a failure, and returns the first. Stops once `_tokens` has another end.
-    async fn delete_ended(&self, tokens_end: Offset, all: Vec<Ended>) -> Result<(), Error> {
+    /// Continues after an error, and returns the first one. Stops if the tokens have changed since `tokens_end`.
+    async fn delete_orphans(&self, tokens_end: Offset, orphans: Vec<Orphan>) -> Result<(), Error> {
         let mut result = Ok(());
-        for ended in all {
+        for orphan in orphans {
             if self.db.views.tokens().end() != tokens_end {
                 break;
             }
-            let deleted = match ended {
-                Ended::Deployment(name) => Box::pin(self.delete(&name, None)).await,
-                Ended::Queue(name) => Box::pin(self.delete_private_queue(name)).await,
-                Ended::Topic(topic) => Box::pin(self.remove_topic(topic, false)).await,
+            let deleted = match orphan {
+                Orphan::Deployment(name) => Box::pin(self.delete(&name, None)).await,
+                Orphan::Queue(name) => Box::pin(self.delete_private_queue(name)).await,
+                Orphan::Topic(topic) => Box::pin(self.remove_topic(topic, false)).await,
             };
             match deleted {
                 Ok(()) | Err(Error::UnknownDeployment(_) | Error::UnknownTopic(_)) => {}
@@ -174,7 +179,7 @@ impl Deployments {
         result
     }
 
-    /// Deletes a queue with its topic and bindings in one commit, whoever holds it.
+    /// Deletes a queue with its topic and bindings in one commit, even if it is exclusive to a connection.
     async fn delete_private_queue(&self, name: DeploymentName) -> Result<(), Error> {
         let this = self.clone();
         self.run_change(name.clone(), async move {

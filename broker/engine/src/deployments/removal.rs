@@ -43,7 +43,7 @@ pub(super) fn subscribes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     settings.needs_queue() && settings.outputs().any(|output| output == topic)
 }
 
-/// The sources of a binding that end with their last binding. Alternates and other deployments have none.
+/// The sources of a binding that are deleted with their last binding. Alternates and other deployments have none.
 fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let binding = catalog.active_version(name).filter(|version| {
         version.settings.world() == World::Binding && !is_alternate(&version.settings)
@@ -62,7 +62,7 @@ pub(super) fn exists_for_queue(topic: &TopicRecord) -> bool {
     topic.labels.is_for_queue() || topic.queue_deleted_ts.is_some()
 }
 
-/// The outputs of a binding to queues that exist only for those. Other deployments have none.
+/// The destinations of a binding that needs a queue, if they exist only for a queue. Other deployments have none.
 fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let Some(version) = catalog.active_version(name) else { return Vec::new() };
     let settings = &version.settings;
@@ -91,7 +91,7 @@ fn implicit_topics(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     binding.settings.topics().filter(is_implicit).cloned().collect()
 }
 
-/// Whether this is a binding with which topics may end.
+/// Whether this is a binding whose deletion may also delete topics.
 pub(super) fn has_dependent_topics(catalog: &Catalog, name: &DeploymentName) -> bool {
     !auto_delete_sources(catalog, name).is_empty()
         || !queue_outputs(catalog, name).is_empty()
@@ -112,7 +112,7 @@ impl Removal {
             .collect()
     }
 
-    /// Adds a topic with all its users if each `is_dependent`. Otherwise returns one that is not.
+    /// Adds a topic with all its users, if `is_dependent` holds for each. Otherwise returns the first other user.
     fn try_add<'a>(
         &mut self,
         catalog: &'a Catalog,
@@ -130,7 +130,7 @@ impl Removal {
         Ok(())
     }
 
-    /// Adds a topic with the bindings to it, unless anything else uses it. Returns whether it has.
+    /// Adds a topic with the bindings to it, unless anything else uses it. Returns whether it was added.
     fn add_if_unread(&mut self, catalog: &Catalog, topic: &TopicName) -> bool {
         self.try_add(catalog, topic, |settings| leaves_unused(settings, topic)).is_ok()
     }
@@ -245,7 +245,8 @@ impl Deployments {
         if !topics.is_empty() {
             let topics: Vec<&str> = topics.iter().map(TopicName::as_str).collect();
             let bindings: Vec<&str> = bindings.iter().map(DeploymentName::as_str).collect();
-            let (topics, bindings) = (topics.join(","), bindings.join(","));
+            let topics = topics.join(",");
+            let bindings = bindings.join(",");
             tracing::info!(%topics, %bindings, "deleted topics with their bindings");
         }
         for binding in bindings {

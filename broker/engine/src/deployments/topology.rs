@@ -30,9 +30,9 @@ pub struct QueueDeclaration {
     pub name: DeploymentName,
     /// The settings of the queue, without sources.
     pub patch: DeploymentPatch,
-    /// Whether it is exclusive to its declarer, and ends with it.
+    /// Whether it is exclusive to the connection that declares it, and is deleted when that closes.
     pub is_held: bool,
-    /// Whether it ends with its last consumer.
+    /// Whether it is deleted when its last consumer is canceled.
     pub auto_delete: bool,
     /// How long it may be unused, in milliseconds; at least 1,000.
     pub expires_ms: Option<u64>,
@@ -126,8 +126,8 @@ pub struct Binding {
 }
 
 /// The labels of topics that exist only for their bindings, by name. A missing one is created in the commit of
-/// a binding from or to it: route-only, and with the label [`TopicLabels::IMPLICIT`]. It ends with the last one,
-/// so the quota of deployments also limits these topics.
+/// a binding from or to it: route-only, and with the label [`TopicLabels::IMPLICIT`]. It is deleted with its last
+/// binding, so the quota of deployments also limits these topics.
 pub type ImplicitTopics = BTreeMap<TopicName, TopicLabels>;
 
 /// Conditions that no record meets.
@@ -142,7 +142,7 @@ pub(super) fn is_alternate(settings: &DeploymentSpec) -> bool {
 }
 
 impl Binding {
-    /// One that copies only the records that no other binding of `source` matches. It does not count as a
+    /// A binding that copies only the records that no other binding of `source` matches. It does not count as a
     /// use of its source, so it neither prevents nor causes the removal of that.
     #[must_use]
     pub fn alternate(name: DeploymentName, source: TopicName, destination: TopicName) -> Self {
@@ -427,7 +427,7 @@ impl Deployments {
     }
 
     /// Deletes a queue in one commit with its topic and the bindings to that, and returns the number of its
-    /// ready records. The topic and its bindings stay if it keeps processed records and does not end with
+    /// ready records. The topic and its bindings stay if it keeps processed records and is not owned by
     /// the queue, or if it has other readers.
     ///
     /// # Errors
@@ -569,7 +569,7 @@ impl Deployments {
             let catalog = this.db.views.catalog();
             let Some(binding) = Binding::find(&catalog, &name) else { return Ok(false) };
             let denial =
-                |right, end| principal.denial(right, &format!("the {end} of binding {name}"));
+                |right, side| principal.denial(right, &format!("the {side} of binding {name}"));
             if !principal.allows(Right::Deploy, &binding.destination) {
                 return Err(denial(Right::Deploy, "destination"));
             }

@@ -21,9 +21,9 @@ pub(super) enum Routing {
     Write(RecordWrite),
     /// Its copies need a commit without other records.
     WriteAlone(RecordWrite),
-    /// It leads nowhere.
+    /// The route has no destination for the record.
     Drop,
-    /// It cannot take the record, for this reason.
+    /// The destination cannot take the record for this reason, so it stays in the queue.
     Keep(WaitReason),
 }
 
@@ -115,7 +115,7 @@ impl QueueLane {
             ));
         }
         self.check_destination(&topic)?;
-        // A loop through a rejection needs a worker, and the history ends those of expiries.
+        // A loop through a rejection needs a worker, and the death history breaks loops of expiries.
         let hops = match reason {
             DeathReason::Rejected | DeathReason::Expired => 0,
             DeathReason::DeliveryLimit => stored.hops.saturating_add(1),

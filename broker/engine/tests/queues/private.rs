@@ -1,4 +1,4 @@
-//! Private queues end with their tokens.
+//! Private queues are deleted with their tokens.
 
 use logmill_engine::clock::Clock;
 use logmill_engine::{Engine, NewToken, Options, Principal, QueueDeclaration};
@@ -56,7 +56,7 @@ async fn wait_for_deletion(bench: &Bench, queue: &DeploymentName) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_private_queue_ends_when_its_token_expires_or_is_missing() {
+async fn a_private_queue_is_deleted_when_its_token_expires_or_is_missing() {
     let bench = Bench::new(settings()).await;
     create_token(&bench, "lasting", 1, None).await;
     create_token(&bench, "short", 2, Some(10_000)).await;

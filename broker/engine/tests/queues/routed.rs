@@ -140,7 +140,8 @@ async fn a_missing_destination_drops_the_record_until_it_exists() {
 
 /// Creates the topic `full`, which has one record and rejects others.
 async fn add_full_topic(bench: &Bench) {
-    let (topics, full) = (bench.engine.topics(), name("full"));
+    let topics = bench.engine.topics();
+    let full = name("full");
     topics.create(&full, 1, TopicPolicy::default()).await.unwrap();
     let other = RecordBatch::from_records(&[Record::default()]).unwrap();
     topics.produce(&full, 0, other).await.unwrap().await.unwrap();
@@ -161,7 +162,8 @@ async fn a_record_whose_reject_fails_returns_when_its_session_ends() {
     let bench = Bench::new(routing(&to_topic("full"), None)).await;
     add_full_topic(&bench).await;
     bench.produce(&[""]).await;
-    let (queues, queue) = (bench.engine.queues(), queue());
+    let queues = bench.engine.queues();
+    let queue = queue();
     let credit = Credit { records: 1, bytes: 1 << 20 };
     for attempt in [1, 2] {
         let session = queues.open_session(&queue, "worker".to_owned(), false, None).await.unwrap();
@@ -198,7 +200,8 @@ async fn with_a_ttl_of_zero_only_an_open_session_gets_a_record() {
     let bench = Bench::new(routing(&to_topic("nowhere"), Some(0))).await;
     bench.produce(&["unattended"]).await;
     described(&bench, |found| found.counts.dead_lettered == 1).await;
-    let (queues, queue) = (bench.engine.queues(), queue());
+    let queues = bench.engine.queues();
+    let queue = queue();
     let session = queues.open_session(&queue, "worker".to_owned(), false, None).await.unwrap();
     let credit = || Credit { records: 1, bytes: 1 << 20 };
     // After this, the lane knows of the session.
@@ -384,7 +387,8 @@ async fn a_route_needs_a_right_on_each_topic_that_it_may_reach() {
         (following("own-failed", None), true),
         (to_topic("own-failed"), true),
     ] {
-        let (on, config) = (Some(vec![name("own")]), config(&route, None));
+        let on = Some(vec![name("own")]);
+        let config = config(&route, None);
         let patch = DeploymentPatch { on, config, ..Default::default() };
         let request = DeployRequest::queue("own".parse().unwrap(), None, patch);
         let result = Box::pin(bench.engine.deployments().deploy(&tenant, request)).await.map(drop);
@@ -403,7 +407,8 @@ async fn a_trace_links_a_routed_record_to_the_failed_one() {
         produce(&bench, "t", &[keyed("first"), keyed("second")]).await;
         bench.mock_clock.advance(100);
         described(&bench, |found| found.counts.dead_lettered == 2).await;
-        let (other, quota) = (name("other"), ScanQuota::unlimited());
+        let other = name("other");
+        let quota = ScanQuota::unlimited();
         let trace =
             bench.engine.traces().trace(&other, 0, Offset(1), |_| true, &quota).await.unwrap();
         let sources: Vec<_> =

@@ -166,7 +166,7 @@ async fn a_topic_is_removed_with_its_bindings_in_both_directions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_auto_delete_topic_ends_with_its_last_binding() {
+async fn an_auto_delete_topic_is_deleted_with_its_last_binding() {
     let bench = Bench::new(settings()).await;
     declare(&bench, declaration()).await;
     for name in ["x", "y", "z"] {
@@ -204,7 +204,7 @@ async fn a_purge_counts_the_ready_records_and_spares_the_leased_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_consumers_decide_when_an_auto_delete_queue_ends() {
+async fn only_consumers_decide_when_an_auto_delete_queue_is_deleted() {
     let bench = Bench::new(settings()).await;
     let auto_delete = || QueueDeclaration { auto_delete: true, ..declaration() };
     declare(&bench, auto_delete()).await;

@@ -73,8 +73,8 @@ pub enum Moving {
 }
 
 impl TopicRecord {
-    /// As [`queue_deleted_ts`](Self::queue_deleted_ts) in a proposed commit, asks the sequencer for the time.
-    /// It is never stored.
+    /// As [`queue_deleted_ts`](Self::queue_deleted_ts) in a proposed commit, a placeholder that the sequencer
+    /// replaces with the time of the deletion. It is never stored.
     pub const QUEUE_DELETED_NOW: Timestamp = Timestamp(u64::MAX);
 
     /// Whether the topic is being moved here, and so is not yet visible to clients.

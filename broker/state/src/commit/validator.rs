@@ -250,7 +250,7 @@ impl CommitValidator {
         self.ends.get(&partition).ok_or(Rejection::NoSuchPartition(partition))
     }
 
-    /// Whether an append is left out of its entry, because it has ended with its topic or queue.
+    /// Whether an append is left out of its entry, because its topic or queue was deleted.
     pub(super) fn omits(&self, append: &Append) -> bool {
         let topic = append.partition.topic;
         let has_lost_queue = append.ends_with_queue.is_some_and(|seen| {
