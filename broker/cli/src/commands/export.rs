@@ -109,13 +109,13 @@ fn remove_temporary(live: &mut Live) -> bool {
 /// Removes a topic with the bindings to it, and with those from it if `is_source`, unless it has other users.
 fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
     let uses = |user: &DeploymentDescription| user.settings.topics().any(|used| used == topic);
-    let ends_too = |user: &DeploymentDescription| {
+    let is_dependent = |user: &DeploymentDescription| {
         let leads_to =
             !user.sources.contains(topic) && user.settings.outputs().all(|output| output == topic);
         let leads_from = is_source && user.sources.iter().all(|source| source == topic);
         user.world == World::Binding && (leads_to || leads_from)
     };
-    if live.deployments.iter().all(|user| !uses(user) || ends_too(user)) {
+    if live.deployments.iter().all(|user| !uses(user) || is_dependent(user)) {
         live.deployments.retain(|user| !uses(user));
         live.topics.retain(|other| other.name != *topic);
     }

@@ -170,9 +170,8 @@ impl Queues {
     /// [`Error::UnknownDeployment`]; an error of reading the log.
     pub async fn count_delayed(&self, name: &DeploymentName) -> Result<u64, Error> {
         let settings = self.settings(name)?;
-        let (for_all_ms, default_ms) =
-            (settings.queue_delay_ms(), settings.queue_default_delay_ms());
-        let delay_ms = if for_all_ms > 0 { for_all_ms } else { default_ms };
+        let for_all_ms = settings.queue_delay_ms();
+        let delay_ms = if for_all_ms > 0 { for_all_ms } else { settings.queue_default_delay_ms() };
         let Some(age_ms) = delay_ms.checked_sub(1) else { return Ok(0) };
         let id = self.db.views.catalog().existing(name)?.id;
         let mut delayed = 0;

@@ -8,7 +8,7 @@ use logmill_state::delivery::{AttemptResult, ExpiryPolicy};
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord, SettleOutcome};
 use crate::limits::{
-    LANE_RETRY_WAIT, QUEUE_HANDOVER_MS, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES,
+    LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES, QUEUE_ZERO_TTL_GRACE_MS,
 };
 
 /// When the records without an outcome expire: the parked and leased ones, and the next
@@ -193,10 +193,10 @@ impl QueueLane {
         hops: u8,
         record: &Record,
     ) -> Timestamp {
-        let is_handed_over = offset >= self.unattended_end
+        let has_grace_period = offset >= self.unattended_end
             && self.sessions.borrow().has_open()
             && policy.expires_at(append_ts, hops, record) == Some(append_ts);
-        if is_handed_over { append_ts.plus_ms(QUEUE_HANDOVER_MS) } else { append_ts }
+        if has_grace_period { append_ts.plus_ms(QUEUE_ZERO_TTL_GRACE_MS) } else { append_ts }
     }
 
     async fn settle_expired(

@@ -14,9 +14,9 @@ use crate::Result;
 /// Maximum statuses per request.
 const STATUSES_MAX: u32 = 1000;
 
-/// What a queue without a dead-letter topic does with its failed records. None if the deployment has one,
-/// or if the one from an earlier version still exists.
-pub(super) async fn other_fate(
+/// Describes what a queue without a dead-letter topic does with its failed records. None if the deployment has
+/// such a topic, or if that of an earlier version still exists.
+pub(super) async fn describe_failure_handling(
     admin: &Admin,
     deployment: &DeploymentDescription,
 ) -> Result<Option<String>> {
@@ -39,7 +39,7 @@ pub(super) async fn other_fate(
 
 /// Fails for a queue that has no dead-letter topic.
 pub(super) async fn require_topic(admin: &Admin, deployment: &DeploymentDescription) -> Result<()> {
-    match other_fate(admin, deployment).await? {
+    match describe_failure_handling(admin, deployment).await? {
         Some(fate) => anyhow::bail!("queue {} has no dead letters: its {fate}", deployment.name),
         None => Ok(()),
     }

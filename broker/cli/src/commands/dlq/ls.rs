@@ -7,7 +7,7 @@ use logmill_client::{Error, ErrorCode};
 use logmill_model::{DeploymentName, TopicName};
 use serde::Serialize;
 
-use super::dead_letters::other_fate;
+use super::dead_letters::describe_failure_handling;
 use super::selection::{Filter, Selection};
 use crate::output::row;
 use crate::{Result, Session, terminal};
@@ -17,7 +17,7 @@ struct Summary {
     deployment: DeploymentName,
     /// None for a queue that routes or drops its failed records.
     topic: Option<TopicName>,
-    /// What happens to them then.
+    /// How such a queue handles its failed records.
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<String>,
     open: u64,
@@ -34,7 +34,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
     let mut deployments = admin.deployments().await?;
     deployments.retain(|deployment| deployment.world.has_lanes());
     for description in deployments {
-        let note = Box::pin(other_fate(&admin, &description)).await?;
+        let note = Box::pin(describe_failure_handling(&admin, &description)).await?;
         let deployment = description.name;
         let mut reasons = BTreeMap::new();
         let mut labels = BTreeMap::new();
