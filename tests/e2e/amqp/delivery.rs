@@ -253,3 +253,26 @@ async fn only_a_quorum_queue_counts_deliveries() {
     client.publish_with(route("", "quorum"), properties, "m").await;
     assert_eq!(client.get("quorum").await.header(COUNT), Some(&AMQPValue::LongLongInt(0)));
 }
+
+/// The methods of Spring AMQP's `DirectReplyToMessageListenerContainer`, with the flags of Java's client.
+#[tokio::test]
+async fn a_passive_declare_ignores_its_flags() {
+    const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+    let probe = |name: &str| queue::Declare { exclusive: true, auto_delete: true, ..passive(name) };
+    let (broker, mut server) = start().await;
+    server.call(durable("rpc", &[])).await;
+    let mut client = Connection::open(&broker).await;
+    client.call(probe("rpc")).await;
+    client.call(basic::Qos { prefetch_count: 250, global: false }).await;
+    let found = client.call(probe(REPLY_TO)).await;
+    assert_eq!((found.message_count, found.consumer_count), (0, 1));
+    client.call(basic::Consume { no_ack: true, ..consumer(REPLY_TO) }).await;
+    client.publish_with(route("", "rpc"), persistent().with_reply_to(REPLY_TO.into()), "").await;
+
+    let request = server.get("rpc").await;
+    let address = request.properties.reply_to().as_ref().unwrap().to_string();
+    assert_eq!(server.call(probe(&address)).await.consumer_count, 1);
+    server.publish("", &address, "reply").await;
+    assert_eq!(client.message().await.text(), "reply");
+    server.rejected(probe("amq.rabbitmq.reply-to.unknown")).await.assert_channel(404, "");
+}

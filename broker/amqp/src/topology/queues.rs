@@ -58,7 +58,7 @@ impl VirtualHost {
         declare: &queue::Declare,
     ) -> Result<(u64, u64)> {
         // A responder declares the reply queue to check whether the requester is still connected.
-        if let Some(suffix) = name.strip_prefix(DIRECT_REPLY_TO).filter(|_| !declare.exclusive) {
+        if let Some(suffix) = name.strip_prefix(DIRECT_REPLY_TO) {
             if !suffix.is_empty()
                 && let Err(error) = self.queue(name).await
                 && error.code != Code::ResourceLocked
