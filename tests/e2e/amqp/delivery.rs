@@ -1,8 +1,8 @@
 //! Consumers, prefetch, acks and the content of messages.
 
 use logmill_tests::amqp::{
-    AMQPValue, BasicProperties, Connection, DecimalValue, Message, OPERATOR, basic, consumer,
-    durable, passive, persistent, queue, route, string, table,
+    AMQPValue, BasicProperties, Connection, DecimalValue, Message, OPERATOR, basic, binding,
+    consumer, durable, passive, persistent, queue, route, string, table, typed_exchange,
 };
 
 use super::{enqueue, ready, start};
@@ -275,4 +275,18 @@ async fn a_passive_declare_ignores_its_flags() {
     server.publish("", &address, "reply").await;
     assert_eq!(client.message().await.text(), "reply");
     server.rejected(probe("amq.rabbitmq.reply-to.unknown")).await.assert_channel(404, "");
+}
+
+#[tokio::test]
+async fn line_breaks_are_removed_from_declared_names() {
+    let (_broker, mut client) = start().await;
+    assert_eq!(client.call(durable("a\nb\r", &[])).await.queue.as_str(), "ab");
+    client.call(typed_exchange("x\r\n", "direct")).await;
+    client.call(binding("ab\n", "\nx", "k\n")).await;
+    client.publish("x", "k", "the key is kept").await;
+    client.publish("x", "k\n", "routed").await;
+    assert_eq!(client.drain("ab").await, ["routed"]);
+    client.rejected(consumer("ab\n")).await.assert_channel(404, "");
+    client.call(queue::Delete { queue: "ab\n".into(), ..Default::default() }).await;
+    client.rejected(passive("ab")).await.assert_channel(404, "");
 }

@@ -14,6 +14,27 @@ fn unexpected() -> Error {
     Code::CommandInvalid.error("a client cannot send this method on a channel")
 }
 
+/// Removes CR and LF from the names in the methods that change the topology. As in RabbitMQ, the other
+/// methods use a name as it is.
+fn strip_line_breaks(method: &mut AMQPClass) {
+    use exchange::AMQPMethod as E;
+    use queue::AMQPMethod as Q;
+    let names = match method {
+        AMQPClass::Queue(Q::Declare(declare)) => vec![&mut declare.queue],
+        AMQPClass::Queue(Q::Delete(delete)) => vec![&mut delete.queue],
+        AMQPClass::Queue(Q::Bind(bind)) => vec![&mut bind.queue, &mut bind.exchange],
+        AMQPClass::Queue(Q::Unbind(unbind)) => vec![&mut unbind.queue, &mut unbind.exchange],
+        AMQPClass::Exchange(E::Declare(declare)) => vec![&mut declare.exchange],
+        AMQPClass::Exchange(E::Delete(delete)) => vec![&mut delete.exchange],
+        AMQPClass::Exchange(E::Bind(bind)) => vec![&mut bind.source, &mut bind.destination],
+        AMQPClass::Exchange(E::Unbind(unbind)) => vec![&mut unbind.source, &mut unbind.destination],
+        _ => return,
+    };
+    for name in names {
+        *name = ShortString::truncated(name.as_str().replace(['\r', '\n'], ""));
+    }
+}
+
 impl Channel {
     /// Resolves the empty name to the queue that was declared last.
     pub(super) fn queue_name(&self, name: &ShortString) -> Result<String> {
@@ -32,8 +53,9 @@ impl Connection {
     pub(super) async fn call(
         &mut self,
         number: u16,
-        method: AMQPClass,
+        mut method: AMQPClass,
     ) -> Result<Option<AMQPClass>> {
+        strip_line_breaks(&mut method);
         let channel = open_channel(&mut self.channels, number)?;
         Ok(match method {
             AMQPClass::Basic(method) => {
