@@ -112,8 +112,14 @@ pub(crate) fn decode(mut frame: Bytes) -> Result<(u16, Payload)> {
             let body_bytes = frame.get_u64();
             Payload::Header { body_bytes, properties: frame }
         }
+        FRAME_HEADER if frame.len() >= 12 => {
+            return Err(Code::UnexpectedFrame.error("a content header must have the class basic"));
+        }
         FRAME_BODY => Payload::Body(frame),
-        FRAME_HEARTBEAT if channel == 0 && frame.is_empty() => Payload::Heartbeat,
+        FRAME_HEARTBEAT if channel != 0 => {
+            return Err(Code::UnexpectedFrame.error("a heartbeat must be on channel 0"));
+        }
+        FRAME_HEARTBEAT if frame.is_empty() => Payload::Heartbeat,
         _ => return Err(Code::BadFrame.error(format!("invalid frame of type {kind}"))),
     };
     Ok((channel, payload))
@@ -205,7 +211,7 @@ mod tests {
         let frames: [&[u8]; 6] = [
             b"\x03\0\x01\xff\xff\xff\xff",
             b"\x08\0\0\0\0\0\0\0",
-            b"\x08\0\x01\0\0\0\0\xce",
+            b"\x08\0\0\0\0\0\x01\0\xce",
             b"\x09\0\0\0\0\0\0\xce",
             b"\x02\0\x01\0\0\0\x02\0\x3c\xce",
             b"\x01\0\x01\0\0\0\x04\0\x3c\0\x28\xce",
@@ -213,6 +219,16 @@ mod tests {
         for frame in frames {
             let error = first(frame).await.unwrap_err();
             assert_eq!((error.code, error.is_fatal), (Code::BadFrame, true), "{frame:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_heartbeat_on_a_channel_and_a_header_of_another_class_are_unexpected() {
+        let frames: [&[u8]; 2] =
+            [b"\x08\0\x01\0\0\0\0\xce", b"\x02\0\x01\0\0\0\x0e\0\x32\0\0\0\0\0\0\0\0\0\0\0\0\xce"];
+        for frame in frames {
+            let error = first(frame).await.unwrap_err();
+            assert_eq!((error.code, error.is_fatal), (Code::UnexpectedFrame, true), "{frame:?}");
         }
     }
 

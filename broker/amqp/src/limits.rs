@@ -8,7 +8,7 @@ pub(crate) use logmill_service::limits::*;
 pub(crate) const CHANNELS_MAX: u16 = 2047;
 /// Maximum size of a frame, including its header and end marker.
 pub(crate) const FRAME_BYTES_MAX: u32 = 128 * 1024;
-/// The lowest frame limit that a client may choose.
+/// The lowest frame limit that a client may choose, and the limit during the handshake.
 pub(crate) const FRAME_BYTES_MIN: u32 = 4096;
 /// The heartbeat interval that the broker proposes, in seconds.
 pub(crate) const HEARTBEAT_SECONDS: u16 = 60;

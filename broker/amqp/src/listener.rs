@@ -89,7 +89,7 @@ async fn serve_here(
     visitor: Visitor,
 ) -> Result<(), Closed> {
     let (reader, writer) = tokio::io::split(stream);
-    let frames = Frames::new(reader, limits::HANDSHAKE_BYTES_MAX);
+    let frames = Frames::new(reader, limits::FRAME_BYTES_MIN as usize);
     let send_buffer = SendBuffer::default();
     let mut writing = pin!(send_buffer.write_to(writer, &peer.responses));
     let mut handling = Box::pin(handle_frames(frames, &send_buffer, peer, shard, visitor));

@@ -123,3 +123,11 @@ async fn a_full_disk_blocks_publishers_but_not_consumers() {
     while publisher.next::<basic::Ack>().await.unwrap().delivery_tag < 3 {}
     assert_eq!(reader.drain("q").await, ["1", "2"]);
 }
+
+#[tokio::test]
+async fn a_frame_of_the_handshake_has_at_most_4_kib() {
+    let (broker, _client) = start().await;
+    let login = Login { password: "x".repeat(5000), ..Login::from_connector(&broker, OPERATOR) };
+    let closed = login.connect().await.unwrap_err();
+    assert_eq!((closed.scope, closed.code), (Scope::Connection, 501), "{closed:?}");
+}
