@@ -219,6 +219,7 @@ pub(crate) fn check_consumer(arguments: &FieldTable) -> Result<()> {
             "x-priority" if as_integer(value) == Some(0) => {}
             // A failover closes the connection.
             "x-cancel-on-ha-failover" => {}
+            name @ "x-consumer-timeout" => check_without_effect(name, value)?,
             name if name.starts_with("x-") => return Err(unsupported_argument(name)),
             _ => {}
         }
@@ -307,6 +308,8 @@ fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
         "x-dead-letter-strategy" => &["at-most-once", "at-least-once"],
         "x-queue-mode" => &["default", "lazy"],
         "x-single-active-consumer" if *value == AMQPValue::Boolean(false) => return Ok(()),
+        // Applications set it to allow long jobs, and deliveries have no timeout.
+        "x-consumer-timeout" => return number(name, value, 0..=i64::MAX).map(drop),
         // These tune RabbitMQ's storage and replication.
         "x-queue-version" => return number(name, value, 1..=2_i64).map(drop),
         "x-quorum-initial-group-size" => return number(name, value, 1..=i64::MAX).map(drop),
@@ -436,6 +439,19 @@ mod tests {
         assert!(with("x-delivery-limit", i64::from(u32::MAX) - 1).is_err());
         assert!(with("x-queue-master-locator", 1).is_err());
         assert!(declare(&[("x-max-in-memory-length", string("1"))]).is_err());
+    }
+
+    #[test]
+    fn a_queue_and_a_consumer_accept_a_valid_consumer_timeout() {
+        for (value, is_valid) in [
+            (AMQPValue::LongInt(3_600_000), true),
+            (AMQPValue::LongInt(-1), false),
+            (string("1h"), false),
+        ] {
+            let arguments = [("x-consumer-timeout", value)];
+            assert_eq!(declare(&arguments).is_ok(), is_valid, "{arguments:?}");
+            assert_eq!(check_consumer(&table(&arguments)).is_ok(), is_valid, "{arguments:?}");
+        }
     }
 
     #[test]
