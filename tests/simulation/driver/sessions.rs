@@ -24,7 +24,7 @@ impl Driver {
         if !self.sessions.contains_key(name) {
             let mut queue = self.queue(name)?;
             queue.worker = Some(worker_name(SESSION_WORKER));
-            let handle = Box::pin(queue.open_session(false)).await?;
+            let handle = Box::pin(queue.open_session(SessionRole::Consumer, None)).await?;
             self.sessions.insert(name.to_owned(), Session { handle, unsettled: BTreeSet::new() });
             self.deployment(name).has_session = true;
         }
@@ -66,7 +66,7 @@ impl Driver {
                 let (queues, queue) =
                     (self.broker.shard(ShardId::FIRST).engine.queues(), parsed(&name));
                 let worker = worker_name(SESSION_WORKER);
-                let opening = queues.open_session_as(&queue, worker, SessionRole::Passive, None);
+                let opening = queues.open_session(&queue, worker, SessionRole::Passive, None);
                 Box::pin(opening).await.is_err()
             };
             let now_ms = self.model.now_ms;

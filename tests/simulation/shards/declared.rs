@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use logmill_engine::{
     Binding, Credit, Engine, ImplicitTopics, Principal, QueueDeclaration, QueueHolder, Session,
-    WaitReason,
+    SessionRole, WaitReason,
 };
 use logmill_model::{
     DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions, ShardId, TopicPolicy,
@@ -71,7 +71,12 @@ async fn declare(
     let state = driver.response(Box::pin(declaring)).await??;
     let rule = "a declaration creates only a missing queue, and finds no purged record";
     ensure!(state.is_created == is_new && state.ready == 0, rule, "{name}: {state:?}");
-    let opening = engine.queues().open_session(&queue, "worker".to_owned(), false, Some(holder));
+    let opening = engine.queues().open_session(
+        &queue,
+        "worker".to_owned(),
+        SessionRole::Consumer,
+        Some(holder),
+    );
     let session = driver.response(Box::pin(opening)).await??;
     let set_headers = vec![("via".to_owned(), name.to_owned())];
     let binding = Binding {

@@ -1,6 +1,6 @@
 //! Queues that the broker deletes.
 
-use logmill_engine::{Error, Principal, QueueHolder, Session};
+use logmill_engine::{Error, Principal, QueueHolder, Session, SessionRole};
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, PolicyChange, RecordConditions,
     RetentionLimit, Unrouted,
@@ -29,7 +29,11 @@ async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
 }
 
 async fn open(bench: &Bench, holder: Option<&QueueHolder>) -> Result<Session, Error> {
-    bench.engine.queues().open_session(&name(), "worker".to_owned(), false, holder).await
+    bench
+        .engine
+        .queues()
+        .open_session(&name(), "worker".to_owned(), SessionRole::Consumer, holder)
+        .await
 }
 
 async fn wait_for_deletion(bench: &Bench) {

@@ -1,6 +1,6 @@
 //! Queues that route their failed records, and the TTL of a queue.
 
-use logmill_engine::{Credit, Error, Principal, ScanQuota, Token, WaitReason};
+use logmill_engine::{Credit, Error, Principal, ScanQuota, SessionRole, Token, WaitReason};
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
     DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, DeploymentSpec, FailureAction,
@@ -166,7 +166,10 @@ async fn a_record_whose_reject_fails_returns_when_its_session_ends() {
     let queue = queue();
     let credit = Credit { records: 1, bytes: 1 << 20 };
     for attempt in [1, 2] {
-        let session = queues.open_session(&queue, "worker".to_owned(), false, None).await.unwrap();
+        let session = queues
+            .open_session(&queue, "worker".to_owned(), SessionRole::Consumer, None)
+            .await
+            .unwrap();
         let polled = session.receive(&Principal::Operator, credit, 30_000).await.unwrap();
         let (id, queued) = &polled.records[0];
         assert_eq!(queued.attempt, attempt);
@@ -202,7 +205,10 @@ async fn with_a_ttl_of_zero_only_an_open_session_gets_a_record() {
     described(&bench, |found| found.counts.dead_lettered == 1).await;
     let queues = bench.engine.queues();
     let queue = queue();
-    let session = queues.open_session(&queue, "worker".to_owned(), false, None).await.unwrap();
+    let session = queues
+        .open_session(&queue, "worker".to_owned(), SessionRole::Consumer, None)
+        .await
+        .unwrap();
     let credit = || Credit { records: 1, bytes: 1 << 20 };
     // After this, the lane knows of the session.
     assert!(session.receive(&Principal::Operator, credit(), 0).await.unwrap().records.is_empty());

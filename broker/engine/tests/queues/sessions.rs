@@ -1,6 +1,6 @@
 //! Sessions, whose leases end with them instead of after a timeout.
 
-use logmill_engine::{Credit, Error, Principal, Session, WaitReason};
+use logmill_engine::{Credit, Error, Principal, Session, SessionRole, WaitReason};
 use logmill_model::Backoff;
 use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 
@@ -9,7 +9,8 @@ use super::{Bench, LEASE_MS, queue, settings};
 const CREDIT: Credit = Credit { records: 10, bytes: 1 << 20 };
 
 async fn open(bench: &Bench, is_exclusive: bool) -> Result<Session, Error> {
-    bench.engine.queues().open_session(&queue(), "worker".to_owned(), is_exclusive, None).await
+    let role = if is_exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
+    bench.engine.queues().open_session(&queue(), "worker".to_owned(), role, None).await
 }
 
 /// The lease, offset and attempt of each received record.

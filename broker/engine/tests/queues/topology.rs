@@ -44,7 +44,7 @@ fn counts(bench: &Bench) -> (u64, u64) {
 }
 
 async fn open(bench: &Bench, role: SessionRole) -> Session {
-    bench.engine.queues().open_session_as(&jobs(), "worker".to_owned(), role, None).await.unwrap()
+    bench.engine.queues().open_session(&jobs(), "worker".to_owned(), role, None).await.unwrap()
 }
 
 async fn create_exchange(bench: &Bench, name: &str, auto_delete: bool) {

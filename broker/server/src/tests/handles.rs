@@ -174,7 +174,7 @@ async fn receive(session: &QueueSession, wait_ms: u64) -> Result<Polled, Fault> 
 /// Opens a session on a queue by its name.
 async fn open_session(caller: &Caller, queue: &str) -> Result<QueueSession, Fault> {
     let queue = caller.queue(queue.parse().unwrap(), None)?;
-    Box::pin(queue.open_session(false)).await
+    Box::pin(queue.open_session(SessionRole::Consumer, None)).await
 }
 
 fn error_code<T>(result: Result<T, Fault>) -> Option<ErrorCode> {

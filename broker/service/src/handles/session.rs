@@ -18,17 +18,13 @@ pub struct QueueSession {
 }
 
 impl Queue {
-    /// Opens a session. While an exclusive one is open, no other worker receives records.
+    /// Opens a session. While an exclusive one is open, no other worker receives records. A queue that has a
+    /// holder requires that `holder`.
     ///
     /// # Errors
     /// Forbidden without the right to consume; unknown deployment; bad request if the queue is spread
     /// over shards or leases key runs; queue locked; consumer conflict.
-    pub async fn open_session(&self, is_exclusive: bool) -> Result<QueueSession> {
-        let role = if is_exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
-        self.open_session_as(role, None).await
-    }
-
-    pub(super) async fn open_session_as(
+    pub async fn open_session(
         &self,
         role: SessionRole,
         holder: Option<&QueueHolder>,
@@ -38,7 +34,7 @@ impl Queue {
             return Err(Fault::bad_request("a session cannot lease key runs".to_owned()));
         }
         let worker = self.worker.clone().unwrap_or_else(|| default_worker(&cx.caller));
-        let opened = cx.engine().queues().open_session_as(&self.name, worker, role, holder).await;
+        let opened = cx.engine().queues().open_session(&self.name, worker, role, holder).await;
         let session = cx.confirmed(opened).await?;
         Ok(QueueSession { cx, queue: self.clone(), session })
     }

@@ -149,7 +149,7 @@ impl Topology {
     ) -> Result<QueueSession> {
         self.queue(&name).await?;
         let queue = self.cx.caller.queue(name, Some(Right::Consume))?;
-        Box::pin(queue.open_session_as(role, self.holder.get())).await
+        Box::pin(queue.open_session(role, self.holder.get())).await
     }
 
     /// The policy and labels of a topic.

@@ -81,21 +81,6 @@ impl Queues {
         &self,
         name: &DeploymentName,
         worker: String,
-        is_exclusive: bool,
-        holder: Option<&QueueHolder>,
-    ) -> Result<Session, Error> {
-        let role = if is_exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
-        self.open_session_as(name, worker, role, holder).await
-    }
-
-    /// Like [`open_session`](Self::open_session), in any role.
-    ///
-    /// # Errors
-    /// As [`open_session`](Self::open_session).
-    pub async fn open_session_as(
-        &self,
-        name: &DeploymentName,
-        worker: String,
         role: SessionRole,
         holder: Option<&QueueHolder>,
     ) -> Result<Session, Error> {
