@@ -17,7 +17,7 @@ use crate::duration::{format_duration, parse_duration};
 use crate::{Error, TopicName, named_enum};
 
 pub use patch::{DeploymentPatch, InapplicableSetting};
-pub use route::{DeadLetterRoute, RouteTarget};
+pub use route::{DeadLetterRoute, InvalidRoute, RouteTarget};
 pub use spec::{ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec, QueueLifetime};
 pub use stored::BuiltIn;
 

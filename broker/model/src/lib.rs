@@ -67,8 +67,8 @@ pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason};
 pub use deployment::{
     Backoff, BuiltIn, ConsumerSpec, Counts, DeadLetterRoute, DeliverySpec, DeploymentKind,
     DeploymentPatch, DeploymentSpec, DesiredState, FailureAction, InapplicableSetting,
-    LimitsChange, ModuleLimits, Order, OutputGrant, QueueLifetime, RouteTarget, Unrouted,
-    optional_digest,
+    InvalidRoute, LimitsChange, ModuleLimits, Order, OutputGrant, QueueLifetime, RouteTarget,
+    Unrouted, optional_digest,
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{as_ms, format_duration, parse_duration};

@@ -38,6 +38,50 @@ pub enum RouteTarget {
     },
 }
 
+/// Why the config entries of a queue are not a valid [`DeadLetterRoute`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidRoute {
+    /// An entry exceeds [`DeathHistory::TEXT_BYTES_MAX`].
+    #[error("{entry} must be at most {max} bytes, got {bytes}", max = DeathHistory::TEXT_BYTES_MAX)]
+    TooLong {
+        /// The name of the entry.
+        entry: String,
+        /// The size of its value.
+        bytes: usize,
+    },
+    /// An entry is not the name of a topic.
+    #[error(transparent)]
+    Topic(#[from] crate::Error),
+    /// It has no target, or two.
+    #[error(
+        "a route for failed records needs either {topic} or {namespace}",
+        topic = DeadLetterRoute::TOPIC,
+        namespace = DeadLetterRoute::NAMESPACE
+    )]
+    Target,
+    /// It has a second topic, but no exchange.
+    #[error(
+        "{second} needs {exchange}",
+        second = DeadLetterRoute::SECOND_TOPIC,
+        exchange = DeadLetterRoute::EXCHANGE
+    )]
+    MissingExchange,
+    /// The name of its exchange is not plain.
+    #[error("{entry} must be a plain name, got {0:?}", entry = DeadLetterRoute::EXCHANGE)]
+    ExchangeName(String),
+    /// It leads to something other than the topics of its exchange.
+    #[error(
+        "with {entry}={plain}, failed records can only be routed to {declared} or {plain}; remove that entry",
+        entry = DeadLetterRoute::EXCHANGE
+    )]
+    OutsideExchange {
+        /// The topic `exchange..NAME`.
+        declared: TopicName,
+        /// The topic `NAME`.
+        plain: TopicName,
+    },
+}
+
 impl DeadLetterRoute {
     /// The config entry of [`RouteTarget::Topic`].
     pub const TOPIC: &str = "queue.route.topic";
@@ -116,8 +160,8 @@ impl DeadLetterRoute {
     /// Reads the route from the config of a queue; `None` if it has none.
     ///
     /// # Errors
-    /// A description of the invalid entry.
-    pub fn from_config(config: &[(String, String)]) -> Result<Option<Self>, String> {
+    /// [`InvalidRoute`] if an entry is invalid, or the entries contradict each other.
+    pub fn from_config(config: &[(String, String)]) -> Result<Option<Self>, InvalidRoute> {
         let entry = |wanted: &str| {
             config.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone())
         };
@@ -127,19 +171,13 @@ impl DeadLetterRoute {
         }
         let max = DeathHistory::TEXT_BYTES_MAX;
         if let Some((name, value)) = entries.find(|(_, value)| value.len() > max) {
-            return Err(format!("{name} must be at most {max} bytes, got {}", value.len()));
+            return Err(InvalidRoute::TooLong { entry: name.clone(), bytes: value.len() });
         }
-        let parse = |topic: String| topic.parse::<TopicName>().map_err(|error| error.to_string());
+        let parse = |topic: String| topic.parse::<TopicName>();
         let target = match (entry(Self::TOPIC), entry(Self::NAMESPACE)) {
             (Some(topic), None) => RouteTarget::Topic(parse(topic)?),
             (None, Some(namespace)) => RouteTarget::QueueByKey { namespace },
-            _ => {
-                return Err(format!(
-                    "a route for failed records needs either {} or {}",
-                    Self::TOPIC,
-                    Self::NAMESPACE
-                ));
-            }
+            _ => return Err(InvalidRoute::Target),
         };
         let route = Self {
             target,
@@ -154,25 +192,22 @@ impl DeadLetterRoute {
     }
 
     /// Checks that a route with an exchange has only topics of that exchange, and that any other has one topic.
-    fn check_exchange(&self) -> Result<(), String> {
+    fn check_exchange(&self) -> Result<(), InvalidRoute> {
         let Some(name) = &self.exchange else {
             return match self.second_topic {
-                Some(_) => Err(format!("{} needs {}", Self::SECOND_TOPIC, Self::EXCHANGE)),
+                Some(_) => Err(InvalidRoute::MissingExchange),
                 None => Ok(()),
             };
         };
-        let own = Self::exchange_topics(name)
-            .ok_or_else(|| format!("{} must be a plain name, got {name:?}", Self::EXCHANGE))?;
+        let own =
+            Self::exchange_topics(name).ok_or_else(|| InvalidRoute::ExchangeName(name.clone()))?;
         if matches!(self.target, RouteTarget::Topic(_))
             && self.topics().iter().all(|topic| own.contains(topic))
         {
             return Ok(());
         }
         let [declared, plain] = own;
-        Err(format!(
-            "with {}={name}, failed records can only be routed to {declared} or {plain}; remove that entry",
-            Self::EXCHANGE
-        ))
+        Err(InvalidRoute::OutsideExchange { declared, plain })
     }
 
     /// All topics that it may lead to. Empty if the keys of records choose them.
@@ -232,7 +267,7 @@ mod tests {
         assert_eq!(entries, expected);
         assert_eq!(DeadLetterRoute::from_config(&config), Ok(Some(route)));
         assert_eq!(DeadLetterRoute::from_config(&[]), Ok(None));
-        assert!(DeadLetterRoute::from_config(&config[1..]).is_err(), "no target");
+        assert_eq!(DeadLetterRoute::from_config(&config[1..]), Err(InvalidRoute::Target));
     }
 
     #[test]
