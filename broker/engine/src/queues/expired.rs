@@ -37,9 +37,13 @@ impl ExpiryIndex {
 }
 
 impl QueueLane {
-    /// Removes expired records from a lease. If a dead letter cannot be written now, its record waits
-    /// without spending an attempt.
-    pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
+    /// Removes expired records from the lease of a poll or a `session`. If a dead letter cannot be written
+    /// now, its record waits without spending an attempt.
+    pub(super) async fn without_expired(
+        &mut self,
+        mut leased: Leased,
+        session: Option<u64>,
+    ) -> Leased {
         let Some(policy) = self.expiry_policy() else { return leased };
         let now = self.driver.db.clock.now();
         let records = std::mem::take(&mut leased.records);
@@ -52,7 +56,7 @@ impl QueueLane {
                     .is_some_and(|parked| parked.place.is_some())
             };
             let start = match record.attempt {
-                1 => self.ttl_start(policy, *offset, *append_ts, *hops, content),
+                1 => self.ttl_start(policy, session, *offset, *append_ts, *hops, content),
                 _ => *append_ts,
             };
             let failure = policy.check(start, *hops, content, now).filter(|_| !is_redriven());
@@ -173,8 +177,14 @@ impl QueueLane {
                 }
                 bytes += BatchBuilder::encoded_bytes(record);
                 let envelope = &batch.envelope;
-                let start =
-                    self.ttl_start(policy, *offset, envelope.append_ts, envelope.hops, record);
+                let start = self.ttl_start(
+                    policy,
+                    None,
+                    *offset,
+                    envelope.append_ts,
+                    envelope.hops,
+                    record,
+                );
                 if let Some(time) = policy.expires_at(start, envelope.hops, record) {
                     self.expiries.times.insert(*offset, time);
                 }
@@ -183,20 +193,30 @@ impl QueueLane {
         }
     }
 
-    /// The time from which a record's TTL counts: its append. If the TTL is 0, a session that was open on
-    /// its arrival first gets time to receive it.
+    /// The time from which a record's TTL counts: its append. If the TTL is 0, a consumer that was open on
+    /// its arrival first gets time to receive it. That must be `session`, if one is given.
     fn ttl_start(
         &self,
         policy: ExpiryPolicy,
+        session: Option<u64>,
         offset: Offset,
         append_ts: Timestamp,
         hops: u8,
         record: &Record,
     ) -> Timestamp {
-        let has_grace_period = offset >= self.unattended_end
-            && self.sessions.borrow().has_open()
-            && policy.expires_at(append_ts, hops, record) == Some(append_ts);
+        let has_grace_period =
+            self.sessions.borrow().precedes(session, self.driver.spec.source, offset)
+                && policy.expires_at(append_ts, hops, record) == Some(append_ts);
         if has_grace_period { append_ts.plus_ms(QUEUE_ZERO_TTL_GRACE_MS) } else { append_ts }
+    }
+
+    /// Whether a record has a TTL of 0, and this session has come too late to receive it.
+    pub(super) fn is_late_for(&self, session: u64, queued: &QueuedRecord) -> bool {
+        let QueuedRecord { offset, append_ts, hops, record, .. } = queued;
+        !self.sessions.borrow().precedes(Some(session), self.driver.spec.source, *offset)
+            && self.expiry_policy().is_some_and(|policy| {
+                policy.expires_at(*append_ts, *hops, record) == Some(*append_ts)
+            })
     }
 
     async fn settle_expired(

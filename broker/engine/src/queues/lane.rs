@@ -65,8 +65,6 @@ pub(crate) struct QueueLane {
     /// The last failed record that the route could not take, and why.
     pub(super) unroutable: Option<(Offset, WaitReason)>,
     pub(super) expiries: ExpiryIndex,
-    /// The records before this offset arrived while no session was open.
-    pub(super) unattended_end: Offset,
     pub(super) last_failures: LastFailures,
     /// When to check for expired and removed records, if the lane has a backlog.
     pub(super) sweep_at: Instant,
@@ -99,7 +97,6 @@ impl QueueLane {
             driver.delivery.release_all();
         }
         let sessions = leasing.sessions.subscribe();
-        let unattended_end = driver.source.end();
         Self {
             commits: CommitPipeline::new(&driver.db, rules, driver.id, &driver.spec.deployment),
             driver,
@@ -115,7 +112,6 @@ impl QueueLane {
             undeliverable: None,
             unroutable: None,
             expiries: ExpiryIndex::default(),
-            unattended_end,
             last_failures: LastFailures::default(),
             sweep_at: Instant::now(),
             records_at: None,
@@ -166,9 +162,6 @@ impl QueueLane {
         let records = delivery.open_records();
         status.set_limit(delivery.describe_limit().map(|reason| ReachedLimit { records, reason }));
         let event = self.next_event().await;
-        if !self.sessions.borrow().has_open() {
-            self.unattended_end = self.driver.source.end();
-        }
         self.expire().await?;
         let mut done = 0;
         match event {
@@ -206,7 +199,7 @@ impl QueueLane {
                 QueueRequest::Receive(wanted) if wanted.reply.is_closed() => {}
                 QueueRequest::Receive(wanted) => {
                     let leased = self.receive(&wanted).await;
-                    let leased = self.without_expired(leased).await;
+                    let leased = self.without_expired(leased, wanted.session).await;
                     let leased = self.without_unselected(leased).await;
                     self.is_awaited |= leased.records.is_empty();
                     done += 1 + leased.records.len();

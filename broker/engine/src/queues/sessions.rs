@@ -3,9 +3,9 @@
 //! A lease stores the ID of its session, and a lane ends each lease whose session is not open. That one
 //! rule covers a closed session, a start and a failover, and leaves a redeploy without effect.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::{DeploymentName, Timestamp};
+use logmill_model::{DeploymentName, Offset, PartitionId, Timestamp};
 use tokio::sync::watch;
 
 use crate::Error;
@@ -21,6 +21,9 @@ pub enum SessionRole {
     Passive,
 }
 
+/// The end of each partition of a queue when a session was opened.
+pub(crate) type PartitionEnds = BTreeMap<PartitionId, Offset>;
+
 /// The sessions of one queue. All clones share them.
 #[derive(Clone)]
 pub(crate) struct Sessions(watch::Sender<SessionsState>);
@@ -30,7 +33,7 @@ pub(crate) struct Sessions(watch::Sender<SessionsState>);
 pub(crate) struct SessionsState {
     open: BTreeSet<u64>,
     /// The open sessions that are not passive.
-    consumers: BTreeSet<u64>,
+    consumers: BTreeMap<u64, PartitionEnds>,
     /// Whether the one consumer is exclusive.
     is_exclusive: bool,
     /// Until when it is known to be in use, apart from consumers.
@@ -45,8 +48,13 @@ impl SessionsState {
         self.open.contains(&id)
     }
 
-    pub(super) fn has_open(&self) -> bool {
-        !self.open.is_empty()
+    /// Whether this session, or any for `None`, is a consumer and was open when a record arrived.
+    pub(super) fn precedes(&self, id: Option<u64>, partition: PartitionId, offset: Offset) -> bool {
+        let precedes = |ends: &PartitionEnds| ends.get(&partition).is_none_or(|end| *end <= offset);
+        match id {
+            Some(id) => self.consumers.get(&id).is_some_and(precedes),
+            None => self.consumers.values().any(precedes),
+        }
     }
 
     fn idle_since(&self) -> Option<Timestamp> {
@@ -70,7 +78,13 @@ impl SessionsState {
         Ok(())
     }
 
-    fn add(&mut self, name: &DeploymentName, id: u64, role: SessionRole) -> Result<(), Error> {
+    fn add(
+        &mut self,
+        name: &DeploymentName,
+        id: u64,
+        role: SessionRole,
+        ends: PartitionEnds,
+    ) -> Result<(), Error> {
         if role == SessionRole::Passive {
             self.check_exists(name)?;
             self.open.insert(id);
@@ -85,13 +99,13 @@ impl SessionsState {
             )));
         }
         self.open.insert(id);
-        self.consumers.insert(id);
+        self.consumers.insert(id, ends);
         self.is_exclusive = is_exclusive;
         Ok(())
     }
 
     fn remove_consumer(&mut self, id: u64) {
-        if self.consumers.remove(&id) {
+        if self.consumers.remove(&id).is_some() {
             self.is_exclusive = false;
         }
     }
@@ -108,9 +122,10 @@ impl Sessions {
         name: &DeploymentName,
         id: u64,
         role: SessionRole,
+        ends: PartitionEnds,
     ) -> Result<(), Error> {
         let mut result = Ok(());
-        self.update(|state| result = state.add(name, id, role));
+        self.update(|state| result = state.add(name, id, role, ends));
         result
     }
 

@@ -219,6 +219,26 @@ async fn with_a_ttl_of_zero_only_an_open_session_gets_a_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_record_with_a_ttl_of_zero_does_not_reach_a_later_or_passive_session() {
+    let bench = Bench::new(routing(&to_topic("nowhere"), Some(0))).await;
+    let queues = bench.engine.queues();
+    let queue = queue();
+    let open = |role| queues.open_session(&queue, "worker".to_owned(), role, None);
+    let credit = Credit { records: 1, bytes: 1 << 20 };
+    // This consumer requests nothing, so each record stays for its grace period.
+    let _busy = open(SessionRole::Consumer).await.unwrap();
+    let passive = open(SessionRole::Passive).await.unwrap();
+    bench.produce(&["first"]).await;
+    assert!(passive.receive(&Principal::Operator, credit, 0).await.unwrap().records.is_empty());
+    bench.produce(&["second"]).await;
+    let later = open(SessionRole::Consumer).await.unwrap();
+    bench.produce(&["third"]).await;
+    let polled = later.receive(&Principal::Operator, credit, 30_000).await.unwrap();
+    assert_eq!(polled.records[0].1.record.key, Some("third".into()));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_route_excludes_dropping_and_a_dead_letter_topic() {
     let bench = Bench::new(settings()).await;
     let patch = || routing(&to_topic("x"), None).patch;

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Polled, Queues, check};
 use crate::deployments::lifetimes::require_holder;
 use crate::queues::SettleOutcome;
-use crate::queues::sessions::{SessionRole, Sessions};
+use crate::queues::sessions::{PartitionEnds, SessionRole, Sessions};
 use crate::rules::wait::FormatReason;
 use crate::{Error, Principal, QueueHolder};
 
@@ -86,10 +86,15 @@ impl Queues {
     ) -> Result<Session, Error> {
         check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
         self.require_one_shard(name)?;
-        let sessions = self.queue(name).await?.sessions.clone();
+        let (sessions, ends) = {
+            let queue = self.queue(name).await?;
+            let end = |lane: &LaneId| (lane.source, self.db.views.stable_end(lane.source));
+            let ends: PartitionEnds = queue.lanes.iter().map(|(lane, _)| end(lane)).collect();
+            (queue.sessions.clone(), ends)
+        };
         require_holder(&self.db.views.catalog(), name, holder.map(QueueHolder::id))?;
         let id = u64::from_be_bytes(random_bytes()?);
-        sessions.open(name, id, role)?;
+        sessions.open(name, id, role, ends)?;
         let session = Session {
             queues: self.clone(),
             name: name.clone(),
