@@ -109,6 +109,20 @@ impl Dispatcher {
 }
 
 impl QueueLane {
+    /// Whether a request is from a passive session, while a consumer has credit: it is waiting, or its next
+    /// request is expected.
+    pub(super) fn would_overtake(&self, wanted: &Receive) -> bool {
+        let now = Instant::now();
+        let sessions = self.sessions.borrow();
+        let has_credit = |waiter: &Waiter| match &waiter.wanted {
+            Some(waiting) => !waiting.reply.is_closed(),
+            None => waiter.until > now,
+        };
+        let mut waiters = self.dispatcher.waiters.iter();
+        wanted.session.is_some_and(|id| !sessions.is_consumer(id))
+            && waiters.any(|(id, waiter)| sessions.is_consumer(*id) && has_credit(waiter))
+    }
+
     /// Leases up to `max` records to the waiting sessions, and times out the requests that are overdue.
     pub(super) async fn serve_sessions(&mut self, max: usize) {
         let now = Instant::now();

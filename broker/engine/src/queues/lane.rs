@@ -198,7 +198,15 @@ impl QueueLane {
             match request {
                 QueueRequest::Receive(wanted) if wanted.reply.is_closed() => {}
                 QueueRequest::Receive(wanted) => {
-                    let leased = self.receive(&wanted).await;
+                    if self.would_overtake(&wanted) {
+                        self.serve_sessions(QUEUE_STEP_MAX.saturating_sub(done)).await;
+                        // Their records may fill the commit.
+                        done = QUEUE_STEP_MAX;
+                    }
+                    let leased = match self.would_overtake(&wanted) {
+                        true => Leased::default(),
+                        false => self.receive(&wanted).await,
+                    };
                     let leased = self.without_expired(leased, wanted.session).await;
                     let leased = self.without_unselected(leased).await;
                     self.is_awaited |= leased.records.is_empty();

@@ -48,6 +48,10 @@ impl SessionsState {
         self.open.contains(&id)
     }
 
+    pub(super) fn is_consumer(&self, id: u64) -> bool {
+        self.consumers.contains_key(&id)
+    }
+
     /// Whether this session, or any for `None`, is a consumer and was open when a record arrived.
     pub(super) fn precedes(&self, id: Option<u64>, partition: PartitionId, offset: Offset) -> bool {
         let precedes = |ends: &PartitionEnds| ends.get(&partition).is_none_or(|end| *end <= offset);

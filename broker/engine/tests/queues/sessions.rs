@@ -177,3 +177,25 @@ async fn a_wait_without_records_ends_and_one_commit_leases_a_window() {
     assert_eq!(receive(&session, Credit { records: 200, ..CREDIT }, 30_000).await.len(), 200);
     bench.engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_passive_session_gets_only_what_waiting_consumers_have_no_credit_for() {
+    let bench = Bench::new(settings()).await;
+    let queues = bench.engine.queues();
+    let queue = queue();
+    let consumer = open(&bench, false).await.unwrap();
+    let passive =
+        queues.open_session(&queue, "worker".to_owned(), SessionRole::Passive, None).await.unwrap();
+    for round in 1..=20 {
+        bench.produce(&["", ""]).await;
+        // The unsettled records of earlier rounds leave each session credit for one.
+        let credit = Credit { records: round, ..CREDIT };
+        let (first, second) = tokio::join!(
+            Box::pin(receive(&consumer, credit, 30_000)),
+            Box::pin(receive(&passive, credit, 0)),
+        );
+        let end = u64::from(round) * 2;
+        assert_eq!((first[0].1, second[0].1), (end - 2, end - 1));
+    }
+    bench.engine.shutdown().await.unwrap();
+}
