@@ -3,8 +3,8 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use logmill_model::{CommitClass, Timestamp};
+use logmill_state::Commit;
 use logmill_state::delivery::AttemptResult;
-use logmill_state::{Append, Commit};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -87,10 +87,8 @@ impl QueueLane {
         let dead_letters = std::mem::take(&mut self.writes);
         let has_dead_letters = dead_letters.batches() > 0;
         let class = if has_dead_letters { CommitClass::Produce } else { CommitClass::Progress };
-        // A route drops the records whose destination does not exist.
-        let ends_with_topic = self.leasing.route.is_some();
         let appends = dead_letters.into_appends(&self.driver.db.schedule_ids);
-        let appends = appends.map(|append| Append { ends_with_topic, ..append }).collect();
+        let appends = appends.map(|append| self.tie_to_destination(append)).collect();
         let commit = Commit { appends, class, ..Commit::default() };
         let replies = Replies { has_dead_letters, ..next };
         let decisions = self.decisions.take();

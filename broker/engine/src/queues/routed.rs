@@ -7,7 +7,9 @@ use logmill_model::{
     DeadLetterRoute, DeadRecord, DeathReason, DeploymentName, LogLevel, Offset, PartitionId,
     RouteTarget, TopicName, World,
 };
+use logmill_state::Append;
 use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_state::views::catalog::Catalog;
 
 use super::lane::QueueLane;
 use super::records::StoredRecord;
@@ -30,6 +32,14 @@ pub(super) enum Routing {
 /// Whether the destination of a route is one that its deploy has authorized.
 fn is_authorized(route: &DeadLetterRoute, topic: &TopicName) -> bool {
     route.exchange.is_none() || route.topics().contains(topic)
+}
+
+/// Whether a topic is read by the queue of its name.
+fn has_queue(catalog: &Catalog, topic: &TopicName) -> bool {
+    let name = topic.as_str().parse::<DeploymentName>().ok();
+    name.and_then(|name| catalog.active_version(&name)).is_some_and(|version| {
+        version.settings.world() == World::Queue && version.settings.on.contains(topic)
+    })
 }
 
 impl QueueLane {
@@ -187,16 +197,25 @@ impl QueueLane {
         partition
     }
 
+    /// Makes the sequencer omit a routed append whose topic, or whose queue if a key has named one, is deleted
+    /// first. Otherwise a later queue of that name would get it.
+    pub(super) fn tie_to_destination(&self, append: Append) -> Append {
+        let Some(route) = &self.leasing.route else { return append };
+        let catalog = self.driver.db.views.catalog();
+        let topic = catalog.topic_name(append.partition.topic);
+        let topic = topic.filter(|_| matches!(route.target, RouteTarget::QueueByKey { .. }));
+        let ends_with_queue = topic.map(|topic| {
+            // If the queue is already gone, any recorded deletion counts as a later one.
+            let record = catalog.topic(topic).filter(|_| has_queue(&catalog, topic));
+            record.and_then(|record| record.queue_deleted_ts).unwrap_or_default()
+        });
+        Append { ends_with_topic: true, ends_with_queue, ..append }
+    }
+
     /// Whether a topic exists. One that a key names must also be read by the queue of its name.
     fn has_destination(&self, route: &DeadLetterRoute, topic: &TopicName) -> bool {
         let catalog = self.driver.db.views.catalog();
-        let has_queue = || {
-            let name = topic.as_str().parse::<DeploymentName>().ok();
-            name.and_then(|name| catalog.active_version(&name)).is_some_and(|version| {
-                version.settings.world() == World::Queue && version.settings.on.contains(topic)
-            })
-        };
         catalog.reachable_topic(topic).is_some()
-            && (matches!(route.target, RouteTarget::Topic(_)) || has_queue())
+            && (matches!(route.target, RouteTarget::Topic(_)) || has_queue(&catalog, topic))
     }
 }

@@ -5,8 +5,8 @@ use logmill_engine::{
     RemoveIf, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
-    DeploymentName, DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions,
-    TopicExtras, TopicLabels, TopicName, TopicPolicy,
+    DeadLetterRoute, DeploymentName, DeploymentPatch, FailureAction, Record, RecordBatch,
+    RecordConditions, TopicExtras, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_wire::{Disposition, SettleOutcome};
 
@@ -91,6 +91,15 @@ async fn send_to_queue(bench: &Bench) -> Result<(), Error> {
     bench.engine.topics().produce_all(&topic("jobs"), vec![message]).await?.await.map(drop)
 }
 
+/// Declares the queue `jobs`, and the queue `other`, which keeps its topic.
+async fn declare_with_other_reader(bench: &Bench) {
+    let mut other_reader = settings();
+    other_reader.name = "other".parse().unwrap();
+    other_reader.patch.on = Some(vec![topic("jobs")]);
+    declare(bench, declaration()).await;
+    bench.engine.deployments().deploy(&Principal::Operator, other_reader).await.unwrap();
+}
+
 fn has_topic(bench: &Bench, name: &str) -> bool {
     bench.engine.topics().record(&topic(name)).is_ok()
 }
@@ -129,11 +138,7 @@ async fn a_queue_is_removed_with_its_topic_and_bindings_if_its_conditions_hold()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_for_a_deleted_queue_is_rejected_although_its_topic_remains() {
     let bench = Bench::new(settings()).await;
-    let mut other_reader = settings();
-    other_reader.name = "other".parse().unwrap();
-    other_reader.patch.on = Some(vec![topic("jobs")]);
-    declare(&bench, declaration()).await;
-    bench.engine.deployments().deploy(&Principal::Operator, other_reader).await.unwrap();
+    declare_with_other_reader(&bench).await;
     send_to_queue(&bench).await.unwrap();
     assert_eq!(remove(&bench, RemoveIf::default()).await.unwrap(), 1);
     assert!(has_topic(&bench, "jobs"));
@@ -215,5 +220,36 @@ async fn only_consumers_decide_when_an_auto_delete_queue_is_deleted() {
     assert_eq!(counts(&bench), (0, 1));
     consumer.make_passive();
     assert!(declare(&bench, auto_delete()).await.is_created);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_that_follows_the_deletion_of_its_queue_does_not_reach_the_next_one() {
+    let mut request = settings();
+    request.patch.config = Some(DeadLetterRoute::for_exchange("", "q", "", None).to_config());
+    let bench = Bench::new(request).await;
+    declare_with_other_reader(&bench).await;
+    bench.produce(&["jobs"]).await;
+    let lease = bench.receive(1).await[0].0;
+
+    // The lane still sees the queue while its deletion is sequenced, but not durable.
+    bench.storage.hold_syncs();
+    let reject = async {
+        let storage = bench.storage.clone();
+        tokio::task::spawn_blocking(move || storage.wait_for_held_sync()).await.unwrap();
+        let release = async {
+            // This lets the lane run first. The outcome must be the same in any order.
+            for _ in 0..1000 {
+                tokio::task::yield_now().await;
+            }
+            bench.storage.release_syncs();
+        };
+        tokio::join!(bench.answer(lease, Disposition::Reject { reason: String::new() }), release).0
+    };
+    let (removed, outcome) =
+        tokio::join!(Box::pin(remove(&bench, RemoveIf::default())), Box::pin(reject));
+    removed.unwrap();
+    assert_eq!(outcome, SettleOutcome::Done);
+    assert_eq!(declare(&bench, declaration()).await.ready, 0);
     bench.engine.shutdown().await.unwrap();
 }
