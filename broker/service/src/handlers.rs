@@ -21,7 +21,7 @@ pub(crate) mod lanes;
 pub(crate) mod queues;
 mod rebuilds;
 mod replays;
-mod schedules;
+pub(crate) mod schedules;
 mod state;
 mod timeline;
 pub(crate) mod topics;

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
-    CommitClass, Idempotency, PartitionId, Record, RecordBatch, ScheduleId, Timestamp, TopicName,
+    CommitClass, DeploymentName, Idempotency, PartitionId, Record, RecordBatch, ScheduleId,
+    Timestamp, TopicName,
 };
 use logmill_state::commit::fingerprints;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_state::limits::SCHEDULES_MAX;
 use logmill_state::views::catalog::Catalog;
-use logmill_state::{Append, Commit, Rejection};
+use logmill_state::{Append, Commit, Precondition, Rejection};
 use logmill_wire::{DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage};
 
 use crate::Error;
@@ -25,6 +26,27 @@ impl Schedules {
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::Invalid`] if the record is invalid or the delay is
     /// too long; [`Error::ScheduleRejected`] if too many records are pending; [`Error::DiskFull`], [`Error::Quarantined`].
     pub async fn create(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
+        self.create_if(request, Vec::new()).await
+    }
+
+    /// Like [`create`](Self::create), for a record that is addressed to a queue of this shard.
+    ///
+    /// # Errors
+    /// As [`create`](Self::create); [`Rejection::NoSuchDeployment`] if the queue is deleted before the record is
+    /// sequenced, also if the topic has outlived it.
+    pub async fn create_for_queue(
+        &self,
+        request: ScheduleRequest,
+        queue: DeploymentName,
+    ) -> Result<ScheduleDescription, Error> {
+        self.create_if(request, vec![Precondition::Deployment(queue)]).await
+    }
+
+    async fn create_if(
+        &self,
+        request: ScheduleRequest,
+        preconditions: Vec<Precondition>,
+    ) -> Result<ScheduleDescription, Error> {
         let ScheduleRequest { topic, partition, mut record, deliver } = request;
         let db = &self.db;
         self.require_schedules()?;
@@ -66,7 +88,8 @@ impl Schedules {
                 return Err(Error::ScheduleRejected(text));
             }
         }
-        self.change_schedules(schedule.encode(id, &record), CommitClass::Produce, lock).await?;
+        let commit = Commit { preconditions, class: CommitClass::Produce, ..Commit::default() };
+        self.commit_change(schedule.encode(id, &record), commit, lock).await?;
         Ok(ScheduleDescription { id, topic, deliver_ts: due, duplicate: false })
     }
 
@@ -95,11 +118,21 @@ impl Schedules {
         class: CommitClass,
         lock: impl Send + 'static,
     ) -> Result<(), Error> {
+        self.commit_change(record, Commit { class, ..Commit::default() }, lock).await
+    }
+
+    /// Like [`change_schedules`](Self::change_schedules), with the class and preconditions of `commit`.
+    async fn commit_change(
+        &self,
+        record: Record,
+        mut commit: Commit,
+        lock: impl Send + 'static,
+    ) -> Result<(), Error> {
         let db = Arc::clone(&self.db);
         let batch = RecordBatch::from_records([&record])?;
+        commit.appends.push(Append::new(PartitionId::SCHEDULES, batch));
         let change = async move {
-            let appends = vec![Append::new(PartitionId::SCHEDULES, batch)];
-            let committed = db.commit(Commit { appends, class, ..Commit::default() }).await;
+            let committed = db.commit(commit).await;
             drop(lock);
             committed
         };

@@ -5,10 +5,10 @@ use logmill_engine::{
     RemoveIf, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
-    DeadLetterRoute, DeploymentName, DeploymentPatch, FailureAction, Record, RecordBatch,
-    RecordConditions, TopicExtras, TopicLabels, TopicName, TopicPolicy,
+    DeadLetterRoute, DeliverAt, DeploymentName, DeploymentPatch, FailureAction, Record,
+    RecordBatch, RecordConditions, TopicExtras, TopicLabels, TopicName, TopicPolicy,
 };
-use logmill_wire::{Disposition, SettleOutcome};
+use logmill_wire::{Disposition, ErrorCode, Fault, ScheduleRequest, SettleOutcome};
 
 use super::{Bench, settings};
 
@@ -251,5 +251,24 @@ async fn a_dead_letter_that_follows_the_deletion_of_its_queue_does_not_reach_the
     removed.unwrap();
     assert_eq!(outcome, SettleOutcome::Done);
     assert_eq!(declare(&bench, declaration()).await.ready, 0);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delayed_message_for_a_deleted_queue_is_rejected_although_its_topic_remains() {
+    let bench = Bench::new(settings()).await;
+    declare_with_other_reader(&bench).await;
+    let schedules = bench.engine.schedules();
+    let request = || ScheduleRequest {
+        topic: topic("jobs"),
+        partition: None,
+        record: Record::default(),
+        deliver: DeliverAt::Delay(60_000),
+    };
+    schedules.create_for_queue(request(), jobs()).await.unwrap();
+    remove(&bench, RemoveIf::default()).await.unwrap();
+    let error = schedules.create_for_queue(request(), jobs()).await.unwrap_err();
+    assert_eq!(Fault::from(error).code, ErrorCode::UnknownDeployment);
+    assert_eq!(schedules.list(10, |_| true).total, 1);
     bench.engine.shutdown().await.unwrap();
 }

@@ -1,8 +1,8 @@
 //! Delayed records and cron schedules.
 
 use logmill_engine::Error;
-use logmill_model::{BatchBuilder, Right};
-use logmill_wire::{CronEntry, ops};
+use logmill_model::{BatchBuilder, DeploymentName, Right};
+use logmill_wire::{CronEntry, ScheduleDescription, ScheduleRequest, ops};
 use tokio::sync::MutexGuard;
 
 use super::Result;
@@ -17,6 +17,25 @@ impl Handler for ops::ScheduleCreate {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.caller.record_received(1, BatchBuilder::encoded_bytes(&self.0.record));
         cx.engine().schedules().create(*self.0).await
+    }
+}
+
+/// Like [`ops::ScheduleCreate`], for a record that is addressed to a queue of a local shard.
+#[derive(Clone)]
+pub(crate) struct QueueSchedule {
+    pub(crate) request: Box<ScheduleRequest>,
+    pub(crate) queue: DeploymentName,
+}
+operation!("schedule.create" QueueSchedule -> ScheduleDescription, Write);
+
+impl Handler for QueueSchedule {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Produce, &self.request.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.caller.record_received(1, BatchBuilder::encoded_bytes(&self.request.record));
+        cx.engine().schedules().create_for_queue(*self.request, self.queue).await
     }
 }
 

@@ -8,7 +8,8 @@ use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName,
 };
 use logmill_wire::{
-    DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, QueuePoll, SettleOutcome,
+    DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, QueuePoll, ScheduleDescription,
+    ScheduleRequest, SettleOutcome, ops,
 };
 
 use crate::caller::{Caller, Context};
@@ -16,6 +17,7 @@ use crate::forwarding::calls::{Call, Reply, mismatch};
 use crate::handlers::queues::{
     QueuePurge, QueueRedrive, may_have_other_readers, poll, wait_for_response_memory,
 };
+use crate::handlers::schedules::QueueSchedule;
 use crate::permission::Permission;
 use crate::spread::{Parts, run_to_end};
 use crate::{Result, metrics};
@@ -131,6 +133,24 @@ pub(super) fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
 }
 
 impl Queue {
+    /// Durably schedules a record for one of its topics.
+    ///
+    /// # Errors
+    /// As [`ops::ScheduleCreate`]; unknown deployment once the queue is deleted, so that the record cannot reach
+    /// a later queue of its name. That is not checked for a topic that is spread over shards.
+    pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription> {
+        let caller = &self.cx.caller;
+        let topics = self.cx.engine().topics();
+        let is_local = topics.record(&request.topic).is_ok_and(|topic| topic.layout.is_none());
+        let request = Box::new(request);
+        match is_local {
+            true => {
+                Box::pin(caller.call(QueueSchedule { request, queue: self.name.clone() })).await
+            }
+            false => Box::pin(caller.call(ops::ScheduleCreate(request))).await,
+        }
+    }
+
     /// Its default lease duration, in milliseconds.
     #[must_use]
     pub fn lease_ms(&self) -> u64 {

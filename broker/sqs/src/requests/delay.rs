@@ -1,11 +1,10 @@
 //! Delayed messages.
 
 use logmill_model::{DeliverAt, Header, Record, as_uuid};
-use logmill_service::ops;
+use logmill_service::Queue as Handle;
 use logmill_wire::ScheduleRequest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use crate::api::Client;
 use crate::attributes::MESSAGE_ID;
 use crate::messages::Sent;
 use crate::settings::Queue;
@@ -13,7 +12,7 @@ use crate::{Error, Kind};
 
 /// Schedules a message for delivery after `seconds`.
 pub(super) async fn delay(
-    client: &Client,
+    handle: &Handle,
     queue: &Queue,
     mut record: Record,
     mut sent: Sent,
@@ -30,6 +29,6 @@ pub(super) async fn delay(
     record.headers.push(Header::new(Header::SQS_DELAYED_FOR, topic.to_string()));
     let deliver = DeliverAt::Delay(seconds * 1000);
     let request = ScheduleRequest { topic, partition: None, record, deliver };
-    client.caller.call(ops::ScheduleCreate(request.into())).await?;
+    handle.schedule(request).await?;
     Ok(sent)
 }

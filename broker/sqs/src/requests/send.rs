@@ -17,7 +17,7 @@ pub(crate) async fn one(client: &Client, message: NewMessage) -> Result<Sent, Er
     let delay = delay_seconds(&queue, &message)?;
     let new = message.into_record(&queue, client.now())?;
     if delay > 0 {
-        return super::delay::delay(client, &queue, new.0, new.1, delay).await;
+        return super::delay::delay(&handle, &queue, new.0, new.1, delay).await;
     }
     let mut sent = produce(client, &handle, &queue, vec![new]).await?;
     sent.pop()
@@ -64,7 +64,7 @@ pub(crate) async fn batch(
     }
     for (delay, (record, sent)) in later {
         let id = sent.id.clone();
-        results.add(id, super::delay::delay(client, &queue, record, sent, delay).await);
+        results.add(id, super::delay::delay(&handle, &queue, record, sent, delay).await);
     }
     Ok(results)
 }
