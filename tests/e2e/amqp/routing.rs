@@ -1,8 +1,9 @@
 //! Exchanges, bindings, confirms and returns.
 
+use logmill_tests::Connector;
 use logmill_tests::amqp::{
-    AMQPValue, Connection, Login, OPERATOR, basic, binding, durable, exchange, passive, persistent,
-    queue, route, string, table, typed_exchange,
+    AMQPValue, Connection, Login, OPERATOR, basic, binding, channel, connection, durable, exchange,
+    passive, persistent, queue, route, string, table, typed_exchange,
 };
 
 use super::start;
@@ -339,4 +340,59 @@ async fn an_alternate_exchange_gets_what_no_binding_matches() {
     client.call(main()).await;
     assert!(!is_returned(&mut client, "k").await);
     client.call(exchange::Delete { if_unused: true, ..remove("main") }).await;
+}
+
+#[tokio::test]
+async fn methods_and_a_close_wait_for_earlier_publishes_and_rejects() {
+    let (broker, mut client) = start().await;
+    client.call(durable("q", &[("x-dead-letter-exchange", string("amq.fanout"))])).await;
+    bound(&mut client, "dead", "amq.fanout", &[""]).await;
+    for count in 1..=5 {
+        // The client sends each pair of requests in one write.
+        client.writer.publish(client.channel, route("", "q"), persistent(), b"m");
+        assert_eq!(client.call(passive("q")).await.message_count, 1);
+        let delivery_tag = client.get("q").await.tag;
+        client.send(basic::Reject { delivery_tag, requeue: false });
+        assert_eq!(client.call(passive("dead")).await.message_count, count);
+    }
+
+    client.writer.publish(client.channel, route("", "q"), persistent(), b"last");
+    client.close().await;
+    assert_eq!(Connection::open(&broker).await.drain("q").await, ["last"]);
+}
+
+/// Fills a new queue `q` until a message gets a nack. Returns the number of messages that got an ack.
+async fn fill_queue(broker: &Connector, client: &mut Connection) -> u32 {
+    client.call(durable("q", &[])).await;
+    broker.run("topic alter q --retention-bytes 64KiB --on-full reject --yes").await.ok();
+    let body = vec![b'x'; 40_000];
+    let mut confirmed = 0;
+    while client.try_publish(route("", "q"), persistent(), &body).await.unwrap() {
+        confirmed += 1;
+        assert!(confirmed < 10, "the queue accepts messages beyond its limit");
+    }
+    confirmed
+}
+
+#[tokio::test]
+async fn a_message_that_a_full_queue_rejects_gets_a_nack() {
+    let (broker, mut client) = start().await;
+    let confirmed = fill_queue(&broker, &mut client).await;
+    assert!(confirmed > 0);
+    assert_eq!(client.call(passive("q")).await.message_count, confirmed);
+}
+
+#[tokio::test]
+async fn a_full_queue_blocks_a_publisher_without_confirms() {
+    let (broker, mut client) = start().await;
+    let confirmed = fill_queue(&broker, &mut client).await;
+    client.channel += 1;
+    client.call(channel::Open {}).await;
+    client.writer.publish(client.channel, route("", "q"), persistent(), b"waits");
+    let reason = client.next::<connection::Blocked>().await.unwrap().reason;
+    assert!(reason.as_str().contains("topic full"), "{reason}");
+
+    broker.run("topic alter q --retention-bytes 10MiB --yes").await.ok();
+    client.next::<connection::Unblocked>().await.unwrap();
+    assert_eq!(client.call(passive("q")).await.message_count, confirmed + 1);
 }
