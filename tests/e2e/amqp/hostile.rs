@@ -151,3 +151,37 @@ async fn an_invalid_or_slow_handshake_closes_its_connection() {
     tokio::join!(within("the slow connection closes", trickle), exchange(&address, b""));
     bystander.call(durable("q", &[])).await;
 }
+
+#[tokio::test]
+async fn a_large_frame_is_rejected_before_authentication() {
+    let (broker, _bystander) = start().await;
+    let mut client = Connection::without_handshake(&amqp::address(&broker)).await.unwrap();
+    client.writer.raw(PROTOCOL_HEADER);
+    client.next::<connection::Start>().await.unwrap();
+    // The start of a frame of 64 KiB, which an open connection accepts.
+    client.writer.raw(b"\x01\0\0\0\x01\0\0");
+    let closed = client.closed().await;
+    assert_eq!((closed.scope, closed.code), (Scope::Connection, 501), "{closed:?}");
+}
+
+#[tokio::test]
+async fn too_many_incomplete_messages_close_their_connection() {
+    let (_broker, mut client) = start().await;
+    let mut channels = Vec::new();
+    for _ in 0..5 {
+        client.open_channel().await.unwrap();
+        channels.push(client.channel);
+    }
+    for id in channels {
+        client.writer.method(id, route("", "q"));
+        let header =
+            AMQPContentHeader { class_id: 60, body_size: 1_000_000, properties: persistent() };
+        client.writer.frame(&AMQPFrame::Header(id, header));
+        for _ in 0..9 {
+            client.writer.frame(&AMQPFrame::Body(id, vec![0; 100_000]));
+        }
+    }
+    let closed = client.closed().await;
+    assert_eq!((closed.scope, closed.code), (Scope::Connection, 506), "{closed:?}");
+    assert!(closed.text.contains("incomplete"), "{closed:?}");
+}
