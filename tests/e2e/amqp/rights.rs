@@ -324,3 +324,27 @@ async fn a_monitoring_token_reads_the_metrics_and_changes_nothing() {
     assert_cannot_publish(&mut client, "x", "k").await;
     broker.run("token create some --allow monitor --topic q").await.rejected(1, "whole broker");
 }
+
+#[tokio::test]
+async fn a_binding_needs_rights_on_both_of_its_topics() {
+    let (broker, mut operator) = start().await;
+    declare(&mut operator).await;
+    for (name, flags, denial) in [
+        ("producer", "--grant deploy:topic:q --grant produce:topic:exchange..x", "consume right"),
+        ("worker", "--allow consume", "deploy right"),
+    ] {
+        let mut client = connect(&broker, name, flags, "/").await;
+        client.rejected(binding("q", "x", "new")).await.assert_channel(403, denial);
+        let unbind = queue::Unbind {
+            queue: "q".into(),
+            exchange: "x".into(),
+            routing_key: "k".into(),
+            ..Default::default()
+        };
+        client.rejected(unbind).await.assert_channel(403, denial);
+    }
+    for key in ["new", "k"] {
+        operator.publish("x", key, key).await;
+    }
+    assert_eq!(operator.drain("q").await, ["k"]);
+}
