@@ -752,3 +752,34 @@ async fn every_account_is_an_alias_of_the_brokers_account() {
     assert_eq!(response.status, 200, "{}", response.body);
     assert_eq!(text(&parse(&aws.receive("q").await), "Message"), "m");
 }
+
+#[tokio::test]
+async fn an_unsubscribe_link_respects_authentication_and_invalidates_the_old_token() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    aws.subscribe("http", &receiver.url("/")).await;
+    let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
+    assert_eq!(visit(&broker, &confirmation, "SubscribeURL").await.0, 200);
+    let message = envelope_with(&receiver, "MessageId", &aws.publish("first").await).await;
+    assert_eq!(visit(&broker, &message, "UnsubscribeURL").await.0, 200);
+    assert_eq!(visit(&broker, &confirmation, "SubscribeURL").await.0, 400);
+
+    let farewell = envelope_with(&receiver, "Type", "UnsubscribeConfirmation").await;
+    let token = text(&farewell, "Token");
+    let restore = [("TopicArn", TOPIC), ("Token", token), ("AuthenticateOnUnsubscribe", "true")];
+    aws.sns("ConfirmSubscription", &restore).await;
+    assert_eq!(visit(&broker, &message, "UnsubscribeURL").await.0, 403);
+    envelope_with(&receiver, "MessageId", &aws.publish("second").await).await;
+}
+
+#[tokio::test]
+async fn the_signature_covers_the_subject() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    aws.subscribe_new_queue("q").await;
+    aws.sns("Publish", &[("TopicArn", TOPIC), ("Message", "m"), ("Subject", "s")]).await;
+    let envelope = parse(&aws.receive("q").await);
+    assert_eq!(envelope["Subject"], "s");
+    verify(&broker, &envelope).await;
+}
