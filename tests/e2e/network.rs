@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
@@ -57,14 +57,15 @@ impl Operator {
     }
 
     async fn start(&self) -> Broker {
+        self.start_with(Setup::default().with_amqp()).await
+    }
+
+    async fn start_with(&self, mut setup: Setup) -> Broker {
         let flags =
             [("--tls-cert", "broker.pem"), ("--tls-key", "broker.key"), ("--token-file", "tokens")];
         let flags = flags.iter().flat_map(|(flag, file)| [(*flag).to_owned(), self.path(file)]);
-        Broker::start_with(
-            PROGRAM,
-            Setup { flags: flags.collect(), ..Setup::default() }.with_amqp(),
-        )
-        .await
+        setup.flags.extend(flags);
+        Broker::start_with(PROGRAM, setup).await
     }
 
     /// Connection options for an application.
@@ -253,6 +254,27 @@ async fn the_amqp_listener_speaks_tls_and_needs_it_to_be_public() {
     let mut frame = [0; 11];
     stream.read_exact(&mut frame).unwrap();
     assert_eq!(frame[7..], [0, 10, 0, 10], "connection.start");
+}
+
+#[tokio::test]
+#[ignore = "needs a network interface other than loopback"]
+async fn plaintext_amqp_is_rejected_beyond_loopback() {
+    // This only selects the local address of a route, and sends nothing.
+    let probe = UdpSocket::bind("0.0.0.0:0").unwrap();
+    probe.connect("192.0.2.1:9").unwrap();
+    let public = probe.local_addr().unwrap().ip();
+
+    let operator = Operator::new();
+    let flags = vec!["--amqp".to_owned(), "0.0.0.0:0".to_owned()];
+    let broker = operator.start_with(Setup { flags, ..Setup::default() }).await;
+    let port: u16 = amqp::address(&broker).rsplit_once(':').unwrap().1.parse().unwrap();
+    for (address, is_served) in [(IpAddr::from(Ipv4Addr::LOCALHOST), true), (public, false)] {
+        let mut socket = TcpStream::connect((address, port)).unwrap();
+        socket.set_read_timeout(Some(DEADLINE)).unwrap();
+        socket.write_all(amqp::PROTOCOL_HEADER).unwrap();
+        let mut frame = [0; 11];
+        assert_eq!(socket.read_exact(&mut frame).is_ok(), is_served, "{address}");
+    }
 }
 
 #[tokio::test]
