@@ -783,3 +783,39 @@ async fn the_signature_covers_the_subject() {
     assert_eq!(envelope["Subject"], "s");
     verify(&broker, &envelope).await;
 }
+
+#[tokio::test]
+async fn the_policy_of_a_queue_in_another_shard_applies_when_it_subscribes() {
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
+    let broker = cluster.other(cluster.owner().await);
+    broker.run("topic create far --partitions 1 --shard 1").await.ok();
+    broker.run("queue create far --on far").await.ok();
+    let aws = Aws::new(broker);
+    aws.sns("CreateTopic", &[("Name", "orders")]).await;
+    let endpoint = queue_arn("far");
+    let statement = json!({
+        "Effect": "Allow",
+        "Principal": {"Service": "sns.amazonaws.com"},
+        "Action": "sqs:SendMessage",
+        "Resource": endpoint,
+        "Condition": {"ArnLike": {"aws:SourceArn": TOPIC.replace("orders", "other")}},
+    });
+    let policy = json!({"Statement": [statement]}).to_string();
+    let change = json!({"QueueUrl": "far", "Attributes": {"Policy": policy}});
+    until("the queue has the policy", async || {
+        (aws.try_sqs("SetQueueAttributes", change.clone()).await.status == 200).then_some(())
+    })
+    .await;
+
+    let parameters = [("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", endpoint.as_str())];
+    let denied = until("shard 0 knows the policy", async || {
+        let response = aws.try_sns("Subscribe", &parameters).await;
+        if response.status == 200 {
+            let subscription = [("SubscriptionArn", response.element("SubscriptionArn"))];
+            aws.sns("Unsubscribe", &subscription).await;
+        }
+        (response.status == 403).then_some(response)
+    })
+    .await;
+    denied.rejected(403, "does not allow topic orders");
+}
