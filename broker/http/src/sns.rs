@@ -30,7 +30,7 @@ pub(super) fn routes(sqs: Router) -> Router {
     let api = Arc::new(Api::default());
     let sqs = sqs.route_layer(from_fn_with_state(Arc::clone(&api), divert));
     let own = Router::new()
-        .route(PATH, post(serve))
+        .route("/sns", post(serve))
         .route("/sns/", post(serve).get(serve))
         .route("/sns/{certificate}", get(certificate));
     own.with_state(api).merge(sqs)
