@@ -31,6 +31,13 @@ pub enum StartPosition {
     Ago(u64),
 }
 
+impl StartPosition {
+    /// The first record appended later than this time.
+    pub fn after(time: Timestamp) -> Self {
+        Self::Time(time.plus_ms(1))
+    }
+}
+
 impl FromStr for StartPosition {
     type Err = Error;
 

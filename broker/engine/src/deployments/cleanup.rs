@@ -65,13 +65,17 @@ impl Deployments {
         Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
     }
 
-    /// Describes the removal of the records that a topic's first reader skips.
+    /// Describes the removal of the records that a topic's first reader skips. The messages of a deleted queue
+    /// do not count: they were given up with that queue.
     pub(super) fn backlog_loss(
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
     ) -> Option<String> {
-        settings.delivery().filter(|delivery| delivery.from != StartPosition::Earliest)?;
+        let from = settings.delivery()?.from;
+        if from == StartPosition::Earliest {
+            return None;
+        }
         let catalog = self.db.views.catalog();
         let has_reader = |topic: &TopicName| {
             let mut versions =
@@ -82,8 +86,10 @@ impl Deployments {
         };
         let topic = settings.on.iter().find(|topic| {
             let record = catalog.topic(topic).filter(|record| record.policy.remove_processed);
-            record.is_some_and(|record| self.db.describe(topic, record).records() > 0)
-                && !has_reader(topic)
+            record.is_some_and(|record| {
+                record.queue_deleted_ts.map(StartPosition::after) != Some(from)
+                    && self.db.describe(topic, record).records() > 0
+            }) && !has_reader(topic)
         })?;
         Some(format!(
             "remove the records of {topic} before the start position of {name}, since the topic removes processed records and no other deployment reads it"

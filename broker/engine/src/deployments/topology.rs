@@ -376,7 +376,7 @@ impl Deployments {
             self.db.views.catalog().topic(&topic).and_then(|kept| kept.queue_deleted_ts);
         // The records of a deleted queue do not become messages again.
         if let Some(time) = deleted_ts {
-            request.patch.from = Some(StartPosition::Time(time.plus_ms(1)));
+            request.patch.from = Some(StartPosition::after(time));
             let entry = (DeploymentSpec::QUEUE_PREDECESSOR_DELETED.to_owned(), time.0.to_string());
             request.config_set.extend([entry]);
         }

@@ -151,7 +151,7 @@ async fn adopt(
         attributes.set_predecessor_deleted_ts(time);
     }
     // The topic's records become the first messages, except those of a deleted queue.
-    Ok(queue_deleted_ts.map(|time| StartPosition::Time(time.plus_ms(1))))
+    Ok(queue_deleted_ts.map(StartPosition::after))
 }
 
 /// Gives a queue's own topic the retention time of a policy.
