@@ -6,6 +6,7 @@ mod delivery;
 mod errors;
 mod hostile;
 mod interop;
+mod kept_topics;
 mod lifetimes;
 mod rights;
 mod routing;

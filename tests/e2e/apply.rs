@@ -967,7 +967,11 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         owner: owner(),
         created_ts: None,
     };
-    let queue = ops::ModuleDelete { name: "mails".parse().unwrap(), owner: owner() };
+    let queue = ops::ModuleDelete {
+        name: "mails".parse().unwrap(),
+        owner: owner(),
+        discards_messages: false,
+    };
     for error in [
         admin.call(delete("manual")).await.unwrap_err(),
         admin.call(delete("jobs")).await.unwrap_err(),

@@ -367,17 +367,32 @@ impl Deployments {
     /// Deletes a deployment with its versions, its cursors and its timers topic. Its other topics remain,
     /// except the unused own topics of a temporary queue, and the auto-delete sources of a binding. A queue
     /// that a client has declared is [removed](Self::remove_queue) as by that client, unless a project owns it.
+    /// Any queue is deleted with the bindings that clients have made to it.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook;
     /// [`Error::TopicInUse`] if another deployment reads its timers topic;
     /// [`Error::InvalidParameter`] if it does not have the given `owner`.
     pub async fn delete(&self, name: &DeploymentName, owner: Option<&Owner>) -> Result<(), Error> {
+        self.delete_with(name, owner, false).await
+    }
+
+    /// Like [`delete`](Self::delete). With `discards_messages`, a queue that a client creates later with this
+    /// name skips the records of the deleted one, however that was created.
+    ///
+    /// # Errors
+    /// As [`delete`](Self::delete).
+    pub async fn delete_with(
+        &self,
+        name: &DeploymentName,
+        owner: Option<&Owner>,
+        discards_messages: bool,
+    ) -> Result<(), Error> {
         let owner = owner.cloned();
         let this = self.clone();
         let name = name.clone();
         self.run_change(name.clone(), async move {
-            this.apply_delete(&name, owner.as_ref()).await?;
+            this.apply_delete(&name, owner.as_ref(), discards_messages).await?;
             this.remove_unused_modules().await;
             Ok(())
         })
@@ -388,6 +403,7 @@ impl Deployments {
         &self,
         name: &DeploymentName,
         owner: Option<&Owner>,
+        discards_messages: bool,
     ) -> Result<(), Error> {
         let (_change, lock) = self.supervisor.control.lock(name).await;
         let check =
@@ -400,12 +416,14 @@ impl Deployments {
             .map_or(Ok(()), |record| check(record.owner.as_ref()))?;
         let is_declared = lifetimes::belongs_to_client(&self.db.views.catalog(), name);
         if is_declared || lifetimes::is_temporary(&self.db.views.catalog(), name) {
-            let requested = is_declared.then(topology::RemoveIf::default);
+            let requested = (is_declared || discards_messages).then(topology::RemoveIf::default);
             return Box::pin(self.delete_with_topics(name, requested)).await.map(drop);
         }
         if removal::has_dependent_topics(&self.db.views.catalog(), name) {
             return Box::pin(self.delete_binding(name, lock)).await;
         }
+        let discard =
+            if discards_messages { lifetimes::Discard::All } else { lifetimes::Discard::Nothing };
         self.supervisor.stop_lanes(name).await;
         let deleted = self
             .db
@@ -413,22 +431,26 @@ impl Deployments {
                 let record = catalog.existing(name)?;
                 check(record.owner.as_ref())?;
                 webhooks::check_filter_users(catalog, name, &[])?;
-                let mut change = self.plan_deletion(catalog, name)?;
+                let mut removal = removal::Removal::of_deployment(catalog, name);
+                let mut change = self.plan_removal(catalog, &mut removal)?;
                 delete_timers(catalog, name, &mut change)?;
-                let nothing = removal::Removal::default();
-                change.catalog.extend(lifetimes::mark_deleted(catalog, name, &nothing, false));
-                Ok((change, record.id))
+                change.catalog.extend(lifetimes::mark_deleted(catalog, name, &removal, discard));
+                Ok((change, (record.id, removal)))
             })
             .await;
         match &deleted {
-            Ok(id) => {
+            Ok((id, _)) => {
                 self.supervisor.remove(name);
                 self.replays.end_all_of(*id).await;
             }
             Err(Error::UnknownDeployment(_)) => {}
             Err(_) => self.supervisor.activate(name).await,
         }
-        deleted.map(drop)
+        let (_, mut removal) = deleted?;
+        drop(lock);
+        removal.deployments.remove(name);
+        Box::pin(self.finish_removal(&removal)).await;
+        Ok(())
     }
 
     /// Runs a change of a deployment to completion, and restarts the deployment if the change panics.

@@ -61,7 +61,7 @@ pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::session::{Credit, Session};
 pub use crate::deployments::queues::{Polled, Queues};
 pub use crate::deployments::topology::{
-    Binding, ImplicitTopics, QueueDeclaration, QueueState, RemoveIf,
+    Binding, ImplicitTopics, QueueDeclaration, QueueState, RemoveIf, RemovedQueue,
 };
 pub use crate::deployments::{Deployments, Lag};
 pub use crate::engine::{Engine, Unavailable};

@@ -83,6 +83,22 @@ impl ForeignName<'_> {
         matches!(name.as_str().split_once(SEPARATOR), Some(("exchange" | "topic", _)))
     }
 
+    /// Whether a name is that of an exchange or of a topic with subscriptions. Their clients declare these
+    /// topics, with labels that a topic which is created on first use would lack.
+    pub fn needs_declaration(name: &TopicName) -> bool {
+        Self::is_fan_out(name) && !Self::is_subscriber(name.as_str())
+    }
+
+    /// Whether a name is that of an exchange that AMQP predeclares in every namespace.
+    pub fn is_predeclared(name: &TopicName) -> bool {
+        let name = name.as_str();
+        name.starts_with("exchange..")
+            && matches!(
+                name.rsplit_once(SEPARATOR),
+                Some((_, "amq.direct" | "amq.fanout" | "amq.headers" | "amq.match" | "amq.topic"))
+            )
+    }
+
     fn encode(self, namespace: &str) -> String {
         match self {
             Self::Queue(name) if namespace.is_empty() && is_plain(name) => name.to_owned(),

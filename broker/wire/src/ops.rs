@@ -290,6 +290,9 @@ operations! {
         pub name: DeploymentName,
         /// If present, the owner that it must have.
         pub owner: Option<Owner>,
+        /// Whether a queue that an AMQP or SQS client creates later with this name skips the records of this one.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub discards_messages: bool,
     } -> (), Admin;
     /// Reads a deployment's module state by lane and key, at most
     /// [`STATE_ENTRIES_MAX`](crate::limits::STATE_ENTRIES_MAX) keys.

@@ -310,7 +310,7 @@ async fn a_declared_queue_that_an_operator_deletes_leaves_nothing_for_the_next()
 }
 
 /// Subscribes the queue `q` to a new SNS topic.
-async fn subscribe(broker: &Broker) {
+pub(super) async fn subscribe(broker: &Broker) {
     let address = broker.connection().http.clone().unwrap();
     let bearer = format!("Bearer {}", broker.token());
     let headers = [("authorization", bearer.as_str())];

@@ -239,7 +239,13 @@ impl Driver {
             .await?;
         let version = self.set_webhook_dlq(name, spec).await;
         if version.is_err() {
-            self.broker.call(ops::ModuleDelete { name: parsed(name), owner: None }).await?;
+            self.broker
+                .call(ops::ModuleDelete {
+                    name: parsed(name),
+                    owner: None,
+                    discards_messages: false,
+                })
+                .await?;
         }
         self.broker
             .call(ops::TopicDelete { topic: default, owner: None, created_ts: None })
@@ -457,7 +463,9 @@ impl Driver {
 
     pub(super) async fn delete(&mut self, name: &str) -> Checked {
         let Some(spec) = self.spec(name) else { return Ok(()) };
-        self.broker.call(ops::ModuleDelete { name: parsed(name), owner: None }).await?;
+        self.broker
+            .call(ops::ModuleDelete { name: parsed(name), owner: None, discards_messages: false })
+            .await?;
         self.sessions.remove(name);
         self.model.deployments.remove(name);
         self.model.forget_requests(name);

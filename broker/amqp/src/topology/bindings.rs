@@ -1,10 +1,11 @@
 //! Creates and removes bindings.
 
 use amq_protocol::types::FieldTable;
-use logmill_model::{ForeignName, Right};
+use logmill_model::{DeploymentSpec, ForeignName, Right, TopicName};
 use logmill_service::Binding;
 
 use super::VirtualHost;
+use super::exchanges::Exchange;
 use crate::arguments::PREFIX;
 use crate::error::{Code, Result};
 use crate::properties::encode_field;
@@ -27,10 +28,26 @@ pub(crate) enum Target<'a> {
 impl VirtualHost {
     async fn binding(&self, route: &Route<'_>) -> Result<Binding> {
         let source = self.exchange(route.source, Some(Right::Consume)).await?;
-        let (destination, target) = match route.target {
-            Target::Queue(name) => (self.queue_for(name, Right::Deploy).await?.topic, name),
-            Target::Exchange(name) => (self.exchange(name, Some(Right::Deploy)).await?.topic, name),
+        let destination = match route.target {
+            Target::Queue(name) => self.queue_for(name, Right::Deploy).await?.topic,
+            Target::Exchange(name) => self.exchange(name, Some(Right::Deploy)).await?.topic,
         };
+        self.binding_between(source, destination, route)
+    }
+
+    /// A binding to a missing queue. It can remain if it was made while the queue was being deleted.
+    async fn leftover_binding(&self, route: &Route<'_>, queue: &str) -> Result<Binding> {
+        let source = self.exchange(route.source, Some(Right::Consume)).await?;
+        self.binding_between(source, ForeignName::Queue(queue).topic(&self.namespace), route)
+    }
+
+    fn binding_between(
+        &self,
+        source: Exchange,
+        destination: TopicName,
+        route: &Route<'_>,
+    ) -> Result<Binding> {
+        let (Target::Queue(target) | Target::Exchange(target)) = route.target;
         let mut encoded = Vec::new();
         for (name, value) in route.arguments.inner() {
             let invalid = || Code::PreconditionFailed.error(format!("invalid arg '{name}'"));
@@ -40,9 +57,12 @@ impl VirtualHost {
             [source.topic.as_str(), destination.as_str(), route.key].map(str::as_bytes);
         let name =
             ForeignName::Binding(&[from, to, key, encoded.as_slice()]).deployment(&self.namespace);
-        let config =
-            [("source", route.source), ("destination", target), ("routing_key", route.key)]
-                .map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
+        let config = [
+            (format!("{PREFIX}source"), route.source),
+            (DeploymentSpec::BINDING_DECLARED_DESTINATION.to_owned(), target),
+            (format!("{PREFIX}routing_key"), route.key),
+        ]
+        .map(|(name, value)| (name, value.to_owned()));
         let conditions = source.kind.conditions(route.key, route.arguments)?;
         Ok(Binding {
             name,
@@ -68,7 +88,13 @@ impl VirtualHost {
     }
 
     pub(crate) async fn unbind(&self, route: &Route<'_>) -> Result<()> {
-        let name = match self.binding(route).await {
+        let found = match (self.binding(route).await, route.target) {
+            (Err(error), Target::Queue(queue)) if error.code == Code::NotFound => {
+                Box::pin(self.leftover_binding(route, queue)).await
+            }
+            (found, _) => found,
+        };
+        let name = match found {
             Err(error) if error.code == Code::NotFound => return Ok(()),
             binding => binding?.name,
         };

@@ -69,9 +69,11 @@ impl VirtualHost {
     /// Finds an exchange that is predeclared, or on which the caller has a right.
     pub(super) fn visible_exchange(&self, name: &str) -> Option<Exchange> {
         let declared = self.exchange_topic(name);
-        let predeclared = ExchangeType::from_predeclared_name(name);
-        if predeclared.is_none()
-            && let Some(topic) = self.plain_name(name)
+        // Its topic may be missing, or have been created without labels.
+        if let Some(kind) = ExchangeType::from_predeclared_name(name) {
+            return Some(Exchange { topic: declared, kind, is_internal: false });
+        }
+        if let Some(topic) = self.plain_name(name)
             && self.caller.acts_as_exchange(&topic, Some(&declared))
         {
             let is_visible = self.caller.principal().sees(&topic);
@@ -86,7 +88,7 @@ impl VirtualHost {
             let kind = kind.unwrap_or(ExchangeType::Topic);
             return Some(Exchange { topic: declared, kind, is_internal });
         }
-        predeclared.map(|kind| Exchange { topic: declared, kind, is_internal: false })
+        None
     }
 
     /// The topic with the plain name `name`, if it acts as the exchange of that name.

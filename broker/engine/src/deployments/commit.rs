@@ -5,8 +5,8 @@ use logmill_model::DeploymentName;
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    DeploymentId, DeploymentSpec, HttpGrants, LaneId, Offset, PartitionId, StartPosition, TopicId,
-    TopicName, TopicPolicy,
+    DeploymentId, DeploymentSpec, ForeignName, HttpGrants, LaneId, Offset, PartitionId, ShardId,
+    StartPosition, TopicId, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
@@ -16,10 +16,11 @@ use logmill_wire::{DeployRequest, Deployed};
 
 use crate::Error;
 use crate::deployments::Deployments;
+use crate::deployments::topology::create_implicit;
 use crate::deployments::webhooks::check_filter_users;
 use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
 use crate::rules::{route_only, routers};
-use crate::settings::{ResolvedSettings, stream};
+use crate::settings::{ResolvedSettings, rejected, stream};
 
 impl Deployments {
     /// `prepare` returns what the same commit changes first.
@@ -200,6 +201,18 @@ impl Deployments {
                 None if !self.create_topics && spec.timers() != Some(topic) => {
                     return Err(Error::UnknownTopic(topic.clone()));
                 }
+                None if ForeignName::needs_declaration(topic) => {
+                    if !ForeignName::is_predeclared(topic)
+                        || self.db.shard() != ShardId::FIRST
+                        || route_only::needs_records(spec, topic)
+                    {
+                        return Err(rejected(format!(
+                            "topic {topic} does not exist, and its name is that of an AMQP exchange or SNS topic; declare it through that protocol, and read it through a binding"
+                        )));
+                    }
+                    create_implicit(change, catalog, topic, TopicLabels::default())?;
+                    created.push(topic.clone());
+                }
                 None => {
                     let partitions = if spec.outputs().any(|output| output == topic) {
                         output_partitions
@@ -242,7 +255,9 @@ fn plan_own_topics(
         catalog.deployment(name).map(|record| record.own_topics.clone()).unwrap_or_default();
     own.retain(|id| catalog.topic_name(*id).is_some());
     for record in &change.catalog {
-        if let CatalogRecord::Topic(_, Some(topic)) = record {
+        if let CatalogRecord::Topic(name, Some(topic)) = record
+            && catalog.topic(name).is_none()
+        {
             own.push(topic.id);
         }
     }

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use super::Deployments;
 use super::private::KnownCreators;
-use super::removal::{Removal, exists_for_queue, subscribes};
-use super::topology::{RemoveIf, not_empty};
+use super::removal::{Removal, subscribes};
+use super::topology::{RemoveIf, RemovedQueue, not_empty};
 use crate::Error;
 use crate::limits::QUEUE_LIFETIME_CHECK;
 use crate::settings::{placement, rejected};
@@ -114,16 +114,27 @@ fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> 
     (topic.policy.remove_processed || topic.labels.is_for_queue()).then(|| source.clone())
 }
 
+/// Which records the deletion of a queue gives up, if the topic of its name was not created for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Discard {
+    /// None, unless a client has declared the queue, or has deleted an earlier one.
+    Nothing,
+    /// Also those of a topic that removes processed records.
+    Backlog,
+    /// Those of any topic, as a client expects.
+    All,
+}
+
 /// Records the deletion of a queue in the topic of the same name, so that a later queue of that name starts
-/// empty. `None` unless the topic outlives the queue, and either was created for it or is its backlog.
+/// empty. `None` unless the topic outlives the queue, and was created for it or has records to `discard`.
 ///
-/// A topic is the backlog if it removes processed records, and a client has declared the queue or
-/// `discards_backlog` is set. A topic that a subscription keeps is labeled, so that the next queue owns it.
+/// A topic that removes processed records counts as created for the queue. If a subscription keeps such a
+/// topic, it is labeled, so that the next queue owns it. Any other topic stays independent of its queues.
 pub(super) fn mark_deleted(
     catalog: &Catalog,
     name: &DeploymentName,
     removal: &Removal,
-    discards_backlog: bool,
+    discard: Discard,
 ) -> Option<CatalogRecord> {
     let settings = &catalog.active_version(name)?.settings;
     if !matches!(settings.kind, DeploymentKind::Queue { .. }) {
@@ -138,13 +149,16 @@ pub(super) fn mark_deleted(
     let is_own = settings.queue_own_topic_id() == Some(topic.identity())
         || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
             && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts));
-    let is_backlog =
-        (discards_backlog || settings.is_declared_queue()) && topic.policy.remove_processed;
+    let is_declared = settings.is_declared_queue();
+    let is_backlog = (discard != Discard::Nothing || is_declared) && topic.policy.remove_processed;
     let is_source = settings.on.contains(&named);
-    (is_own || (is_source && (is_backlog || exists_for_queue(topic)))).then(|| {
+    let is_for_queue = is_own || (is_source && (is_backlog || topic.exists_for_queue()));
+    let discards = discard == Discard::All || is_declared || topic.queue_deleted_ts.is_some();
+    (is_for_queue || (is_source && discards)).then(|| {
         let queue_deleted_ts = Some(TopicRecord::QUEUE_DELETED_NOW);
-        let mut topic = TopicRecord { queue_deleted_ts, ..(**topic).clone() };
-        if is_subscribed(catalog, &named) {
+        let mut topic =
+            TopicRecord { queue_deleted_ts, is_independent: !is_for_queue, ..(**topic).clone() };
+        if is_for_queue && is_subscribed(catalog, &named) {
             topic.labels.set_for_queue();
         }
         CatalogRecord::Topic(named.clone(), Some(topic))
@@ -289,13 +303,13 @@ impl Deployments {
     }
 
     /// Deletes a queue, its own topics that nothing else uses, and the bindings to these, in one commit.
-    /// A `requested` removal also covers its [`backlog_topic`]. Returns the number of its ready records.
+    /// A `requested` removal also covers its [`backlog_topic`].
     /// The caller holds the queue's lock.
     pub(super) async fn delete_with_topics(
         &self,
         name: &DeploymentName,
         requested: Option<RemoveIf>,
-    ) -> Result<u64, Error> {
+    ) -> Result<RemovedQueue, Error> {
         let catalog = self.db.views.catalog();
         let record = catalog.existing(name)?;
         let mut topics = Vec::new();
@@ -317,7 +331,7 @@ impl Deployments {
         self.replays.end_all_of(record.id).await;
         removal.deployments.remove(name);
         self.finish_removal(&removal).await;
-        Ok(ready)
+        Ok(RemovedQueue { ready, bindings: Vec::from_iter(removal.deployments) })
     }
 
     /// Only the first shard knows the consumer groups.
@@ -336,8 +350,7 @@ impl Deployments {
         requested: Option<RemoveIf>,
     ) -> Result<(CatalogChange, (Removal, u64)), Error> {
         let record = catalog.existing(name)?;
-        let mut removal = Removal::default();
-        removal.deployments.insert(name.clone());
+        let mut removal = Removal::of_deployment(catalog, name);
         for topic in topics_to_delete(catalog, name, requested) {
             if topics.contains(&topic) && self.is_removable(catalog, &topic) {
                 removal.add_queue_topic(catalog, &topic);
@@ -345,7 +358,8 @@ impl Deployments {
         }
         let mut change = self.plan_removal(catalog, &mut removal)?;
         change.catalog.extend(transfer_own_topics(catalog, &record.own_topics, &removal));
-        change.catalog.extend(mark_deleted(catalog, name, &removal, true));
+        let discard = if requested.is_some() { Discard::All } else { Discard::Backlog };
+        change.catalog.extend(mark_deleted(catalog, name, &removal, discard));
         let if_empty = requested.is_some_and(|only| only.empty);
         if if_empty {
             // Read before the count, so that a record is either counted or rejects the commit.

@@ -169,7 +169,7 @@ impl Deployments {
             let deleted = match orphan {
                 Orphan::Deployment(name) => Box::pin(self.delete(&name, None)).await,
                 Orphan::Queue(name) => Box::pin(self.delete_private_queue(name)).await,
-                Orphan::Topic(topic) => Box::pin(self.remove_topic(topic, false)).await,
+                Orphan::Topic(topic) => Box::pin(self.remove_topic(topic, false)).await.map(drop),
             };
             match deleted {
                 Ok(()) | Err(Error::UnknownDeployment(_) | Error::UnknownTopic(_)) => {}

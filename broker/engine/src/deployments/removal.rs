@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::internal::TopicRecord;
-use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicName, Unrouted, World};
+use logmill_model::{
+    CommitClass, DeploymentName, DeploymentSpec, ForeignName, TopicName, Unrouted, World,
+};
 use logmill_state::database::CatalogChange;
 use logmill_state::database::directory::remote_wiring;
 use logmill_state::internal::CatalogRecord;
@@ -57,11 +58,6 @@ fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicNam
     sources
 }
 
-/// Whether a topic was created for a queue that did not exist yet, or has outlived its queue.
-pub(super) fn exists_for_queue(topic: &TopicRecord) -> bool {
-    topic.labels.is_for_queue() || topic.queue_deleted_ts.is_some()
-}
-
 /// The destinations of a binding that needs a queue, if they exist only for a queue. Other deployments have none.
 fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let Some(version) = catalog.active_version(name) else { return Vec::new() };
@@ -70,7 +66,9 @@ fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
         return Vec::new();
     }
     let is_for_queue = |output: &&TopicName| {
-        catalog.topic(output).is_some_and(|topic| topic.layout.is_none() && exists_for_queue(topic))
+        catalog.topic(output).is_some_and(|topic| {
+            topic.layout.is_none() && topic.owner.is_none() && topic.exists_for_queue()
+        })
     };
     settings.outputs().filter(is_for_queue).cloned().collect()
 }
@@ -136,19 +134,43 @@ impl Removal {
     }
 
     /// Adds the topic of a deleted queue with the bindings to it, unless anything else uses it. Subscriptions
-    /// outlive their queue: if only they use the topic, they keep it, but not the other bindings.
+    /// outlive their queue, and so keep the topic.
     pub(super) fn add_queue_topic(&mut self, catalog: &Catalog, topic: &TopicName) {
-        let users = self.remaining_users(catalog, topic).into_iter();
-        let (subscriptions, others): (Vec<_>, Vec<_>) =
-            users.partition(|(_, settings)| subscribes(settings, topic));
-        if subscriptions.is_empty() {
+        let users = self.remaining_users(catalog, topic);
+        if !users.iter().any(|(_, settings)| subscribes(settings, topic)) {
             self.add_if_unread(catalog, topic);
-        } else if others
-            .iter()
-            .all(|(user, settings)| !catalog.is_replica(user) && leaves_unused(settings, topic))
-        {
-            self.deployments.extend(others.into_iter().map(|(user, _)| user.clone()));
         }
+    }
+
+    /// The removal of a deployment. For a queue, this includes the bindings that clients have made to it, unless a
+    /// project owns them.
+    pub(super) fn of_deployment(catalog: &Catalog, name: &DeploymentName) -> Self {
+        let mut removal = Self::default();
+        removal.deployments.insert(name.clone());
+        let settings = catalog.active_version(name).map(|version| &version.settings);
+        let Some(queue) = settings.filter(|settings| settings.world() == World::Queue) else {
+            return removal;
+        };
+        // Several queues can read one topic, so the topic alone does not identify the destination.
+        let declared_name =
+            queue.config_entry(DeploymentSpec::QUEUE_DECLARED_NAME).unwrap_or(name.as_str());
+        let leads_to_queue = |binding: &DeploymentSpec| {
+            binding.config_entry(DeploymentSpec::BINDING_DECLARED_DESTINATION)
+                == Some(declared_name)
+                && queue.on.iter().any(|topic| leads_only_to(binding, topic))
+        };
+        for (binding, record) in catalog.deployments() {
+            if record.owner.is_none()
+                && ForeignName::is_generated(binding)
+                && !catalog.is_replica(binding)
+                && catalog
+                    .active_version(binding)
+                    .is_some_and(|active| leads_to_queue(&active.settings))
+            {
+                removal.deployments.insert(binding.clone());
+            }
+        }
+        removal
     }
 
     /// Adds a topic with the bindings to it, and with those from it unless `if_unused` is set.

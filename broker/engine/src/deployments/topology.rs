@@ -8,11 +8,12 @@ use std::sync::Arc;
 use logmill_model::internal::{PlacedName, TopicRecord};
 use logmill_model::{
     DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    FilterPolicyScope, KafkaSettings, OutputGrant, RecordConditions, Right, StartPosition,
-    TopicLabels, TopicName, TopicPolicy, Unrouted, World,
+    FilterPolicyScope, KafkaSettings, OutputGrant, PolicyChange, RecordConditions, Right,
+    StartPosition, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
 };
 use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
+use logmill_state::internal::CatalogRecord;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::DeployRequest;
 
@@ -36,7 +37,7 @@ pub struct QueueDeclaration {
     pub auto_delete: bool,
     /// How long it may be unused, in milliseconds; at least 1,000.
     pub expires_ms: Option<u64>,
-    /// The policy of a new topic.
+    /// The policy of a new topic. One that was made for a queue of this name gets its retention.
     pub policy: TopicPolicy,
     /// The labels of a new topic.
     pub labels: TopicLabels,
@@ -107,6 +108,15 @@ pub struct RemoveIf {
     pub empty: bool,
 }
 
+/// What was deleted with a queue.
+#[derive(Debug, Clone)]
+pub struct RemovedQueue {
+    /// The number of its [ready](QueueState::ready) records.
+    pub ready: u64,
+    /// The deleted bindings, by name.
+    pub bindings: Vec<DeploymentName>,
+}
+
 /// A binding from one topic to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binding {
@@ -129,6 +139,21 @@ pub struct Binding {
 /// a binding from or to it: route-only, and with the label [`TopicLabels::IMPLICIT`]. It is deleted with its last
 /// binding, so the quota of deployments also limits these topics.
 pub type ImplicitTopics = BTreeMap<TopicName, TopicLabels>;
+
+/// Adds the creation of an [implicit](ImplicitTopics) topic to a change.
+pub(super) fn create_implicit(
+    change: &mut CatalogChange,
+    catalog: &CatalogCopy,
+    topic: &TopicName,
+    mut labels: TopicLabels,
+) -> Result<(), Error> {
+    labels.0.insert(TopicLabels::IMPLICIT.to_owned(), "true".to_owned());
+    let labels = TopicLabels::default().changed(&labels.into_change())?;
+    let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+    change.create_topic(catalog, topic, 1, policy, None);
+    change.configure_topic(&KafkaSettings::default(), &labels);
+    Ok(())
+}
 
 /// Conditions that no record meets.
 fn never() -> RecordConditions {
@@ -220,12 +245,7 @@ impl Binding {
         let mut change = CatalogChange::default();
         for topic in self.missing_topics(catalog) {
             let labels = implicit.get(&topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
-            let mut labels = labels.clone();
-            labels.0.insert(TopicLabels::IMPLICIT.to_owned(), "true".to_owned());
-            let labels = TopicLabels::default().changed(&labels.into_change())?;
-            let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-            change.create_topic(catalog, &topic, 1, policy, None);
-            change.configure_topic(&KafkaSettings::default(), &labels);
+            create_implicit(&mut change, catalog, &topic, labels.clone())?;
         }
         Ok(change)
     }
@@ -330,8 +350,8 @@ impl Deployments {
         ready
     }
 
-    /// Creates a queue and its topic in one commit, unless the queue exists. An existing queue or topic is
-    /// not changed.
+    /// Creates a queue and its topic in one commit, unless the queue exists. An existing queue is not
+    /// changed, nor is an existing topic unless it is [adoptable](TopicRecord::is_adoptable).
     ///
     /// # Errors
     /// Those of a [deploy](Self::deploy) and of [`queue_state`](Self::queue_state); [`Error::Invalid`] for
@@ -385,6 +405,18 @@ impl Deployments {
             return Err(rejected("the topic of a queue cannot be route-only"));
         }
         let labels = TopicLabels::default().changed(&declaration.labels.clone().into_change())?;
+        let is_adoptable =
+            self.db.views.catalog().topic(&topic).is_some_and(|kept| kept.is_adoptable());
+        // A table in another shard cannot hold the start of the topic.
+        let is_shared = is_adoptable && Box::pin(self.db.is_used_remotely(&topic)).await?;
+        let retention = |kept: &TopicPolicy| {
+            let needs_records = is_shared || kept.compact || kept.dedupe_window_ms.is_some();
+            PolicyChange {
+                retention_time_ms: policy.as_change().retention_time_ms,
+                remove_processed: (!needs_records).then_some(policy.remove_processed),
+                ..PolicyChange::default()
+            }
+        };
         let add_topic = |catalog: &CatalogCopy| -> Result<CatalogChange, Error> {
             let mut change = CatalogChange::default();
             match catalog.topic(&topic) {
@@ -392,6 +424,13 @@ impl Deployments {
                     return Err(rejected(format!(
                         "topic {topic} is spread over shards; use another name"
                     )));
+                }
+                Some(existing) if is_adoptable && existing.is_adoptable() => {
+                    let policy = existing.policy.changed(&retention(&existing.policy))?;
+                    if policy != existing.policy {
+                        let adopted = TopicRecord { policy, ..(**existing).clone() };
+                        change.catalog.push(CatalogRecord::Topic(topic.clone(), Some(adopted)));
+                    }
                 }
                 Some(_) => {}
                 None => {
@@ -426,9 +465,9 @@ impl Deployments {
         Ok(())
     }
 
-    /// Deletes a queue in one commit with its topic and the bindings to that, and returns the number of its
-    /// ready records. The topic and its bindings stay if it keeps processed records and is not owned by
-    /// the queue, or if it has other readers.
+    /// Deletes a queue in one commit with its topic and the bindings to that. The topic stays if it keeps
+    /// processed records and is not owned by the queue, or if it has other readers. Then only the bindings
+    /// that clients made to the queue are deleted, and a queue that is declared later skips its records.
     ///
     /// # Errors
     /// Those of [`queue_state`](Self::queue_state); [`Error::QueueRejected`] if a condition does not hold.
@@ -437,7 +476,7 @@ impl Deployments {
         name: DeploymentName,
         only: RemoveIf,
         holder: Option<&QueueHolder>,
-    ) -> Result<u64, Error> {
+    ) -> Result<RemovedQueue, Error> {
         let holder = holder.map(QueueHolder::id);
         let this = self.clone();
         self.run_change(name.clone(), async move {
@@ -468,12 +507,16 @@ impl Deployments {
         .await
     }
 
-    /// Deletes a topic in one commit with the bindings to and from it.
+    /// Deletes a topic in one commit with the bindings to and from it, and returns their names.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] if anything else uses it, or `if_unused` is set and it
     /// is the source of a binding; [`Error::TopicInUseRemotely`].
-    pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<(), Error> {
+    pub async fn remove_topic(
+        &self,
+        topic: TopicName,
+        if_unused: bool,
+    ) -> Result<Vec<DeploymentName>, Error> {
         let this = self.clone();
         let change = async move {
             let _change = this.supervisor.control.begin().await;
@@ -488,7 +531,7 @@ impl Deployments {
             };
             let removal = this.db.change_catalog(plan).await?;
             this.finish_removal(&removal).await;
-            Ok(())
+            Ok(Vec::from_iter(removal.deployments))
         };
         run_to_completion(Box::pin(change)).await
     }

@@ -82,6 +82,11 @@ fn needed_topics(settings: &DeploymentSpec) -> impl Iterator<Item = (&TopicName,
     sources.chain(tables).chain(settings.dlq().map(|topic| (topic, "a dead-letter topic")))
 }
 
+/// Whether a deployment needs the stored records of a topic.
+pub(crate) fn needs_records(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    needed_topics(settings).any(|(needed, _)| needed == topic)
+}
+
 /// Checks the settings that a deploy or rollback activates.
 ///
 /// # Errors

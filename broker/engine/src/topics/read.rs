@@ -117,14 +117,18 @@ impl Topics {
         Ok(before.max(start))
     }
 
-    /// A topic. Creates it if it is missing and the broker's settings allow that.
+    /// A topic. Creates it if it is missing, needs no declaration, and the broker's settings allow that.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub async fn get_or_create_topic(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         let found = self.describe(name);
         match found {
-            Err(Error::UnknownTopic(_)) if !self.create_topics => found,
+            Err(Error::UnknownTopic(_))
+                if !self.create_topics || logmill_model::ForeignName::needs_declaration(name) =>
+            {
+                found
+            }
             Err(Error::UnknownTopic(_)) if self.db.directory.needs_claims() => {
                 self.db.directory.request_topic(name);
                 Err(Error::NoFirstShard)

@@ -34,7 +34,7 @@ async fn declare(bench: &Bench, declaration: QueueDeclaration) -> QueueState {
 }
 
 async fn remove(bench: &Bench, only: RemoveIf) -> Result<u64, Error> {
-    bench.engine.deployments().remove_queue(jobs(), only, None).await
+    bench.engine.deployments().remove_queue(jobs(), only, None).await.map(|removed| removed.ready)
 }
 
 /// The numbers of ready records and of consumers.

@@ -176,6 +176,9 @@ impl DeploymentSpec {
     pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
     /// The [`config`](Self::config) entry with the name under which an AMQP client has declared a queue.
     pub const QUEUE_DECLARED_NAME: &str = "amqp.name";
+    /// The [`config`](Self::config) entry of an AMQP client's binding with the name that the client gave as its
+    /// destination.
+    pub const BINDING_DECLARED_DESTINATION: &str = "amqp.destination";
     /// The [`config`](Self::config) entry with the only SNS topics whose subscriptions deliver to a queue: their
     /// names, separated by spaces, in which `*` matches any text. To the others, the queue counts as
     /// [missing](Self::BINDING_WITHOUT_QUEUE).

@@ -36,9 +36,12 @@ pub struct TopicRecord {
     pub identity: Option<u64>,
     /// Allows producing with signed webhook requests over HTTP.
     pub webhook: Option<WebhookRecord>,
-    /// When the queue that it was created for, or a later one of that name, was last deleted. A new one skips
-    /// the records up to this time, which are exactly those that were committed before the deletion.
+    /// When a queue of its name was last deleted with its messages. A new one skips the records up to this
+    /// time, which are exactly those that were committed before the deletion.
     pub queue_deleted_ts: Option<Timestamp>,
+    /// Whether it has a [`queue_deleted_ts`](Self::queue_deleted_ts), but was not created for that queue.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub is_independent: bool,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
     /// Set if its partitions are spread over shards, and in a proxy.
@@ -82,6 +85,16 @@ impl TopicRecord {
         matches!(self.moving, Some(Moving::From(_)))
     }
 
+    /// Whether it was created for a queue that did not exist yet, or has outlived the one it was created for.
+    pub fn exists_for_queue(&self) -> bool {
+        self.labels.is_for_queue() || (self.queue_deleted_ts.is_some() && !self.is_independent)
+    }
+
+    /// Whether a client's new queue of its name may replace its retention policy.
+    pub fn is_adoptable(&self) -> bool {
+        self.exists_for_queue() && self.owner.is_none()
+    }
+
     /// Whether this topic, whose name is plain, acts as the exchange of that name: it belongs to no queue, and
     /// is not younger than `exchange..NAME`. `declared_ts` is when that was created, if it exists.
     pub fn acts_as_exchange(
@@ -89,8 +102,7 @@ impl TopicRecord {
         declared_ts: Option<Timestamp>,
         has_queue: impl FnOnce() -> bool,
     ) -> bool {
-        !self.labels.is_for_queue()
-            && self.queue_deleted_ts.is_none()
+        !self.exists_for_queue()
             && declared_ts.is_none_or(|declared_ts| self.created_ts <= declared_ts)
             && !has_queue()
     }
@@ -346,6 +358,7 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            is_independent: false,
             kafka_settings: KafkaSettings::default(),
             labels: Default::default(),
             owner: None,
@@ -359,6 +372,14 @@ mod tests {
             Some(&b"\x01\x01\xa3\x62id\x10\x6apartitions\x03\x6acreated_ts\x01"[..])
         );
         round_trip(&CatalogRecord::Topic("a.b".parse().unwrap(), None));
+        let independent = TopicRecord { is_independent: true, ..topic.clone() };
+        let record = round_trip(&CatalogRecord::Topic("a.b".parse().unwrap(), Some(independent)));
+        assert_eq!(
+            record.value.as_deref(),
+            Some(
+                &b"\x01\x01\xa4\x62id\x10\x6apartitions\x03\x6acreated_ts\x01\x6eis_independent\xf5"[..]
+            )
+        );
         let policy = TopicPolicy {
             retention_time_ms: Some(1000),
             retention_bytes: None,

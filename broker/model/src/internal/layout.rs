@@ -94,6 +94,7 @@ impl TopicRecord {
             identity: Some(self.identity()),
             webhook: None,
             queue_deleted_ts: None,
+            is_independent: false,
             kafka_settings: crate::KafkaSettings::default(),
             labels: Default::default(),
             owner: None,

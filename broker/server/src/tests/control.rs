@@ -125,7 +125,14 @@ async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
             30,
         ),
         (Request::ModuleReset(ops::ModuleReset(reset)), 30),
-        (Request::ModuleDelete(ops::ModuleDelete { name: name(), owner: None }), 30),
+        (
+            Request::ModuleDelete(ops::ModuleDelete {
+                name: name(),
+                owner: None,
+                discards_messages: false,
+            }),
+            30,
+        ),
         (
             Request::ModuleLogs(ops::ModuleLogs {
                 name: name(),

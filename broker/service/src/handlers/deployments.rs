@@ -258,7 +258,10 @@ impl Handler for ops::ModuleDelete {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         authorize_exclusive(cx.principal(), cx.engine(), self.name.as_str())?;
-        cx.engine().deployments().delete(&self.name, self.owner.as_ref()).await
+        cx.engine()
+            .deployments()
+            .delete_with(&self.name, self.owner.as_ref(), self.discards_messages)
+            .await
     }
 }
 

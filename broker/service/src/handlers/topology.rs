@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use logmill_engine::{
-    Binding, ImplicitTopics, QueueDeclaration, QueueHolder, QueueState, RemoveIf,
+    Binding, ImplicitTopics, QueueDeclaration, QueueHolder, QueueState, RemoveIf, RemovedQueue,
 };
 use logmill_model::{
     BuiltIn, DeploymentName, Right, TopicExtras, TopicLabels, TopicName, TopicPolicy,
@@ -58,14 +58,14 @@ impl Handler for QueueDeclare {
     }
 }
 
-/// Deletes a queue with its topic and bindings, and returns the number of its ready records.
+/// Deletes a queue with its topic and bindings.
 #[derive(Clone)]
 pub(crate) struct QueueRemove {
     pub(crate) name: DeploymentName,
     pub(crate) only: RemoveIf,
     pub(crate) holder: Holder,
 }
-operation!("queue.remove" QueueRemove -> u64, Admin);
+operation!("queue.remove" QueueRemove -> RemovedQueue, Admin);
 
 impl Handler for QueueRemove {
     fn permission(&self) -> Permission<'_> {
@@ -76,8 +76,9 @@ impl Handler for QueueRemove {
         parameters([json!({"if_unused": self.only.unused, "if_empty": self.only.empty})])
     }
 
-    fn resolved_detail(records: &Self::Response) -> Option<String> {
-        Some(format!("records={records}"))
+    fn resolved_detail(removed: &Self::Response) -> Option<String> {
+        let bindings = (!removed.bindings.is_empty()).then_some(&removed.bindings);
+        Some(parameters([json!({"records": removed.ready}), json!({"bindings": bindings})]))
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -134,13 +135,13 @@ impl Handler for TopicDeclare {
     }
 }
 
-/// Deletes a topic with its bindings.
+/// Deletes a topic with its bindings, and returns their names.
 #[derive(Clone)]
 pub(crate) struct TopicRemove {
     pub(crate) topic: TopicName,
     pub(crate) if_unused: bool,
 }
-operation!("topic.remove" TopicRemove -> (), Admin);
+operation!("topic.remove" TopicRemove -> Vec<DeploymentName>, Admin);
 
 impl Handler for TopicRemove {
     fn permission(&self) -> Permission<'_> {
@@ -149,6 +150,10 @@ impl Handler for TopicRemove {
 
     fn detail(&self) -> String {
         parameters([json!({"if_unused": self.if_unused})])
+    }
+
+    fn resolved_detail(bindings: &Self::Response) -> Option<String> {
+        (!bindings.is_empty()).then(|| parameters([json!({"bindings": bindings})]))
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

@@ -92,6 +92,15 @@ impl Caller {
         }
     }
 
+    /// Whether a topic of this broker was made for a queue of its name, and nothing else reads it. The caller
+    /// has already looked up the topic.
+    #[must_use]
+    pub fn exists_only_for(&self, topic: &TopicName, queue: &DeploymentName) -> bool {
+        let cx = self.route(|engine| engine.topics().id(topic).is_ok());
+        cx.engine().topics().record(topic).is_ok_and(|record| record.is_adoptable())
+            && !may_have_other_readers(&cx, queue, topic)
+    }
+
     /// The queues of all shards on which it has any right, with their settings.
     ///
     /// # Errors

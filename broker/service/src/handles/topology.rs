@@ -127,7 +127,8 @@ impl Topology {
     /// # Errors
     /// As [`queue`](Self::queue); bad request if a condition does not hold.
     pub async fn remove_queue(&self, name: DeploymentName, only: RemoveIf) -> Result<u64> {
-        self.change(QueueRemove { name, only, holder: Arc::clone(&self.holder) }).await
+        let remove = QueueRemove { name, only, holder: Arc::clone(&self.holder) };
+        Ok(self.change(remove).await?.ready)
     }
 
     /// Discards the ready records of a queue, and returns their number. Leased records stay.
@@ -226,7 +227,7 @@ impl Topology {
     /// Forbidden, unknown topic; topic in use if another kind of deployment uses it, or `if_unused` is set
     /// and it is the source of a binding.
     pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<()> {
-        self.change(TopicRemove { topic, if_unused }).await
+        self.change(TopicRemove { topic, if_unused }).await.map(drop)
     }
 
     /// Creates a binding, or leaves the existing one unchanged. Returns whether it is new.

@@ -259,7 +259,14 @@ pub(super) async fn remove(cx: &Context<'_>, subscription: &Subscription) -> Res
     }
     let name = subscription.subscriber().webhook();
     let dead_letters = name.dead_letter_topic();
-    unless_missing(Box::pin(cx.client.caller.call(ops::ModuleDelete { name, owner: None })).await)?;
+    unless_missing(
+        Box::pin(cx.client.caller.call(ops::ModuleDelete {
+            name,
+            owner: None,
+            discards_messages: false,
+        }))
+        .await,
+    )?;
     unless_missing(cx.topology.remove_topic(dead_letters, false).await)?;
     // Also deletes the binding.
     unless_missing(cx.topology.remove_topic(subscription.destination.clone(), false).await)

@@ -139,10 +139,11 @@ async fn adopt(
         return Err(Error::new(Kind::BadParameter, text));
     }
     let wanted = attributes.policy(name);
-    if is_for_queue {
+    if is_for_queue || client.caller.exists_only_for(topic, name) {
         attributes.set_own_topic(id);
-        if policy.retention_time_ms != wanted.retention_time_ms {
-            set_retention(client, topic.clone(), wanted).await?;
+        if policy.retention_time_ms != wanted.retention_time_ms || policy.remove_processed {
+            let change = PolicyChange { remove_processed: Some(false), ..retention_of(wanted) };
+            alter_topic(client, topic.clone(), change).await?;
         }
     } else if sets_retention {
         check_retention(topic, &policy, &wanted)?;
@@ -154,14 +155,16 @@ async fn adopt(
     Ok(queue_deleted_ts.map(StartPosition::after))
 }
 
-/// Gives a queue's own topic the retention time of a policy.
-async fn set_retention(
-    client: &Client,
-    topic: TopicName,
-    policy: TopicPolicy,
-) -> Result<(), Error> {
-    let retention_time_ms = policy.as_change().retention_time_ms;
-    let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
+/// The change that gives a topic the retention time of a policy.
+fn retention_of(policy: TopicPolicy) -> PolicyChange {
+    PolicyChange {
+        retention_time_ms: policy.as_change().retention_time_ms,
+        ..PolicyChange::default()
+    }
+}
+
+/// Changes the policy of a queue's own topic.
+async fn alter_topic(client: &Client, topic: TopicName, change: PolicyChange) -> Result<(), Error> {
     // The protocol has no way to confirm.
     let alter = ops::TopicAlter {
         topic,
@@ -323,7 +326,7 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
     // Deploy first, because it may be rejected.
     deploy(client, queue, request.attributes.contains_key(REDRIVE)).await?;
     if sets_retention {
-        set_retention(client, topic, policy).await?;
+        alter_topic(client, topic, retention_of(policy)).await?;
     }
     Ok(())
 }
@@ -334,7 +337,9 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
     let caller = &client.caller;
     let may_delete = |topic: &TopicName| caller.principal().allows(Right::Admin, topic);
     let own = queue.own_topic(&handle).filter(may_delete);
-    caller.call(ops::ModuleDelete { name: queue.name.clone(), owner: None }).await?;
+    caller
+        .call(ops::ModuleDelete { name: queue.name.clone(), owner: None, discards_messages: true })
+        .await?;
     let Some(own) = own else { return Ok(()) };
     let created_ts = caller.call(ops::TopicDescribe { topic: own.clone() }).await?.created_ts;
     let dlq = queue.name.dead_letter_topic();

@@ -23,6 +23,7 @@ fn first_topic(id: u64) -> Commit {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        is_independent: false,
         kafka_settings: logmill_model::KafkaSettings::default(),
         labels: Default::default(),
         owner: None,

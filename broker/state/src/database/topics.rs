@@ -133,6 +133,7 @@ impl CatalogChange {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            is_independent: false,
             kafka_settings: logmill_model::KafkaSettings::default(),
             labels: Default::default(),
             owner,

@@ -57,6 +57,7 @@ fn topic(id: u64, there: bool) -> Commit {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        is_independent: false,
         kafka_settings: logmill_model::KafkaSettings::default(),
         labels: Default::default(),
         owner: None,

@@ -253,7 +253,11 @@ fn every_other_request_round_trips() {
             forget_state: true,
         })),
         Request::Trace(ops::Trace { topic: name("t"), partition: 1, offset: Offset(2) }),
-        Request::ModuleDelete(ops::ModuleDelete { name: deployment(), owner: None }),
+        Request::ModuleDelete(ops::ModuleDelete {
+            name: deployment(),
+            owner: None,
+            discards_messages: false,
+        }),
         Request::ModuleState(ops::ModuleState(StateQuery::all(deployment()))),
         Request::ModuleState(ops::ModuleState(StateQuery {
             topic: Some(name("t")),

@@ -106,7 +106,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment.
     pub async fn delete_deployment(&self, name: DeploymentName) -> Result<(), Error> {
-        self.call(ops::ModuleDelete { name, owner: None }).await
+        self.call(ops::ModuleDelete { name, owner: None, discards_messages: false }).await
     }
 
     /// Reads a page of the values of the `state` interface, by lane and key; an empty page is the end.

@@ -245,7 +245,9 @@ async fn delete(admin: &Admin, owner: Option<Owner>, kind: Kind, name: &str) -> 
             admin.call(ops::TopicDelete { topic: name.parse()?, owner, created_ts: None }).await?
         }
         Kind::Module | Kind::Queue | Kind::Binding | Kind::Webhook => {
-            admin.call(ops::ModuleDelete { name: name.parse()?, owner }).await?;
+            admin
+                .call(ops::ModuleDelete { name: name.parse()?, owner, discards_messages: false })
+                .await?;
         }
         Kind::Cron => admin.delete_cron_of(name.parse()?, owner).await?,
         Kind::Token => admin.call(ops::TokenRevoke { name: name.parse()?, owner }).await?,

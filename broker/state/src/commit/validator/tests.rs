@@ -29,6 +29,7 @@ fn topic(name: &str, id: u64, partitions: u32) -> CatalogRecord {
         identity: None,
         webhook: None,
         queue_deleted_ts: None,
+        is_independent: false,
         kafka_settings: logmill_model::KafkaSettings::default(),
         labels: Default::default(),
         owner: None,

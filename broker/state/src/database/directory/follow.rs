@@ -240,6 +240,7 @@ mod tests {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            is_independent: false,
             kafka_settings: logmill_model::KafkaSettings::default(),
             labels: Default::default(),
             owner: None,

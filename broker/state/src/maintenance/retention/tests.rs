@@ -53,6 +53,7 @@ impl Bench {
             identity: None,
             webhook: None,
             queue_deleted_ts: None,
+            is_independent: false,
             kafka_settings: logmill_model::KafkaSettings::default(),
             labels: Default::default(),
             owner: None,
