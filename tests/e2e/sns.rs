@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use logmill_model::ForeignName;
+use logmill_model::{ForeignName, SnsSubscriber};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, HttpResponse, LoadBalancer, ObjectStore, Receiver,
     Reply, form, get, http_at, require_python, until,
@@ -660,13 +660,14 @@ async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription(
     let broker = Broker::start(PROGRAM).await;
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let arn = Aws::new(&broker).subscribe("http", &receiver.url("/")).await;
-    let id = arn.rsplit(':').next().unwrap();
+    let topic = SnsSubscriber::parse(&format!("sns http raw {arn}")).unwrap().webhook_topic();
+    broker.run(&format!("topic describe {topic}")).await.ok();
     let publisher = broker.with_token("publisher", "--allow produce").await;
     let aws = Aws::new(&publisher);
     aws.publish("allowed").await;
     assert!(!aws.sns("ListSubscriptions", &[]).await.body.contains("<member>"));
-    assert!(!publisher.run("topic ls").await.ok().to_string().contains(id));
-    let forged = publisher.run(&format!("produce topic..orders_s{id} forged")).await;
+    assert!(!publisher.run("topic ls").await.ok().to_string().contains(topic.as_str()));
+    let forged = publisher.run(&format!("produce {topic} forged")).await;
     assert!(forged.stderr.contains("lacks the"), "{forged}");
     assert_eq!(aws.try_sns("Unsubscribe", &[("SubscriptionArn", arn.as_str())]).await.status, 403);
 }

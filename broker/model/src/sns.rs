@@ -6,6 +6,8 @@
 
 use std::fmt;
 
+use sha2::{Digest as _, Sha256};
+
 use crate::{DeploymentName, ForeignName, Header, Record, TopicName, named_enum};
 
 /// The names of the headers with the metadata of an SNS message. All are optional.
@@ -103,14 +105,27 @@ impl SnsSubscriber {
         format!("{}:{}", self.topic_arn, self.id)
     }
 
-    /// The webhook of an HTTP subscriber. Its name starts with that of the topic, so one grant covers both.
-    pub fn webhook(&self) -> DeploymentName {
-        ForeignName::Subscriber(self.topic_name(), &self.id).deployment("")
+    /// The topic for the webhook of a new HTTP subscriber. Its name starts with that of the SNS topic, so one
+    /// grant covers both. It ends with 128 bits of the ID's SHA-256: the status and the metrics show names, and
+    /// the ID itself authorizes an `UnsubscribeURL`.
+    pub fn webhook_topic(&self) -> TopicName {
+        ForeignName::Subscriber(self.topic_name(), &self.hashed_id()).topic("")
     }
 
-    /// The topic that its webhook reads.
-    pub fn webhook_topic(&self) -> TopicName {
-        ForeignName::Subscriber(self.topic_name(), &self.id).topic("")
+    /// Whether its webhook may read this topic. Earlier subscribers have one that ends with the ID itself.
+    pub fn has_webhook_topic(&self, topic: &TopicName) -> bool {
+        self.webhook(topic).as_str() == topic.as_str()
+    }
+
+    /// Its webhook, which has the name of the [topic that it reads](Self::has_webhook_topic).
+    pub fn webhook(&self, topic: &TopicName) -> DeploymentName {
+        let name = |id: &str| ForeignName::Subscriber(self.topic_name(), id).deployment("");
+        let earlier = name(&self.id);
+        if earlier.as_str() == topic.as_str() { earlier } else { name(&self.hashed_id()) }
+    }
+
+    fn hashed_id(&self) -> String {
+        hex::encode(&Sha256::digest(self.id.as_bytes())[..16])
     }
 
     /// The name of its topic in the SNS API.
@@ -138,7 +153,14 @@ mod tests {
         let subscriber = SnsSubscriber::parse(STORED).unwrap();
         assert_eq!((subscriber.protocol, subscriber.is_raw), (SnsProtocol::Https, true));
         assert_eq!(subscriber.to_string(), STORED);
-        assert_eq!(subscriber.webhook().as_str(), "topic..orders_s1a");
+        let hashed = "topic..orders_sa73fcf339640929207281fb8e0388848";
+        assert_eq!(subscriber.webhook_topic().as_str(), hashed);
+        for name in [hashed, "topic..orders_s1a"] {
+            let topic: TopicName = name.parse().unwrap();
+            assert!(subscriber.has_webhook_topic(&topic));
+            assert_eq!(subscriber.webhook(&topic).as_str(), name);
+        }
+        assert!(!subscriber.has_webhook_topic(&"topic..orders_s1b".parse().unwrap()));
         for (good, bad) in
             [("https", "sms"), ("raw", "xml"), ("orders", "a:b"), ("orders", ""), ("1a", "\n")]
         {

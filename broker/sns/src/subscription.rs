@@ -204,7 +204,7 @@ impl Subscription {
         let is_genuine = subscription.arn.binding() == binding.name
             && subscription.arn.topic.topic() == binding.source
             && (subscription.is_queue()
-                || subscription.subscriber().webhook_topic() == binding.destination);
+                || subscription.subscriber().has_webhook_topic(&binding.destination));
         is_genuine.then_some(subscription)
     }
 
@@ -244,7 +244,7 @@ impl Subscription {
         let delivery = defaults.apply_to(self.attributes.delivery.as_ref());
         let (max_attempts, backoff) = delivery.retries()?;
         let subscriber = self.subscriber();
-        let name = subscriber.webhook();
+        let name = subscriber.webhook(&self.destination);
         let mut config = vec![
             (DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER.to_owned(), subscriber.to_string()),
             (DeploymentSpec::WEBHOOK_SNS_URL.to_owned(), self.stored.api_url.clone()),

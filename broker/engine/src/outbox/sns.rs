@@ -34,7 +34,7 @@ impl SnsFormat {
             return Ok(None);
         };
         let subscriber = SnsSubscriber::parse(text).filter(|subscriber| {
-            subscriber.webhook() == *name && spec.on == [subscriber.webhook_topic()]
+            matches!(spec.on.as_slice(), [topic] if subscriber.has_webhook_topic(topic) && topic.as_str() == name.as_str())
         });
         let url = spec.config_entry(DeploymentSpec::WEBHOOK_SNS_URL);
         let (subscriber, url) = subscriber.zip(url).ok_or(SetupError::NotASubscription)?;

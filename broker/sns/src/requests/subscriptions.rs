@@ -257,7 +257,7 @@ pub(super) async fn remove(cx: &Context<'_>, subscription: &Subscription) -> Res
         cx.topology.unbind(subscription.arn.binding()).await?;
         return Ok(());
     }
-    let name = subscription.subscriber().webhook();
+    let name = subscription.subscriber().webhook(&subscription.destination);
     let dead_letters = name.dead_letter_topic();
     unless_missing(
         Box::pin(cx.client.caller.call(ops::ModuleDelete {
