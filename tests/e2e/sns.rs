@@ -673,6 +673,42 @@ async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription(
 }
 
 #[tokio::test]
+async fn monitoring_reveals_no_setting_secret_or_record() {
+    let broker = Broker::start(PROGRAM).await;
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let url = receiver.url("/?key=PRIVATE").replace("://", "://user:PRIVATE@");
+    let arn = Aws::new(&broker).subscribe("http", &url).await;
+    let id = arn.rsplit(':').next().unwrap();
+    let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
+    let secret = &text(&confirmation, "Token")[32..];
+    broker.create_topic("in", 1).await;
+    broker.run("binding create marked --on in --to out --set-header auth=PRIVATE").await.ok();
+    broker.run("binding create failing --on in --to out --where value.m[value.card]>1").await.ok();
+    broker.logmill(&["produce", "in", r#"{"m":{},"card":"PRIVATE"}"#]).await.ok();
+    let whole = broker.run("status -o json").await.ok().stdout;
+    assert!(["PRIVATE", "last_error", secret, id].iter().all(|part| whole.contains(part)));
+
+    for (name, flags) in [("monitor", "--allow monitor"), ("reader", "--allow consume")] {
+        let token = broker.with_token(name, flags).await;
+        let Aws { address, bearer } = Aws::new(&token);
+        let mut responses = Vec::new();
+        for command in ["status", "topic ls", "queue ls", "binding ls", "webhook ls"] {
+            responses.push(token.run(&format!("{command} -o json")).await.ok().stdout);
+        }
+        assert!(responses[0].contains("last_error"), "{}", responses[0]);
+        for request in ["GET /metrics", "GET /"] {
+            let headers = [("authorization", bearer.as_str())];
+            responses.push(http_at(&address, request, &headers, b"").await.body);
+        }
+        for response in responses {
+            for hidden in ["PRIVATE", secret, id] {
+                assert!(!response.contains(hidden), "{name} sees {hidden}: {response}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_url_gets_its_credentials_and_no_message_waits_for_its_group() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

@@ -1,14 +1,70 @@
 //! Removes the topics and deployments that a caller may not see from errors. A request reaches them
 //! without naming them: its records are routed to other topics, and other tenants use its topics.
 //!
+//! The status names all of them, but omits the settings and messages of those that the caller may not manage.
+//!
 //! Only administrators see the paths of files and the URLs of buckets; see [`Error::redacted`].
 
 use logmill_engine::{BlockedBy, Error, WaitReason};
-use logmill_model::{DeploymentName, FailureReason};
+use logmill_model::{
+    DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, FailureReason, HttpGrants,
+    RecordConditions, Right, WebhookSettings, World,
+};
+use logmill_wire::{
+    BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState,
+};
 
 use crate::caller::Context;
+use crate::permission::Permission;
+
+/// Replaces a text that may quote a record, a setting or the response of a receiver.
+const HIDDEN: &str = "the details require the deploy right";
+
+/// The config entries of a queue that the status shows to every caller. They hold only names and durations.
+const MONITORED_CONFIG: [&str; 8] = [
+    DeploymentSpec::QUEUE_DELAY,
+    DeploymentSpec::QUEUE_TTL,
+    DeploymentSpec::QUEUE_EXPIRES,
+    DeploymentSpec::QUEUE_AUTO_DELETE,
+    DeadLetterRoute::TOPIC,
+    DeadLetterRoute::NAMESPACE,
+    DeadLetterRoute::EXCHANGE,
+    DeadLetterRoute::SECOND_TOPIC,
+];
 
 impl Context {
+    /// Removes from a status what the right to monitor does not cover, unless the caller could get it with
+    /// another request. Names, states and counts remain.
+    pub(crate) fn redact_status(&self, status: &mut BrokerStatus) {
+        let principal = self.principal();
+        if principal.is_administrator() {
+            return;
+        }
+        // Only administrators may list tokens, and see paths.
+        status.unreadable_access_keys.clear();
+        for corruption in &mut status.corrupt {
+            "a file of the log".clone_into(&mut corruption.file);
+        }
+        for topic in status.topics.iter_mut().filter(|topic| !principal.sees(&topic.name)) {
+            topic.labels.0.clear();
+        }
+        for deployment in &mut status.deployments {
+            // The name may belong to another deployment by now.
+            let topics = deployment.settings.sources_and_outputs();
+            let may_manage = principal.require(Right::Deploy, topics).is_ok()
+                && self.allows(Permission::Deployment(&deployment.name));
+            if !may_manage {
+                redact_settings(&mut deployment.settings);
+                redact_messages(deployment);
+            }
+        }
+        for waiting in &mut status.waiting_replays {
+            if !self.allows(Permission::Replay(waiting.replay)) {
+                HIDDEN.clone_into(&mut waiting.reason);
+            }
+        }
+    }
+
     /// Whether the caller has any right on a deployment's name.
     pub(crate) fn is_granted(&self, name: &DeploymentName) -> bool {
         self.principal().is_granted(name)
@@ -133,5 +189,40 @@ impl Context {
             | Error::Wasm(_)
             | Error::Io { .. } => None,
         }
+    }
+}
+
+/// Removes the settings that may hold credentials or values of records.
+fn redact_settings(settings: &mut DeploymentSpec) {
+    let is_queue = settings.world() == World::Queue;
+    settings.config.retain(|(key, _)| is_queue && MONITORED_CONFIG.contains(&key.as_str()));
+    match &mut settings.kind {
+        DeploymentKind::Consumer(consumer) => consumer.http = HttpGrants::default(),
+        DeploymentKind::Queue { selection, .. } => hide(selection.expression.as_mut()),
+        DeploymentKind::Webhook { target, .. } => *target = WebhookSettings::default(),
+        DeploymentKind::Binding { conditions, .. } => *conditions = RecordConditions::default(),
+        DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
+    }
+}
+
+/// Replaces the messages that may quote a module, an expression or a receiver. Each remains present, so that
+/// the deployment has the same problems.
+fn redact_messages(deployment: &mut DeploymentDescription) {
+    if deployment.state == DeploymentStatus::Failed {
+        hide(deployment.reason.as_mut());
+    }
+    for lane in &mut deployment.lanes {
+        let is_damaged = matches!(lane.state, LaneState::Lost | LaneState::Corrupt);
+        if !is_damaged && lane.waiting.as_deref() != Some(LaneDescription::NO_WORKER) {
+            hide(lane.waiting.as_mut());
+        }
+    }
+    hide(deployment.requests.as_mut().and_then(|requests| requests.reason.as_mut()));
+    hide(deployment.expression_failures.as_mut().map(|failures| &mut failures.last_error));
+}
+
+fn hide(text: Option<&mut String>) {
+    if let Some(text) = text {
+        HIDDEN.clone_into(text);
     }
 }

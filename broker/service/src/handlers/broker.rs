@@ -26,16 +26,11 @@ impl Handler for ops::Status {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let mut status = list(cx, |cx| {
             let format = |reason: &WaitReason| cx.format_locations(reason);
-            Handle::current().block_on(cx.engine().status_with(&format))
+            let mut status = Handle::current().block_on(cx.engine().status_with(&format));
+            cx.redact_status(&mut status);
+            status
         })
         .await?;
-        // Only administrators may list tokens, and see paths.
-        if !cx.allows(Permission::Administrator) {
-            status.unreadable_access_keys.clear();
-            for corruption in &mut status.corrupt {
-                "a file of the log".clone_into(&mut corruption.file);
-            }
-        }
         for open in &mut status.open_transactions {
             let is_own =
                 cx.engine().transactions().allows_local_topics(cx.principal(), open.producer);
