@@ -12,7 +12,7 @@ mod key_runs;
 pub(crate) mod lane;
 mod last_failures;
 mod records;
-mod routed;
+pub(crate) mod routed;
 mod selected;
 pub(crate) mod selection;
 pub(crate) mod sessions;

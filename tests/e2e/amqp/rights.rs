@@ -296,6 +296,20 @@ async fn a_removed_grant_deletes_only_what_needs_it() {
 }
 
 #[tokio::test]
+async fn a_private_queue_needs_a_grant_only_on_its_current_dead_letter_exchange() {
+    let (broker, mut operator) = start().await;
+    operator.call(typed_exchange("dx", "direct")).await;
+    let flags = "--allow consume --allow deploy";
+    let mut client = connect(&broker, "app", flags, "/").await;
+    let arguments = [("x-dead-letter-exchange", string("dx"))];
+    let name = client.call(durable("", &arguments)).await.queue.to_string();
+    broker.run(&format!("token alter app {flags} --topic exchange..* --yes")).await.ok();
+    operator.call(passive(&name)).await;
+    broker.run(&format!("token alter app {flags} --topic dx --yes")).await.ok();
+    operator.rejected(passive(&name)).await.assert_channel(404, "");
+}
+
+#[tokio::test]
 async fn a_denial_states_that_a_queue_is_private() {
     let (broker, mut operator) = start().await;
     let name = operator.call(durable("", &[])).await.queue.to_string();

@@ -7,13 +7,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{
-    DeploymentName, Offset, PrivateName, ShardId, Timestamp, TokenName, TopicName, World,
+    DeadLetterRoute, DeploymentName, DeploymentSpec, Offset, PrivateName, Right, RouteTarget,
+    ShardId, Timestamp, TokenName, TopicName, World,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_state::views::tokens::Tokens;
 
 use super::Deployments;
 use super::topology::{Binding, RemoveIf};
+use crate::queues::routed::exchange_topic;
 use crate::{Error, Principal, Token};
 
 /// The tokens of the private names that the previous check has found. Finding one takes a hash per token.
@@ -63,6 +65,8 @@ fn find_orphans(
         let Some(version) = catalog.active_version(name) else { continue };
         let settings = &version.settings;
         let may_declare = |principal: &Principal| {
+            let narrowed = with_narrowed_route(catalog, settings, principal);
+            let settings = narrowed.as_ref().unwrap_or(settings);
             Binding::find(catalog, name).is_some_and(|binding| binding.subscribes_for(principal))
                 || principal.authorize_version(settings, Some(settings)).is_ok()
         };
@@ -87,6 +91,27 @@ fn find_orphans(
         }
     }
     orphans
+}
+
+/// The settings of a queue whose route has both topics of an exchange, with only the one that a declaration
+/// requires a right on: the current exchange, or either one if there is none. None if there is nothing to narrow.
+fn with_narrowed_route(
+    catalog: &Catalog,
+    settings: &DeploymentSpec,
+    principal: &Principal,
+) -> Option<DeploymentSpec> {
+    let route = settings.dead_letter_route().filter(|route| route.second_topic.is_some())?;
+    let allowed =
+        || route.topics().into_iter().find(|topic| principal.allows(Right::Deploy, topic));
+    let required = exchange_topic(catalog, route.exchange.as_deref()?)
+        .filter(|topic| catalog.reachable_topic(topic).is_some())
+        .or_else(allowed)?;
+    let route =
+        DeadLetterRoute { target: RouteTarget::Topic(required), second_topic: None, ..route };
+    let mut narrowed = settings.clone();
+    narrowed.config.retain(|(key, _)| !DeadLetterRoute::ENTRIES.contains(&key.as_str()));
+    narrowed.config.extend(route.to_config());
+    Some(narrowed)
 }
 
 impl Deployments {

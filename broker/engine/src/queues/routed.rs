@@ -42,24 +42,28 @@ fn has_queue(catalog: &Catalog, topic: &TopicName) -> bool {
     })
 }
 
+/// The topic that is now the exchange of this plain name. It may not exist.
+pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicName> {
+    let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
+    let declared_ts = catalog.reachable_topic(&declared).map(|topic| topic.created_ts);
+    let has_queue = || {
+        let name = exchange.parse::<DeploymentName>().ok();
+        name.and_then(|name| catalog.deployment(&name))
+            .is_some_and(|record| record.world == World::Queue)
+    };
+    let is_plain = match catalog.reachable_topic(&plain) {
+        Some(topic) => topic.acts_as_exchange(declared_ts, has_queue),
+        // Another shard may have it.
+        None => declared_ts.is_none(),
+    };
+    Some(if is_plain { plain } else { declared })
+}
+
 impl QueueLane {
     /// The topic that a route now leads to for a record with this key. It may not exist.
     fn destination(&self, route: &DeadLetterRoute, key: Option<&[u8]>) -> Option<TopicName> {
         let Some(exchange) = &route.exchange else { return route.topic(key) };
-        let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
-        let catalog = self.driver.db.views.catalog();
-        let declared_ts = catalog.reachable_topic(&declared).map(|topic| topic.created_ts);
-        let has_queue = || {
-            let name = exchange.parse::<DeploymentName>().ok();
-            name.and_then(|name| catalog.deployment(&name))
-                .is_some_and(|record| record.world == World::Queue)
-        };
-        let is_plain = match catalog.reachable_topic(&plain) {
-            Some(topic) => topic.acts_as_exchange(declared_ts, has_queue),
-            // Another shard may have it.
-            None => declared_ts.is_none(),
-        };
-        Some(if is_plain { plain } else { declared })
+        exchange_topic(&self.driver.db.views.catalog(), exchange)
     }
 
     /// Checks the destination that all dead letters share, if there is one.
