@@ -310,6 +310,23 @@ async fn a_private_queue_needs_a_grant_only_on_its_current_dead_letter_exchange(
 }
 
 #[tokio::test]
+async fn an_export_omits_private_queues_and_reports_what_it_omits() {
+    let (broker, mut operator) = start().await;
+    declare(&mut operator).await;
+    let name = operator.call(durable("", &[])).await.queue.to_string();
+    operator.call(binding(&name, "x", "k")).await;
+    let monitor = broker.with_token("monitor", "--allow monitor").await;
+    let partial = "not exported: the resources that this token may not see";
+    let exported = broker.run("export").await.ok();
+    assert!(exported.stdout.contains("exchange..x"), "{exported}");
+    assert!(!exported.stdout.contains(&name), "{exported}");
+    assert!(exported.stderr.contains("not exported: private queues"), "{exported}");
+    assert!(!exported.stderr.contains(partial), "{exported}");
+    let exported = monitor.run("export").await.ok();
+    assert!(exported.stderr.contains(partial), "{exported}");
+}
+
+#[tokio::test]
 async fn a_denial_states_that_a_queue_is_private() {
     let (broker, mut operator) = start().await;
     let name = operator.call(durable("", &[])).await.queue.to_string();

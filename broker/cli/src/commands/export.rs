@@ -9,10 +9,11 @@ use logmill_build::project::{
     Cron, DEFAULT_ENVIRONMENT, Declarations, ExportedDeployment, FILE, Token, Topic,
 };
 use logmill_build::values::{SecretSource, WebhookHeaderValue};
+use logmill_client::{Admin, Error, ErrorCode, ops};
 use logmill_engine::clock::Clock;
 use logmill_model::{
-    DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, ProjectName, ShardId,
-    SnsSubscriber, StartPosition, Timestamp, TokenDescription, TopicName, World,
+    DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, PrivateName, ProjectName, Rights,
+    ShardId, SnsSubscriber, StartPosition, Timestamp, TokenDescription, TopicName, World,
 };
 use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, TopicDescription};
 
@@ -46,6 +47,14 @@ impl Args {
         let admin = session.admin().await?;
         let mut live = Box::pin(Live::read(&admin)).await?;
         let mut export = Export::default();
+        if !Box::pin(is_administrator(&admin)).await? {
+            export.omit(
+                "the resources that this token may not see or manage; only the export of an administrator is complete",
+            );
+        }
+        if remove_private(&mut live) {
+            export.omit("private queues, and their topics and bindings");
+        }
         if remove_temporary(&mut live) {
             export.omit("exclusive and auto-delete queues and exchanges, and their bindings");
         }
@@ -83,6 +92,37 @@ impl Args {
         export.notes.iter().for_each(|note| terminal::note(note));
         Ok(())
     }
+}
+
+/// Whether the client is an administrator. Lists are filtered silently, so this asks for the plan of a token,
+/// which changes nothing and is denied to all others.
+async fn is_administrator(admin: &Admin) -> Result<bool> {
+    let plan = ops::TokenPlan {
+        name: DEFAULT_PROJECT.parse()?,
+        rights: Rights::all(),
+        ttl_ms: None,
+        aws: false,
+        owner: None,
+    };
+    match admin.call(plan).await {
+        Ok(_) => Ok(true),
+        // The broker authorizes a request before it can reject it for another reason.
+        Err(Error::Rejected { code, .. }) => Ok(code != ErrorCode::Forbidden),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Removes the private queues with their topics and bindings, and returns whether there were any.
+fn remove_private(live: &mut Live) -> bool {
+    let is_private = |name: &str| PrivateName::parse(name).is_some();
+    let before = live.deployments.len();
+    live.deployments.retain(|deployment| !is_private(deployment.name.as_str()));
+    let topics = live.topics.iter().filter(|topic| is_private(topic.name.as_str()));
+    let topics: Vec<_> = topics.map(|topic| topic.name.clone()).collect();
+    for topic in &topics {
+        remove_with_bindings(live, topic, true);
+    }
+    live.deployments.len() < before || !topics.is_empty()
 }
 
 /// Removes the temporary queues and topics, with the resources that depend on them, and returns whether there were any.
