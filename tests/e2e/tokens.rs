@@ -99,3 +99,30 @@ async fn a_restricted_token_lists_only_itself() {
         assert_eq!(names, expected);
     }
 }
+
+#[tokio::test]
+async fn a_replacement_reports_what_the_new_token_lacks() {
+    let broker = Broker::start(PROGRAM).await;
+    let plain = "token create app --allow produce --replace";
+    let full = format!("{plain} --max-deployments 3 --expires 30d --aws");
+    for _ in 0..2 {
+        let created = broker.run(&full).await.ok();
+        assert!(!created.stderr.contains("warning"), "{created}");
+    }
+    let replaced = broker.run(plain).await.ok();
+    for dropped in ["3 deployments", "--expires", "--aws"] {
+        assert!(replaced.stderr.contains(dropped), "{replaced}");
+    }
+}
+
+#[tokio::test]
+async fn a_pattern_without_its_escapes_gets_a_warning() {
+    let broker = Broker::start(PROGRAM).await;
+    for line in [
+        "token create app --allow produce --topic topic..order_events",
+        "token alter app --grant consume:topic:topic..order_events --yes",
+    ] {
+        let result = broker.run(line).await.ok();
+        assert!(result.stderr.contains("use topic..order_5fevents"), "{result}");
+    }
+}

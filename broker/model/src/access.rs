@@ -68,6 +68,11 @@ impl Grant {
     pub fn on_topics(right: Right, pattern: TopicPattern) -> Self {
         Self { right, kind: ResourceKind::Topic, pattern }
     }
+
+    /// The names that it covers.
+    pub fn pattern(&self) -> &TopicPattern {
+        &self.pattern
+    }
 }
 
 impl FromStr for Grant {

@@ -99,6 +99,22 @@ impl ForeignName<'_> {
             )
     }
 
+    /// Escapes the underscores that start no escape in a pattern with the prefix of a queue, exchange or topic.
+    /// None if there are none. Such a pattern matches no name that another protocol creates.
+    pub fn corrected_pattern(pattern: &str) -> Option<String> {
+        let Some(("queue" | "exchange" | "topic", _)) = pattern.split_once(SEPARATOR) else {
+            return None;
+        };
+        let mut corrected = String::new();
+        for (at, character) in pattern.char_indices() {
+            corrected.push(character);
+            if character == '_' && !starts_escape(&pattern[..at], &pattern[at + 1..]) {
+                corrected.push_str("5f");
+            }
+        }
+        (corrected != pattern).then_some(corrected)
+    }
+
     fn encode(self, namespace: &str) -> String {
         match self {
             Self::Queue(name) if namespace.is_empty() && is_plain(name) => name.to_owned(),
@@ -113,6 +129,27 @@ impl ForeignName<'_> {
             Self::Binding(identity) => hashed("binding", namespace, "", identity),
             Self::Subscription(identity) => hashed("subscription", namespace, "", identity),
         }
+    }
+}
+
+/// Whether an underscore between these parts of a pattern can start an escape or a hash.
+fn starts_escape(before: &str, after: &str) -> bool {
+    let is_digit = |character: char| matches!(character, '0'..='9' | 'a'..='f');
+    if let Some(hash) = after.strip_prefix(['h', 's']) {
+        let rest =
+            hash.trim_start_matches(|character: char| is_digit(character) || character == '-');
+        return rest.starts_with('*') || hash.len() - rest.len() >= 2 * HASH_BYTES;
+    }
+    let digits = after.split_at_checked(2).filter(|(digits, _)| digits.chars().all(is_digit));
+    let Some((digits, rest)) = digits else {
+        return after.trim_start_matches(is_digit).starts_with('*');
+    };
+    match u8::from_str_radix(digits, 16) {
+        // The last byte of `.dlq` or `.timers`.
+        Ok(b'q' | b's') => true,
+        Ok(byte) if byte.is_ascii() => !byte.is_ascii_alphanumeric() && byte != b'-',
+        // Any other character has several bytes.
+        _ => rest.starts_with(['_', '*']) || before.bytes().nth_back(2) == Some(b'_'),
     }
 }
 
@@ -221,6 +258,20 @@ mod tests {
         for topic in ["a_s".to_owned(), "_s".repeat(100)] {
             assert!(ForeignName::is_subscriber(Subscriber(&topic, "1").topic("").as_str()));
             assert!(!ForeignName::is_subscriber(Topic(&topic).topic("").as_str()));
+        }
+    }
+
+    #[test]
+    fn an_unescaped_underscore_in_a_pattern_is_corrected() {
+        for name in ["order_events", "order_sent", "user_data", "a_b_c", "order_history", "a_"] {
+            let stored = Topic(name).topic("").to_string();
+            assert_eq!(ForeignName::corrected_pattern(&stored), None);
+            assert_eq!(ForeignName::corrected_pattern(&format!("topic..{name}")), Some(stored));
+        }
+        let hashed = Topic(&"n".repeat(97)).topic("");
+        let accented = Exchange("é.dlq").topic("/");
+        for valid in ["a_b", "topic..a_*", "topic..a_s*", hashed.as_str(), accented.as_str()] {
+            assert_eq!(ForeignName::corrected_pattern(valid), None, "{valid}");
         }
     }
 

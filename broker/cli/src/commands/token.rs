@@ -6,12 +6,14 @@ use clap::{ArgGroup, Subcommand};
 use itertools::Itertools as _;
 use logmill_build::values::parse_byte_rate;
 use logmill_client::ops;
-use logmill_model::{Grant, Quotas, Right, Rights, TokenDescription, TokenName, TopicPattern};
+use logmill_model::{
+    ForeignName, Grant, Quotas, Right, Rights, TokenDescription, TokenName, TopicPattern,
+};
 
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time, parse_bytes, parse_ms};
-use crate::{Result, Session};
+use crate::{Result, Session, terminal};
 
 /// Create, alter, list and revoke access tokens
 ///
@@ -150,6 +152,36 @@ fn format_quotas(quotas: &Quotas) -> String {
     quotas.iter().flatten().join(", ")
 }
 
+/// Warns of each pattern that names a resource of another protocol without its escapes.
+fn warn_of_unescaped_patterns(rights: &Rights) {
+    for pattern in rights.all_grants().map(|grant| grant.pattern().as_str().to_owned()).unique() {
+        if let Some(corrected) = ForeignName::corrected_pattern(&pattern) {
+            terminal::note(&format!(
+                "warning: {pattern} matches nothing that an AMQP, SQS or SNS client creates, since an underscore in such a name is stored as _5f; use {corrected}"
+            ));
+        }
+    }
+}
+
+/// What a token has, and its replacement lacks.
+fn dropped_settings(old: &TokenDescription, new: &ops::TokenCreate) -> Vec<String> {
+    let (before, after) = (&old.rights.quotas, &new.rights.quotas);
+    let quotas = Quotas {
+        bytes_per_second: before.bytes_per_second.filter(|_| after.bytes_per_second.is_none()),
+        deployments: before.deployments.filter(|_| after.deployments.is_none()),
+        module_memory_bytes: before
+            .module_memory_bytes
+            .filter(|_| after.module_memory_bytes.is_none()),
+    };
+    let dropped = [
+        (!quotas.is_unlimited()).then(|| format!("quotas ({})", format_quotas(&quotas))),
+        (old.expires_ts.is_some() && new.ttl_ms.is_none())
+            .then(|| "expiration time (--expires)".to_owned()),
+        (old.aws && !new.aws).then(|| "AWS access key (--aws)".to_owned()),
+    ];
+    dropped.into_iter().flatten().collect()
+}
+
 fn row(token: &TokenDescription) -> Vec<String> {
     let grants = format_grants(&token.rights);
     let quotas = format_quotas(&token.rights.quotas);
@@ -169,7 +201,18 @@ impl Commands {
                     replace,
                     owner: None,
                 };
-                let created = session.admin().await?.call(create).await?;
+                warn_of_unescaped_patterns(&create.rights);
+                let admin = session.admin().await?;
+                let tokens = if replace { admin.tokens().await? } else { Vec::new() };
+                let old = tokens.iter().find(|token| token.name == create.name);
+                let dropped = old.map(|old| dropped_settings(old, &create)).unwrap_or_default();
+                let created = admin.call(create).await?;
+                if !dropped.is_empty() {
+                    let dropped = dropped.join(", ");
+                    terminal::note(&format!(
+                        "warning: the new token does not inherit the old one's {dropped}"
+                    ));
+                }
                 session.output.show_lines(&created, format_secrets(&created))
             }
             Self::Alter { name, rights, confirm } => {
@@ -182,6 +225,7 @@ impl Commands {
                     remove_aws: false,
                     owner: None,
                 };
+                warn_of_unescaped_patterns(&alter.rights);
                 let grants = format_grants(&alter.rights);
                 let quotas = format_quotas(&alter.rights.quotas);
                 let quotas = if quotas.is_empty() { "none" } else { &quotas };
