@@ -5,10 +5,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use logmill_model::{ForeignName, SnsSubscriber};
+use logmill_client::DeployRequest;
+use logmill_model::{DeploymentPatch, DeploymentSpec, ForeignName, SnsSubscriber};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, HttpResponse, LoadBalancer, ObjectStore, Receiver,
-    Reply, form, get, http_at, require_python, until,
+    Reply, form, get, http_at, metric, require_python, until,
 };
 use ring::signature::{
     RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey,
@@ -758,6 +759,41 @@ async fn a_queue_gets_only_the_messages_that_its_policy_allows() {
         let id = aws.publish("m").await;
         assert_eq!(text(&parse(&aws.receive(queue).await), "MessageId"), id, "{policy}");
     }
+}
+
+#[tokio::test]
+async fn a_deployed_policy_is_enforced_and_undelivered_messages_are_reported() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    aws.subscribe_new_queue("q").await;
+    let with_policy = |effect: &str| {
+        let statement = json!({
+            "Effect": effect,
+            "Principal": {"Service": "sns.amazonaws.com"},
+            "Action": "sqs:SendMessage",
+            "Condition": {"ArnEquals": {"aws:SourceArn": TOPIC.replace("orders", "refunds")}},
+        });
+        let policy = json!({"Statement": [statement]}).to_string();
+        let mut request =
+            DeployRequest::queue("q".parse().unwrap(), None, DeploymentPatch::default());
+        request.config_set.push((DeploymentSpec::QUEUE_POLICY.to_owned(), policy));
+        request
+    };
+    let admin = broker.admin().await;
+    let error = admin.deploy(with_policy("Deny")).await.unwrap_err();
+    assert!(error.to_string().contains("invalid sqs.Policy"), "{error}");
+    admin.deploy(with_policy("Allow")).await.unwrap();
+
+    let series = |reason: &str| format!(r#"logmill_skipped_copies_total{{reason="{reason}"}}"#);
+    aws.publish("denied").await;
+    assert!(broker.values("q").await.is_empty());
+    assert_eq!(metric(&broker, &series("queue-policy")).await, 1);
+    let bindings = broker.run("binding ls").await.ok();
+    assert!(bindings.stdout.contains("the Policy of its queue"), "{bindings}");
+
+    aws.sqs("DeleteQueue", json!({"QueueUrl": "q"})).await;
+    aws.publish("dropped").await;
+    assert_eq!(metric(&broker, &series("missing-queue")).await, 1);
 }
 
 #[tokio::test]

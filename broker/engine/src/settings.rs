@@ -11,7 +11,7 @@ use std::fmt::Display;
 use logmill_model::{
     DeadLetterRoute, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
     DesiredState, HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, Owner,
-    TopicName, World, format_duration,
+    QueuePolicy, TopicName, World, format_duration,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Module;
@@ -160,6 +160,7 @@ impl ResolvedSettings {
         stream::resolve_lanes(&mut settings, request, active, catalog)?;
         check(&settings)?;
         check_route(&settings, request, catalog)?;
+        check_policy(name, &settings, active)?;
         principal.authorize_version(&settings, active)?;
         principal.authorize_reads(catalog, &settings)?;
         let owner = existing.and_then(|record| record.owner.as_ref());
@@ -449,6 +450,23 @@ fn check_route(
         )));
     }
     Ok(())
+}
+
+/// Checks a queue's SQS policy if it changes. An unsupported one from an earlier release blocks no other change.
+fn check_policy(
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+    active: Option<&DeploymentSpec>,
+) -> Result<(), Error> {
+    let key = DeploymentSpec::QUEUE_POLICY;
+    let Some(policy) = settings.config_entry(key) else { return Ok(()) };
+    let is_kept = active.and_then(|active| active.config_entry(key)) == Some(policy);
+    if is_kept || settings.world() != World::Queue {
+        return Ok(());
+    }
+    QueuePolicy::parse(policy, name.as_str())
+        .map(drop)
+        .map_err(|error| rejected(format!("invalid {key}: {error}")))
 }
 
 fn check_lifetime(settings: &DeploymentSpec) -> Result<(), Error> {

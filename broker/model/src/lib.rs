@@ -7,6 +7,7 @@
 #![warn(unnameable_types)]
 
 mod access;
+mod access_policy;
 mod batch;
 mod compression;
 mod conditions;
@@ -58,6 +59,7 @@ mod transaction;
 mod webhook;
 
 pub use access::{Grant, Quotas, ResourceKind, Right, Rights, TokenDescription};
+pub use access_policy::{QueuePolicy, UnsupportedPolicy, allows_only_accounts};
 pub use batch::{BatchBuilder, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch, Records};
 pub use compression::Compression;
 pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};

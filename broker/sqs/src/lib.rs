@@ -6,7 +6,7 @@
 //! | request signatures | `signature.rs` |
 //! | conversion between messages and records | `messages.rs`, `attributes.rs`, `checksum.rs` |
 //! | messages from SNS topics | `notifications.rs` |
-//! | queue settings | `settings.rs`, `policy.rs` |
+//! | queue settings | `settings.rs` |
 //! | request handlers | `requests/`, one file per area |
 //! | errors | `error.rs` |
 //!
@@ -21,7 +21,6 @@ mod checksum;
 mod error;
 mod messages;
 mod notifications;
-mod policy;
 mod requests;
 mod settings;
 mod signature;
@@ -33,6 +32,5 @@ pub use signature::Signature;
 // What the SNS API has in common with this one.
 pub use attributes::{AttributeJson, TRACE, parse_attribute};
 pub use messages::{check_message_id, is_xml_character};
-pub use policy::allows_only_accounts;
 pub use requests::batch::check as check_batch;
 pub use settings::{ACCOUNT, DEDUPE_WINDOW_MS, FIFO, default_queue_storage, is_fifo};

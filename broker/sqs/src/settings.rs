@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentSpec, Order, Timestamp, TopicName, TopicPolicy,
+    DeploymentKind, DeploymentName, DeploymentSpec, Order, QueuePolicy, Timestamp, TopicName,
+    TopicPolicy,
 };
 use logmill_service::Queue as Handle;
 use serde::Deserialize;
 
-use crate::policy::sns_topics;
 use crate::{Error, Kind};
 
 /// The AWS account ID. A broker has a single account.
@@ -146,11 +146,21 @@ impl Attributes {
         let own = own.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value)));
         let mut attributes =
             Self(own.map(|(name, value)| (name.to_owned(), value.clone())).collect());
-        // `logmill queue create` may have changed it.
+        // `logmill queue create` may have changed the lease or the attempts.
         if let DeploymentKind::Queue { lease_ms, .. } = settings.kind
             && lease_ms != attributes.lease_ms()
         {
             attributes.0.insert(VISIBILITY.to_owned(), (lease_ms / 1000).to_string());
+        }
+        if let Some(delivery) = settings.delivery()
+            && let Some(policy) = attributes.redrive_policy()
+            && policy.receives_max != delivery.max_attempts
+        {
+            let policy = serde_json::json!({
+                "deadLetterTargetArn": policy.target,
+                "maxReceiveCount": delivery.max_attempts,
+            });
+            attributes.0.insert(REDRIVE.to_owned(), policy.to_string());
         }
         attributes
     }
@@ -186,9 +196,7 @@ impl Attributes {
         let deleted = self.predecessor_deleted_ts().filter(|_| !is_fifo(queue));
         let deleted = deleted
             .map(|time| (DeploymentSpec::QUEUE_PREDECESSOR_DELETED.to_owned(), time.to_owned()));
-        let topics = self.text(POLICY).and_then(|policy| sns_topics(policy, queue.as_str()));
-        let topics = topics.map(|topics| (DeploymentSpec::QUEUE_SNS_TOPICS.to_owned(), topics));
-        own.chain(delay).chain(deleted).chain(topics).collect()
+        own.chain(delay).chain(deleted).collect()
     }
 
     /// Returns the lease duration. The engine's minimum is one second.
@@ -249,11 +257,10 @@ impl Attributes {
                 REDRIVE => drop(RedrivePolicy::parse(value)?),
                 REDRIVE_ALLOW => drop(AllowPolicy::parse(value)?),
                 "KmsMasterKeyId" if value.is_empty() => return Ok(()),
-                POLICY if sns_topics(value, queue.as_str()).is_some() => {}
                 POLICY => {
-                    return bad(
-                        "policies are not supported, except those that only allow SNS topics to send to this queue, or allow actions to its account; grant rights with `logmill token create`",
-                    );
+                    if let Err(error) = QueuePolicy::parse(value, queue.as_str()) {
+                        return bad(&error.to_string());
+                    }
                 }
                 "KmsMasterKeyId" | "SqsManagedSseEnabled" if value != "false" => {
                     return bad("the broker does not encrypt messages; encrypt its disk");
@@ -335,7 +342,7 @@ impl Attributes {
     }
 
     pub(crate) fn redrive_policy(&self) -> Option<RedrivePolicy> {
-        RedrivePolicy::parse(self.text(REDRIVE)?).ok()
+        RedrivePolicy::decode(self.text(REDRIVE)?)
     }
 
     /// Whether another queue may send its dead letters here.
@@ -391,28 +398,30 @@ enum Number {
 }
 
 impl RedrivePolicy {
+    /// Parses the policy in a request.
     fn parse(text: &str) -> Result<Self, Error> {
+        Self::decode(text).filter(|policy| (1..=1000).contains(&policy.receives_max)).ok_or_else(|| {
+            let text = format!(
+                r#"invalid RedrivePolicy {text}: use {{"deadLetterTargetArn": "…", "maxReceiveCount": 1 to 1000}}"#
+            );
+            Error::new(Kind::BadAttribute, text)
+        })
+    }
+
+    /// Accepts any count, since a queue may have more attempts than SQS can set.
+    fn decode(text: &str) -> Option<Self> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
         struct Json {
             dead_letter_target_arn: String,
             max_receive_count: Number,
         }
-        let bad = || {
-            let text = format!(
-                r#"invalid RedrivePolicy {text}: use {{"deadLetterTargetArn": "…", "maxReceiveCount": 1 to 1000}}"#
-            );
-            Error::new(Kind::BadAttribute, text)
-        };
-        let json: Json = serde_json::from_str(text).map_err(|_| bad())?;
+        let json: Json = serde_json::from_str(text).ok()?;
         let receives_max = match json.max_receive_count {
             Number::Number(number) => number,
-            Number::Text(text) => text.parse().map_err(|_| bad())?,
+            Number::Text(text) => text.parse().ok()?,
         };
-        match receives_max {
-            1..=1000 => Ok(Self { target: json.dead_letter_target_arn, receives_max }),
-            _ => Err(bad()),
-        }
+        Some(Self { target: json.dead_letter_target_arn, receives_max })
     }
 }
 
@@ -480,6 +489,27 @@ mod tests {
             (REDRIVE_ALLOW, "", true),
         ] {
             assert_eq!(attributes.has(&queue, name, value).unwrap(), is_same, "{name}={value}");
+        }
+    }
+
+    #[test]
+    fn a_redrive_policy_reports_the_attempts_of_the_queue() {
+        let queue: DeploymentName = "q".parse().unwrap();
+        let mut settings = DeploymentSpec::new(&queue, logmill_model::World::Queue);
+        let stored = r#"{"deadLetterTargetArn":"d","maxReceiveCount":2}"#;
+        settings.config.push((format!("{PREFIX}{REDRIVE}"), stored.to_owned()));
+        for attempts in [7, 5000, 3] {
+            if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {
+                delivery.max_attempts = attempts;
+            }
+            let attributes = Attributes::from_settings(&settings);
+            let shown = RedrivePolicy::decode(&attributes.shown(&queue)[REDRIVE]);
+            assert_eq!(
+                shown,
+                Some(RedrivePolicy { target: "d".to_owned(), receives_max: attempts })
+            );
+            assert!(!attributes.has(&queue, REDRIVE, stored).unwrap());
+            settings.config = attributes.to_config(&queue);
         }
     }
 

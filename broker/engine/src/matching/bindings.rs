@@ -88,7 +88,7 @@ pub(crate) struct Bindings {
     route_only: HashSet<TopicName>,
     /// For each binding that needs a queue, the destinations that lack one and so get no copies. None if the
     /// queues were not checked, as in a trace, so that any destination may have a copy.
-    missing_queues: Option<HashMap<DeploymentName, Vec<TopicName>>>,
+    missing_queues: Option<HashMap<DeploymentName, Vec<(TopicName, NoQueue)>>>,
     /// The number of marked bindings that lead to each topic.
     marked_counts: HashMap<TopicName, usize>,
     /// When the last queue of each topic was deleted.
@@ -106,6 +106,30 @@ pub(crate) struct NoRoute {
     pub(crate) binding: DeploymentName,
     pub(crate) reason: &'static str,
     pub(crate) detail: String,
+}
+
+/// Why a destination lacks the queue that its binding needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NoQueue {
+    Missing,
+    Denied,
+}
+
+impl NoQueue {
+    /// The label in metrics.
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Self::Missing => "missing-queue",
+            Self::Denied => "queue-policy",
+        }
+    }
+
+    pub(crate) fn detail(self) -> &'static str {
+        match self {
+            Self::Missing => "its queue does not exist",
+            Self::Denied => "the Policy of its queue does not allow the topic",
+        }
+    }
 }
 
 /// A topic that a record reaches.
@@ -141,6 +165,8 @@ pub(crate) struct RouteFailures {
     pub(crate) rejection: Option<NoRoute>,
     /// A marked binding has failed, which concerns only its subscriber.
     pub(crate) subscriber: Option<NoRoute>,
+    /// All bindings that match the record, but whose first destination lacks a queue for it.
+    pub(crate) undelivered: Vec<(DeploymentName, NoQueue)>,
 }
 
 impl Destinations<'_> {
@@ -244,15 +270,21 @@ impl Bindings {
         self.route_only.insert(topic.clone());
     }
 
-    /// Finds the destinations that lack a queue which their binding needs. `has_queue` also gets the binding's
+    /// Finds the destinations that lack a queue which their binding needs. `check` also gets the binding's
     /// SNS topic, which the queue has to accept.
-    pub(crate) fn check_queues(&mut self, has_queue: impl Fn(&TopicName, Option<&str>) -> bool) {
+    pub(crate) fn check_queues(
+        &mut self,
+        check: impl Fn(&TopicName, Option<&str>) -> Option<NoQueue>,
+    ) {
         let mut without = HashMap::new();
         let bindings = self.by_source.values().flatten().filter(|(_, binding)| binding.needs_queue);
         for (name, binding) in bindings {
             let sns_topic = binding.sns_topic.as_deref();
-            let topics: Vec<TopicName> =
-                binding.to.iter().filter(|topic| !has_queue(topic, sns_topic)).cloned().collect();
+            let topics: Vec<(TopicName, NoQueue)> = binding
+                .to
+                .iter()
+                .filter_map(|topic| check(topic, sns_topic).map(|why| (topic.clone(), why)))
+                .collect();
             if !topics.is_empty() {
                 without.insert(name.clone(), topics);
             }
@@ -271,13 +303,20 @@ impl Bindings {
         name: &DeploymentName,
         topics: &'a [TopicName],
     ) -> &'a [TopicName] {
-        let Some(without) = &self.missing_queues else { return topics };
-        let without = without.get(name).map_or(&[][..], Vec::as_slice);
+        if self.missing_queues.is_none() {
+            return topics;
+        }
         topics
             .iter()
-            .find(|topic| !without.contains(topic))
+            .find(|topic| self.missing_queue(name, topic).is_none())
             .map(std::slice::from_ref)
             .unwrap_or_default()
+    }
+
+    /// Why a destination of a binding gets no copies, if it is known to lack a queue.
+    fn missing_queue(&self, name: &DeploymentName, topic: &TopicName) -> Option<NoQueue> {
+        let without = self.missing_queues.as_ref()?.get(name)?;
+        without.iter().find(|(other, _)| other == topic).map(|(_, why)| *why)
     }
 
     /// The first binding of a topic.
@@ -369,13 +408,18 @@ impl Bindings {
         let bindings = self.by_source.get(topic).map_or(&[][..], Vec::as_slice);
         for (name, binding) in bindings {
             let binding: &'a Binding = binding;
+            let matched = binding.matcher.matches(topic.as_str(), input);
+            if matches!(matched, Ok(false)) {
+                continue;
+            }
+            let missing = binding.to.first().and_then(|to| self.missing_queue(name, to));
+            failures.undelivered.extend(missing.map(|why| (name.clone(), why)));
             let targets = self.targets(name, binding);
             if targets.is_empty() {
                 continue;
             }
-            let targets = match binding.matcher.matches(topic.as_str(), input) {
-                Ok(true) => targets,
-                Ok(false) => continue,
+            let targets = match matched {
+                Ok(_) => targets,
                 Err(why) => {
                     let first = if binding.is_marked {
                         &mut failures.subscriber

@@ -26,6 +26,11 @@ impl FailureCounter {
     pub(super) fn count(&self, error: &str) {
         let label = self.label.lock().clone();
         metrics::counter!("logmill_expression_failures_total", "deployment" => label).increment(1);
+        self.record(error);
+    }
+
+    /// Adds a failure to the description of the deployment, but not to the metrics.
+    pub(crate) fn record(&self, error: &str) {
         let last_error = error[..error.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned();
         let mut failures = self.lock();
         let count = failures.as_ref().map_or(0, |failures| failures.count) + 1;

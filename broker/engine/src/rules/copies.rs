@@ -18,7 +18,7 @@ use crate::limits::{
     HOPS_MAX, LONE_RECORD_BYTES_MAX, RECORD_COPIES_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX,
 };
 use crate::matching::MatchInput;
-use crate::matching::bindings::{Destinations, NoRoute, RouteFailures};
+use crate::matching::bindings::{Destinations, NoQueue, NoRoute, RouteFailures};
 use crate::modules::outputs::{BatchAccumulator, TopicMissing};
 use crate::modules::pool::yield_if_preempted;
 
@@ -158,6 +158,7 @@ impl<'a> Copier<'a> {
                 return Err(Error::RouterRejected { deployment: binding, index, reason, detail });
             }
         }
+        report_undelivered(table, &destinations.failures.undelivered);
         if copies > 0 && is_route_only(&table.catalog, source.topic) {
             self.copied.push(RecordIndex { append: source.number, index: record.offset_delta });
         }
@@ -229,7 +230,7 @@ impl<'a> Copier<'a> {
     /// Reports a record that is stored without some of its copies.
     fn report_skipped(&mut self, topic: &TopicName, failure: &NoRoute) {
         let NoRoute { binding, reason, detail } = failure;
-        metrics::counter!("logmill_skipped_copies_total", "reason" => *reason).increment(1);
+        count_skipped(reason);
         if !std::mem::replace(&mut self.has_logged, true) {
             tracing::warn!(%topic, %binding, %reason, %detail, "a record is stored without some of its copies");
         }
@@ -241,6 +242,22 @@ impl Source<'_> {
     fn produced_index(&self, index: u32) -> u32 {
         let mut sources = self.append.sources.iter().flat_map(|outputs| &outputs.sources);
         sources.find(|(output, _)| *output == index).map_or(index, |(_, source)| source.index)
+    }
+}
+
+fn count_skipped(reason: &'static str) {
+    metrics::counter!("logmill_skipped_copies_total", "reason" => reason).increment(1);
+}
+
+/// Reports the queues that miss a record. It is not logged, since every later record may miss them too.
+fn report_undelivered(table: &RoutingTable, undelivered: &[(DeploymentName, NoQueue)]) {
+    for (binding, why) in undelivered {
+        table.record_undelivered(binding, *why);
+    }
+    for kind in [NoQueue::Missing, NoQueue::Denied] {
+        if undelivered.iter().any(|(_, why)| *why == kind) {
+            count_skipped(kind.reason());
+        }
     }
 }
 

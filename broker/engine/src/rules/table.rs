@@ -3,7 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
-use logmill_model::{DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, TopicName};
+use logmill_model::{
+    DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, QueuePolicy, TopicName,
+};
 use logmill_state::Append;
 use logmill_state::database::Database;
 use logmill_state::internal::VersionRecord;
@@ -15,7 +17,7 @@ use super::route_only::is_route_only;
 use crate::Error;
 use crate::dependencies::written_topics;
 use crate::limits::ROUTE_DEPTH_MAX;
-use crate::matching::bindings::{Binding, Bindings, NamedBinding};
+use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue};
 use crate::matching::{FailureCounter, InvalidBinding};
 use crate::modules::active_version::NotReady;
 
@@ -90,7 +92,8 @@ impl RoutingTable {
             }
         }
         let temporary = temporary_topics(&catalog);
-        let mut queues: HashMap<&TopicName, Vec<&DeploymentSpec>> = HashMap::new();
+        // The policy of each queue that reads a topic.
+        let mut queues: HashMap<&TopicName, Vec<Option<QueuePolicy>>> = HashMap::new();
         let mut subscribed: HashSet<&TopicName> = HashSet::new();
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
@@ -99,7 +102,7 @@ impl RoutingTable {
                     if version.settings.deduplicates_per_group() {
                         table.bindings.mark_per_group(topic);
                     }
-                    queues.entry(topic).or_default().push(&version.settings);
+                    queues.entry(topic).or_default().push(version.settings.queue_policy(name));
                 }
             }
             if let DeploymentKind::Router { .. } = version.settings.kind {
@@ -147,11 +150,11 @@ impl RoutingTable {
         }
         table.bindings.check_queues(|topic, sns_topic| match queues.get(topic) {
             // Each queue of a topic gets all its copies.
-            Some(all) => {
-                sns_topic.is_none_or(|name| all.iter().all(|queue| queue.accepts_sns_topic(name)))
-            }
+            Some(all) => sns_topic
+                .is_some_and(|name| all.iter().flatten().any(|policy| !policy.allows(name)))
+                .then_some(NoQueue::Denied),
             // The queues of other shards are not known here.
-            None => catalog.topic(topic).is_none(),
+            None => catalog.topic(topic).map(|_| NoQueue::Missing),
         });
         subscribed.retain(|topic| queues.get(*topic).is_some_and(|all| all.len() == 1));
         table.subscribed_queues = subscribed.into_iter().cloned().collect();
@@ -194,6 +197,13 @@ impl RoutingTable {
     /// The failures of a binding's expression since its version became active.
     pub(crate) fn expression_failures(&self, name: &DeploymentName) -> Option<ExpressionFailures> {
         self.compiled.get(name)?.failures.get()
+    }
+
+    /// Adds a record that a binding could not deliver to its queue to the failures of that binding.
+    pub(super) fn record_undelivered(&self, name: &DeploymentName, why: NoQueue) {
+        if let Some(compiled) = self.compiled.get(name) {
+            compiled.failures.record(why.detail());
+        }
     }
 
     /// A topic, and all topics that bindings may copy its records to.

@@ -6,8 +6,8 @@ use super::stored::StoredSpec;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
     Backoff, DeploymentName, EventTime, FailureAction, HttpGrants, Idempotency, MisplacedKeys,
-    Order, OutputGrant, RecordConditions, RecordSelection, StartPosition, StreamSpec, Timestamp,
-    TopicName, Unrouted, WebhookSettings, World,
+    Order, OutputGrant, QueuePolicy, RecordConditions, RecordSelection, StartPosition, StreamSpec,
+    Timestamp, TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -179,10 +179,9 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry of an AMQP client's binding with the name that the client gave as its
     /// destination.
     pub const BINDING_DECLARED_DESTINATION: &str = "amqp.destination";
-    /// The [`config`](Self::config) entry with the only SNS topics whose subscriptions deliver to a queue: their
-    /// names, separated by spaces, in which `*` matches any text. To the others, the queue counts as
-    /// [missing](Self::BINDING_WITHOUT_QUEUE).
-    pub const QUEUE_SNS_TOPICS: &str = "queue.sns-topics";
+    /// The [`config`](Self::config) entry with the JSON of a [`QueuePolicy`]. To the SNS topics that it does not
+    /// allow, the queue counts as [missing](Self::BINDING_WITHOUT_QUEUE).
+    pub const QUEUE_POLICY: &str = "sqs.Policy";
     /// The [`config`](Self::config) entry that identifies the topic that the SQS API created for a queue.
     pub const QUEUE_OWN_TOPIC: &str = "sqs.own-topic";
     /// The [`config`](Self::config) entries in which the SQS API keeps a queue's history. They are not
@@ -373,11 +372,10 @@ impl DeploymentSpec {
         self.queue_number(Self::QUEUE_TTL)
     }
 
-    /// Whether [`QUEUE_SNS_TOPICS`](Self::QUEUE_SNS_TOPICS) is absent, or covers the SNS topic of this name.
-    pub fn accepts_sns_topic(&self, name: &str) -> bool {
-        self.config_entry(Self::QUEUE_SNS_TOPICS).is_none_or(|patterns| {
-            patterns.split_whitespace().any(|pattern| crate::matches_wildcards(pattern, name))
-        })
+    /// Parses the [`QUEUE_POLICY`](Self::QUEUE_POLICY) of the queue `name`. `None` if it has none, or an
+    /// unsupported one. Those were stored when no policy was enforced, so they still allow every topic.
+    pub fn queue_policy(&self, name: &DeploymentName) -> Option<QueuePolicy> {
+        QueuePolicy::parse(self.config_entry(Self::QUEUE_POLICY)?, name.as_str()).ok()
     }
 
     /// Whether this is a binding with the entry [`BINDING_WITHOUT_QUEUE`](Self::BINDING_WITHOUT_QUEUE).

@@ -85,8 +85,10 @@ const REFUSAL_REASON: Label = Label::new(
      error code.",
 );
 const RESULT: Label = Label::new("result", "`ok`, or the name of an error code.");
-const SKIP_REASON: Label =
-    Label::new("reason", "`hops`, `output-limit`, `deadline` or `unrouted`.");
+const SKIP_REASON: Label = Label::new(
+    "reason",
+    "`hops`, `output-limit`, `deadline`, `unrouted`, `missing-queue` or `queue-policy`.",
+);
 const STORE_KIND: Label = Label::new(
     "kind",
     "`wal` for commits, `table` for the files that they are merged into, `manifest` for the \

@@ -36,7 +36,8 @@ pub(super) async fn queue_topic(
     };
     // The policy of a queue in shard 0 is checked for each message. A queue in another shard, for which the
     // topology returns an error, can be checked only now.
-    if settings.as_ref().is_some_and(|settings| !settings.accepts_sns_topic(&source.name)) {
+    let policy = settings.as_ref().and_then(|settings| settings.queue_policy(queue));
+    if policy.is_some_and(|policy| !policy.allows(&source.name)) {
         match cx.topology.queue(queue).await {
             Ok(_) => {}
             Err(fault)

@@ -148,7 +148,8 @@ pub struct DeploymentDescription {
 }
 
 /// Evaluations of an expression that failed, so that their records did not match. The count starts
-/// again when the expression or the version of a binding changes, and when the broker restarts.
+/// again when the expression or the version of a binding changes, and when the broker restarts. For an SNS
+/// subscription, it includes the messages that its queue did not get, because it was missing or denied them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[display("{count} (last: {last_error})")]
 pub struct ExpressionFailures {

@@ -1,4 +1,4 @@
-//! The access policies of queues and topics, in the
+//! The access policies of SQS queues and SNS topics, in the
 //! [IAM policy language](https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html). Pure.
 //!
 //! Tokens control access, so only two kinds of statements are accepted. One allows actions to an account, and
@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::matches_wildcards;
 use serde::Deserialize;
 use serde_json::Value;
+
+use crate::matches_wildcards;
 
 const SOURCE_ARN: &str = "aws:SourceArn";
 /// The condition keys for the account that a request comes from. Conditions on them always hold.
@@ -147,15 +148,39 @@ pub fn allows_only_accounts(policy: &str) -> bool {
     parse_statements(policy).is_some_and(|all| all.iter().all(Statement::allows_only_accounts))
 }
 
-/// Returns the SNS topics that the policy of a queue allows to send to it, as the value of
-/// [`QUEUE_SNS_TOPICS`](logmill_model::DeploymentSpec::QUEUE_SNS_TOPICS). None if the policy is not supported.
-pub(crate) fn sns_topics(policy: &str, queue: &str) -> Option<String> {
-    let statements = parse_statements(policy)?;
-    let mut topics = Vec::new();
-    for statement in &statements {
-        topics.extend(statement.sns_topics(queue)?);
+/// The `Policy` of an SQS queue: the SNS topics that may send to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QueuePolicy {
+    /// Patterns of topic names, in which `*` matches any text.
+    topics: Vec<String>,
+}
+
+/// A queue's policy is malformed, or has a statement that cannot be honored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "policies are not supported, except those that only allow SNS topics to send to this queue, or allow actions to its account; grant rights with `logmill token create`"
+)]
+pub struct UnsupportedPolicy;
+
+impl QueuePolicy {
+    /// Parses the JSON policy of the queue with this name.
+    ///
+    /// # Errors
+    /// [`UnsupportedPolicy`] unless each statement covers the queue, and allows SNS topics or accounts.
+    pub fn parse(policy: &str, queue: &str) -> Result<Self, UnsupportedPolicy> {
+        let statements = parse_statements(policy).ok_or(UnsupportedPolicy)?;
+        let mut topics = Vec::new();
+        for statement in &statements {
+            let allowed = statement.sns_topics(queue).ok_or(UnsupportedPolicy)?;
+            topics.extend(allowed.into_iter().map(str::to_owned));
+        }
+        Ok(Self { topics })
     }
-    Some(topics.join(" "))
+
+    /// Whether the SNS topic of this name may send to the queue.
+    pub fn allows(&self, topic: &str) -> bool {
+        self.topics.iter().any(|pattern| matches_wildcards(pattern, topic))
+    }
 }
 
 /// Returns the resource name in an ARN pattern that covers this service. The name may contain `*`. All regions
@@ -207,6 +232,32 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::{DeploymentName, DeploymentSpec, World};
+
+    fn sns_topics(policy: &str, queue: &str) -> Option<String> {
+        QueuePolicy::parse(policy, queue).ok().map(|policy| policy.topics.join(" "))
+    }
+
+    #[test]
+    fn a_stored_policy_is_enforced_if_it_is_supported() {
+        let name: DeploymentName = "q".parse().unwrap();
+        let stored = |topic: &str| {
+            let statement = json!({
+                "Effect": "Allow",
+                "Principal": "*",
+                "Action": "sqs:*",
+                "Condition": {"ArnLike": {"aws:SourceArn": format!("arn:aws:sns:r:1:{topic}")}},
+            });
+            let mut settings = DeploymentSpec::new(&name, World::Queue);
+            settings
+                .config
+                .push(("sqs.Policy".to_owned(), json!({"Statement": statement}).to_string()));
+            settings.queue_policy(&name)
+        };
+        let policy = stored("a*").unwrap();
+        assert!(policy.allows("ab") && !policy.allows("b"));
+        assert_eq!(stored("a?"), None);
+    }
 
     #[test]
     fn a_queue_policy_may_only_let_sns_send() {
