@@ -10,7 +10,7 @@ use amq_protocol::protocol::queue;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use logmill_model::{
     Backoff, DeadLetterRoute, DeliverySpec, DeploymentSpec, FailureAction, ForeignName,
-    RecordConditions,
+    RecordConditions, RouteTarget,
 };
 use logmill_service::QueueDeclaration;
 
@@ -227,7 +227,7 @@ pub(crate) fn check_consumer(arguments: &FieldTable) -> Result<()> {
     Ok(())
 }
 
-/// The queue that a client declares under `name`. Its config records what a redeclaration must repeat.
+/// The queue that a client declares under `name`.
 pub(crate) fn queue_declaration(
     namespace: &str,
     name: &str,
@@ -249,34 +249,26 @@ pub(crate) fn queue_declaration(
     let mut key = None;
     for (argument, value) in declare.arguments.inner() {
         let argument = argument.as_str();
-        let recorded = match argument {
+        match argument {
             "x-message-ttl" => {
                 let ms = number(argument, value, 0..=EXPIRY_MS_MAX)?.to_string();
-                config.push((DeploymentSpec::QUEUE_TTL.to_owned(), ms.clone()));
-                ms
+                config.push((DeploymentSpec::QUEUE_TTL.to_owned(), ms));
             }
             "x-expires" => {
                 let ms = number(argument, value, 1..=EXPIRY_MS_MAX)?;
                 queue.expires_ms = Some(ms.max(EXPIRES_MS_MIN));
-                ms.to_string()
             }
             "x-delivery-limit" => {
                 let limit = number(argument, value, 0..=DELIVERY_LIMIT_MAX)?;
                 max_attempts = limit + 1;
-                limit.to_string()
             }
-            "x-dead-letter-exchange" => String::from(*exchange.insert(text(argument, value)?)),
-            "x-dead-letter-routing-key" => String::from(*key.insert(text(argument, value)?)),
+            "x-dead-letter-exchange" => exchange = Some(text(argument, value)?),
+            "x-dead-letter-routing-key" => key = Some(text(argument, value)?),
             "x-queue-type" if text(argument, value)? == "quorum" => {
                 config.push((QUORUM.to_owned(), "true".to_owned()));
-                continue;
             }
-            _ => {
-                check_without_effect(argument, value)?;
-                continue;
-            }
-        };
-        config.push((format!("{PREFIX}{argument}"), recorded));
+            _ => check_without_effect(argument, value)?,
+        }
     }
     match (exchange, key) {
         (Some(exchange), key) => {
@@ -328,6 +320,95 @@ fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
     Err(invalid(name, &allowed.join(" or ")))
 }
 
+/// The settings of a queue that a redeclaration must repeat. The `x-` arguments are derived
+/// from the settings that implement them, because other interfaces can change those.
+#[derive(Debug, Clone)]
+pub(crate) struct QueueArguments {
+    config: Vec<(String, String)>,
+    max_attempts: Option<u32>,
+    expires_ms: Option<u64>,
+}
+
+impl QueueArguments {
+    pub(crate) fn from_declaration(queue: &QueueDeclaration) -> Self {
+        Self {
+            config: queue.patch.config.clone().unwrap_or_default(),
+            max_attempts: queue.patch.max_attempts,
+            expires_ms: queue.expires_ms,
+        }
+    }
+
+    pub(crate) fn from_settings(settings: &DeploymentSpec) -> Self {
+        Self {
+            config: settings.config.clone(),
+            max_attempts: settings.delivery().map(|delivery| delivery.max_attempts),
+            expires_ms: settings.queue_lifetime().expires_ms,
+        }
+    }
+
+    /// Compares this redeclaration of `resource` with the queue. If that was not created over AMQP, the
+    /// declaration may omit arguments.
+    pub(crate) fn check(&self, resource: &str, namespace: &str, current: &Self) -> Result<()> {
+        let route = self.route();
+        let exchange = route.as_ref().map(DeadLetterRoute::target_name);
+        let received = self.entries(namespace, exchange);
+        let mut current = current.entries(namespace, exchange);
+        if find(&current, NAME).is_none() {
+            current.retain(|(key, _)| find(&received, key).is_some());
+        }
+        check_equivalent(resource, &received, &current)
+    }
+
+    fn route(&self) -> Option<DeadLetterRoute> {
+        // A deploy rejects invalid entries.
+        DeadLetterRoute::from_config(&self.config).ok().flatten()
+    }
+
+    /// `exchange` is the dead-letter exchange that the client expects.
+    fn entries(&self, namespace: &str, exchange: Option<&str>) -> Vec<(String, String)> {
+        let route = self.route();
+        let attempts = self.max_attempts.filter(|max| *max != DeliverySpec::UNLIMITED_ATTEMPTS);
+        let derived = [
+            ("x-message-ttl", find(&self.config, DeploymentSpec::QUEUE_TTL).map(str::to_owned)),
+            ("x-expires", self.expires_ms.map(|ms| ms.to_string())),
+            ("x-delivery-limit", attempts.map(|max| max.saturating_sub(1).to_string())),
+            (
+                "x-dead-letter-exchange",
+                route.as_ref().map(|route| exchange_name(namespace, route, exchange)),
+            ),
+            ("x-dead-letter-routing-key", route.and_then(|route| route.key)),
+        ];
+        let derived = derived
+            .into_iter()
+            .filter_map(|(argument, value)| Some((format!("{PREFIX}{argument}"), value?)));
+        // Earlier releases also recorded the arguments.
+        let recorded = self.config.iter().filter(|(key, _)| {
+            key.strip_prefix(PREFIX).is_some_and(|argument| !argument.starts_with("x-"))
+        });
+        recorded.cloned().chain(derived).collect()
+    }
+}
+
+/// The name of the exchange that a route leads to, if that is the `expected` or the declared one. Otherwise a
+/// description of its target.
+fn exchange_name(namespace: &str, route: &DeadLetterRoute, expected: Option<&str>) -> String {
+    let is_target = |name: &&str| {
+        let is_native = namespace.is_empty()
+            && DeadLetterRoute::exchange_topics(name)
+                .is_some_and(|[_, plain]| route.target == RouteTarget::Topic(plain));
+        is_native || DeadLetterRoute::for_exchange(namespace, "", name, None).target == route.target
+    };
+    match (expected.into_iter().chain([route.target_name()]).find(is_target), &route.target) {
+        (Some(name), _) => name.to_owned(),
+        (None, RouteTarget::Topic(topic)) => format!("topic {topic}"),
+        (None, RouteTarget::QueueByKey { namespace }) => format!("queues in {namespace:?}"),
+    }
+}
+
+fn find<'a>(entries: &'a [(String, String)], key: &str) -> Option<&'a str> {
+    entries.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
+}
+
 /// Compares a redeclaration of `resource` with the recorded entries. A queue that was not created over AMQP
 /// has no such entries, and accepts either value of `durable`.
 pub(crate) fn check_equivalent(
@@ -335,9 +416,6 @@ pub(crate) fn check_equivalent(
     received: &[(String, String)],
     current: &[(String, String)],
 ) -> Result<()> {
-    fn find<'a>(entries: &'a [(String, String)], key: &str) -> Option<&'a str> {
-        entries.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
-    }
     let is_foreign = find(current, NAME).is_none();
     for (key, _) in received.iter().chain(current) {
         let Some(argument) = key.strip_prefix(PREFIX) else { continue };
@@ -456,15 +534,22 @@ mod tests {
 
     #[test]
     fn a_redeclaration_must_repeat_the_arguments() {
-        let config =
-            |arguments: &[(&str, AMQPValue)]| declare(arguments).unwrap().patch.config.unwrap();
+        let config = |arguments: &[(&str, AMQPValue)]| {
+            QueueArguments::from_declaration(&declare(arguments).unwrap())
+        };
         let plain = config(&[]);
         let ttl = config(&[("x-message-ttl", AMQPValue::LongInt(5))]);
         let wide = config(&[("x-message-ttl", AMQPValue::LongLongInt(5))]);
-        assert_eq!(check_equivalent("q", &ttl, &wide), Ok(()));
-        assert!(check_equivalent("q", &plain, &ttl).is_err());
-        assert!(check_equivalent("q", &ttl, &plain).is_err());
-        assert_eq!(check_equivalent("q", &plain, &[]), Ok(()));
-        assert!(check_equivalent("q", &ttl, &[]).is_err());
+        let foreign =
+            QueueArguments { config: Vec::new(), max_attempts: Some(5), expires_ms: None };
+        assert_eq!(ttl.check("q", "", &wide), Ok(()));
+        assert!(plain.check("q", "", &ttl).is_err());
+        assert!(ttl.check("q", "", &plain).is_err());
+        assert_eq!(plain.check("q", "", &foreign), Ok(()));
+        assert!(ttl.check("q", "", &foreign).is_err());
+
+        let mut outdated = ttl.clone();
+        outdated.config.push(("amqp.x-message-ttl".to_owned(), "1".to_owned()));
+        assert_eq!(ttl.check("q", "", &outdated), Ok(()));
     }
 }

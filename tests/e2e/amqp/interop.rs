@@ -1,8 +1,10 @@
 //! AMQP together with the other protocols and with operations.
 
+use logmill_client::DeployRequest;
+use logmill_model::{DeadLetterRoute, DeploymentPatch, RecordConditions, World};
 use logmill_tests::amqp::{
-    Connection, Login, basic, binding, durable, exchange, persistent, queue, route, string, table,
-    typed_exchange,
+    AMQPValue, Connection, Login, basic, binding, durable, exchange, persistent, queue, route,
+    string, table, typed_exchange,
 };
 use logmill_tests::{
     Broker, DataDir, Setup, form, http_at, kafka, metric, read_all, sqs, text, until,
@@ -180,6 +182,71 @@ async fn a_dead_letter_exchange_is_looked_up_when_a_message_fails() {
     client.call(exchange::Delete { exchange: "failed".into(), ..Default::default() }).await;
     assert_routed(&mut client, "a topic after an exchange").await;
     assert_eq!(read_all(&broker.client().await, "failed").await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_redeclaration_upgrades_a_route_without_an_exchange_name() {
+    let (broker, mut client) = start().await;
+    let work = || durable("work", &[("x-dead-letter-exchange", string("failed"))]);
+    client.call(work()).await;
+    let mut old = DeployRequest::queue("work".parse().unwrap(), None, DeploymentPatch::default());
+    old.config_unset =
+        vec![DeadLetterRoute::EXCHANGE.to_owned(), DeadLetterRoute::SECOND_TOPIC.to_owned()];
+    broker.admin().await.deploy(old).await.unwrap();
+    let token = broker.with_token("worker", "--allow consume").await;
+    let mut worker = Login::from_connector(&token, "worker").connect().await.unwrap();
+    worker.call(work()).await;
+
+    client.call(work()).await;
+    broker.run("topic create failed").await.ok();
+    client.call(durable("parking", &[])).await;
+    client.call(binding("parking", "failed", "#")).await;
+    client.publish("", "work", "m").await;
+    let delivery_tag = client.get("work").await.tag;
+    client.send(basic::Reject { delivery_tag, requeue: false });
+    assert_eq!(client.drain("parking").await, ["m"]);
+}
+
+#[tokio::test]
+async fn a_redeclaration_is_compared_with_the_effective_settings() {
+    let (broker, mut client) = start().await;
+    let number = AMQPValue::LongInt;
+    let changes = [
+        ("x-message-ttl", number(1000), number(5000), "--ttl 5s"),
+        ("x-delivery-limit", number(1), number(6), "--max-attempts 7"),
+        ("x-expires", number(3_600_000), number(7_200_000), "--expires 2h"),
+        ("x-dead-letter-exchange", string("x"), string("y"), "--route-to exchange..y"),
+    ];
+    for (name, before, after, flags) in changes {
+        let declare = |value: &AMQPValue| durable(name, &[(name, value.clone())]);
+        client.call(declare(&before)).await;
+        broker.run(&format!("queue create {name} {flags} --yes")).await.ok();
+        client.call(declare(&after)).await;
+        client.rejected(declare(&before)).await.assert_channel(406, name);
+    }
+}
+
+#[tokio::test]
+async fn binding_again_restores_an_edited_condition() {
+    let (broker, mut client) = start().await;
+    client.call(typed_exchange("x", "topic")).await;
+    client.call(durable("q", &[])).await;
+    client.call(binding("q", "x", "order.*")).await;
+    let admin = broker.admin().await;
+    let all = admin.deployments().await.unwrap();
+    let name = all.into_iter().find(|found| found.world == World::Binding).unwrap().name;
+    let paid = RecordConditions { pattern: Some("order.paid".to_owned()), ..Default::default() };
+    let mut edit = DeployRequest::binding(name, paid, DeploymentPatch::default());
+    edit.confirmed = true;
+    admin.deploy(edit).await.unwrap();
+
+    let token = broker.with_token("worker", "--allow consume").await;
+    let mut worker = Login::from_connector(&token, "worker").connect().await.unwrap();
+    worker.rejected(binding("q", "x", "order.*")).await.assert_channel(403, "cannot be restored");
+    client.call(binding("q", "x", "order.*")).await;
+    worker.call(binding("q", "x", "order.*")).await;
+    client.publish("x", "order.new", "m").await;
+    assert_eq!(client.drain("q").await, ["m"]);
 }
 
 #[tokio::test]

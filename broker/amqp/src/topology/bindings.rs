@@ -1,8 +1,8 @@
 //! Creates and removes bindings.
 
 use amq_protocol::types::FieldTable;
-use logmill_model::{DeploymentSpec, ForeignName, Right, TopicName};
-use logmill_service::Binding;
+use logmill_model::{DeploymentSpec, ForeignName, RecordConditions, Right, TopicName};
+use logmill_service::{Binding, ErrorCode};
 
 use super::VirtualHost;
 use super::exchanges::Exchange;
@@ -82,9 +82,30 @@ impl VirtualHost {
                 Target::Queue(_) => self.predeclared_topics([route.source]),
                 Target::Exchange(name) => self.predeclared_topics([route.source, name]),
             };
-            Box::pin(self.topology.bind_implicit(binding, implicit)).await?;
+            if !Box::pin(self.topology.bind_implicit(binding.clone(), implicit)).await? {
+                Box::pin(self.restore_conditions(binding)).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Makes an existing binding match the declared messages again, if another interface has changed it.
+    async fn restore_conditions(&self, declared: Binding) -> Result<()> {
+        let Some(current) = self.topology.binding(&declared.name).await? else { return Ok(()) };
+        let set_headers = current.conditions.set_headers.clone();
+        let conditions = RecordConditions { set_headers, ..declared.conditions };
+        if conditions == current.conditions {
+            return Ok(());
+        }
+        match Box::pin(self.topology.replace_binding(Binding { conditions, ..current })).await {
+            Err(fault) if fault.code == ErrorCode::Forbidden => {
+                Err(Code::AccessRefused.error(format!(
+                    "the binding was changed to match other messages, and cannot be restored: {}",
+                    fault.text
+                )))
+            }
+            restored => Ok(restored?),
+        }
     }
 
     pub(crate) async fn unbind(&self, route: &Route<'_>) -> Result<()> {

@@ -1,15 +1,13 @@
 //! Declares, finds, purges and deletes queues.
 
 use amq_protocol::protocol::queue;
-use logmill_model::{DeadLetterRoute, ForeignName, PrivateKind, PrivateName, Right};
+use logmill_model::{DeadLetterRoute, ForeignName, PrivateKind, PrivateName, Right, TopicName};
 use logmill_service::{ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole};
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved};
-use crate::arguments::{self, ExchangeType};
+use crate::arguments::{self, ExchangeType, QueueArguments};
 use crate::error::{Code, Error, Result};
 use crate::message::DIRECT_REPLY_TO;
-
-const DEAD_LETTER_EXCHANGE: &str = "amqp.x-dead-letter-exchange";
 
 /// Whether the redeliveries of a queue have the header `x-delivery-count`.
 pub(crate) fn is_quorum(queue: &QueueState) -> bool {
@@ -89,19 +87,26 @@ impl VirtualHost {
         Err(self.native_error(name, reason))
     }
 
-    /// If the dead-letter exchange in a queue's config can be a native exchange, makes the route resolve that
-    /// name for each dead letter. The route may lead to `NAME` or `exchange..NAME`, but only to those on
-    /// which the caller may deploy.
-    fn route_by_exchange_name(&self, config: &mut Vec<(String, String)>) {
-        let entry = config.iter().find(|(key, _)| key == DEAD_LETTER_EXCHANGE);
-        let Some((_, name)) = entry.cloned() else { return };
+    /// The name of the exchange that a client declared for a route, if that can be a native exchange, and those
+    /// of `NAME` and `exchange..NAME` on which the caller may deploy.
+    fn native_route(&self, route: &DeadLetterRoute) -> Option<(String, Vec<TopicName>)> {
+        let name = route.target_alias.clone()?;
         let can_be_native =
             self.namespace.is_empty() && ExchangeType::from_predeclared_name(&name).is_none();
-        let Some(topics) = DeadLetterRoute::exchange_topics(&name).filter(|_| can_be_native) else {
-            return;
-        };
+        let topics = DeadLetterRoute::exchange_topics(&name).filter(|_| can_be_native)?;
         let mut allowed = Vec::from(topics);
         allowed.retain(|topic| self.caller.principal().allows(Right::Deploy, topic));
+        Some((name, allowed))
+    }
+
+    /// If the dead-letter exchange in a queue's config can be a native exchange, makes the route resolve that
+    /// name for each dead letter. The route may lead only to the topics on which the caller may deploy.
+    fn route_by_exchange_name(&self, config: &mut Vec<(String, String)>) {
+        // The deploy rejects invalid entries.
+        let route = DeadLetterRoute::from_config(config).ok().flatten();
+        let Some((name, allowed)) = route.and_then(|route| self.native_route(&route)) else {
+            return;
+        };
         // The deploy checks the first topic, so it fails if the current exchange cannot take dead letters.
         let current = self.visible_exchange(&name).map(|exchange| exchange.topic);
         let Some(first) = current.or_else(|| allowed.first().cloned()) else { return };
@@ -114,19 +119,33 @@ impl VirtualHost {
         );
     }
 
+    /// The route of a queue from a release that did not [resolve the name](Self::route_by_exchange_name) of its
+    /// exchange, changed to do so. None if there is no such route, or the caller may not change it.
+    fn upgraded_route(&self, queue: &QueueState) -> Option<DeadLetterRoute> {
+        let route = queue.settings.dead_letter_route().filter(|route| route.exchange.is_none())?;
+        let (name, allowed) = self.native_route(&route)?;
+        let first = route.topic(None).filter(|topic| allowed.contains(topic))?;
+        self.caller.principal().require(Right::Deploy, &queue.settings.on).ok()?;
+        let second_topic = allowed.into_iter().find(|topic| *topic != first);
+        Some(DeadLetterRoute { exchange: Some(name), second_topic, ..route })
+    }
+
     async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
         let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
         Box::pin(self.check_queue_name_is_free(name)).await?;
         let config = declaration.patch.config.get_or_insert_default();
         self.route_by_exchange_name(config);
-        let received = config.clone();
+        let received = QueueArguments::from_declaration(&declaration);
         let state = Box::pin(self.topology.declare_queue(declaration)).await;
         let state = state.map_err(|fault| self.queue_error(name, fault))?;
         if state.settings.queue_lifetime().holder.is_some() != declare.exclusive {
             return Err(self.locked(name));
         }
         let queue = self.describe("queue", name);
-        arguments::check_equivalent(&queue, &received, &state.settings.config)?;
+        received.check(&queue, &self.namespace, &QueueArguments::from_settings(&state.settings))?;
+        if let Some(route) = self.upgraded_route(&state) {
+            Box::pin(self.topology.extend_route(self.queue_name(name), &route)).await?;
+        }
         Ok(state)
     }
 
