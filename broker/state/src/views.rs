@@ -235,6 +235,12 @@ impl Views {
         self.removed_empty(partition).start
     }
 
+    /// The append time of the last record before the start of a partition. `None` if no record was removed,
+    /// or if its time is unknown.
+    pub fn last_removed_ts(&self, partition: PartitionId) -> Option<Timestamp> {
+        self.views.segments.read().last_removed_ts.get(&partition).copied()
+    }
+
     /// The offsets from the [removed end](Self::removed_end) to the start of a partition.
     pub(crate) fn removed_empty(&self, partition: PartitionId) -> Range<Offset> {
         // In this order, since the view gets a new start before the log does.

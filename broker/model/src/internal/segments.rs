@@ -25,13 +25,16 @@ pub struct StartRecord {
     /// The removed offsets from this one on had only transaction markers and aborted records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub empty_from: Option<Offset>,
+    /// The append time of the last removed record, if it is known. Old brokers did not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_ts: Option<Timestamp>,
 }
 
 impl StartRecord {
     /// A start before which any offset may have had a record.
     #[must_use]
     pub const fn at(offset: Offset) -> Self {
-        Self { offset, empty_from: None }
+        Self { offset, empty_from: None, last_ts: None }
     }
 }
 
@@ -248,6 +251,9 @@ mod tests {
         let start = StartRecord { empty_from: Some(Offset(7)), ..start };
         let (_, value) = round_trip(&SegmentsRecord::Start(partition, Some(start)));
         assert_eq!(&value.unwrap()[..], b"\x05\x01\xa2\x66offset\x09\x6aempty_from\x07");
+        let start = StartRecord { last_ts: Some(Timestamp(5)), ..StartRecord::at(Offset(9)) };
+        let (_, value) = round_trip(&SegmentsRecord::Start(partition, Some(start)));
+        assert_eq!(&value.unwrap()[..], b"\x05\x01\xa2\x66offset\x09\x67last_ts\x05");
 
         let segment =
             SegmentRecord { first: Csn(1), last: Csn(8), replaces: vec!["a.journal".to_owned()] };

@@ -2,10 +2,11 @@
 //!
 //! A start also records whether the last removed offsets had only transaction markers and aborted records. A
 //! reader that is there has lost nothing (see [`Views::removed_end`](crate::views::Views::removed_end)).
+//! It has the append time of the last removed record too, which shows whether a period is still complete.
 
 use std::ops::Range;
 
-use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch};
+use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch, Timestamp};
 
 use super::Database;
 use crate::internal::{SegmentsRecord, StartRecord};
@@ -48,8 +49,10 @@ impl Database {
     ) -> Vec<(PartitionId, StartRecord)> {
         let mut records = Vec::with_capacity(starts.len());
         for &(partition, offset) in starts {
-            let from = Box::pin(self.empty_from(partition, offset)).await;
-            let start = StartRecord { offset, empty_from: (from < offset).then_some(from) };
+            let (from, last_ts) = Box::pin(self.empty_from(partition, offset)).await;
+            let empty_from = (from < offset).then_some(from);
+            let last_ts = last_ts.or_else(|| self.views.last_removed_ts(partition));
+            let start = StartRecord { offset, empty_from, last_ts };
             records.push((partition, start));
         }
         records
@@ -67,44 +70,53 @@ impl Database {
 
     /// Where the markers and aborted records directly before `end` begin, including removed ones; `end` if
     /// there are none. Searches backward in doubling steps, so the work is proportional to their number.
-    async fn empty_from(&self, partition: PartitionId, mut end: Offset) -> Offset {
+    /// Also returns the append time of the record before them, if the search has read it.
+    async fn empty_from(
+        &self,
+        partition: PartitionId,
+        mut end: Offset,
+    ) -> (Offset, Option<Timestamp>) {
         if partition.topic.is_internal() || self.views.catalog().forwarded_to(partition).is_some() {
-            return end;
+            return (end, None);
         }
         let removed = self.views.removed_empty(partition);
         let mut step = 1_u64;
         while end > removed.end {
             let first = Offset(end.0.saturating_sub(step)).max(removed.end);
             match self.empty_from_within(partition, first..end).await {
-                Ok(from) if from > first => return from,
+                Ok((from, last_ts)) if from > first => return (from, last_ts),
                 Ok(_) => end = first,
                 Err(error) => {
                     tracing::debug!(%partition, %error, "unreadable offsets count as removed records");
-                    return end;
+                    return (end, None);
                 }
             }
             step = step.saturating_mul(2);
         }
-        removed.start
+        (removed.start, None)
     }
 
     /// Where the markers and aborted records at the end of these offsets begin. An offset without a batch, or
-    /// after the stable end, may have had a record.
+    /// after the stable end, may have had a record. Also returns the append time of their last record.
     async fn empty_from_within(
         &self,
         partition: PartitionId,
         offsets: Range<Offset>,
-    ) -> Result<Offset, Error> {
+    ) -> Result<(Offset, Option<Timestamp>), Error> {
+        let mut last_ts = None;
         let mut from = offsets.start;
         let mut next = offsets.start;
         let mut bytes_max = READ_BYTES_MIN;
         while next < offsets.end {
             let batches = self.read(partition, next, bytes_max).await?;
             if batches.is_empty() {
-                return Ok(offsets.end);
+                return Ok((offsets.end, last_ts));
             }
             for stored in &batches {
                 let envelope = &stored.envelope;
+                if envelope.records > 0 && envelope.base_offset < offsets.end {
+                    last_ts = Some(envelope.append_ts);
+                }
                 if envelope.records > 0 || envelope.transaction.is_none() {
                     from = envelope.end_offset();
                 } else if envelope.base_offset > next {
@@ -117,6 +129,6 @@ impl Database {
             }
             bytes_max = (2 * bytes_max).min(READ_BYTES_MAX);
         }
-        Ok(from.min(offsets.end))
+        Ok((from.min(offsets.end), last_ts))
     }
 }

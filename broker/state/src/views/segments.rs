@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use logmill_model::{Error, Offset, PartitionId, RecordRef};
+use logmill_model::{Error, Offset, PartitionId, RecordRef, Timestamp};
 
 use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
@@ -15,6 +15,8 @@ use crate::internal::SegmentsRecord;
 pub struct Segments {
     /// The offsets directly before a partition's start that had only markers and aborted records.
     pub(super) empty: HashMap<PartitionId, Range<Offset>>,
+    /// The append time of the last record that was removed from a partition.
+    pub(super) last_removed_ts: HashMap<PartitionId, Timestamp>,
 }
 
 impl View for Segments {
@@ -30,6 +32,10 @@ impl View for Segments {
                 match start.and_then(|start| Some(start.empty_from?..start.offset)) {
                     Some(offsets) => self.empty.insert(partition, offsets),
                     None => self.empty.remove(&partition),
+                };
+                match start.and_then(|start| start.last_ts) {
+                    Some(time) => self.last_removed_ts.insert(partition, time),
+                    None => self.last_removed_ts.remove(&partition),
                 };
                 start.map(|start| LogChange::StartsAt(partition, start.offset))
             }
