@@ -736,6 +736,11 @@ async fn changed_outcomes_need_confirmation() {
     assert_eq!(broker.describe("m").await.active_version, 2);
     project.run(&broker, "apply --check-last 1h --yes").await.ok();
     assert_eq!(broker.describe("m").await.active_version, 3);
+
+    broker.run("topic alter in --retention-time 1ms --yes").await.ok();
+    crate::e2e::retention::starts_at(&broker, "in", 2).await;
+    project.declare(&consumer(", config = { tag = 'y' }"));
+    project.run(&broker, "apply --check-last 1h").await.rejected(2, "m unchecked");
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use logmill_tests::{Broker, guest};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
+use crate::e2e::retention::starts_at;
 
 /// A broker whose consumer has two versions, which have handled three records and one.
 async fn two_versions() -> Broker {
@@ -102,6 +103,35 @@ async fn a_deploy_that_would_change_outcomes_is_rejected_when_it_is_checked() {
     assert_eq!(versions(&broker).await.len(), 3);
     let new = "--on in --out out --check-last 1h";
     broker.try_deploy("new", World::Consumer, &component, new).await.ok();
+}
+
+#[tokio::test]
+async fn a_check_fails_if_its_records_were_removed_but_not_if_there_were_none() {
+    let broker = two_versions().await;
+    broker.run("topic alter in --retention-time 1ms --yes").await.ok();
+    starts_at(&broker, "in", 4).await;
+    broker.run("topic alter in --retention-time unlimited").await.ok();
+    let (_, _, data) = broker.terminate().await;
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    let component = guest("scripted").await;
+    let deploy =
+        async |flags: &str| broker.try_deploy("m", World::Consumer, &component, flags).await;
+
+    deploy("--config tag=z --check-last 1h").await.rejected(3, "nothing was compared");
+    assert_eq!(versions(&broker).await.len(), 2);
+    let replayed = broker.run("replay m --from -1h").await.ok();
+    for expected in ["in/0: retention removed the records up to", "before offset 4"] {
+        assert!(replayed.stdout.contains(expected), "{replayed}");
+    }
+    // Retention removed the records when they were older than this.
+    deploy("--config tag=z --check-last 1ms").await.ok();
+    deploy("--config tag=y --check-last 1h --yes").await.ok();
+
+    broker.produce("in", &["4 done"]).await;
+    broker.settled("m").await;
+    deploy("--max-attempts 7 --config tag=y --check-last 1h").await.ok();
+    let replayed: Value = broker.json("replay m --from -1h").await;
+    assert_eq!((&replayed["records"], &replayed["removed"][0]["start"]), (&json!(1), &json!(4)));
 }
 
 #[tokio::test]

@@ -54,8 +54,8 @@ pub use rebuild::{RebuildCounts, RebuildDescription, RebuildState, StateDifferen
 pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
     OutputsChange, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,
-    ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRequest, ReplayState,
-    ReplayTimer, ReplayVerdict, ReplayVerdicts,
+    ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval,
+    ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts,
 };
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{

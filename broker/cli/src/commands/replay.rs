@@ -229,7 +229,7 @@ fn differences(replay: &ReplayDescription) -> String {
 /// The last line of `-o json`.
 fn summary(replay: &ReplayDescription) -> serde_json::Value {
     let ReplayDescription { counts, .. } = replay;
-    json!({
+    let mut summary = json!({
         "replay": replay.replay,
         "name": replay.name,
         "mode": replay.mode,
@@ -248,7 +248,11 @@ fn summary(replay: &ReplayDescription) -> serde_json::Value {
         "partitions": replay.partitions,
         "topics": replay.topics,
         "elapsed_ms": replay.elapsed_ms,
-    })
+    });
+    if !replay.removed.is_empty() {
+        summary["removed"] = json!(replay.removed);
+    }
+    summary
 }
 
 /// Why a replay skipped records, and how to include them if that is possible.
@@ -328,6 +332,9 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         output.text(format_args!(
             "{omitted} omitted, which can cause differences: they no longer exist, or this version or token does not read their topic"
         ))?;
+    }
+    for removal in &replay.removed {
+        output.text(format_args!("{removal}"))?;
     }
     for topic in &replay.topics {
         output.text(format_args!("wrote to {topic}"))?;

@@ -14,7 +14,7 @@ use logmill_state::views::catalog::Catalog;
 use logmill_state::views::replays::Replay;
 use logmill_wire::{
     ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId, ReplayMode, ReplayPartition,
-    ReplayRequest, ReplayState,
+    ReplayRemoval, ReplayRequest, ReplayState,
 };
 use tokio::sync::MutexGuard;
 
@@ -83,7 +83,7 @@ impl Replays {
         }
         let settings = &version.version.settings;
         let _hold = db.hold_starts(settings.on.clone()).await;
-        let ranges = self.ranges(&request, deployment.id, settings, &catalog).await?;
+        let (ranges, removed) = self.ranges(&request, deployment.id, settings, &catalog).await?;
         let order = order::plan(db, &request, deployment.id, settings, &former, &ranges).await?;
         let mode = request.mode;
         let deployment = deployment.id;
@@ -100,6 +100,7 @@ impl Replays {
             version,
             baseline,
             ranges,
+            removed,
             order,
             created_ts: db.clock.now(),
             state: ReplayState::Running,
@@ -200,14 +201,15 @@ impl Replays {
         }
     }
 
-    /// The offsets to compare and write of each partition of the sources.
+    /// The offsets to compare and write of each partition of the sources, and the parts of the requested
+    /// period that were removed.
     async fn ranges(
         &self,
         request: &ReplayRequest,
         deployment: DeploymentId,
         settings: &DeploymentSpec,
         catalog: &Catalog,
-    ) -> Result<Vec<ReplayRange>, Error> {
+    ) -> Result<(Vec<ReplayRange>, Vec<ReplayRemoval>), Error> {
         let ReplayRequest { name, from, to, topic: only, partition, .. } = request;
         if let Some(stream) = settings.stream().filter(|one| only.as_ref() == Some(&one.timers)) {
             return match partition.is_some_and(|index| index >= stream.lanes) {
@@ -215,7 +217,7 @@ impl Replays {
                 false if order::has_offset(request) => {
                     Err(rejected("timers are selected by time, not by offset"))
                 }
-                false => Ok(Vec::new()),
+                false => Ok((Vec::new(), Vec::new())),
             };
         }
         let on = &settings.on;
@@ -242,7 +244,14 @@ impl Replays {
                 "an offset requires a single partition: choose it with --topic and --partition, or use a time",
             ));
         }
+        // A removed offset is rejected, and `earliest` asks only for the records that exist.
+        let since = match *from {
+            StartPosition::Time(time) => Some(time),
+            StartPosition::Ago(ms) => Some(self.db.clock.now().minus_ms(ms)),
+            StartPosition::Earliest | StartPosition::Latest | StartPosition::Offset(_) => None,
+        };
         let mut ranges = Vec::new();
+        let mut removed = Vec::new();
         sources.retain(|(_, source)| catalog.forwarded_to(*source).is_none());
         for (topic, source) in sources {
             let index = source.index;
@@ -274,8 +283,15 @@ impl Replays {
             if from < to {
                 ranges.push(ReplayRange { source, from, to });
             }
+            if let Some(last_ts) = self.db.views.last_removed_ts(source)
+                && since.is_some_and(|since| since <= last_ts)
+            {
+                let topic = topic.to_string();
+                let start = self.db.log.start_offset(source);
+                removed.push(ReplayRemoval { topic, partition: index, start, last_ts });
+            }
         }
-        Ok(ranges)
+        Ok((ranges, removed))
     }
 
     async fn create_shadow_topics(&self, id: ReplayId, record: &ReplayRecord) -> Result<(), Error> {
@@ -427,6 +443,7 @@ impl Replays {
             created_ts: record.created_ts,
             elapsed_ms: record.created_ts.ms_until(until),
             partitions,
+            removed: record.removed.clone(),
             topics,
             missing_shards: record
                 .shards

@@ -8,7 +8,8 @@ use logmill_model::{
     Timestamp, TopicId, is_default, serialize_as_array,
 };
 use logmill_wire::{
-    ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId, ReplayMode, ReplayState,
+    ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId, ReplayMode, ReplayRemoval,
+    ReplayState,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -51,6 +52,9 @@ pub struct ReplayRecord {
     pub baseline: Option<ReplayedVersion>,
     /// The range to replay in each partition.
     pub ranges: Vec<ReplayRange>,
+    /// The parts of the requested period that retention had removed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<ReplayRemoval>,
     /// Set if it follows the recorded attempts. Otherwise each range is replayed in offset order.
     pub order: Option<RecordedOrder>,
     /// When it was started.
@@ -271,6 +275,17 @@ mod tests {
         let read = ReplaysRecord::decode(encoded.key.as_deref(), encoded.value.as_deref());
         assert_eq!(read.as_ref(), Ok(record));
         (encoded.key.unwrap(), encoded.value)
+    }
+
+    #[test]
+    fn a_removal_has_golden_bytes() {
+        let topic = "t".to_owned();
+        let removal =
+            ReplayRemoval { topic, partition: 2, start: Offset(7), last_ts: Timestamp(5) };
+        assert_eq!(
+            &REPLAY.encode(&removal)[..],
+            b"\x18\x01\xa4\x65topic\x61t\x69partition\x02\x65start\x07\x67last_ts\x05"
+        );
     }
 
     #[test]

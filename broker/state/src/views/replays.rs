@@ -240,6 +240,7 @@ mod tests {
             version: ReplayedVersion { number: 1, is_candidate: false, limits, version },
             baseline: None,
             ranges: vec![ReplayRange { source: SOURCE, from: Offset(10), to: Offset(20) }],
+            removed: Vec::new(),
             order: None,
             created_ts,
             state,

@@ -203,6 +203,9 @@ pub struct ReplayDescription {
     pub elapsed_ms: u64,
     /// The range and progress of each partition.
     pub partitions: Vec<ReplayPartition>,
+    /// The parts of the requested period that retention had removed when it was started.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<ReplayRemoval>,
     /// The topics that a shadow replay writes to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<TopicName>,
@@ -243,6 +246,8 @@ impl ReplayDescription {
         self.counts.add(&part.counts);
         self.partitions.extend(part.partitions);
         self.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        self.removed.extend(part.removed);
+        self.removed.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         self.examples.extend(part.examples);
         self.examples.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         self.examples.truncate(Self::EXAMPLES_MAX);
@@ -270,6 +275,12 @@ impl ReplayDescription {
         Some(self)
     }
 
+    /// Whether it has handled nothing, although the requested period had records.
+    #[must_use]
+    pub fn is_all_removed(&self) -> bool {
+        self.counts.records == 0 && !self.removed.is_empty()
+    }
+
     /// The number of offsets replayed so far, and their total.
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
@@ -292,6 +303,30 @@ pub struct ReplayPartition {
     pub to: Offset,
     /// The first offset that is still to be handled.
     pub next: Offset,
+}
+
+/// The beginning of a replay's period, which retention has removed from one partition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplayRemoval {
+    /// The topic.
+    pub topic: String,
+    /// The partition.
+    pub partition: u32,
+    /// The first offset that was not removed.
+    pub start: Offset,
+    /// The append time of the last removed record.
+    pub last_ts: Timestamp,
+}
+
+impl fmt::Display for ReplayRemoval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { topic, partition, start, last_ts } = self;
+        write!(
+            f,
+            "{topic}/{partition}: retention removed the records up to {} (before offset {start}); they are not replayed",
+            last_ts.to_rfc3339()
+        )
+    }
 }
 
 /// Counts of records that were replayed.

@@ -86,7 +86,13 @@ impl<'a> Step<'a> {
             let records = counted(count, "replayed record");
             format!("deploy a version of {} that handles {records} differently", self.name)
         });
-        self.plan.confirmation.iter().cloned().chain(outcomes).collect()
+        let unchecked = self.replay.as_ref().filter(|replay| replay.is_all_removed()).map(|_| {
+            format!(
+                "deploy a version of {} unchecked, because retention removed the records of that period",
+                self.name
+            )
+        });
+        self.plan.confirmation.iter().cloned().chain(outcomes).chain(unchecked).collect()
     }
 }
 

@@ -21,7 +21,7 @@ use crate::error::exit_code;
 use crate::project::{self, EnvironmentFlag};
 use crate::quantity::counted;
 use crate::terminal::{self, escaped};
-use crate::{Result, Session, usage};
+use crate::{Failure, Result, Session, usage};
 
 pub(crate) use settings::Flags;
 
@@ -278,7 +278,8 @@ pub(crate) async fn dry_run(
     Ok(Some(replay))
 }
 
-/// Dry-runs the new version on recent records. Fails if any outcome changes, unless `yes` is set.
+/// Dry-runs the new version on recent records. Fails if any outcome changes, or if the records were
+/// removed, unless `yes` is set.
 async fn check_last(
     session: &mut Session,
     admin: &Admin,
@@ -291,7 +292,12 @@ async fn check_last(
     if !session.output.is_json() {
         replay::show(&mut session.output, &replay, replay::EXAMPLES_SHOWN)?;
     }
-    match replay::check(&replay) {
+    let mut checked = replay::check(&replay);
+    if checked.is_ok() && replay.is_all_removed() {
+        let why = "nothing was compared, because retention removed the records of that period";
+        checked = Err(Failure::Negative(why.to_owned()).into());
+    }
+    match checked {
         Err(error) if !yes || replay.state == ReplayState::Failed => {
             Err(error.context(format!("{name} was not deployed; --yes deploys it anyway")))
         }
