@@ -13,6 +13,7 @@ use logmill_wire::{
 
 use crate::Error;
 use crate::deployments::Deployments;
+use crate::deployments::lag::intended_delay_ms;
 use crate::deployments::lifetimes::own_topics;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
@@ -120,6 +121,7 @@ impl Deployments {
                 {
                     Some(retry_reason(offset, failed, now))
                 }
+                _ if intended_delay_ms(&version.settings, &cursor.record.counts).is_some() => None,
                 _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
                 _ => None,
             });

@@ -1,6 +1,6 @@
 //! Measures the lag of consumers, for the metrics and for descriptions.
 
-use logmill_model::{DeploymentName, DesiredState};
+use logmill_model::{Counts, DeploymentName, DeploymentSpec, DesiredState};
 use logmill_state::database::backlog::Backlog;
 use logmill_wire::{DeploymentDescription, DeploymentStatus};
 
@@ -20,6 +20,7 @@ pub struct Lag {
     /// The parked records among them, which await a retry or are blocked by one with the same key.
     pub parked: u64,
     /// The age of the oldest of them, without redriven ones, in milliseconds; None if it cannot be read.
+    /// In a queue that only delays records, it counts from the end of the queue's TTL.
     pub age_ms: Option<u64>,
     /// How far the lowest watermark of a stream module with event time is behind the broker's clock, in
     /// milliseconds. A watermark that has never moved counts from the first deploy.
@@ -38,6 +39,12 @@ impl Lag {
         self.watermark_ms = self.watermark_ms.max(part.watermark_ms);
         self.timers_ms = self.timers_ms.max(part.timers_ms);
     }
+}
+
+/// How long a lane with these counts holds its records on purpose, in milliseconds. That applies to a queue
+/// that routes its records after a TTL, unless a worker has ever acknowledged one.
+pub(super) fn intended_delay_ms(settings: &DeploymentSpec, counts: &Counts) -> Option<u64> {
+    settings.queue_ttl_ms().filter(|_| counts.done == 0 && settings.dead_letter_route().is_some())
 }
 
 impl Deployments {
@@ -75,7 +82,12 @@ impl Deployments {
                     lag.records += cursor.lag(0);
                 } else {
                     lag.records += db.lag(lane, &cursor);
-                    lag.age_ms = lag.age_ms.zip(backlog.age_ms(now)).map(|(a, b)| a.max(b));
+                    let delay_ms = catalog.active_version(name).and_then(|version| {
+                        intended_delay_ms(&version.settings, &cursor.record.counts)
+                    });
+                    let age_ms =
+                        backlog.age_ms(now).map(|ms| ms.saturating_sub(delay_ms.unwrap_or(0)));
+                    lag.age_ms = lag.age_ms.zip(age_ms).map(|(a, b)| a.max(b));
                 }
             }
             lags.push(lag);

@@ -86,6 +86,28 @@ fn reject() -> Disposition {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_queue_that_only_delays_records_needs_no_worker_and_is_not_behind() {
+    const HOUR_MS: u64 = 3_600_000;
+    for (ttl_ms, had_worker, is_reported) in
+        [(Some(HOUR_MS), false, false), (Some(HOUR_MS), true, true), (None, false, true)]
+    {
+        let bench = Bench::new(routing(&to_topic("later"), ttl_ms)).await;
+        if had_worker {
+            bench.produce(&["done"]).await;
+            let (id, _) = next(&bench, "q").await;
+            assert_eq!(bench.answer(id, Disposition::Ack).await, SettleOutcome::Done);
+        }
+        bench.produce(&["waiting"]).await;
+        bench.mock_clock.advance(HOUR_MS / 2);
+        let problems = bench.engine.deployments().describe(&queue()).unwrap().problems();
+        assert_eq!(!problems.is_empty(), is_reported, "{problems:?}");
+        let lag = bench.engine.deployments().lags().await.remove(0);
+        assert_eq!((lag.records, lag.age_ms.unwrap() > 0), (1, is_reported));
+        bench.engine.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_retry_loop_outlasts_the_hop_limit() {
     let bench =
         Bench::new(routing(&DeadLetterRoute::for_exchange("", "q", "", Some("wait")), None)).await;

@@ -201,7 +201,7 @@ catalog! {
         LAG_RECORDS = "logmill_deployment_lag_records", Gauge, "records", [DEPLOYMENT],
             "Unhandled records, by deployment.";
         LAG_SECONDS = "logmill_deployment_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
-            "Age of the oldest unhandled record.";
+            "Age of the oldest unhandled record, minus the TTL in a queue that only delays records.";
         WATERMARK_LAG = "logmill_deployment_watermark_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
             "How far the lowest watermark of a stream module with event time is behind the broker's clock.";
         TIMER_LAG = "logmill_deployment_timer_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
