@@ -46,6 +46,25 @@ async fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
 }
 
 #[tokio::test]
+async fn fetches_of_a_route_only_topic_succeed_and_are_logged_once() {
+    let (broker, mut kafka) = start().await;
+    for topic in ["first-exchange", "last-exchange"] {
+        broker.run(&format!("topic create {topic} --route-only")).await.ok();
+    }
+    for topic in ["t", "first-exchange", "first-exchange", "last-exchange"] {
+        assert!(kafka.fetch(topic).await.is_empty());
+    }
+    let warnings = until("the last warning", async || {
+        let log = broker.stderr();
+        let lines = log.lines().filter(|line| line.contains("reads a route-only topic"));
+        let lines: Vec<String> = lines.map(str::to_owned).collect();
+        lines.iter().any(|line| line.contains("last-exchange")).then_some(lines)
+    })
+    .await;
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+}
+
+#[tokio::test]
 async fn cleanup_policies_are_appended_and_subtracted() {
     const APPEND: u8 = 2;
     const SUBTRACT: u8 = 3;

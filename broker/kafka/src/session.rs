@@ -66,6 +66,8 @@ pub struct Session {
     pub(crate) expects_raw_credentials: bool,
     /// The partitions in which the client is behind.
     pub(crate) backlog: Backlog,
+    /// The route-only topics whose fetches were logged.
+    pub(crate) route_only_topics: BTreeSet<String>,
     /// The SCRAM mechanism that the client has selected; None for PLAIN.
     pub(crate) scram: Option<ScramHash>,
     /// Set between the client's two SCRAM messages.
@@ -87,6 +89,7 @@ impl Session {
             reserved: None,
             expects_raw_credentials: false,
             backlog: Backlog::default(),
+            route_only_topics: BTreeSet::new(),
             scram: None,
             scram_exchange: None,
         }

@@ -41,6 +41,9 @@ const LOOKUP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The maximum time to wait for new records.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// The maximum number of route-only topics that are logged for a connection.
+const ROUTE_ONLY_WARNINGS_MAX: usize = 16;
+
 /// The polling interval while waiting for `min_bytes`.
 const GATHER_WAIT: Duration = Duration::from_millis(20);
 
@@ -57,6 +60,7 @@ struct Format {
     /// None: the codec of each batch's producer.
     codec: Option<KafkaCodec>,
     uses_append_time: bool,
+    is_route_only: bool,
     version: i16,
     isolation: Isolation,
 }
@@ -141,6 +145,9 @@ pub(crate) async fn fetch(
         .collect();
     let mut wanted = Vec::new();
     for (topic, source) in request.topics.iter().zip(&sources) {
+        if source.as_ref().is_ok_and(|(_, format)| format.is_route_only) {
+            warn_route_only(session, &topic.name);
+        }
         for partition in &topic.partitions {
             let key = session.backlog.key(&topic.name, partition.partition);
             wanted.push(Wanted { position: wanted.len(), key, source, partition });
@@ -203,6 +210,19 @@ pub(crate) async fn fetch(
     FetchResponse { topics: topics.collect(), ..FetchResponse::default() }
 }
 
+/// Logs the first fetch of a route-only topic. An error would also stop the consumers that match the topic by
+/// a pattern: Java's client throws for every fetch error that it does not silently retry.
+fn warn_route_only(session: &mut Session, topic: &str) {
+    let logged = &mut session.route_only_topics;
+    if logged.len() < ROUTE_ONLY_WARNINGS_MAX && logged.insert(topic.to_owned()) {
+        tracing::warn!(
+            %topic,
+            client = ?session.client,
+            "a Kafka consumer reads a route-only topic, which stores no records; consume a topic that its bindings or routers write to"
+        );
+    }
+}
+
 /// Converts a byte limit. A negative one allows nothing.
 fn size(bytes: i32) -> usize {
     usize::try_from(bytes).unwrap_or(0)
@@ -218,6 +238,7 @@ fn source(caller: &Caller, name: &str, version: i16, isolation: Isolation) -> So
     let format = Format {
         codec: topic.compression,
         uses_append_time: topic.uses_append_time,
+        is_route_only: topic.is_route_only,
         version,
         isolation,
     };

@@ -25,6 +25,8 @@ pub struct FetchFormat {
     pub uses_append_time: bool,
     /// The codec of batches. None: `producer`.
     pub compression: Option<KafkaCodec>,
+    /// Whether the topic stores no records.
+    pub is_route_only: bool,
 }
 
 impl Caller {
@@ -96,6 +98,7 @@ impl TopicReader {
         Ok(FetchFormat {
             uses_append_time: topic.uses_append_time(),
             compression: topic.kafka_compression(),
+            is_route_only: topic.policy.route_only,
         })
     }
 

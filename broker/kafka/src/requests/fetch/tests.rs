@@ -6,8 +6,13 @@ use logmill_model::{Compression, Csn, PartitionId, Record, TopicId};
 
 use super::*;
 
-const FORMAT: Format =
-    Format { codec: None, uses_append_time: false, version: 11, isolation: Isolation::Uncommitted };
+const FORMAT: Format = Format {
+    codec: None,
+    uses_append_time: false,
+    is_route_only: false,
+    version: 11,
+    isolation: Isolation::Uncommitted,
+};
 
 /// A chunk with one batch per offset, each with this number of records.
 fn chunk(counts: &[usize], end: u64) -> PartitionChunk {
